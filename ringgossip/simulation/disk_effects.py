@@ -276,24 +276,22 @@ class Bodies:
         self._links = links
         self._ends = ends
         self._core = core
-        self._accepted: dict[_Key, AcceptBody] = {}
-        self._granted: dict[_Key, int] = {}  # -> bytes
+        self._accepted: dict[_Key, tuple[AcceptBody, End | None]] = {}  # and on which link
+        self._granted: dict[_Key, tuple[int, End | None]] = {}  # bytes, and the same
 
     def forget_all(self) -> None:
         """The process is gone."""
         self._accepted.clear()
         self._granted.clear()
 
-    def forget(self, peer: PeerId) -> None:
-        """A link of this peer is gone, and what was under way on it."""
-        for key in [key for key in self._accepted if key[0] == peer]:
-            del self._accepted[key]
-        for key in [key for key in self._granted if key[0] == peer]:
-            del self._granted[key]
+    def forget(self, end: End) -> None:
+        """A link is gone, and what was under way on it; another link to the same peer goes on."""
+        self._accepted = {key: body for key, body in self._accepted.items() if body[1] is not end}
+        self._granted = {key: body for key, body in self._granted.items() if body[1] is not end}
 
     def granted_to(self, peer: PeerId) -> list[int]:
         """Return the lengths of the bodies that were granted to a peer and have not left."""
-        return [length for key, length in self._granted.items() if key[0] == peer]
+        return [length for key, (length, _) in self._granted.items() if key[0] == peer]
 
     def _link_to(self, peer: PeerId) -> End | None:
         ends = self._ends.get(peer)
@@ -307,7 +305,7 @@ class Bodies:
 
     def accept(self, effect: AcceptBody) -> None:
         """The core wants this body."""
-        self._accepted[effect.peer, effect.request, effect.index] = effect
+        self._accepted[effect.peer, effect.request, effect.index] = effect, self._link_to(effect.peer)
 
     def begins(self, end: End, peer: PeerId, body: Body, now: float) -> list[Effect]:
         """Its first piece is here."""
@@ -317,7 +315,7 @@ class Bodies:
 
     def ends(self, end: End, peer: PeerId, body: Body, now: float) -> list[Effect]:
         """Its last piece is here."""
-        accepted = self._accepted.pop((peer, body.request, body.index), None)
+        accepted, _ = self._accepted.pop((peer, body.request, body.index), (None, None))
         if accepted is None or end not in self._ends.get(peer, ()):
             return []
         if body.hash != accepted.hash:
@@ -338,9 +336,10 @@ class Bodies:
 
     def read(self, effect: SendChunk) -> None:
         """Read a chunk and send it."""
-        self._granted[effect.peer, effect.request, effect.index] = effect.length
+        end = self._link_to(effect.peer)
+        self._granted[effect.peer, effect.request, effect.index] = effect.length, end
         seconds = self._seconds(self._store.disk.times.read, effect.length)
-        self._store.later(seconds, self._was_read, effect, self._link_to(effect.peer))
+        self._store.later(seconds, self._was_read, effect, end)
 
     def _was_read(self, effect: SendChunk, end: End | None, now: float) -> list[Effect]:
         disk, key = self._store.disk, (effect.peer, effect.request, effect.index)

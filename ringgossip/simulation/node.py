@@ -412,7 +412,7 @@ class Node:
         ends.remove(end)
         if not ends:
             del self._current[peer]
-        self.bodies.forget(peer)
+        self.bodies.forget(end)
 
     def link_to(self, peer: PeerId) -> End | None:
         """Return the current link of a peer: the last one opened of those still open."""
