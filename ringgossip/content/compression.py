@@ -33,6 +33,7 @@ _LEVEL, _LEVEL_OF_LARGE = 1, 3
 _MAGIC: Final = bytes.fromhex("28b52ffd")
 _LEAST_BASE: Final = 8  # bytes; zstd takes no shorter dictionary
 _WINDOW_LOG: Final = 25  # the longest chunk, 16 MiB, and one before it
+_SAMPLES, _SAMPLE_BYTES = 16, 2048
 _LEAST_GAIN: Final = 16  # A frame must be a sixteenth shorter, or it is not worth to be opened.
 
 
@@ -50,10 +51,19 @@ def compress(chunk: memoryview, base: memoryview | None = None) -> bytes | None:
     """Return a frame that is clearly shorter than the chunk, or None; `base` is what the receiver has."""
     if zstd is None or not chunk:
         return None
+    if base is None and len(chunk) >= _LARGE and not _may_shrink(chunk):
+        return None
     level = _LEVEL if len(chunk) < _LARGE else _LEVEL_OF_LARGE
     compressor = zstd.ZstdCompressor(level, zstd_dict=_prefix(base))
     frame: bytes = compressor.compress(chunk, zstd.ZstdCompressor.FLUSH_FRAME)
     return frame if len(frame) <= len(chunk) - len(chunk) // _LEAST_GAIN - 1 else None
+
+
+def _may_shrink(chunk: memoryview) -> bool:
+    """Tell from samples, at a tenth of the price: most large chunks are compressed already, or noise."""
+    places = range(0, len(chunk), len(chunk) // _SAMPLES)
+    sample = b"".join(chunk[at : at + _SAMPLE_BYTES] for at in places)
+    return len(zstd.compress(sample, _LEVEL)) < len(sample) - len(sample) // (4 * _LEAST_GAIN)
 
 
 def decompress(frame: memoryview, length: int, base: memoryview | None = None) -> bytes:

@@ -126,3 +126,14 @@ def test_without_zstd_chunks_stay_as_they_are(monkeypatch: pytest.MonkeyPatch) -
     assert compress(memoryview(words(64 * KIB))) is None
     with pytest.raises(PeerMisbehaved, match="nobody asked for"):
         decompress(memoryview(GOOD), 64 * KIB)
+
+
+def test_large_noise_is_not_compressed_at_all_and_what_is_partly_empty_is(monkeypatch):
+    from random import Random
+
+    from ringgossip.content import compression
+
+    noise = Random(1).randbytes(2**20)
+    assert len(compress(memoryview(noise[: 7 * 2**17] + bytes(2**17)))) < 0.9 * 2**20
+    monkeypatch.setattr(compression, "_prefix", None)  # fails if the whole chunk is tried
+    assert compress(memoryview(noise)) is None
