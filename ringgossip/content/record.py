@@ -59,6 +59,9 @@ def _key_hash(kind: str, origin: str, name: str) -> bytes:
     return hash_tagged(_KEY_CONTEXT, f"{kind}/{origin}/{name}".encode())
 
 
+_body_hash = lru_cache(maxsize=1024)(hash_bytes)  # a new record comes from several, and is asked often
+
+
 class ArtifactKey(NamedTuple):
     """What identifies an artifact: its kind, the one node that may publish it, and its name."""
 
@@ -125,7 +128,7 @@ class Record:
     @property
     def hash(self) -> bytes:
         """The hash of the body: the value of this record in a digest."""
-        return hash_bytes(self.body)
+        return _body_hash(self.body)
 
     @property
     def packed(self) -> bytes:

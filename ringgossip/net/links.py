@@ -51,7 +51,7 @@ from ringgossip.wire.codec import encode
 from ringgossip.wire.frames import pack_frame
 from ringgossip.wire.messages import BodyLane, GetChunks, Message
 
-_PLAIN_BYTES = 8 * 2**20
+_PLAIN_BYTES = 4 * 2**20
 MOST_DIALS = 64
 _WATCH_INTERVAL = 2.0
 _WHEN_RESTING = 4  # times as long, since such wake-ups are most of what an idle peer costs

@@ -25,6 +25,7 @@ MOST_WAITING = 16  # datagrams for one name that is being asked for
 
 
 @lru_cache(maxsize=4096)
+@lru_cache(maxsize=MOST_NAMES)  # asked for every datagram
 def is_literal(host: str) -> bool:
     """Tell whether `host` is an IP address already, with no zone: zones are words that others choose.
 

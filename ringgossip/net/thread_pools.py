@@ -37,6 +37,7 @@ class Mailbox:
         self._patient = False  # something was posted for later, so more of it is likely
         self._pausing = False
         self._bell = trio.Event()
+        self.pause = PAUSE
         self.contain: Callable[[str, Exception], None] = _raise
 
     def post(self, call: Call) -> None:
@@ -72,7 +73,7 @@ class Mailbox:
             self._ringing = False
             around(self.deliver)
             if self._pausing:
-                with trio.CancelScope(deadline=trio.current_time() + PAUSE):
+                with trio.CancelScope(deadline=trio.current_time() + self.pause):
                     await self._bell.wait()
                 # In this order: who saw a pause has posted before we look.
                 self._pausing = False

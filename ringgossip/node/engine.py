@@ -36,7 +36,7 @@ from ringgossip.net.routes.ranking import Ranking
 from ringgossip.net.routes.relay import RelayRoute
 from ringgossip.net.routes.route import Route
 from ringgossip.net.routes.ssh import SshRoute
-from ringgossip.net.thread_pools import Call, Mailbox, ThreadPools
+from ringgossip.net.thread_pools import PAUSE, Call, Mailbox, ThreadPools
 from ringgossip.node.disk_effects import DiskEffects
 from ringgossip.node.faults import Faults
 from ringgossip.node.gossip_keys import change_keys, keep_keys, restore_keys
@@ -245,6 +245,7 @@ class Engine:
         self._batching = True
         deliver()
         self._batching = False
+        self._mailbox.pause = max(PAUSE, self._core.lag.slack / 4)
         self._settle()
 
     def _set_alarm(self) -> None:

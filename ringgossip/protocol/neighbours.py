@@ -5,12 +5,13 @@ graph. In it what one says reaches all within a few steps.
 """
 
 from collections.abc import Iterable
-from heapq import nsmallest
+from functools import lru_cache, partial
 
 from ringgossip.content.hashing import hash_bytes
 from ringgossip.identity import PeerId
 
 
+@lru_cache(maxsize=4096)
 def distance(one: PeerId, other: PeerId) -> bytes:
     """Return how far two peers are from each other, to be compared only."""
     return hash_bytes(min(one, other) + max(one, other))
@@ -18,4 +19,4 @@ def distance(one: PeerId, other: PeerId) -> bytes:
 
 def nearest(me: PeerId, others: Iterable[PeerId], count: int) -> list[PeerId]:
     """Return the `count` nearest of `others`, the nearest first."""
-    return nsmallest(count, others, lambda other: distance(me, other))
+    return sorted(others, key=partial(distance, me))[:count]

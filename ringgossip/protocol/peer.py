@@ -13,6 +13,7 @@ held, an artifact ended.
 
 from collections import deque
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from ringgossip.config.settings import PRIORITIES
@@ -191,6 +192,9 @@ _MEMBERSHIP = frozenset(message for tag, message in MESSAGES.items() if 10 <= ta
 _BYTES = frozenset(message for tag, message in MESSAGES.items() if 50 <= tag <= 59)
 _GIVEN = frozenset((Have, HaveMore, Page, Busy, NoChunks))
 
+# What is said often and moves no deadline.
+_TIMELESS = frozenset((News, Records, HoldingsDigest))
+
 # Of what machines return, all else concerns the world alone.
 _HEARD_BY_OTHERS = NOTICES | {Tell}
 
@@ -260,6 +264,7 @@ class PeerCore:
             catalog.certificate,
             catalog.ended,
         )
+        self.lag = membership.lag
 
         # Links.
         self.breakers = breakers = Breakers(settings.breakers, rng, membership.name_of)
@@ -286,8 +291,8 @@ class PeerCore:
             settings.rules.budget,
             restored.spent,
             settings.rules.bandwidth.send_bytes_per_second,
-            self.me,
             rules.refers,
+            self.lag,
         )
         self.forwarding = Forwarding(settings.rules.forward, now)
         self.versions = versions = Versions(inventory, serving.is_pulled)
@@ -308,6 +313,7 @@ class PeerCore:
             membership.suspected,
             now,
             {key: number for key, mark, number in restored.marks if mark == TRIES},
+            self.lag,
         )
 
         # What is said about records.
@@ -448,9 +454,8 @@ class PeerCore:
         )  # fmt: skip
         # When the first of them is due; None: ask them again. Probes, which come all the time, move none,
         # and what is said of chunks only those that move them.
-        by_bytes = (self.breakers, self.dialing, self.serving, self.transfer)
-        self._asks_of_bytes = tuple(machine.next_wakeup for machine in by_bytes)
-        rest = (self.versions, *(machine for machine in self._timed if machine not in by_bytes))
+        self._by_bytes: tuple[Machine, ...] = (self.breakers, self.dialing, self.serving, self.transfer)
+        rest = (self.versions, *(machine for machine in self._timed if machine not in self._by_bytes))
         self._asks = tuple(machine.next_wakeup for machine in rest)
         self._due: float | None = None
         self._rest_due: float | None = None
@@ -492,11 +497,7 @@ class PeerCore:
         member = self.membership.member(peer)
         if member is None:
             return []
-        known = kinds_of(member.facts.abilities)
-        joined = JOINED.values() if TOKENS in member.facts.abilities else ()
-        kinds = [kind for kind in self.catalog.kinds if kind in known]
-        folders = map(folders_of, kinds) if FOLDERS in member.facts.abilities else ()
-        return [*joined, *(kind for kind in kinds if kind not in FIRST_KINDS), *folders]
+        return _sets_known(member.facts.abilities, tuple(self.catalog.kinds))
 
     def _knows(self, peer: PeerId, set_: str) -> bool:
         return set_ in SETS or set_ in self._shared_sets(peer)
@@ -842,7 +843,9 @@ class PeerCore:
     def _copies_confirmed(self, holder: PeerId, entries: list[bytes], now: float) -> Out:
         """Another peer has verified copies of these versions."""
         out: Out = []
-        name = self.membership.name_of(holder) if entries else ""
+        if not entries:
+            return out
+        name = self.membership.name_of(holder)
         for entry in entries:
             sequence, root = version_of(entry)
             out += self.transfer.holder_known(root, holder, now)
@@ -945,9 +948,17 @@ class PeerCore:
 
     def wake(self, now: float) -> list[Effect]:
         """Do what is due."""
-        if self.membership.next_wakeup() <= now < self._others_wakeup():
-            return self._of_membership(self.membership.wake(now), now)
+        due = self.membership.next_wakeup()
+        if due <= now:
+            self.lag.woken(due, now)
+            if now < self._others_wakeup():
+                return self._of_membership(self.membership.wake(now), now)
         out: Out = []
+        if now < due and self._rest_due is not None and now < self._rest_due:
+            for machine in self._by_bytes:
+                if machine.next_wakeup() <= now:
+                    out += machine.wake(now)
+            return self._of_bytes(out, now)
         for machine in (self.membership, *self._timed):
             if machine.next_wakeup() <= now:  # what was woken before it may have moved its deadline
                 out += machine.wake(now)
@@ -959,14 +970,23 @@ class PeerCore:
 
     def next_wakeup(self) -> float:
         """Return when `wake` must be called at the latest."""
-        return min(self.membership.next_wakeup(), self._others_wakeup())
+        due, others = self.membership.next_wakeup(), self._due
+        if others is None:
+            others = self._others_wakeup()
+        return due if due < others else others
 
     def _others_wakeup(self) -> float:
         """Return when the first machine but membership is due."""
         if self._due is None:
             if self._rest_due is None:
                 self._rest_due = min([ask() for ask in self._asks])
-            self._due = min(self._rest_due, *[ask() for ask in self._asks_of_bytes])
+            self._due = min(
+                self._rest_due,
+                self.breakers.next_wakeup(),
+                self.dialing.next_wakeup(),
+                self.serving.next_wakeup(),
+                self.transfer.next_wakeup(),
+            )
         return self._due
 
     def choose_partners(self, choose: Choose) -> None:
@@ -1222,11 +1242,17 @@ class PeerCore:
             out = self._receive(message, sender, source, now)
         except PeerMisbehaved as error:
             return self.misbehaved(sender, str(error), now)
-        if kind in _BYTES:
-            return self._of_bytes(out, now)
         if kind in _MEMBERSHIP:
             return self._of_membership(out, now)
+        if kind in _BYTES or (kind is Holding and not out and not self._waits_for_copies()):
+            return self._of_bytes(out, now)
+        if kind in _TIMELESS and _HEARD_BY_OTHERS.isdisjoint(map(type, out)):
+            return self._carry(out, now)
         return self._settle(out, now)
+
+    def _waits_for_copies(self) -> bool:
+        """Tell whether a copy elsewhere may move a deadline here although nothing is said or done."""
+        return self.placement.leaving or self.shared_storage.shares()
 
     def _why_over(self, peer: PeerId) -> str:
         certificate = self.catalog.certificate(peer)
@@ -1404,7 +1430,7 @@ class PeerCore:
         """A record is on disk; one of ours may be told now."""
         ticket = self.authorship.record_persisted(record)
         if ticket is None:
-            return self._settle([], now)
+            return []
         before = self.catalog.get(record.key)
         self.catalog.admit(record)
         if self.catalog.get(record.key) != record:
@@ -1466,7 +1492,7 @@ class PeerCore:
         self, root: bytes, manifest: Manifest | None, now: float, base: Manifest | None = None
     ) -> list[Effect]:
         """Space is set aside; `base` is the manifest of an older version that is here."""
-        return self._settle(self.transfer.reserved(root, manifest, now, base), now)
+        return self._of_bytes(self.transfer.reserved(root, manifest, now, base), now)
 
     def reserve_refused(self, root: bytes, reason: str, now: float) -> list[Effect]:
         """There is no room."""
@@ -1474,7 +1500,7 @@ class PeerCore:
 
     def pages_found(self, root: bytes, found: dict[bytes, bytes], now: float) -> list[Effect]:
         """Manifest pages that were here already."""
-        return self._settle(self.transfer.pages_found(root, found, now), now)
+        return self._of_bytes(self.transfer.pages_found(root, found, now), now)
 
     def partial_ready(self, root: bytes, have: int, copying: int, now: float) -> list[Effect]:
         """The partial file is open."""
@@ -1482,7 +1508,7 @@ class PeerCore:
 
     def chunks_copied(self, root: bytes, copied: int, failed: int, now: float) -> list[Effect]:
         """Chunks were copied from elsewhere in our store."""
-        return self._settle(self.transfer.chunks_copied(root, copied, failed, now), now)
+        return self._of_bytes(self.transfer.chunks_copied(root, copied, failed, now), now)
 
     def body_arrives(self, peer: PeerId, request: int, index: int, length: int, now: float) -> list[Effect]:
         """A chunk begins to arrive; exactly one effect says what to do with it."""
@@ -1496,7 +1522,8 @@ class PeerCore:
         before = self.transfer.chunk_bytes_not_received
         out = self.transfer.chunk_stored(peer, request, root, index, length, now)
         self._count("chunk_bytes_not_received", self.transfer.chunk_bytes_not_received - before)
-        return self._of_bytes(out + self.serving.chunk_held(root, index, now), now)
+        self.serving.chunk_held(root, index, now)
+        return self._of_bytes(out, now)
 
     def chunk_bad(
         self, peer: PeerId, request: int, root: bytes, index: int, reason: str, now: float
@@ -1531,6 +1558,16 @@ class PeerCore:
         """A chunk could not be read here."""
         out = self.serving.chunk_unreadable(peer, request, root, index, now)
         return self._settle(out, now)
+
+
+@lru_cache(maxsize=64)  # members have few different abilities
+def _sets_known(abilities: frozenset[str], ours: tuple[str, ...]) -> list[str]:
+    """Return the sets of our kinds that such a member knows, though not every version does."""
+    known = kinds_of(abilities)
+    joined = JOINED.values() if TOKENS in abilities else ()
+    kinds = [kind for kind in ours if kind in known]
+    folders = map(folders_of, kinds) if FOLDERS in abilities else ()
+    return [*joined, *(kind for kind in kinds if kind not in FIRST_KINDS), *folders]
 
 
 def _why_ended(proof: "NodeCertificate") -> str:

@@ -197,9 +197,11 @@ class DownloadSettings:
     very_late: Seconds = 2.0  # and how long until it is asked for many
     swarm_chunks: Number = 4  # below this size looking for partial holders costs more than it brings
     # Below this size only known holders hear of a pull at first: 16 chunks are mostly here before it helps
-    # that all who are linked know of it, and that is two words to each of them for every pull.
+    # that neighbours know of it.
     swarm_at_once: Number = 32
-    swarm_after: Pause = 1.0  # seconds after which all hear of such a pull too
+    swarm_after: Pause = 1.0  # seconds after which neighbours hear of such a pull too
+    # Of those who pull the same so many hear of a pull, and tell what they get; more where that brings more.
+    neighbours: Count = 6
     new_links: Count = 4  # holders to dial at once for one pull
     look_interval: Seconds = 5.0  # how often to look for more holders
     retry: Seconds = 5.0  # first retry after our own disk refused; doubles
@@ -218,10 +220,6 @@ class UploadSettings:
     ahead_least: Count = 2  # chunks
     ahead_most: Bytes = 16 * 2**20
     progress_interval: Seconds = 0.02  # verified chunks are told at once, but no more often than this
-    # Of those who pull the same so many hear it then, and the others what has come together: in the
-    # story `broadcast` 4 make the last copy 4 % later, and 8 cost half as many messages more.
-    neighbours: Count = 6
-    progress_to_others: Seconds = 1.0
     interests: Count = 4096  # roots one peer may be interested in
     # A guess: manifests are a two-thousandth of what they describe, so nobody honest needs more.
     page_bytes_per_second: Rate = 32 * 2**20  # to one peer; beyond it hears "busy"

@@ -151,12 +151,13 @@ class Unlimited:
 class _Line:
     """An uplink or a downlink: what waits is served at `rate`, control before the rest."""
 
-    __slots__ = ("busy", "control", "own", "owner", "rate", "rest")
+    __slots__ = ("busy", "control", "free_at", "own", "owner", "rate", "rest")
 
     def __init__(self, owner: int, rate: float | None) -> None:
         self.owner = owner
         self.rate = rate
         self.busy = False  # Something is being sent; an event comes when it has left.
+        self.free_at = 0.0  # of an uplink; no event comes while nothing waits
         self.control: deque[tuple[Any, ...]] = deque()
         self.rest: deque[Any] = deque()  # up: streams whose turn it is; down: pieces that have come
         self.own = (self,)  # as the arguments of an event
@@ -179,7 +180,7 @@ class _Waiting:
 class Pieces:
     """Uplinks and downlinks as queues of pieces, control first, bodies taking turns.
 
-    Most events of a world in which much is moved happen here, three for each piece: it leaves,
+    Most events of a world in which much is moved happen here, up to three for each piece: it leaves,
     it lands, it is through the downlink. So this is written out more than it would be elsewhere.
     """
 
@@ -255,7 +256,11 @@ class Pieces:
         kernel, control, turns, rate = self._kernel, line.control, line.rest, line.rate
         line.busy = False
         now = kernel.now
-        while True:
+        while control or turns:
+            if now < line.free_at:
+                line.busy = True
+                kernel.queue(line.free_at, line.owner, ANY_BOOT, self._served, line.own)
+                return
             if control:
                 target, size, delay, action, item = control.popleft()
                 self._sent[line.owner] += size
@@ -265,7 +270,7 @@ class Pieces:
                 elif not action.closed:
                     arrives = action.clear_at(leaves)
                     self._fly(arrives, target, size, True, action.arrive, (item, size, True, True))
-            elif turns:
+            else:
                 stream = turns.popleft()
                 waiting = self._waiting.get(stream)
                 if waiting is None:
@@ -274,12 +279,7 @@ class Pieces:
                 if not waiting.bodies:
                     continue
                 leaves = self._send_piece(line, stream, waiting, now)
-            else:
-                return
-            if rate is not None:
-                line.busy = True
-                kernel.queue(leaves, line.owner, ANY_BOOT, self._served, line.own)
-                return
+            line.free_at = leaves
 
     def _send_piece(self, line: _Line, stream: Stream, waiting: _Waiting, now: float) -> float:
         """Let the next piece of a stream leave; return when it has left."""

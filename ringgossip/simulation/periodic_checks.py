@@ -30,8 +30,6 @@ from ringgossip.simulation.peer_spec import PeerSpec
 from ringgossip.simulation.world import World
 from ringgossip.wire.messages import GetChunks
 
-# --- every table of a peer, found by its attributes -----------------------------------------------
-
 # --- every table of a peer ------------------------------------------------------------------------
 #
 # Found by inspection, so that a new one cannot be forgotten: every dict, list, deque or set that can be
@@ -198,7 +196,7 @@ _COUNTED: tuple[tuple[str, Size, Limit], ...] = (
     ("records awaiting a certificate", lambda core: core.admission._awaiting_count, lambda core: 4096),
     (
         "chunks waiting to be given",
-        lambda core: sum([len(asker.queue) for asker in core.serving._askers.values()]),
+        lambda core: sum([len(asker.queue) for asker in core.serving._waiting.values()]),
         lambda core: core._settings.upload.total_queue,
     ),
     (
@@ -226,7 +224,9 @@ MOST_INSIDE = {
     "transfer._pulls[].asked": 4096, "transfer._keys[].asked": 4096,
     "transfer.scheduler.sources[].asks": 1024, "transfer.scheduler.sources[].cancelled": 64,
     "serving._askers[].queue": 8192, "serving._askers[].granted": 1024,
-    "serving._referrals._spreads[].given": 4096, "serving._referrals._spreads[].referred": 4096,
+    "serving._waiting[].queue": 8192, "serving._waiting[].granted": 1024,
+    "transfer.scheduler.engaged[].asks": 1024, "transfer.scheduler.engaged[].cancelled": 64,
+    "serving._referrals._spreads[].given": 4096,
 }  # fmt: skip
 # What follows from who is there and what exists: so much for each, and a few besides.
 _FOR_EACH = 4

@@ -379,6 +379,8 @@ class GetChunks(Message):
     `priority` is the place of a word among `config.settings.PRIORITIES`. With `compressed` a body may be
     a zstd frame: it is one if it is shorter than its chunk. Its dictionary may be the chunk that the asker
     has in that place of an older version: `bases` has the hash of each, zeros for none.
+
+    `referred`: how often this holder has sent the asker to others for this content, who brought too little.
     """
 
     request: Request
@@ -387,6 +389,7 @@ class GetChunks(Message):
     priority: Annotated[int, Whole(4)] = 2
     compressed: bool = False
     bases: Bases = b""
+    referred: Annotated[int, Whole(2)] = 0
 
     def base_of(self, index: int) -> bytes:
         """Return the hash of the older chunk that the asker has in that place, empty for none."""

@@ -11,7 +11,7 @@ from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.settings import UploadSettings
 from ringgossip.protocol.upload.serving import Serving
 from ringgossip.simulation import PeerSpec, World
-from ringgossip.wire.messages import GetChunks, NoChunks
+from ringgossip.wire.messages import GetChunks, Interest, NoChunks
 
 ON = LinkId(1)
 PEERS = [peer(number) for number in range(1, 12)]
@@ -29,9 +29,11 @@ def holder(content: Manifest) -> Serving:
     return machine
 
 
-def ask(machine: Serving, who: PeerId, root: bytes, now: float, *indices: int) -> tuple[int, list[PeerId]]:
+def ask(
+    machine: Serving, who: PeerId, root: bytes, now: float, *indices: int, referred: int = 0
+) -> tuple[int, list[PeerId]]:
     """Ask for chunks; return how many came before a refusal, and who is to be asked instead."""
-    out: Out = machine.receive(GetChunks(1, root, indices or (0,)), who, ON, now)
+    out: Out = machine.receive(GetChunks(1, root, indices or (0,), referred=referred), who, ON, now)
     given = 0
     while sends := [effect for effect in out if isinstance(effect, SendChunk)]:
         given += len(sends)
@@ -54,7 +56,8 @@ def test_a_chunk_leaves_twice_and_those_who_have_it_pass_it_on_as_a_tree() -> No
 def test_who_comes_back_is_sent_to_those_who_have_it_and_then_given_the_chunk() -> None:
     content = manifest_of(1, chunk=LARGE)
     machine = holder(content)
-    told = [ask(machine, PEERS[place], content.root, float(place)) for place in (0, 1, 2, 2, 2)]
+    turns = [(0, 0), (1, 0), (2, 0), (2, 1), (2, 2)]
+    told = [ask(machine, PEERS[who], content.root, float(who), referred=times) for who, times in turns]
     assert [given for given, _ in told] == [1, 1, 0, 0, 1]
     assert told[3][1] == [PEERS[0], PEERS[1]]
 
@@ -84,3 +87,41 @@ def test_the_first_gives_two_copies_of_something_short_and_all_have_it() -> None
         first = world.nodes[0].core
         assert first is not None
         assert 1.0 <= first.counters["chunk_bytes_sent"] / size <= 2.5
+
+
+def test_one_referral_names_all_that_has_left_twice():
+    content = manifest_of(40, chunk=LARGE)
+    machine = holder(content)
+    for who in PEERS[:2]:
+        assert ask(machine, who, content.root, 0.0, 3, 5, 7)[0] == 3
+    [answer] = machine.receive(GetChunks(1, content.root, (5,)), PEERS[2], ON, 0.0)
+    assert sorted(answer.message.indices) == [3, 5, 7]
+
+
+def spread(specs, size):
+    """Return the world in which all have a model of the first, and the seconds that took."""
+    world = World(specs, seed=1, carrier="fluid")
+    world.start()
+    world.run(12.0)
+    world.publish(0, "models", "best.pth", size=size)
+    return world, world.settle(300.0)
+
+
+def test_a_fast_first_one_gives_two_copies_and_each_talks_with_a_few(monkeypatch):
+    told, receive = [], Serving.receive
+    monkeypatch.setattr(Serving, "receive", lambda *given: told.append(given[1]) or receive(*given))
+    specs = [PeerSpec(f"peer-{i}", up=30e6 if i else 500e6) for i in range(30)]
+    world, seconds = spread(specs, 40_000_000)
+    assert seconds < 3.0
+    assert world.nodes[0].core.counters["chunk_bytes_sent"] <= 2 * 40_000_000
+    assert sum(type(message) is Interest and message.wanted for message in told) < 29 * 10
+
+
+def test_nobody_waits_for_minutes_because_the_two_copies_lie_behind_thin_uplinks():
+    specs = [PeerSpec(f"peer-{i}", up=200e3 if i else 100e6) for i in range(6)]
+    assert spread(specs, 60_000_000)[1] < 30.0  # through the others alone: 180 s
+
+
+def test_who_reaches_nobody_but_the_first_gets_it_from_there():
+    specs = [PeerSpec(f"peer-{i}", up=100e6, accepts=not i) for i in range(6)]
+    assert spread(specs, 40_000_000)[1] < 4.0

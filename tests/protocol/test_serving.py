@@ -240,8 +240,10 @@ def test_nobody_is_told_of_progress_who_did_not_ask() -> None:
     for one in (A, B):
         machine.link_opened(one, 0.0)
     hear(machine, A, Interest(RECORD.root, True))
-    assert machine.chunk_held(RECORD.root, 4, 0.0) == [Send(A, HaveMore(RECORD.root, (4,)), LINK)]
-    assert machine.chunk_held(RECORD.root, 9, 0.01) == machine.chunk_held(RECORD.root, 7, 0.015) == []
+    machine.chunk_held(RECORD.root, 4, 0.0)
+    assert machine.wake(0.0) == [Send(A, HaveMore(RECORD.root, (4,)), LINK)]
+    machine.chunk_held(RECORD.root, 9, 0.01)
+    machine.chunk_held(RECORD.root, 7, 0.015)
     assert machine.next_wakeup() == 0.02, "at once, but no more often than once in 20 ms"
     assert machine.wake(0.02) == [Send(A, HaveMore(RECORD.root, (9, 7)), LINK)]
     assert machine.next_wakeup() == NEVER

@@ -123,7 +123,8 @@ def test_the_rarest_chunk_is_asked_for_first() -> None:
     for one, chunks in ((A, common), (B, 2**40 - 1)):
         puller.link(one)
         # Too busy to be asked while the others tell what they have.
-        puller.transfer.scheduler.sources[one].busy_until = 1.0
+        scheduler = puller.transfer.scheduler
+        scheduler.engaged.setdefault(one, scheduler.sources[one]).busy_until = 1.0
         puller.hear(one, Have(record.root, 1, 0, chunks.to_bytes(5, "little")))
     puller.wake(1.0)
     assert puller.asked_of(B)[0] == 17
@@ -426,7 +427,9 @@ def test_partial_holders_tell_what_they_have_and_are_asked_for_no_more() -> None
     assert puller.pull.holders[B] == 0b1000000111
 
 
-def test_a_short_pull_is_told_to_its_holders_and_only_if_it_lasts_to_all_who_hear_of_its_end_too() -> None:
+def test_a_short_pull_is_told_to_its_holders_and_only_if_it_lasts_to_neighbours_who_hear_of_its_end_too() -> (
+    None
+):
     puller = Puller()
     short = manifest_of(16)
     record = puller.origin.record(short)
@@ -443,9 +446,9 @@ def test_a_short_pull_is_told_to_its_holders_and_only_if_it_lasts_to_all_who_hea
     puller.link(C)
     assert told(True) == [A]
     puller.wake(1.1)
-    assert told(True) == [A, B, C]
+    assert sorted(told(True)) == [A, B, C]
     puller.link(peer(4))
-    assert told(True) == [A, B, C, peer(4)]
+    assert sorted(told(True)) == [A, B, C, peer(4)]
     puller.see(puller.transfer.link_broken(B, puller.now))
     deliver_all(puller, record)
     assert told(False) == [A, C, peer(4)]

@@ -126,32 +126,32 @@ class RetryBackoff:
         self._first = first
         self._longest = longest
         self._rng = rng
-        self._waiting: dict[ArtifactKey, tuple[float, Record, str]] = {}
+        self.waiting: dict[ArtifactKey, tuple[float, Record, str]] = {}
         self._tries: dict[ArtifactKey, int] = {}
         self._before = dict(tries)  # what was refused before this peer started
 
     def __len__(self) -> int:
-        return len(self._waiting)
+        return len(self.waiting)
 
     def __contains__(self, key: ArtifactKey) -> bool:
-        return key in self._waiting
+        return key in self.waiting
 
     def get(self, key: ArtifactKey) -> Record | None:
         """Return the version that waits."""
-        found = self._waiting.get(key)
+        found = self.waiting.get(key)
         return None if found is None else found[1]
 
     def records(self) -> list[Record]:
         """Return all versions that wait."""
-        return [record for _, record, _ in self._waiting.values()]
+        return [record for _, record, _ in self.waiting.values()]
 
     def listed(self) -> list[tuple[float, Record, str]]:
         """Return when each is tried again, the version, and why it was refused."""
-        return list(self._waiting.values())
+        return list(self.waiting.values())
 
     def refusal(self, key: ArtifactKey) -> tuple[float, str] | None:
         """Return when an artifact is tried again, and why it was refused; None: it does not wait here."""
-        found = self._waiting.get(key)
+        found = self.waiting.get(key)
         return None if found is None else (found[0], found[2])
 
     def tries(self, key: ArtifactKey) -> int:
@@ -165,7 +165,7 @@ class RetryBackoff:
         """It was refused: later each time."""
         key = record.key
         tries = self._tries[key] = self._tries.get(key, 0) + 1
-        self._waiting[key] = (now + self._pause(tries) * (0.75 + 0.5 * self._rng.random()), record, reason)
+        self.waiting[key] = (now + self._pause(tries) * (0.75 + 0.5 * self._rng.random()), record, reason)
         return [Remember(key, TRIES, tries)]
 
     def park_again(self, record: Record, now: float) -> bool:
@@ -174,32 +174,32 @@ class RetryBackoff:
         if tries:
             self._tries[record.key] = tries
             due = now + self._pause(tries) * (0.5 + 0.5 * self._rng.random())
-            self._waiting[record.key] = (due, record, "our disk refused it before this peer started")
+            self.waiting[record.key] = (due, record, "our disk refused it before this peer started")
         return tries > 0
 
     def leave(self, key: ArtifactKey) -> None:
         """It need not wait, or is not wanted any more; how often it was refused still counts."""
-        self._waiting.pop(key, None)
+        self.waiting.pop(key, None)
         before = self._before.pop(key, 0)
         if before:
             self._tries[key] = before
 
     def over(self, key: ArtifactKey) -> Out:
         """It is here, or never will be."""
-        self._waiting.pop(key, None)
+        self.waiting.pop(key, None)
         return [Remember(key, TRIES, 0)] if self._tries.pop(key, 0) + self._before.pop(key, 0) else []
 
     def take(self, due: float = NEVER, fitting: int | None = None) -> list[Record]:
         """Return, and let go of, what is due by then and not larger than `fitting` bytes."""
         found = [
             record
-            for when, record, _ in self._waiting.values()
+            for when, record, _ in self.waiting.values()
             if when <= due and (fitting is None or record.size <= fitting)
         ]
         for record in found:
-            del self._waiting[record.key]
+            del self.waiting[record.key]
         return found
 
     def next_wakeup(self) -> float:
         """Return when the next one is due."""
-        return min(when for when, _, _ in self._waiting.values()) if self._waiting else NEVER
+        return min(when for when, _, _ in self.waiting.values()) if self.waiting else NEVER

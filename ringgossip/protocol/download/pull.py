@@ -33,6 +33,16 @@ class Phase(Enum):
 ASKING = (Phase.MANIFEST, Phase.PULLING)  # something is asked of holders
 
 
+@dataclass(slots=True)
+class Referral:
+    """A holder has sent us to others."""
+
+    others: Sequence[PeerId] = ()
+    until: float = NEVER  # when to judge what they have brought; `NEVER`: we went back
+    had: int = 0  # chunks that were here when that time began
+    in_vain: int = 0  # how often we went back
+
+
 @dataclass(slots=True, eq=False)
 class Pull:
     """The state of one transfer. `needed` are chunks that nobody was asked for yet.
@@ -59,8 +69,9 @@ class Pull:
     # ALL, or the chunks it has: until the manifest is proven only whether it has something (0).
     holders: dict[PeerId, int] = field(default_factory=dict)
     told: dict[PeerId, None] | None = None  # peers that know that we are interested; None: nobody need
-    told_all: bool = False  # not known holders alone
-    referred_until: dict[PeerId, float] = field(default_factory=dict)  # holders that sent us to others
+    reach: int = 0  # so many others that may pull it are told, besides known holders
+    expected: Sequence[PeerId] = ()  # others who pull it by the rules, sorted
+    referrals: dict[PeerId, Referral] = field(default_factory=dict)  # by the holders that sent us to others
     newer: Record | None = None
     _share: tuple[int, int, int] = (1, 0, ALL)  # pullers, our place among them, the chunks of that place
     look_at: float = -NEVER  # when to look for more holders
@@ -75,6 +86,7 @@ class Pull:
     usual: float = 0.0  # seconds from a chunk's first byte to its end, smoothed; 0 while unknown
     delay: float = 0.0  # seconds from asking for a chunk to its first byte, smoothed; 0 while unknown
     at_once: SourceLimit = field(default_factory=SourceLimit)  # of those who pull the same
+    root: bytes = field(init=False)  # the content's identity
     count: int = field(init=False)  # of chunks
     partial_holders: int = 0
     _neighbours: tuple[int, dict[PeerId, None]] | None = None  # of how many places; made when needed
@@ -83,11 +95,7 @@ class Pull:
 
     def __post_init__(self) -> None:
         self.count = chunk_count(self.record.size, self.record.chunk_size)
-
-    @property
-    def root(self) -> bytes:
-        """The content's identity."""
-        return self.record.root
+        self.root = self.record.root
 
     def length(self, index: int) -> int:
         """Bytes of one chunk."""
@@ -248,7 +256,9 @@ class Pull:
         All who pull the same root divide it by the order of their ids, so that
         different chunks leave the seed first although nobody speaks of it.
         """
-        pullers = sorted(peer for peer, holding in self.holders.items() if holding != ALL)
+        pullers = self.expected
+        if len(pullers) < self.partial_holders:
+            pullers = sorted(peer for peer, holding in self.holders.items() if holding != ALL)
         count, place = len(pullers) + 1, bisect(pullers, me)
         if self._share[:2] != (count, place):
             self._share = (count, place, every(self.count, count, place))

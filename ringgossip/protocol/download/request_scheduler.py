@@ -31,6 +31,7 @@ from ringgossip.protocol.download.chunk_picker import pick, without
 from ringgossip.protocol.download.pull import ALL, ASKING, Phase, Pull
 from ringgossip.protocol.download.source_limit import FEW
 from ringgossip.protocol.download.sources import Ask, Source
+from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.rate_limits import LATE, TokenBucket
 from ringgossip.protocol.settings import DownloadSettings
@@ -43,7 +44,7 @@ _WASTE = 0.04  # of what comes may come in vain; busy peers hear too late what i
 _MUCH_TWICE = 0.1  # of what comes: then nobody is asked again while all take long
 _MERCY = -1  # goes before every rank
 _MOST_STRUCK = 4096  # peers that sent wrong chunks and are not linked now
-_outstanding = attrgetter("outstanding")
+_outstanding, _rank = attrgetter("outstanding"), attrgetter("rank")
 
 
 class RequestScheduler:
@@ -59,10 +60,12 @@ class RequestScheduler:
         rng: Draw,
         now: float,
         pulls: Mapping[bytes, Pull],
+        lag: Lag,
     ) -> None:
         """`pulls` are those under way, by root; their owner adds and removes them."""
         self._settings = settings
         self._me = me
+        self._lag = lag
         self._rng = rng
         self._rules = rules
         self._breakers = breakers
@@ -72,6 +75,8 @@ class RequestScheduler:
         self._bucket = TokenBucket(rules.settings.bandwidth.receive_bytes_per_second, now, LATE)
         self._fairness = DownloadFairness()
         self.sources: dict[PeerId, Source] = {}
+        # Among them all that owe us something or said that they are busy: few of a large cluster.
+        self.engaged: dict[PeerId, Source] = {}
         self._strikes: dict[PeerId, int] = {}  # of peers that are not linked now
         self._limits: dict[ArtifactKey, TokenBucket] = {}  # what a user said of single artifacts
         self._request = 0
@@ -92,6 +97,7 @@ class RequestScheduler:
     def link_broken(self, peer: PeerId) -> Source | None:
         """It can no longer be asked; return what was known of it. What it was asked for goes to others."""
         source = self.sources.pop(peer, None)
+        self.engaged.pop(peer, None)
         if source is None:
             return None
         if source.strikes:
@@ -118,7 +124,7 @@ class RequestScheduler:
     def cancel(self, root: bytes) -> Out:
         """Nobody need send chunks of this root any more."""
         out: Out = []
-        for source in self.sources.values():
+        for source in self.engaged.values():
             for ask in list(source.asks.values()):
                 if ask.root == root and ask.waiting and not ask.pages:
                     out.append(Send(source.peer, CancelChunks(ask.request, tuple(ask.waiting)), LINK))
@@ -126,9 +132,10 @@ class RequestScheduler:
 
     def forget(self, root: bytes) -> None:
         """This root is no longer pulled."""
-        for source in self.sources.values():
+        for source in self.engaged.values():
             for ask in [ask for ask in source.asks.values() if ask.root == root]:
                 source.forget(ask)
+        self.engaged = {peer: source for peer, source in self.engaged.items() if not source.is_idle()}
 
     # --- asking ---------------------------------------------------------------------------
 
@@ -163,11 +170,11 @@ class RequestScheduler:
 
     def outstanding(self) -> int:
         """Return the bytes asked for and not yet stored."""
-        return sum(map(_outstanding, self.sources.values()))
+        return sum(map(_outstanding, self.engaged.values()))
 
     def _in_turn(self, now: float) -> list[Pull]:
         """Return the pulls, the most urgent first; once a second one that is overtaken all the time."""
-        pulls = sorted(self._pulls.values(), key=lambda pull: pull.rank)
+        pulls = sorted(self._pulls.values(), key=_rank)
         if now >= self._mercy_at and pulls and pulls[-1].rank > pulls[0].rank:
             waiting = [pull for pull in pulls if pull.phase is Phase.PULLING and pull.needed]
             last = min(waiting, key=lambda pull: pull.asked_last, default=pulls[0])
@@ -188,14 +195,13 @@ class RequestScheduler:
             return out
         self._owed = self.outstanding()
         pulls = self._in_turn(now)
-        ready = [source for source in self.sources.values() if self._is_ready(source, now)]
+        # Of many members, few have something of what is pulled now.
+        holders = {peer: None for pull in pulls if pull.phase in ASKING for peer in pull.holders}
+        ready = [source for peer in holders if self._is_ready(source := self.sources[peer], now)]
         # Random order, or the first link of every peer would do most of the work.
         if len(ready) > 1:
             turn = self._rng.getrandbits(16) % len(ready)
             ready = ready[turn:] + ready[:turn]
-        # Of many members, few have something of what is pulled now.
-        holders = set[PeerId]().union(*(pull.holders for pull in pulls if pull.phase in ASKING))
-        ready = [source for source in ready if source.peer in holders]
         if thin:
             return self._fill_thin(ready, pulls, now)
         ready.sort(key=lambda source: source.rank(now))
@@ -260,6 +266,7 @@ class RequestScheduler:
 
     def _note_asked(self, source: Source, now: float) -> None:
         """If its breaker is half open, that was the one trial."""
+        self.engaged[source.peer] = source
         self._breakers.tried(source.peer, BY_ASKING, now)
         source.held_until = self._breakers.held_until(source.peer, BY_ASKING, now)
 
@@ -306,10 +313,14 @@ class RequestScheduler:
         """Return chunks to ask of this source, which nobody else owes us (or for too long)."""
         settings = self._settings
         candidates = pull.needed if holding == ALL else pull.needed & holding
-        if not candidates and source.outstanding:
+        if not candidates and (source.outstanding or not pull.asked):
             return []
         chunk_size = pull.record.chunk_size
-        window = source.window(chunk_size, settings.window_seconds, settings.largest_window)
+        slack = self._lag.slack
+        window = source.window(chunk_size, settings.window_seconds + slack, settings.largest_window)
+        if slack and pull.partial_holders and holding != ALL:
+            # Its rate says how seldom it had something new: ask at once for all that it has told of.
+            window = max(window, int(settings.largest_window * slack))
         if source.outstanding >= window and self._owed_first(source, pull) >= window:
             return []
         at_work = 0 if holding == ALL or source.outstanding else self._at_work(pull, now)
@@ -403,9 +414,9 @@ class RequestScheduler:
             # bulk connection we hear that it has begun when it is whole.
             queued = 2 * pull.delay + pull.usual
             if pull.bytes_twice <= _MUCH_TWICE * pull.bytes_received:
-                queued = min(queued, settings.very_late)
-            queued = max(pause, queued)
-            found = look_for_late(pull, self.sources.values(), now, queued, patience, settings.asked_of)
+                queued = min(queued, settings.very_late if pull.bytes_twice else settings.second_ask)
+            queued = max(pause, queued) + 2 * self._lag.patience
+            found = look_for_late(pull, self.engaged.values(), now, queued, patience, settings.asked_of)
             self._found_late[pull.root] = found
         # Nothing else becomes late before then, but what is asked for or heard of from now on (`_look_by`).
         self._look_at = min(self._look_at, max(now + pause, found.due))
@@ -421,7 +432,7 @@ class RequestScheduler:
 
     def _pause(self, pull: Pull) -> float:
         """Return how many seconds lie between two looks at idle sources."""
-        return min(1.0, max(self._settings.look_again, 0.25 * pull.usual))
+        return min(1.0, max(self._settings.look_again, self._lag.slack, 0.25 * pull.usual))
 
     def look_soon(self, pull: Pull, now: float) -> None:
         """Somebody has more of this pull: idle sources are looked at after the usual pause."""
@@ -439,7 +450,7 @@ class RequestScheduler:
         Late is what takes longer than others do: if all are slow, our own line is, and asking again fills it.
         Source: hedged requests, Dean and Barroso 2013, "The tail at scale".
         """
-        return max(least, 2 * (pull.usual or self._settings.very_late))
+        return max(least, 2 * (pull.usual or self._settings.very_late)) + self._lag.patience
 
     def _send_ask(self, source: Source, pull: Pull, indices: list[int], now: float) -> Out:
         self._request = self._request % (2**32 - 1) + 1
@@ -460,7 +471,8 @@ class RequestScheduler:
         self.charge(source, pull.root, amount, now)
         word = PRIORITIES.index(priority)
         bases = pull.bases(indices) if compressed else b""
-        wanted = GetChunks(self._request, pull.root, tuple(indices), word, compressed, bases)
+        referred = pull.referrals[source.peer].in_vain if source.peer in pull.referrals else 0
+        wanted = GetChunks(self._request, pull.root, tuple(indices), word, compressed, bases, referred)
         return [Send(source.peer, wanted, LINK)]
 
     def _ask_pages(self, source: Source, pull: Pull, holding: int, now: float) -> Out:
@@ -495,7 +507,7 @@ class RequestScheduler:
     def cancel_others(self, root: bytes, index: int) -> Out:
         """This chunk is here: whoever else was asked for it, or the same peer again, need not send it."""
         out: Out = []
-        for source in self.sources.values():
+        for source in self.engaged.values():
             for ask in list(source.asks.values()):
                 if ask.root != root or ask.pages:
                     continue
@@ -513,7 +525,7 @@ class RequestScheduler:
         out: Out = []
         if pull.asked.get(index, 0) < 2:
             return out
-        for other in self.sources.values():
+        for other in self.engaged.values():
             for theirs in list(other.asks.values()):
                 if theirs is ask or theirs.root != ask.root or theirs.pages or index in theirs.begun:
                     continue

@@ -1,7 +1,9 @@
 """The linked peers that we download from, what each still owes us, and how more of them are found.
 
-Who knows that we pull something tells us what it has and gets; peers that pull
-the same as we do are found so too. Holders without a link are linked, a few at a time.
+Who knows that we pull something tells us what it has and gets. Besides its known holders only a few
+*neighbours* are told, the same for every content (`protocol/neighbours.py`): what a chunk costs in messages
+and connections then does not grow with the cluster. More are told when nothing comes, and where lines are so
+slow that messages cost nothing beside chunks. Holders without a link are linked, a few at a time.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -10,7 +12,10 @@ from dataclasses import dataclass, field
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import LINK, NEVER, Draw, Effect, NeedLink, Notice, Send
-from ringgossip.protocol.download.pull import ALL, ASKING, Pull
+from ringgossip.protocol.download.pull import ALL, ASKING, Pull, Referral
+from ringgossip.protocol.download.source_limit import FEW
+from ringgossip.protocol.lag import Lag
+from ringgossip.protocol.neighbours import nearest
 from ringgossip.protocol.rate_limits import TokenBucket
 from ringgossip.protocol.settings import DownloadSettings
 from ringgossip.wire.messages import Interest
@@ -19,6 +24,8 @@ RATE_SAMPLE = 0.1  # seconds; shorter samples measure the scheduler, not the lin
 FIRST_DOUBT = 5.0  # seconds; doubles with each wrong chunk
 LONGEST_DOUBT = 300.0
 _REFERRED = 3.0  # seconds for which only others are asked for chunks that a holder gave to them
+_REFERRED_BLINDLY = 1.0  # the same if we have a link with none of them
+_REFERRED_ROUNDS = 7  # if the rest would take longer than so many such times, we go back
 _MOST_CANCELLED = 64  # more than are ever under way on one link
 FORGIVEN_AFTER = 256  # good chunks that make up for a wrong one: a disk may err once
 
@@ -147,6 +154,10 @@ class Source:
         if len(self.cancelled) > _MOST_CANCELLED:
             del self.cancelled[next(iter(self.cancelled))]
 
+    def is_idle(self) -> bool:
+        """Tell whether nothing is expected from it, and no pause of its own has to end."""
+        return not self.asks and self.busy_until == self.spent_until == -NEVER
+
     def stalled_at(self, timeout: float) -> float:
         """Return when this source counts as silent; `NEVER` while nothing is expected from it."""
         return self.last_progress + timeout if self.chunks else NEVER
@@ -173,44 +184,102 @@ class HolderSearch:
     def __init__(
         self,
         settings: DownloadSettings,
+        me: PeerId,
         rng: Draw,
         holders: Callable[[Record], Iterable[PeerId]],
+        pullers: Callable[[Record], Iterable[PeerId]],
         sources: Mapping[PeerId, Source],
+        lag: Lag,
     ) -> None:
+        """`pullers` names peers that are expected to pull a record too."""
+        self._me = me
+        self._pullers = pullers
+        self._lag = lag
         self._settings = settings
         self._rng = rng
         self._holders = holders
         self._sources = sources
 
     def tell(self, pull: Pull) -> Out:
-        """Tell linked peers that we pull this: all, or those who hold it."""
+        """Tell linked peers that we pull this: those who hold it, and neighbours."""
         settings = self._settings
         if pull.count < settings.swarm_chunks:
             return []
         if pull.told is None:
-            pull.told, pull.told_all = {}, pull.count >= settings.swarm_at_once
-            holders = dict.fromkeys(self._holders(pull.record))
-            return self._say(pull, [peer for peer in self._sources if pull.told_all or peer in holders])
+            pull.told = {}
+            out = self._say(pull, [peer for peer in self._holders(pull.record) if peer in self._sources])
+            return out + self._reach(pull, settings.neighbours if pull.count >= settings.swarm_at_once else 0)
         # The second time, when the manifest is proven, only those that have a part.
         return self._say(pull, [peer for peer in pull.told if pull.holders.get(peer) == 0])
+
+    def _reach(self, pull: Pull, count: int) -> Out:
+        """Tell so many neighbours: first of those who are expected to pull it, then of any who are linked."""
+        told, sources = pull.told, self._sources
+        if told is None or count <= pull.reach:
+            return []
+        pull.reach = count
+        pull.expected = pull.expected or sorted(set(self._pullers(pull.record)) - {self._me})
+        expected = {peer: None for peer in pull.expected if peer in sources}
+        peers = nearest(self._me, expected, count)
+        peers += nearest(self._me, [peer for peer in sources if peer not in expected], count - len(peers))
+        return self._tell_new(pull, peers)
+
+    def _needed_reach(self, pull: Pull, now: float) -> int:
+        """Return how many neighbours a pull needs: more where few bring too little."""
+        settings = self._settings
+        if self._is_starved(pull, now) or pull.usual >= settings.second_ask + self._lag.patience:
+            return max(settings.neighbours, min(2 * pull.reach, len(self._sources)))
+        return settings.neighbours * pull.at_once.places // FEW
+
+    def _is_starved(self, pull: Pull, now: float) -> bool:
+        return now >= pull.last_progress + self._settings.swarm_after + self._lag.patience
+
+    def is_welcome(self, pull: Pull, peer: PeerId) -> bool:
+        """Tell whether one more whole holder is of use: not while enough neighbours give what we need."""
+        known = peer in pull.holders or peer in (pull.told or ())
+        return known or not pull.reach or len(pull.holders) <= pull.reach
 
     def _say(self, pull: Pull, peers: list[PeerId]) -> Out:
         assert pull.told is not None
         pull.told.update(dict.fromkeys(peers))
         return [Send(peer, Interest(pull.root, True), LINK) for peer in peers]
 
-    def ask_others(
-        self, pull: Pull, giver: PeerId, peers: list[PeerId], indices: tuple[int, ...], now: float
-    ) -> Out:
-        """These have some chunks, or get them now, as a holder says, which gives them if nothing comes."""
-        pull.referred_until[giver] = now + _REFERRED
-        pull.look_at = min(pull.look_at, now + _REFERRED)
-        told = {} if pull.told is None else pull.told
-        pull.told = told
-        if pull.told_all:  # it may be long until we hear of each chunk that they have
-            for peer in peers:
-                pull.add_to_holder(peer, indices)
-        return self._say(pull, [peer for peer in peers if peer not in told])
+    def ask_others(self, pull: Pull, giver: PeerId, peers: list[PeerId], now: float) -> Out:
+        """These have some chunks, or get them now, as a holder says, which gives them if too little comes."""
+        referral = pull.referrals.setdefault(giver, Referral())
+        referral.others = peers
+        if referral.until == NEVER:
+            self._wait_for_others(pull, referral, now)
+        if pull.told is None:
+            pull.told = {}
+        # Neighbours will have them soon; a link that is used for one chunk costs more than the chunk.
+        return [] if pull.count >= self._settings.swarm_at_once else self._tell_new(pull, peers)
+
+    def _tell_new(self, pull: Pull, peers: Iterable[PeerId]) -> Out:
+        told = pull.told or {}
+        return self._say(pull, [peer for peer in peers if peer in self._sources and peer not in told])
+
+    def _wait_for_others(self, pull: Pull, referral: Referral, now: float) -> None:
+        linked = pull.partial_holders > 1 or any(peer in self._sources for peer in referral.others)
+        referral.until = now + (_REFERRED if linked else _REFERRED_BLINDLY) + self._lag.patience
+        referral.had = len(pull.have)
+        pull.look_at = min(pull.look_at, referral.until)
+
+    def _judge_referrals(self, pull: Pull, now: float) -> Out:
+        """Go back to holders whose others bring too little."""
+        out: Out = []
+        for giver, referral in pull.referrals.items():
+            if now < referral.until:
+                pull.look_at = min(pull.look_at, referral.until)
+                if self._is_starved(pull, now):
+                    out += self._tell_new(pull, referral.others)
+            elif (len(pull.have) - referral.had) * _REFERRED_ROUNDS >= pull.count - len(pull.have):
+                self._wait_for_others(pull, referral, now)
+            else:
+                referral.until, referral.in_vain = NEVER, min(2, referral.in_vain + 1)
+                if giver in pull.holders and giver not in self._holders(pull.record):
+                    out += self._say(pull, [giver])  # It answers with what it has.
+        return out
 
     def tell_end(self, pull: Pull) -> Out:
         """Tell those who know that we pull this that we no longer do."""
@@ -223,20 +292,21 @@ class HolderSearch:
             return []
         out: Out = []
         pull.look_at = now + self._settings.look_interval
-        if pull.told is not None and not pull.told_all:
-            all_at = pull.started_at + self._settings.swarm_after
-            if now >= all_at:
+        if pull.told is not None and pull.reach < len(self._sources):
+            more_at = pull.started_at + self._settings.swarm_after
+            if now >= more_at:
                 # It takes its time: whoever pulls it as well may have chunks for us, and we for them.
-                pull.told_all = True
-                out += self._say(pull, [peer for peer in self._sources if peer not in pull.told])
-            else:
-                pull.look_at = min(pull.look_at, all_at)
+                out += self._reach(pull, self._needed_reach(pull, now))
+                more_at = now + self._settings.swarm_after
+            pull.look_at = min(pull.look_at, more_at)
+        out += self._judge_referrals(pull, now)
         strangers = []
         for peer in self._holders(pull.record):
             source = self._sources.get(peer)
             if source is not None:
-                believed = now >= max(source.doubted_until, pull.referred_until.get(peer, -NEVER))
-                if pull.holders.get(peer) != ALL and believed:
+                referred = peer in pull.referrals and pull.referrals[peer].until < NEVER
+                believed = now >= source.doubted_until and not referred
+                if believed and pull.holders.get(peer) != ALL and self.is_welcome(pull, peer):
                     pull.set_holder(peer, ALL)
             else:
                 strangers.append(peer)

@@ -49,6 +49,7 @@ from ringgossip.protocol.download.download_queue import DownloadQueue, Entry, Re
 from ringgossip.protocol.download.pull import ALL, ASKING, Phase, Pull
 from ringgossip.protocol.download.request_scheduler import RequestScheduler
 from ringgossip.protocol.download.sources import HolderSearch, Source
+from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.policy.eligibility import No
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.rate_limits import TokenBucket
@@ -91,6 +92,7 @@ class Transfer:
         suspected: Callable[[PeerId], bool],
         now: float,
         tries: Mapping[ArtifactKey, int] | None = None,
+        lag: Lag | None = None,
     ) -> None:
         """`holders` names peers known to have all of a record, linked or not.
 
@@ -105,8 +107,11 @@ class Transfer:
         self._name_of = name_of
         self._pulls: dict[bytes, Pull] = {}  # by root
         self._keys: dict[ArtifactKey, Pull] = {}
-        self.scheduler = RequestScheduler(settings, me, rules, breakers, suspected, rng, now, self._pulls)
-        self._search = HolderSearch(settings, rng, holders, self.scheduler.sources)
+        lag = lag or Lag()
+        self.scheduler = RequestScheduler(
+            settings, me, rules, breakers, suspected, rng, now, self._pulls, lag
+        )
+        self._search = HolderSearch(settings, me, rng, holders, rules.pullers, self.scheduler.sources, lag)
         self._kinds = kinds_by_rank()
         self._queued = DownloadQueue(self._kinds, rng)
         self._backoff = RetryBackoff(settings.retry, settings.longest_retry, rng, tries or {})
@@ -208,7 +213,7 @@ class Transfer:
     def _advance(self, now: float) -> Out:
         """Start pulls for which there is a place, then fill the windows."""
         out: Out = []
-        for kind in self._kinds:
+        for kind in self._kinds if self._queued else ():
             postponed: list[Entry] = []
             while self._queued.first_rank(kind) is not None and self._has_place(kind) and len(postponed) < 64:
                 entry = self._queued.take(kind)
@@ -247,6 +252,7 @@ class Transfer:
         self._active[pull.record.kind] -= 1
         self._stalled -= pull.stall_told and self._stalled > 0
         self._inventory.partial.pop(pull.root, None)
+        self._inventory.elsewhere.pop(pull.root, None)
         self.scheduler.forget(pull.root)
 
     def _gives_way(self, pull: Pull, record: Record, now: float) -> bool:
@@ -330,6 +336,7 @@ class Transfer:
         pull.begin(have, copying, now)
         record = pull.record
         self._inventory.partial[root] = (record, pull.have)
+        self._inventory.elsewhere[root] = pull.holders
         missing = pull.count - len(pull.have)
         out: Out = [Tell(TransferStarted(record.key.text, record.sequence, record.size, missing))]
         if not pull.complete:
@@ -417,7 +424,7 @@ class Transfer:
         out: Out = []
         for pull in self._pulls.values():
             holds = peer in self._holders(pull.record)
-            if pull.told is not None and (holds or pull.told_all):
+            if pull.told is not None and (holds or len(pull.told) <= pull.reach):
                 pull.told[peer] = None
                 out.append(Send(peer, Interest(pull.root, True), LINK))
             if holds:
@@ -454,6 +461,8 @@ class Transfer:
             return []
         source = self.scheduler.sources.get(peer)
         if source is not None:
+            if not self._search.is_welcome(pull, peer):
+                return []
             pull.set_holder(peer, ALL)
             return self._has_more(source, pull, now)
         pull.look_at = now
@@ -581,8 +590,8 @@ class Transfer:
         if pull is None:
             return self.scheduler.fill(now)
         pull.remove_from_holder(giver.peer, message.indices)
-        if others := [peer for peer in _ids(message.others) if peer in self.scheduler.sources]:
-            out = self._search.ask_others(pull, giver.peer, others, message.indices, now)
+        if message.others:
+            out = self._search.ask_others(pull, giver.peer, _ids(message.others), now)
             return out + self.scheduler.fill(now)
         # Soon, but not for ever once a second while nobody has it.
         pull.look_at = min(pull.look_at, now + 1.0 + 0.1 * max(0.0, now - pull.last_progress))
@@ -693,7 +702,7 @@ class Transfer:
     def wake(self, now: float) -> Out:
         """Move requests away from silent holders, look for new ones, retry what our disk refused."""
         out: Out = []
-        for source in self.scheduler.sources.values():
+        for source in self.scheduler.engaged.values():
             if now >= source.busy_until:
                 source.busy_until = -NEVER
             if now >= source.spent_until:
@@ -717,12 +726,13 @@ class Transfer:
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
-        due, silence, never = self.scheduler.ask_at, self._settings.silence, -NEVER
-        if self._backoff:
+        due = self.scheduler.ask_at
+        if self._backoff.waiting:
             due = min(due, self._backoff.next_wakeup())
         if not self._pulls:
             return due  # nobody is asked for anything, so nobody can be late with it
-        for source in self.scheduler.sources.values():
+        silence, never = self._settings.silence, -NEVER
+        for source in self.scheduler.engaged.values():
             if source.chunks and source.last_progress + silence < due:
                 due = source.last_progress + silence
             if never < source.busy_until < due:

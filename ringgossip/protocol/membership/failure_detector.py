@@ -16,6 +16,7 @@ from math import log, log10
 
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.core import DATAGRAM, LINK, NEVER, Draw, LinkId, NeedLink, Out, Send
+from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.membership.gossip import Voice
 from ringgossip.protocol.membership.member_table import Roster, Standing, draw_below
 from ringgossip.protocol.membership.routes import Routes
@@ -31,12 +32,13 @@ _URGENT_GAP = 0.1  # seconds between a probe that is done and one that cannot wa
 class LocalHealth:
     """A score from 0 (well) to `worst`; times are multiplied by `score + 1`."""
 
-    __slots__ = ("_worst", "score")
+    __slots__ = ("_worst", "lag", "score")
 
     def __init__(self, worst: int = 8) -> None:
         """A `worst` of 0 switches local health off."""
         self._worst = worst
         self.score = 0
+        self.lag = Lag()
 
     def note(self, change: int) -> None:
         """Add to the score: +1 a failed probe, a missing nack, a refutation; -1 a probe that succeeded."""
@@ -198,7 +200,9 @@ class Prober:
         return []
 
     def _begin(self, now: float) -> Out:
-        settings, slower = self._settings, self._health.score + 1
+        # A peer that lags would read an answer too late, and its false suspicion makes work for everybody.
+        settings, health = self._settings, self._health
+        slower = 1 + max(health.score, 2 * health.lag.slack / settings.probe_timeout)
         self._started = now
         self._period_ends = now + settings.probe_interval * slower
         key = (self._pop_urgent() if self._urgent else None) or self._roster.next_target(self._rng)

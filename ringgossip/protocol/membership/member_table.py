@@ -22,6 +22,7 @@ from typing import Final
 
 from ringgossip.protocol.core import Draw
 from ringgossip.protocol.membership.cards import Card
+from ringgossip.results import Member
 
 ALIVE: Final = 0
 SUSPECT: Final = 1
@@ -43,12 +44,18 @@ Update = tuple[bytes, int, int, int, bytes]
 class Standing:
     """What is believed about one member. Never changed, so that many views share one."""
 
-    __slots__ = ("card", "incarnation", "state")
+    __slots__ = ("card", "incarnation", "member", "state")
 
     def __init__(self, card: Card, incarnation: int, state: int) -> None:
         self.card = card
         self.incarnation = incarnation
         self.state = state
+        self.member: Member | None = None  # the same for other machines, once one has asked
+
+    def as_member(self, state: int) -> Member:
+        """Return the member in this state."""
+        card = self.card
+        return Member(card.peer, card.name, STATE_NAMES[state], card.boot, self.incarnation, card.facts)
 
     def pack(self, accuser: bytes = NOBODY) -> bytes:
         """Return this as an update for news."""

@@ -32,6 +32,7 @@ from ringgossip.protocol.core import (
     Stop,
     Tell,
 )
+from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.membership.cards import Card, MemberFacts, make_card, read_card
 from ringgossip.protocol.membership.failure_detector import LocalHealth, Prober
 from ringgossip.protocol.membership.gossip import NO_ROOT, PULSE, Gossiper, Voice
@@ -43,7 +44,6 @@ from ringgossip.protocol.membership.member_table import (
     DEAD,
     LEFT,
     NOBODY,
-    STATE_NAMES,
     SUSPECT,
     Roster,
     Standing,
@@ -175,11 +175,16 @@ class Membership:
         """Lifeguard's local health score: 0 is well."""
         return self._health.score
 
+    @property
+    def lag(self) -> Lag:
+        """How late we get to do what is due; whoever wakes us keeps it up to date."""
+        return self._health.lag
+
     def name_of(self, peer: PeerId) -> str:
         """Return a peer's name, or the start of its id."""
-        member = self.member(peer)
-        if member is not None:
-            return member.name
+        standing = self._standing(peer)
+        if standing is not None:
+            return standing.card.name
         certificate = self._certificates(peer)
         return certificate.name if certificate is not None else peer.hex()[:12]
 
@@ -264,8 +269,11 @@ class Membership:
 
     def _as_member(self, standing: Standing) -> Member:
         card = standing.card
-        state = STATE_NAMES[max(standing.state, LEFT if card.key in self._roster.muted else ALIVE)]
-        return Member(card.peer, card.name, state, card.boot, standing.incarnation, card.facts)
+        if card.key in self._roster.muted:
+            return standing.as_member(LEFT)
+        if standing.member is None:
+            standing.member = standing.as_member(standing.state)
+        return standing.member
 
     # --- coming and going ------------------------------------------------------------------
 

@@ -271,6 +271,11 @@ class Rules:
             census = self._alone[set_] = Census(usual.kind, members, usual.copies)
         return census
 
+    def pullers(self, record: Record) -> list[PeerId]:
+        """Return who pulls a version without being asked to."""
+        census = self.census(self.catalog.set_of(record))
+        return [candidate.peer for candidate in census.holders(record.key.hash, record.origin)]
+
     def limit_of(self, peer: PeerId) -> Limit:
         """Return what we may exchange with a peer, each direction."""
         member = self._member(peer)

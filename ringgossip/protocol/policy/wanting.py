@@ -27,6 +27,7 @@ from ringgossip.protocol.policy.weights import holder_worth
 from ringgossip.units import names_text
 
 _MASK = 2**64 - 1
+_MOST_CHOSEN = 256  # artifacts whose holders are remembered
 
 
 @frozen
@@ -110,6 +111,7 @@ class Census:
         eligible = [member for member in order if may_receive(member, kind)]
         self._takers = [member for member in eligible if kind in row_of(member)]
         self._taken = {member.place for member in self._takers}
+        self._chosen: dict[tuple[bytes, str], Sequence[Candidate]] = {}  # every version has the same
         self._spare = [
             (member, holder_worth(member).value) for member in eligible if member.place not in self._taken
         ]
@@ -129,6 +131,13 @@ class Census:
         missing = self.missing(origin)
         if not missing:
             return ()
+        if (key, origin) not in self._chosen:
+            if len(self._chosen) >= _MOST_CHOSEN:
+                self._chosen.clear()
+            self._chosen[key, origin] = self._choose(key, origin, missing)
+        return self._chosen[key, origin]
+
+    def _choose(self, key: bytes, origin: str, missing: int) -> Sequence[Candidate]:
         home = self._by_name.get(origin)
         used = set() if home is None else {home.place}
         ranked = sorted(

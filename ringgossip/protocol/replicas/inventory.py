@@ -10,10 +10,11 @@ games, or fewer games where none is told to be completed) does not replace it:
 the predecessor stays, pinned, under `name@sequence`.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.identity import PeerId
 from ringgossip.protocol.core import NEVER, Drop, Effect, Notice
 from ringgossip.protocol.download.chunk_picker import ChunkSet
 
@@ -27,6 +28,8 @@ class Inventory:
 
     _complete: dict[bytes, list[Record]] = field(default_factory=dict)
     partial: dict[bytes, tuple[Record, ChunkSet]] = field(default_factory=dict)
+    # Of the same roots: the chunks that others are known to have, as bit sets.
+    elsewhere: dict[bytes, Mapping[PeerId, int]] = field(default_factory=dict)
 
     def add(self, record: Record) -> None:
         """A verified, visible copy of this version is here."""

@@ -16,6 +16,7 @@ fifty peers over 20,000 artifacts cost one small object per version.
 
 from collections.abc import Container, Iterable
 from dataclasses import dataclass
+from functools import lru_cache
 
 from ringgossip.content.hashing import hash_bytes
 from ringgossip.content.record import Record
@@ -46,6 +47,7 @@ def version_of(entry: bytes) -> tuple[int, bytes]:
     return int.from_bytes(entry[32:40]), entry[40:]
 
 
+@lru_cache(maxsize=1024)  # every holder of a new version tells of the same entry
 def fingerprint(entry: bytes) -> int:
     """Return what stands for an entry in a digest, which is the exclusive or of all."""
     return int.from_bytes(hash_bytes(entry)[:16])
@@ -195,7 +197,8 @@ class ReplicaMap:
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
-        return min(self._nearest(), self._news_at)
+        due = self._nearest() if self._due is None else self._due
+        return due if due < self._news_at else self._news_at
 
     # --- messages --------------------------------------------------------------------------
 
@@ -362,6 +365,8 @@ class ReplicaMap:
 
 def entries_of(joined: bytes) -> Iterable[bytes]:
     """Return the entries that were joined for a message."""
+    if len(joined) <= ENTRY:
+        return (joined,) if joined else ()
     return (joined[start : start + ENTRY] for start in range(0, len(joined), ENTRY))
 
 

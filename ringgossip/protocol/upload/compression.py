@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from ringgossip.content.manifest import page_changes
+from ringgossip.frozen import frozen
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import SendPages
 from ringgossip.wire.messages import Page
@@ -49,10 +50,8 @@ class Line:
     def moved(self, length: int, seconds: float, now: float) -> None:
         """Bytes left, and the line took so long for them."""
         if now > self._last + _PAUSE:
-            self._bytes, self._seconds = (
-                0,
-                0.0,
-            )  # The kernel has room again, and takes the first ones at once.
+            # The kernel has room again, and takes the first ones at once.
+            self._bytes, self._seconds = 0, 0.0
         self._last = now
         self._bytes += length
         self._seconds += seconds
@@ -62,7 +61,7 @@ class Line:
             self._bytes, self._seconds = 0, 0.0
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class _Granted:
     content: tuple[bytes, bool]
     length: int

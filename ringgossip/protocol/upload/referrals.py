@@ -3,24 +3,29 @@
 A large content spreads by itself, since its pullers hear of each other. What is short is here before
 that helps: everybody asks the one who has it, and forty peers cost it forty copies. So who asks for a
 chunk that left us twice is told whom to ask instead. All who want a single chunk form a tree in which
-each gives it to two; of several chunks everybody exchanges with a few. Who comes back, because nothing
-came of it, is sent to those who have it from us, and the next time given the chunk.
+each gives it to two; of several chunks everybody exchanges with a few. Who comes back and says that too
+little came of it is given the chunk; of a short content it is first sent to those who have it from us.
 
 Nobody is referred for what is so short that talking costs more than sending it.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from itertools import islice
 
+from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.neighbours import nearest
 from ringgossip.protocol.upload.upload_queue import Wanted
 
 COPIES = 2
 _PARTNERS = 4
-_TIMES = 2  # that a peer is referred for one chunk
+_NAMED = 64  # chunks in one referral: more the wire does not allow
+_TIMES = 2  # that a peer is referred for a short content
 _SHORT = 2**18  # bytes
-_FEW_CHUNKS = 32  # from so many on all who pull hear of each other, as `DownloadSettings.swarm_at_once` says
+_FEW_CHUNKS = (
+    32  # from so many on neighbours hear of a pull at once, as `DownloadSettings.swarm_at_once` says
+)
 _MOST_CHUNKS = 4096  # of one content
 _KEPT = 60.0  # seconds after the last question
 _MOST = 64  # contents
@@ -31,9 +36,9 @@ class _Spread:
     """Who has chunks of one content through us."""
 
     at: float
+    seed: bool  # we had all of it before anybody got a chunk from us
     given: dict[int, list[PeerId]] = field(default_factory=dict)  # who got a chunk from us
     pullers: dict[PeerId, None] = field(default_factory=dict)  # these, and who was referred, as they came
-    referred: dict[tuple[PeerId, int], int] = field(default_factory=dict)  # how often, for which chunk
 
 
 class Referrals:
@@ -45,13 +50,13 @@ class Referrals:
         self._linked = linked
         self._spreads: dict[bytes, _Spread] = {}
 
-    def given(self, peer: PeerId, wanted: Wanted, chunks: int, now: float) -> None:
-        """This chunk, of so many, leaves us."""
-        if wanted.length < _SHORT or chunks > _MOST_CHUNKS:
+    def given(self, peer: PeerId, wanted: Wanted, record: Record, complete: bool, now: float) -> None:
+        """This chunk of a record leaves us; `complete`: we have all of its chunks."""
+        if min(record.size, record.chunk_size) < _SHORT or record.size > _MOST_CHUNKS * record.chunk_size:
             return
         spread = self._spreads.pop(wanted.root, None)
         if spread is None or now > spread.at + _KEPT:
-            spread = _Spread(now)
+            spread = _Spread(now, complete)
         spread.at = now
         self._spreads[wanted.root] = spread
         if len(self._spreads) > _MOST:
@@ -61,40 +66,31 @@ class Referrals:
         if peer not in takers:
             takers.append(peer)
 
-    def refer(
-        self, peer: PeerId, wanted: Sequence[Wanted], chunks: int, complete: bool, now: float
-    ) -> tuple[list[Wanted], list[PeerId]]:
-        """Return which of these chunks of one content a peer shall ask others for, and whom.
+    def refer(self, peer: PeerId, wanted: Wanted, chunks: int, now: float) -> tuple[list[int], list[PeerId]]:
+        """Return for which chunks of this content a peer shall ask others, and whom; none: it gets this one.
 
-        If the first is not among them, nothing is: it is this peer's turn to be given that one.
-        `complete`: we have all chunks of this content.
+        Other chunks that have left often enough are named too, or it would ask for one after the other.
         """
-        first = wanted[0]
-        spread = self._spreads.get(first.root)
-        if spread is None or now > spread.at + _KEPT or not self._understands(peer):
+        spread = self._spreads.get(wanted.root)
+        if spread is None or now > spread.at + _KEPT or wanted.drained or (chunks > 1 and not spread.seed):
             return [], []
-        if not self._is_spent(spread, peer, first) or (chunks >= _FEW_CHUNKS and not complete):
+        first, times = wanted.index, wanted.referred
+        if times >= (_TIMES if chunks < _FEW_CHUNKS else 1):
             return [], []
-        while len(spread.referred) > _MOST_CHUNKS - _FEW_CHUNKS:
-            del spread.referred[next(iter(spread.referred))]
-        if chunks >= _FEW_CHUNKS:
-            others = [other for other in spread.given[first.index] if self._linked(other)]
-            spread.referred[peer, first.index] = _TIMES
-            return [first], others[-COPIES:]
-        spent = [each for each in wanted if self._is_spent(spread, peer, each)]
-        again = any((peer, each.index) in spread.referred for each in spent)
-        for each in spent:
-            spread.referred[peer, each.index] = spread.referred.get((peer, each.index), 0) + 1
+        if not self._is_spent(spread, peer, first) or not self._understands(peer):
+            return [], []
+        # Those that left last are the rarest, which it would ask for next.
+        more = (at for at in reversed(spread.given) if at != first and self._is_spent(spread, peer, at))
+        spent = [first, *islice(more, _NAMED - 1)]
         others = [other for other in spread.pullers if other != peer and self._linked(other)]
         spread.pullers[peer] = None
-        if again:
-            return spent, [other for other in spread.given[first.index] if self._linked(other)][:COPIES]
+        if times or chunks >= _FEW_CHUNKS:
+            return spent, [other for other in spread.given[first] if self._linked(other)][:COPIES]
         if chunks == 1:
             return spent, [others[(len(others) - COPIES) // COPIES]]
         return spent, nearest(peer, others, _PARTNERS)
 
-    def _is_spent(self, spread: _Spread, peer: PeerId, wanted: Wanted) -> bool:
-        """Tell whether enough others have a chunk from us, and this peer was not sent to them before."""
-        given = [other for other in spread.given.get(wanted.index, ()) if self._linked(other)]
-        known = peer in given or spread.referred.get((peer, wanted.index), 0) >= _TIMES
-        return len(given) >= COPIES and not known and not wanted.drained
+    def _is_spent(self, spread: _Spread, peer: PeerId, index: int) -> bool:
+        """Tell whether enough others have a chunk from us."""
+        given = spread.given.get(index, ())
+        return len(given) >= COPIES and peer not in given and sum(map(self._linked, given)) >= COPIES

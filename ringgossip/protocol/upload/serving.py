@@ -28,6 +28,7 @@ from ringgossip.protocol.core import (
     SendPages,
     Spent,
 )
+from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.policy.weights import kind_rank
 from ringgossip.protocol.rate_limits import TokenBucket
 from ringgossip.protocol.replicas.inventory import Inventory
@@ -49,7 +50,6 @@ from ringgossip.wire.messages import (
 )
 
 _Place = TypeVar("_Place")  # a chunk, or a page of the manifest
-_NOBODY = PeerId(b"")
 _BURST_SECONDS = 0.005
 _PAUSE = 1.0  # seconds without a question: the next one begins something new
 _LAST_SENT = 64  # contents
@@ -72,20 +72,22 @@ class Serving:
         budget: Budget | None = None,
         spent: Spent | None = None,
         rate: float | None = None,
-        me: PeerId = _NOBODY,
         refers: Callable[[PeerId], bool] = lambda peer: False,
+        lag: Lag | None = None,
     ) -> None:
         """`rate` is how many bytes a second may leave in all; `refers`: may a peer be referred to others?"""
         self._settings = settings
         self._inventory = inventory
         self._limit_of = limit_of
+        self._lag = lag or Lag()
         self._compression = Compression()
         self.account = Account(budget or Budget(), spent or Spent())
         # What is granted will be sent, so nothing is before its time; only late wake-ups are made up for.
         self._bucket = TokenBucket(rate, now, _BURST_SECONDS)
         self._queue = UploadQueue(settings.starving, weight_of, rng)
         self._askers: dict[PeerId, Asker] = {}
-        self._progress = Progress(settings, me)
+        self._waiting: dict[PeerId, Asker] = {}  # among them all whose queue is not empty
+        self._progress = Progress(settings.progress_interval, self._lag, inventory.elsewhere)
         self._referrals = Referrals(refers, self._askers.__contains__)
         self._draining: dict[bytes, int] = {}  # root -> its place, below 0
         self._grant_at = NEVER
@@ -103,6 +105,7 @@ class Serving:
     def link_broken(self, peer: PeerId, now: float) -> Out:
         """Forget what it asked for."""
         asker = self._askers.pop(peer, None)
+        self._waiting.pop(peer, None)
         if asker is not None:
             for request, index in asker.granted:
                 self._queue.settled(peer, request, index)
@@ -183,7 +186,7 @@ class Serving:
         if message.priority != CRITICAL and self.account.left() == 0:
             spent = Busy(message.request, settings.spent_retry, self.account.spent_until())
             return [Send(asker.peer, spent, LINK), *self.account.tell_if_spent()]
-        waiting = sum(len(other.queue) for other in self._askers.values())
+        waiting = sum(len(other.queue) for other in self._waiting.values())
         indices = tuple(dict.fromkeys(message.indices))
         more = len(indices)
         if len(asker.queue) + more > settings.queue or waiting + more > settings.total_queue:
@@ -195,6 +198,7 @@ class Serving:
         rank = kind_rank(record.kind)
         if not asker.queue:
             self._queue.join(asker)
+            self._waiting[asker.peer] = asker
             if not asker.granted and now > asker.left_at + _PAUSE:
                 asker.throughput.begin(now)
         absent = []
@@ -207,6 +211,7 @@ class Serving:
             wanted = Wanted(message.request, message.root, index, length, rank, message.priority, now)
             wanted.drained = self._place_in_drain(wanted)
             wanted.compressed, wanted.base = message.compressed, bases.get(index, b"")
+            wanted.referred = message.referred
             if asker.queue and asker.queue[-1].order > wanted.order:
                 insort(asker.queue, wanted, key=order_of)
             else:
@@ -230,10 +235,12 @@ class Serving:
         self._grant_at = NEVER
         while True:
             ready = []
-            for asker in self._askers.values():
-                if not asker.queue or not self._has_room(asker):
+            for asker in list(self._waiting.values()):
+                if not asker.queue:
+                    del self._waiting[asker.peer]
+                elif not self._has_room(asker):
                     continue
-                if asker.bucket.may_take(now):
+                elif asker.bucket.may_take(now):
                     ready.append(asker)
                 else:
                     self._grant_at = min(self._grant_at, asker.bucket.ready_at(now))
@@ -242,7 +249,7 @@ class Serving:
             if not self._bucket.may_take(now):
                 self._grant_at = min(self._grant_at, self._bucket.ready_at(now))
                 return out
-            found = self._queue.take(ready, now)
+            found = self._queue.take(ready, now, self._lag.slack)
             if found is None:
                 self._grant_at = min(self._grant_at, self._queue.again_at)
                 return out
@@ -253,15 +260,11 @@ class Serving:
                 out.append(Send(asker.peer, refusal, LINK))
                 continue
             chunks = chunk_count(known[0].size, known[0].chunk_size)
-            same = [wanted, *(each for each in asker.queue if each.request == wanted.request)]
-            spent, others = self._referrals.refer(asker.peer, same, chunks, known[1] is None, now)
+            spent, others = self._referrals.refer(asker.peer, wanted, chunks, now)
             if spent:
-                indices, ids = tuple(each.index for each in spent), b"".join(others)
-                referral = NoChunks(wanted.request, wanted.root, indices, "others have it from here", ids)
-                out.append(Send(asker.peer, referral, LINK))
-                asker.queue = [each for each in asker.queue if each not in spent]
+                out += _refer(asker, wanted, spent, others)
                 continue
-            self._referrals.given(asker.peer, wanted, chunks, now)
+            self._referrals.given(asker.peer, wanted, known[0], known[1] is None, now)
             if not asker.granted and now > asker.left_at:
                 asker.sample_start, asker.sample_bytes = now, 0
             place = wanted.request, wanted.index
@@ -340,7 +343,8 @@ class Serving:
         settings = self._settings
         if len(asker.granted) < settings.ahead_least:
             return True
-        return asker.granted_bytes < min(settings.ahead_most, asker.rate * settings.ahead_seconds)
+        ahead = asker.rate * (settings.ahead_seconds + self._lag.slack)
+        return asker.granted_bytes < min(settings.ahead_most, ahead)
 
     def chunk_sent(
         self, peer: PeerId, request: int, index: int, length: int, now: float, seconds: float = 0.0
@@ -389,9 +393,10 @@ class Serving:
 
     # --- progress -----------------------------------------------------------------------------
 
-    def chunk_held(self, root: bytes, index: int, now: float) -> Out:
-        """We verified one more chunk: tell those who are interested."""
-        return self._progress.held(root, index, now) if root in self._inventory.partial else []
+    def chunk_held(self, root: bytes, index: int, now: float) -> None:
+        """We verified one more chunk: those who are interested hear of it soon."""
+        if root in self._inventory.partial:
+            self._progress.held(root, index, now)
 
     def root_completed(self, root: bytes, now: float) -> Out:
         """We hold all of it."""
@@ -430,7 +435,7 @@ class Serving:
     def is_pulled(self, root: bytes) -> bool:
         """Tell whether a linked peer pulls this root now."""
         return root in self._progress or any(
-            wanted.root == root for asker in self._askers.values() for wanted in asker.queue
+            wanted.root == root for asker in self._waiting.values() for wanted in asker.queue
         )
 
     def wake(self, now: float) -> Out:
@@ -439,7 +444,8 @@ class Serving:
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
-        return min(self._progress.next_wakeup(), self._grant_at)
+        due = self._progress.due
+        return due if due < self._grant_at else self._grant_at
 
     def set_limits(self, total: float | None, budget: Budget, now: float) -> Out:
         """Change the limits of sending, in total and to each peer."""
@@ -458,6 +464,19 @@ class Serving:
         asker = self._askers.get(peer)
         if asker is not None:
             asker.bucket.set_rate(self._limit_of(peer), now)
+
+
+def _refer(asker: Asker, wanted: Wanted, spent: list[int], others: list[PeerId]) -> Out:
+    """Answer every request of this asker that names one of these chunks."""
+    requests, queue = {wanted.request: None}, []
+    for each in asker.queue:
+        if each.root == wanted.root and each.index in spent:
+            requests[each.request] = None
+        else:
+            queue.append(each)
+    asker.queue = queue
+    said = (wanted.root, tuple(spent), "others have it from here", b"".join(others))
+    return [Send(asker.peer, NoChunks(request, *said), LINK) for request in requests]
 
 
 def _bases(places: Sequence[_Place], joined: bytes) -> dict[_Place, bytes]:

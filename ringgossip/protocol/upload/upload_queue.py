@@ -52,6 +52,7 @@ class Wanted:
     drained: int = 0  # below 0: what a drain brings to safety, the smallest first
     compressed: bool = False  # the asker takes it so
     base: bytes = b""  # the hash of an older chunk that the asker has in its place
+    referred: int = 0  # how often the asker was sent to others in vain
 
     @property
     def order(self) -> int:
@@ -121,16 +122,19 @@ class UploadQueue:
         """It asks again. It has saved nothing up meanwhile, or it could starve the others."""
         asker.given = max(asker.given, self._reached)
 
-    def take(self, ready: Sequence[Asker], now: float) -> tuple[Asker, Wanted] | None:
-        """Return who of these is next and what it gets, which leaves its queue; None: nobody now."""
+    def take(self, ready: Sequence[Asker], now: float, slack: float = 0.0) -> tuple[Asker, Wanted] | None:
+        """Return who of these is next and what it gets, which leaves its queue; None: nobody now.
+
+        `slack`: seconds for which we may not get to grant more.
+        """
         self.again_at = NEVER
         level = min(asker.queue[0].level for asker in ready)
         if (overtaken := self._overtaken(ready, now)) is not None:
             asker, place = overtaken
-        elif self._limit.allows(level, now):
+        elif self._limit.allows(level, now, slack):
             first = [asker for asker in ready if asker.queue[0].level == level]
             # Of what a drain brings to safety half of two copies is none: one after the other has it.
-            asker, place = (first[0], 0) if level < 0 else self._fairest(first)
+            asker, place = (min(first, key=lambda one: one.peer), 0) if level < 0 else self._fairest(first)
             if level == _LAST:
                 asker.served_at = now
         else:
@@ -155,6 +159,8 @@ class UploadQueue:
 
     def _fairest(self, askers: Sequence[Asker]) -> tuple[Asker, int]:
         """Return who is next of those who are as urgent, and the place of what it gets."""
+        if len(askers) == 1:
+            return askers[0], self._rarest(askers[0].queue)[1]
         least = min(asker.given for asker in askers)
         level = [
             asker
@@ -228,6 +234,8 @@ _STALE = 1.5  # times what all that is under way takes at the best rate that was
 _STALE_LEAST = 0.1  # seconds
 _STALE_UNKNOWN = 10.0  # seconds, until the first chunk has left
 _FADES = 0.9  # of the best rate is left with each that is worse
+_SELDOM = 16  # times as long as a try in vain took passes until the next: it makes chunks late
+_LONG_SAMPLE = 1.0  # seconds; fewer chunks say enough then
 _SAMPLE = 0.05  # seconds; what is measured in less is the scheduler
 
 
@@ -256,7 +264,7 @@ class ConcurrencyLimit:
         self._was_held = False  # somebody would have been given more if there were more places
         self.again_at = NEVER  # when one more may be allowed although nothing ended, if `allows` said no
 
-    def allows(self, level: int, now: float) -> bool:
+    def allows(self, level: int, now: float, slack: float = 0.0) -> bool:
         """Tell whether one more chunk of this level may be granted: none beside what is more urgent."""
         if not self._under_way:
             return True
@@ -271,7 +279,7 @@ class ConcurrencyLimit:
         if not fresh:
             return True
         if min(fresh)[0] == level:
-            if len(fresh) < self.places or self._bytes < self.rate * _AHEAD:
+            if len(fresh) < self.places or self._bytes < self.rate * (_AHEAD + slack):
                 return True
             self._was_held = True
         self.again_at = min(since for _, since in fresh) + patience
@@ -297,7 +305,8 @@ class ConcurrencyLimit:
         self._count += 1
         self._amount += length
         seconds = now - self._start
-        if seconds < _SAMPLE or (self.rate and self._count < 4 * self.places):
+        enough = self.places * (4 if seconds < _LONG_SAMPLE else 1)
+        if seconds < _SAMPLE or (self.rate and self._count < enough):
             return
         self.rate = self._amount / seconds
         self._best_rate = max(self.rate, _FADES * self._best_rate)
@@ -305,7 +314,8 @@ class ConcurrencyLimit:
         held, self._was_held = self._was_held, False
         if self._before and self.rate < _ENOUGH * self._before:
             self.places, self._before = max(1, self.places // 2), 0.0
-            self._try_at, self._rest = now + self._rest, min(_LONGEST_REST, 2 * self._rest)
+            rest = max(self._rest, _SELDOM * seconds)
+            self._try_at, self._rest = now + rest, min(_LONGEST_REST, 2 * rest)
         elif self._before or (held and now >= self._try_at):
             self._rest = _REST if self._before else self._rest
             self.places, self._before = 2 * self.places, self.rate

@@ -240,7 +240,8 @@ class Swarm:
             return
         root = accepted.root
         out = peer.transfer.chunk_stored(sender.id, chunk.request, root, chunk.index, chunk.length, self.now)
-        self._perform(peer, [*out, *peer.serving.chunk_held(root, chunk.index, self.now)])
+        peer.serving.chunk_held(root, chunk.index, self.now)
+        self._perform(peer, out)
 
 
 def _rates(setup: Mapping[str, Any], key: str, count: int) -> list[Any]:
