@@ -111,11 +111,13 @@ def cluster(
     statuses: Sequence[str] = (),
     last_program: str = "",
     settle: float = 3.0,
+    own: Sequence[str] = (),
 ) -> Iterator[list[RunningPeer]]:
     """Run `count` peers that know each other; `extra` is added to every node.yaml, `only_first` to one.
 
     `again`: those that ran in this folder before, on what they left. `statuses`: `status:` of each.
     `last_program`: Python that runs before the last peer, in its process. `settle`: seconds until it begins.
+    `own`: more of the node.yaml of each.
     """
     command = [sys.executable, "-m", "ringgossip"]
     ca = folder / "authority"
@@ -137,6 +139,7 @@ def cluster(
                 f"listen: 127.0.0.1:{port}\nseeds: ['127.0.0.1:{ports[0]}']\n"
                 f"want: [games, models, npz]\n{extra}"
                 + (only_first if number == 0 else "")
+                + (own[number] if own else "")
                 + (f"status: {statuses[number]}\n" if statuses else "")
             )
             log = (folder / f"{name}.log").open("wb")

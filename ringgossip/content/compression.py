@@ -30,6 +30,7 @@ zstd: Any = _find_zstd()
 # Level 1 looks for matches in too small a table to find an older chunk of 1 MiB; for 64 KiB it is as good.
 _LARGE: Final = 2**18
 _LEVEL, _LEVEL_OF_LARGE = 1, 3
+_LEAST_MATCH: Final = 7  # bytes; shorter matches in ids and numbers cost more than they save: 4 % of games
 _MAGIC: Final = bytes.fromhex("28b52ffd")
 _LEAST_BASE: Final = 8  # bytes; zstd takes no shorter dictionary
 _WINDOW_LOG: Final = 25  # the longest chunk, 16 MiB, and one before it
@@ -54,7 +55,10 @@ def compress(chunk: memoryview, base: memoryview | None = None) -> bytes | None:
     if base is None and len(chunk) >= _LARGE and not _may_shrink(chunk):
         return None
     level = _LEVEL if len(chunk) < _LARGE else _LEVEL_OF_LARGE
-    compressor = zstd.ZstdCompressor(level, zstd_dict=_prefix(base))
+    options = {zstd.CompressionParameter.compression_level: level}
+    if base is None:
+        options[zstd.CompressionParameter.min_match] = _LEAST_MATCH
+    compressor = zstd.ZstdCompressor(options=options, zstd_dict=_prefix(base))
     frame: bytes = compressor.compress(chunk, zstd.ZstdCompressor.FLUSH_FRAME)
     return frame if len(frame) <= len(chunk) - len(chunk) // _LEAST_GAIN - 1 else None
 

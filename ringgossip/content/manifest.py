@@ -150,6 +150,23 @@ class Manifest:
         return f"Manifest({self.size} bytes, {self.chunk_count} chunks of {self.chunk_size})"
 
 
+def changed_chunks(hashes: bytes, base: bytes) -> list[int]:
+    """Return the places of those `hashes` that are not at the same place in `base`.
+
+    Whole pages are compared first, then parts of these: versions of a large file differ in few.
+    """
+    places, span = [0], len(hashes)
+    for step in (PAGE_BYTES, 32 * HASH_BYTES, HASH_BYTES):
+        places = [
+            at
+            for start in places
+            for at in range(start, min(start + span, len(hashes)), step)
+            if hashes[at : at + step] != base[at : at + step]
+        ]
+        span = step
+    return [at // HASH_BYTES for at in places]
+
+
 def page_changes(old: bytes, new: bytes) -> bytes:
     """Return what makes the page `new` of `old`: how many hashes it has, a bit for each new one, and those.
 
@@ -157,11 +174,9 @@ def page_changes(old: bytes, new: bytes) -> bytes:
     """
     count = len(new) // HASH_BYTES
     marked, changed = 0, []
-    for index in range(count):
-        hash_ = new[index * HASH_BYTES : (index + 1) * HASH_BYTES]
-        if hash_ != old[index * HASH_BYTES : (index + 1) * HASH_BYTES]:
-            marked |= 1 << index
-            changed.append(hash_)
+    for index in changed_chunks(new, old):
+        marked |= 1 << index
+        changed.append(new[index * HASH_BYTES : (index + 1) * HASH_BYTES])
     return b"".join((count.to_bytes(2), marked.to_bytes((count + 7) // 8, "little"), *changed))
 
 
@@ -173,10 +188,10 @@ def changed_page(old: bytes, changes: bytes) -> bytes | None:
     if count > HASHES_PER_PAGE or marked >> count:
         return None
     page = bytearray(old[: count * HASH_BYTES].ljust(count * HASH_BYTES, b"\0"))
-    for index in range(count):
-        if marked >> index & 1:
-            page[index * HASH_BYTES : (index + 1) * HASH_BYTES] = changes[start : start + HASH_BYTES]
-            start += HASH_BYTES
+    while marked:
+        at = ((marked & -marked).bit_length() - 1) * HASH_BYTES
+        page[at : at + HASH_BYTES] = changes[start : start + HASH_BYTES]
+        start, marked = start + HASH_BYTES, marked & (marked - 1)
     return bytes(page) if len(changes) == start and len(page) == count * HASH_BYTES else None
 
 

@@ -389,9 +389,12 @@ class Peer:
             async with lock:
                 with self._claimed(kind, name):
                     await self._check_source(kind, name, source, replace)
-                    store = self._engine.store
+                    store, core = self._engine.store, self._engine.core
+                    before = core.versions.visible(ArtifactKey(kind, self.name, name))
+                    recycle = before is not None and not core.serving.is_pulled(before.root)
                     prepared = await (crew or self._engine.pools.publishers).call(
-                        lambda: store.prepare(kind, source, name, metadata, progress, inside), self._discard
+                        lambda: store.prepare(kind, source, name, metadata, progress, inside, recycle),
+                        self._discard,
                     )
                     answer = await self._sign(prepared, deadline, revive)
                     if isinstance(answer, Published):

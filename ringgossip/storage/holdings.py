@@ -136,6 +136,7 @@ class Place:
     complained: bool = False  # that it cannot be read was told
     forgotten: bool = False  # whoever opens it from now on must not keep it open
     listing: Listing | None = None  # of a folder: what is in it
+    patched: bool = False  # it came as patches of the version before
 
     @property
     def size(self) -> int:
@@ -237,6 +238,8 @@ class OpenFiles:
 LINGER: Final = 20.0
 LINGER_LAST: Final = 600.0
 LINGER_READ: Final = 3600.0  # at most, while one of its files is open
+
+PREVIOUS_SECONDS: Final = 600.0  # A guess; who takes longer for a change gets it without the version before.
 
 _CACHE_BYTES: Final = 32 * 2**20
 _MANIFEST_BYTES: Final = 512  # of memory for each, besides its hashes: small files have one hash
@@ -480,10 +483,15 @@ class Holdings:
             with self._lock:
                 self._previous[record.key] = place.root, monotonic()
 
+    def keys_of(self, root: bytes) -> dict[ArtifactKey, None]:
+        """Return the artifacts of which a version has this content."""
+        with self._lock:
+            return {record.key: None for place in self._contents.get(root, ()) for record in place.records}
+
     def other_versions(self, root: bytes) -> list[bytes]:
         """Return the roots of the other versions of the artifacts that have this content."""
         with self._lock:
-            keys = {record.key: None for place in self._contents.get(root, ()) for record in place.records}
+            keys = self.keys_of(root)
             found = [place.root for key in keys for place in self._versions.get(key, {}).values()]
             found += [self._previous[key][0] for key in keys if key in self._previous]
         return [other for other in dict.fromkeys(found) if other != root]

@@ -11,15 +11,15 @@ All functions run in the index thread and take its connection.
 
 import sqlite3
 from collections.abc import Iterable
-from itertools import zip_longest
 from typing import Final
 
 from ringgossip.content.hashing import HASH_BYTES
-from ringgossip.content.manifest import HASHES_PER_PAGE, Manifest, level_lengths, page_hash
+from ringgossip.content.manifest import HASHES_PER_PAGE, Manifest, changed_chunks, level_lengths
 
 PREFIX_BYTES: Final = 8
 # How many of a content's hashes are looked up to see whether looking for all is worth it.
 _SAMPLE: Final = 256
+_SEARCHED: Final = 16  # For so many hashes a page is searched; for more it is quicker to take it apart.
 
 
 def put(database: sqlite3.Connection, manifest: Manifest) -> list[int]:
@@ -27,15 +27,14 @@ def put(database: sqlite3.Connection, manifest: Manifest) -> list[int]:
     root = manifest.root
     if has(database, root):
         return []
-    top = manifest.level_count - 1
     fresh = []
     for level in range(manifest.level_count):
         pages = max(1, -(-level_lengths(manifest.size, manifest.chunk_size)[level] // HASHES_PER_PAGE))
         for place in range(pages):
-            data = manifest.page(level, place)
-            hash_ = root if level == top else page_hash(data)
+            hash_ = manifest.identity(level, place) or root  # the page of an empty file has none
             row = database.execute("SELECT id FROM pages WHERE hash = ?", (hash_,)).fetchone()
             if row is None:
+                data = manifest.page(level, place)
                 cursor = database.execute("INSERT INTO pages(hash, data) VALUES(?, ?)", (hash_, data))
                 page = int(cursor.lastrowid or 0)
                 if level == 0:
@@ -62,15 +61,15 @@ def put_chunks(database: sqlite3.Connection, page: int) -> None:
 
 def _relative(database: sqlite3.Connection, page: int, data: bytes) -> tuple[int, list[bytes]]:
     """Return the family that a page belongs to, and those of its hashes that are new there."""
-    hashes = _hashes(data)
-    for hash_ in dict.fromkeys((hashes[0], hashes[len(hashes) // 2], hashes[-1])) if hashes else ():
+    count = len(data) // HASH_BYTES
+    for hash_ in dict.fromkeys(_hashes_at(data, (0, count // 2, count - 1))) if count > 1 else ():
         query = "SELECT page FROM chunk_pages WHERE prefix = ? LIMIT 4"
         for (family,) in database.execute(query, (_prefix(hash_),)).fetchall():
             for other, known in _members(database, family):
-                fresh = _differing(hashes, known)
-                if other != page and 2 * len(fresh) <= len(hashes):
-                    return family, fresh
-    return page, hashes
+                fresh = changed_chunks(data, known)
+                if other != page and 2 * len(fresh) <= count:
+                    return family, _hashes_at(data, fresh)
+    return page, _hashes_at(data, range(count))
 
 
 def _members(database: sqlite3.Connection, family: int) -> list[tuple[int, bytes]]:
@@ -87,10 +86,13 @@ def _drop_page(database: sqlite3.Connection, page: int) -> None:
     family = page if row is None else row[0]
     database.execute("DELETE FROM page_families WHERE page = ?", (page,))
     database.execute("DELETE FROM pages WHERE id = ?", (page,))
-    gone = _hashes(data)
-    for _, known in _members(database, family):
-        there = set(_hashes(known))
-        gone = [hash_ for hash_ in gone if hash_ not in there]
+    relatives = [known for _, known in _members(database, family)]
+    gone = _hashes_at(data, changed_chunks(data, relatives[0] if relatives else b""))
+    for known in relatives:
+        if len(gone) > _SEARCHED:
+            gone = list(set(gone).difference(_hashes_at(known, range(len(known) // HASH_BYTES))))
+        else:
+            gone = [hash_ for hash_ in gone if _offset(known, hash_) < 0]
     rows = ((_prefix(hash_), family) for hash_ in gone)
     database.executemany("DELETE FROM chunk_pages WHERE prefix = ? AND page = ?", rows)
 
@@ -208,10 +210,5 @@ def _prefix(hash_: bytes) -> int:
     return int.from_bytes(hash_[:PREFIX_BYTES], "big", signed=True)
 
 
-def _hashes(page: bytes) -> list[bytes]:
-    return [page[at : at + HASH_BYTES] for at in range(0, len(page), HASH_BYTES)]
-
-
-def _differing(hashes: list[bytes], other: bytes) -> list[bytes]:
-    """Return those that are not at the same place on another page."""
-    return [hash_ for hash_, known in zip_longest(hashes, _hashes(other)) if hash_ and hash_ != known]
+def _hashes_at(page: bytes, places: Iterable[int]) -> list[bytes]:
+    return [page[place * HASH_BYTES : (place + 1) * HASH_BYTES] for place in places]

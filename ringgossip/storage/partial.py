@@ -48,6 +48,7 @@ from ringgossip.storage.spares import Basis, IdleFile
 SYNC_BYTES: Final = 32 * 2**20  # Written bytes after which a file is synced in the background...
 SYNC_SECONDS: Final = 2.0  # ... and how long a written chunk waits at most.
 TIDY_SECONDS: Final = 20.0
+_UPDATED: Final = 8  # Of a chunk that is brought up to date about one block in so many is written.
 
 
 class Partial:
@@ -79,6 +80,7 @@ class Partial:
         self.claimed = BitSet(manifest.chunk_count)
         self.moved = False
         self.base = b""  # the content of which chunks may come as patches
+        self.patched = False  # some did, and were much shorter so
         # What lies there is an older version, and on the disk: only what differs need be written.
         self.is_update = basis is not None and basis.settled
         self.folder: ArrivingFolder | None = None
@@ -250,6 +252,8 @@ class Partial:
                 self.written.add(index)
             if not self._dirty:
                 self._dirty_since = monotonic()
+            if self.is_update:
+                length = -(-length // _UPDATED)
             self._dirty += length
             much = self._dirty >= SYNC_BYTES > self._dirty - length
         self._look_for_listing()

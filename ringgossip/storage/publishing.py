@@ -98,6 +98,7 @@ class Publishing:
         metadata: Mapping[str, Scalar],
         progress: Progress | None = None,
         inside: Path | None = None,
+        recycle: bool = False,
     ) -> Prepared:
         """Check, hash and hold a source; `progress` hears (`snapshot` or `hash`, bytes done, bytes in all).
 
@@ -116,7 +117,7 @@ class Publishing:
                 place, row, known = self._folder(rules, path, progress, inside)
                 taken = (0.0, 0.0)
             elif rules.live:
-                place, row, known, taken = self._snapshot(rules, path, progress, inside)
+                place, row, known, taken = self._snapshot(rules, path, progress, inside, recycle)
             else:
                 place, row, known = self._steady(rules, path, progress, inside)
                 taken = (0.0, 0.0)
@@ -465,7 +466,7 @@ class Publishing:
     # --- live databases ------------------------------------------------------------------------------
 
     def _snapshot(
-        self, rules: Kind, path: Path, progress: Progress | None, inside: Path | None
+        self, rules: Kind, path: Path, progress: Progress | None, inside: Path | None, recycle: bool
     ) -> tuple[Place, tables.SourceRow, bool, tuple[float, float]]:
         lies = _lies_inside(inside, path)
         fingerprint = self.live.helper.fingerprint(path)
@@ -484,7 +485,7 @@ class Publishing:
 
         before = self._source(rules, path)
         snapshot = self.live.take(
-            path, _whole_size(path), rules.chunk_size, None if before is None else before.root, still
+            path, _whole_size(path), rules.chunk_size, None if before is None else before.root, still, recycle
         )
         taken, manifest = snapshot.taken, snapshot.manifest
         if progress is not None:

@@ -39,14 +39,14 @@ from ringgossip.storage.disk import (
     trouble,
 )
 from ringgossip.storage.folders import OlderFolder, look, rename_folder
-from ringgossip.storage.holdings import BitSet, Holdings, Place, PlaceKind
+from ringgossip.storage.holdings import PREVIOUS_SECONDS, BitSet, Holdings, Place, PlaceKind
 from ringgossip.storage.partial import Keeper, Partial
 from ringgossip.storage.reuse import Reuse, twin
 from ringgossip.storage.snapshots import thin_superseded
 from ringgossip.storage.space import Space
 from ringgossip.storage.spares import IdleFile, Spares
 
-PREVIOUS_SECONDS = 600.0  # A guess; who takes longer for a change gets it without the version before.
+_SHORTER = 4  # times; a guess for what makes it worth keeping the version before
 
 
 class Receiving:
@@ -212,6 +212,7 @@ class Receiving:
         if len(data) < partial.length(index):
             try:
                 older = self._older_chunk(partial.base, index)
+                partial.patched |= older is not None and _SHORTER * len(data) < partial.length(index)
                 data = memoryview(decompress(data, partial.length(index), older))
             except PeerMisbehaved:
                 return False
@@ -282,6 +283,7 @@ class Receiving:
             place, before = self._show(record, partial)
         except OSError as problem:
             raise trouble(problem, f"{record.key.text} cannot be made visible") from None
+        place.patched = partial.patched
         self._commit(record, place, before)
         for other in [] if before is None else list(before.records):
             if other.sequence == record.sequence:

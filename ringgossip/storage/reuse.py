@@ -23,6 +23,7 @@ from typing import Final
 from ringgossip.content.hashing import HASH_BYTES, hash_bytes
 from ringgossip.content.manifest import PAGE_BYTES, Manifest
 from ringgossip.errors import StoreError
+from ringgossip.protocol.download.chunk_picker import bits_of, full_set
 from ringgossip.storage import manifests
 from ringgossip.storage.disk import AnyFile, ChunkMissing, Handle, copy_range, read_at, trouble, write_at
 from ringgossip.storage.folders import ArrivingFolder
@@ -408,7 +409,7 @@ class _Prover:
 
 
 def _missing(partial: Partial) -> list[int]:
-    return [index for index in range(partial.written.length) if index not in partial.written]
+    return list(bits_of(full_set(partial.written.length) ^ partial.have))
 
 
 def _split(missing: list[int], manifest: Manifest, other: Manifest) -> tuple[list[int], list[int]]:

@@ -5,6 +5,9 @@ read from a whole snapshot before it, the base, which stays for as long as anybo
 leans on it (`holdings.py`). A base is never written again, so nothing that was
 published can be torn by what comes after it.
 
+The file of an older snapshot that nobody needs is brought up to date in the same way, be it
+sparse or whole: what is known to lie there is neither read nor written.
+
 A database in WAL mode is never copied whole for that. Where its WAL tells which pages
 changed since the last snapshot (`wal_tracker.py`), only these are read, and what
 differs from the base. Else each chunk of its file is read and hashed, and written only
@@ -27,26 +30,22 @@ from typing import Final
 
 from ringgossip.content.chunking import chunk_count, chunk_length
 from ringgossip.content.hashing import HASH_BYTES, hash_bytes
+from ringgossip.content.manifest import changed_chunks
 from ringgossip.errors import StoreError
 from ringgossip.storage.disk import copy_range, read_at, write_changed
 from ringgossip.storage.snapshot_reader import reading
 
 # Above this share of changed chunks a whole snapshot is kept: it is the base of those that follow.
 LARGEST_SHARE: Final = 0.5
+# With so many in one version it would be kept whole after a few anyway, and whole files are renewed cheaply.
+_MUCH_AT_ONCE: Final = 0.1
 READERS: Final = 2
 _WAL_HEADER_BYTES: Final = 32
 _FRAME_HEADER_BYTES: Final = 24
 _FRAME: Final = struct.Struct(">II")  # its page, and if it commits, how many pages there are then
 _STEP_BYTES: Final = 1 << 20
-
-
-def changed_chunks(hashes: bytes, base: bytes) -> list[int]:
-    """Return the chunks that are not at the same place in `base`."""
-    return [
-        at // HASH_BYTES
-        for at in range(0, len(hashes), HASH_BYTES)
-        if hashes[at : at + HASH_BYTES] != base[at : at + HASH_BYTES]
-    ]
+_CHECK_STEPS: Final = 8
+_UNKNOWN: Final = bytes(HASH_BYTES)  # until `settle` hashes the chunk
 
 
 def copy_changed(whole: Path, sparse: Path, size: int, chunk_size: int, changed: list[int]) -> None:
@@ -60,17 +59,22 @@ def copy_changed(whole: Path, sparse: Path, size: int, chunk_size: int, changed:
 
 @dataclass(slots=True)
 class Gathering:
-    """Brings what changed since `base`, the hashes of a whole snapshot's chunks, into a sparse file."""
+    """Brings what changed since `base`, the hashes of a whole snapshot's chunks, into a sparse file.
+
+    Without a base the file becomes whole.
+    """
 
     base: bytes
     chunk_size: int
     look: Callable[[sqlite3.Connection], None]  # at the state that is copied
     before: bytes = b""  # The hashes of the last snapshot's chunks, if what changed since is known.
+    there: bytes = b""  # The hashes of the chunks that the file has, or of the base where it has none.
+    often: bool = False  # More snapshots will follow soon, and be written over the ones before.
     hashes: bytearray = field(default_factory=bytearray)
     whole: bool = False  # so much had changed that everything was copied
     read_all: bool = True  # and not only what changed
     _again: set[int] = field(default_factory=set)
-    _written: set[int] = field(default_factory=set)
+    _there: bytes = b""
 
     def gather(
         self,
@@ -89,7 +93,10 @@ class Gathering:
         """
         size = os.fstat(file).st_size
         total = chunk_count(size, self.chunk_size)
-        self._written.clear()
+        self._there, self.there = self.there, b""  # Another try finds the file half written.
+        if self.base and 512 * target.stat().st_blocks > LARGEST_SHARE * size:
+            os.truncate(target, 0)  # Little of it is needed.
+            self._there = b""
         # The first page is changed later; where the file ends, or will end, a chunk is cut or filled up.
         header = os.pread(file, 32, 0)
         stated = int.from_bytes(header[16:18], "big")
@@ -105,38 +112,48 @@ class Gathering:
             parts = [[range(at, min(total, at + step))] for at in range(0, total, step)]
         else:
             self.hashes = bytearray(self.before[: total * HASH_BYTES].ljust(total * HASH_BYTES, b"\0"))
-            parts = [list(_runs(sorted(wanted)))]
+            runs = list(_runs(sorted(wanted)))
+            parts = [runs[first::READERS] for first in range(READERS)]
         with target.open("r+b", buffering=0) as new, ThreadPoolExecutor(READERS) as readers:
             os.ftruncate(new.fileno(), size)
             results = [readers.submit(self._gather, file, new.fileno(), size, part, check) for part in parts]
             with reading(source, wal) as reader:
                 self.look(reader)
             for result in results:
-                self._written |= result.result()
-            self.whole = len(self._written) > LARGEST_SHARE * total
-            for index in range(total) if self.whole else ():
-                if index not in self._written:
-                    at, length = index * self.chunk_size, chunk_length(index, size, self.chunk_size)
-                    copy_range(file, at, length, new.fileno(), at)
+                result.result()
+            self.whole = not self.base or self._make_whole(file, new.fileno(), size)
+
+    def _make_whole(self, source: int, target: int, size: int) -> bool:
+        """Copy what the base has too, if that is too little to lean on; return whether it is."""
+        hashes, total = bytes(self.hashes), chunk_count(size, self.chunk_size)
+        own = {index for index in self._again if index < total}.union(changed_chunks(hashes, self.base))
+        if len(own) <= LARGEST_SHARE * total:
+            fresh = changed_chunks(hashes, self.before) if self.often and self.before else ()
+            if len(fresh) <= _MUCH_AT_ONCE * total:
+                return False
+        for run in _runs([index for index in range(total) if index not in own]):
+            at = run.start * self.chunk_size
+            copy_range(source, at, min(size, run.stop * self.chunk_size) - at, target, at)
+        return True
 
     def _wanted(self, pages: set[int] | None, page_size: int, total: int) -> set[int] | None:
-        """Return the chunks to read: those that changed, and those that the base lacks; None: all."""
+        """Return the chunks to read: those that changed, and those that the file lacks; None: all."""
         if pages is None or not self.before:
             return None
         wanted = set(self._again)
         for page in pages:
             start = (page - 1) * page_size
             wanted.update(range(start // self.chunk_size, (start + page_size - 1) // self.chunk_size + 1))
-        wanted.update(changed_chunks(self.before, self.base))
+        wanted.update(changed_chunks(self.before, self._there or self.base))
         wanted.update(range(len(self.before) // HASH_BYTES - 1, total))
         wanted = {index for index in wanted if index < total}
         return wanted if len(wanted) <= LARGEST_SHARE * total else None
 
     def _gather(
         self, source: int, target: int, size: int, parts: list[range], check: Callable[[int, int], None]
-    ) -> set[int]:
-        """Hash these chunks; write those that differ or may be torn, and return them."""
-        chunk_size, written = self.chunk_size, set()
+    ) -> None:
+        """Hash these chunks, and write those that the file lacks or that the WAL will change."""
+        chunk_size = self.chunk_size
         per_step = max(1, _STEP_BYTES // chunk_size)
         buffer = memoryview(bytearray(per_step * chunk_size))
         steps = [
@@ -151,13 +168,13 @@ class Gathering:
                 raise StoreError("the database was cut while it was read")
             for index in step:
                 chunk = view[index * chunk_size - start :][:chunk_size]
-                hash_, place = hash_bytes(chunk), slice(index * HASH_BYTES, (index + 1) * HASH_BYTES)
+                place = slice(index * HASH_BYTES, (index + 1) * HASH_BYTES)
+                hash_ = _UNKNOWN if index in self._again else hash_bytes(chunk)
                 self.hashes[place] = hash_
-                if index in self._again or hash_ != self.base[place]:
+                if hash_ not in (self.base[place], self._there[place]):
                     write_changed(target, chunk, index * chunk_size)
-                    written.add(index)
-            check(done, len(steps))
-        return written
+            if done % _CHECK_STEPS == 0 or done == len(steps):
+                check(done, len(steps))
 
     def settle(self, target: Path, size: int) -> None:
         """Hash what the WAL changed; `target` has `size` bytes now, and is not changed any more."""
@@ -165,10 +182,11 @@ class Gathering:
         before = len(self.hashes) // HASH_BYTES
         del self.hashes[total * HASH_BYTES :]
         self.hashes += bytes(max(0, total - before) * HASH_BYTES)
+        buffer = memoryview(bytearray(self.chunk_size))
         with target.open("rb", buffering=0) as file:
             for index in sorted(self._again | set(range(before, total))):
                 if index < total:
-                    chunk = memoryview(bytearray(chunk_length(index, size, self.chunk_size)))
+                    chunk = buffer[: chunk_length(index, size, self.chunk_size)]
                     read_at(file.fileno(), chunk, index * self.chunk_size)
                     self.hashes[index * HASH_BYTES : (index + 1) * HASH_BYTES] = hash_bytes(chunk)
 

@@ -109,10 +109,13 @@ class SnapshotHelper:
         check_up_to: int = CHECK_UP_TO,
         base: bytes = b"",
         renewed: bool = False,
+        there: bytes = b"",
+        often: bool = False,
     ) -> SnapshotTaken:
         """Write one committed state of `source` to `destination`, and sync it.
 
-        That is a new file, or, if it is `renewed`, one of ours whose content nobody needs.
+        That is a new file, or, if it is `renewed`, one of ours whose content nobody needs: `there` are the
+        hashes of the snapshot that it was, if these can be trusted. `often`: this one will be renewed too.
 
         With the hashes of another snapshot, `base`, only what differs from it may be kept
         (`snapshot_changes.py`).
@@ -131,8 +134,10 @@ class SnapshotHelper:
             "lock_timeout": lock_timeout,
             "check_up_to": check_up_to,
             "renewed": renewed,
+            "often": often,
+            "base_bytes": len(base),
         }
-        facts, hashes = self._ask(request, destination, base)
+        facts, hashes = self._ask(request, destination, base + there)
         signature = bytes.fromhex(facts.pop("source_signature"))
         return SnapshotTaken(hashes=hashes, source_signature=signature, **facts)
 
@@ -182,6 +187,7 @@ class SnapshotHelper:
                 if answer is not None:
                     return answer
                 self._bury()
+                blob = blob[: request.get("base_bytes")]  # Nobody knows what it has left in the file.
                 if fresh and made is not None:
                     for suffix in ("", "-wal", "-journal", ".changed"):
                         Path(f"{made}{suffix}").unlink(missing_ok=True)

@@ -32,12 +32,12 @@ from typing import Any, BinaryIO
 from ringgossip.content.chunking import hash_stream
 from ringgossip.content.hashing import HASH_BYTES
 from ringgossip.content.kinds.games import GameCounts, count_games, size_with_wal, uri_of
+from ringgossip.content.manifest import changed_chunks
 from ringgossip.errors import ArtifactRefused, RinggossipError, StoreError
 from ringgossip.storage.disk import sync_data, trouble
 from ringgossip.storage.snapshot_changes import (
     LARGEST_SHARE,
     Gathering,
-    changed_chunks,
     copy_changed,
 )
 from ringgossip.storage.snapshot_source import copy_database, fingerprint, make_standalone, real_path
@@ -100,13 +100,15 @@ def take_snapshot(
     lock_timeout: float,
     check_up_to: int,
     renewed: bool,
+    often: bool,
+    base_bytes: int,
     blob: bytes,
 ) -> Answer:
     """Write one committed state of `source` to `destination`, synced, and describe it.
 
-    With `blob`, the hashes of another snapshot's chunks, only what differs from it is kept, if that is
-    much less; the answer says which.
+    `blob` is `base` and `there` of `SnapshotHelper.snapshot`, joined.
     """
+    base, there = blob[:base_bytes], blob[base_bytes:]
     started = time.monotonic()
     path = real_path(Path(source))
     signature = fingerprint(path)
@@ -115,21 +117,25 @@ def take_snapshot(
     seen: list[GameCounts] = []
     known, gathering = _remember(path), None
     # What SQLite checks must be a whole file.
-    if blob and path.stat().st_size > check_up_to:
+    if path.stat().st_size > check_up_to if base else there:
         recent = known.chunk_size == chunk_size and started < known.read_all + READ_ALL_SECONDS
         before = known.hashes if recent else b""
-        gathering = Gathering(blob, chunk_size, lambda reader: seen.append(_count(path, reader)), before)
+        gathering = Gathering(
+            base, chunk_size, lambda reader: seen.append(_count(path, reader)), before, there, often
+        )
     if renewed and gathering is None:
         os.truncate(target, 0)
     # What is made whole to be looked at, and goes again, need not reach the disk.
-    early = nullcontext() if blob and gathering is None else _synced(target)
+    early = nullcontext() if base and gathering is None else _synced(target)
     try:
         with early, ThreadPoolExecutor(HASHERS) as hashers:
             copied = copy_database(path, target, max_stall, lock_timeout, gathering, known.tracker)
             size = make_standalone(target)
             if gathering is not None and copied.gathered:
-                gathering.settle(target, size)
-                hashes, counts, note = bytes(gathering.hashes), seen[-1], TOO_LARGE
+                settled = hashers.submit(gathering.settle, target, size)
+                note = _check(path, target) if gathering.whole and size <= check_up_to else TOO_LARGE
+                settled.result()
+                hashes, counts = bytes(gathering.hashes), seen[-1]
             else:
                 # Hashes and the disk use other cores, and other seconds, than SQLite's own check.
                 parts = _parts(size, chunk_size)
@@ -141,7 +147,7 @@ def take_snapshot(
         if gathering is not None and copied.gathered:
             only_changes = not gathering.whole
         else:
-            only_changes = blob != b"" and _keep_changed(target, size, chunk_size, hashes, blob)
+            only_changes = base != b"" and _keep_changed(target, size, chunk_size, hashes, base)
     except BaseException:
         target.unlink(missing_ok=True)
         raise
@@ -222,6 +228,8 @@ def _check(source: Path, target: Path) -> str:
     """Refuse a damaged database; a backup is only as whole as its source. Return what was found."""
     try:
         with _open(target) as database:
+            # A quarter quicker. Nobody else knows this file, so nobody cuts it under the mapping.
+            database.execute(f"PRAGMA mmap_size={target.stat().st_size}")
             findings = [str(row[0]) for row in database.execute("PRAGMA quick_check")]
     except sqlite3.Error as problem:
         _refuse_damaged(source, problem)

@@ -41,7 +41,7 @@ from ringgossip.content.hashing import hash_bytes
 from ringgossip.content.kinds.games import HEADER_BYTES
 from ringgossip.errors import ArtifactRefused, RinggossipError, SnapshotPostponed, StoreError
 from ringgossip.storage.disk import copy_range, read_at, trouble
-from ringgossip.storage.snapshot_changes import LARGEST_SHARE, Gathering, wal_pages
+from ringgossip.storage.snapshot_changes import Gathering, wal_pages
 from ringgossip.storage.snapshot_reader import can_read
 from ringgossip.storage.wal_tracker import WalTracker, length_in_use
 
@@ -191,6 +191,8 @@ def _copy(
         with ExitStack() as held:
             index = _hold_off_checkpoints(source, held) if wal_mode else None
             locked = None
+            if gathering is not None and (insist or not wal_mode or not can_read()):
+                gathering.there = b""  # It is written over below.
             if insist:
                 # Most of it before anybody waits, in whatever state it is.
                 with _opened(source) as file:
@@ -219,9 +221,6 @@ def _copy(
             to_recover = _copy_sidecar(Path(f"{source}{suffix}"), beside)
             gathered = gathering is not None and wal_mode and not stalls and can_read()
             if gathered and gathering is not None:
-                # What lies there of an older version, or of another try, is at much the same places.
-                if 512 * destination.stat().st_blocks > LARGEST_SHARE * before[0]:
-                    os.truncate(destination, 0)
                 try:
                     pages = None if tracker is None else tracker.changed(index)
                     gathering.gather(source, file.fileno(), beside, destination, pages, check)

@@ -9,6 +9,10 @@ one that has a successor only what differs from that stays, as long as somebody
 still pulls it: a database of 1 GiB of which 1 % changed is then kept twice for 10
 to 160 MB more.
 
+The version before the newest is kept for a while, for patches. When the next snapshot begins and nobody
+pulls the newest, its file is recycled: only what changed since is written into it. A whole one must be
+unchanged, have no second name and be open nowhere, as the spares of a receiver (`spares.py`).
+
 Source: design section 4 (Supersession), section 7.
 """
 
@@ -19,13 +23,15 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from secrets import token_hex
+from threading import get_ident
+from time import time
 from typing import Final
 
-from ringgossip.content.hashing import HASH_BYTES
-from ringgossip.content.manifest import Manifest
+from ringgossip.content.manifest import Manifest, changed_chunks
 from ringgossip.errors import StoreError
 from ringgossip.storage.disk import (
     Signature,
+    is_known_who_reads,
     is_open_here_alone,
     read_at,
     remove,
@@ -33,8 +39,7 @@ from ringgossip.storage.disk import (
     trouble,
     write_at,
 )
-from ringgossip.storage.holdings import BitSet, Holdings, Place, PlaceKind
-from ringgossip.storage.snapshot_changes import changed_chunks
+from ringgossip.storage.holdings import PREVIOUS_SECONDS, BitSet, Holdings, Place, PlaceKind
 from ringgossip.storage.snapshot_helper import SnapshotHelper, SnapshotTaken
 from ringgossip.storage.space import Space
 
@@ -52,6 +57,16 @@ class Snapshot:
     path: Path
     base: Place | None
     own: BitSet | None
+    recycled: bool  # most of its chunks lay in the file before
+
+
+@dataclass(frozen=True, slots=True)
+class _Spare:
+    """The file of a snapshot that nobody needs."""
+
+    base: bytes  # the root on which it leant; of a whole one a mark of who waits for it
+    hashes: bytes  # of that snapshot; empty if the file may have other bytes
+    signature: Signature
 
 
 @dataclass(slots=True)
@@ -63,15 +78,22 @@ class LiveDatabases:
     helper: SnapshotHelper
     changes_from: int | None = CHANGES_FROM  # bytes; None: every snapshot is kept whole
     _leaning: dict[Place, Place] = field(default_factory=dict)  # what is no version's copy yet, and its base
-    _spares: OrderedDict[Path, bytes] = field(
-        default_factory=OrderedDict
-    )  # files of changes, and their bases
+    _spares: OrderedDict[Path, _Spare] = field(default_factory=OrderedDict)
+    _recycling: dict[int, bytes] = field(
+        default_factory=dict
+    )  # threads that want a whole spare, and its mark
 
     def __post_init__(self) -> None:
         self.holdings.reuse = self._keep_spare
 
     def take(
-        self, path: Path, size: int, chunk_size: int, before: bytes | None, still: Callable[[], None]
+        self,
+        path: Path,
+        size: int,
+        chunk_size: int,
+        before: bytes | None,
+        still: Callable[[], None],
+        recycle: bool = False,
     ) -> Snapshot:
         """Take a snapshot of about `size` bytes of what was `before` last; `still` may refuse it."""
         temporary = self.holdings.layout.snapshots / f"{token_hex(8)}.tmp"
@@ -79,16 +101,34 @@ class LiveDatabases:
         self.space.reserve(promised, size, temporary)
         base = None
         try:
-            base, hashes = self._base(before, size, chunk_size)
-            renewed = base is not None and self._take_spare(base.root, temporary)
-            taken = self.helper.snapshot(path, temporary, chunk_size=chunk_size, base=hashes, renewed=renewed)
+            hashes, there, often = b"", None, False
+            if recycle and before is not None and self._can_recycle():
+                often = any(
+                    place.signature.mtime > (time() - PREVIOUS_SECONDS) * 1e9
+                    for place in self.holdings.places(before)
+                )
+                self._recycle(before, promised)
+                there = self._take_spare(promised, temporary)
+                self._drop_spares(promised)
+            if there is None:
+                base, hashes = self._base(before, size, chunk_size)
+                there = None if base is None else self._take_spare(base.root, temporary)
+            taken = self.helper.snapshot(
+                path,
+                temporary,
+                chunk_size=chunk_size,
+                base=hashes,
+                renewed=there is not None,
+                there=there or b"",
+                often=often,
+            )
             still()
             manifest = Manifest(taken.size, chunk_size, taken.hashes)
             if base is not None and not taken.only_changes:
                 self.holdings.base_taken(base)
                 base = None
             own = None if base is None else _own(manifest, hashes)
-            return Snapshot(taken, manifest, temporary, base, own)
+            return Snapshot(taken, manifest, temporary, base, own, bool(there))
         except BaseException:
             with contextlib.suppress(OSError):
                 remove(temporary)
@@ -97,6 +137,25 @@ class LiveDatabases:
             raise
         finally:
             self.space.release(promised)
+
+    def _can_recycle(self) -> bool:
+        """Tell whether there is room for two versions, and the kernel knows all who read them."""
+        if self.changes_from is None or not self.space.is_plenty():
+            return False
+        folder = os.open(self.holdings.layout.snapshots, os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            return is_known_who_reads(folder)
+        finally:
+            os.close(folder)
+
+    def _recycle(self, newest: bytes, mark: bytes) -> None:
+        """Let the version before the newest go; a whole file of it becomes a spare with this mark."""
+        self._recycling[get_ident()] = mark
+        try:
+            for key in self.holdings.keys_of(newest):
+                self.holdings.forget_previous(key)
+        finally:
+            del self._recycling[get_ident()]
 
     def _base(self, before: bytes | None, size: int, chunk_size: int) -> tuple[Place | None, bytes]:
         """Return the snapshot on which the next one may lean, and the hashes of its chunks."""
@@ -131,7 +190,8 @@ class LiveDatabases:
         if base is not None:
             place.kind, place.base, place.own = PlaceKind.CHANGES, base.root, snapshot.own
             self._leaning[place] = base
-        return place
+        # What a disk spoils would be inherited for ever: it is hashed before it is sent.
+        return place.unproven() if snapshot.recycled else place
 
     def forget(self, snapshot: Snapshot) -> None:
         """Delete a snapshot that was not kept."""
@@ -150,43 +210,49 @@ class LiveDatabases:
         They lie at much the same places. To delete a file of thousands of pieces can keep a disk busy for
         seconds where it is told of free blocks (`discard`): measured, 9 to 18 for 150 MB.
         """
-        if place.kind is not PlaceKind.CHANGES or place.base is None:
-            return False
-        if not self.holdings.is_base(place.base) or not self.space.is_plenty():
-            self._drop_spares(place.base)
+        if place.kind is PlaceKind.CHANGES and place.base is not None:
+            base = place.base
+            if not self.holdings.is_base(base) or not self.space.is_plenty():
+                self._drop_spares(base)
+                return False
+        elif place.kind is PlaceKind.SNAPSHOT and place.own is None and get_ident() in self._recycling:
+            base = self._recycling[get_ident()]
+        else:
             return False
         path = place.path.with_name(f"{token_hex(8)}.tmp")
         try:
+            manifest = None if place.unsure else self.holdings.manifests.get(place.root)
             place.path.rename(path)
-        except OSError:
+        except (OSError, StoreError):
             return False
-        self._spares[path] = place.base
+        self._spares[path] = _Spare(base, b"" if manifest is None else manifest.hashes, place.signature)
         while len(self._spares) > _MOST_SPARES:
             with contextlib.suppress(OSError):
                 remove(self._spares.popitem(last=False)[0])
         return True
 
     def _drop_spares(self, base: bytes) -> None:
-        for path in [path for path, root in list(self._spares.items()) if root == base]:
+        for path in [path for path, spare in list(self._spares.items()) if spare.base == base]:
             self._spares.pop(path, None)
             with contextlib.suppress(OSError):
                 remove(path)
 
-    def _take_spare(self, base: bytes, path: Path) -> bool:
-        """Put a spare file at `path`, if there is one and surely nobody reads it any more."""
-        spare = next((spare for spare, root in list(self._spares.items()) if root == base), None)
-        if spare is None or self._spares.pop(spare, None) is None:
-            return False
-        try:
-            with spare.open("r+b") as file:
+    def _take_spare(self, base: bytes, path: Path) -> bytes | None:
+        """Put a spare at `path` and return its hashes; None unless there is one that surely nobody reads."""
+        newest_first = reversed(list(self._spares.items()))
+        lies = next((lies for lies, spare in newest_first if spare.base == base), None)
+        if lies is None or (spare := self._spares.pop(lies, None)) is None:
+            return None
+        with contextlib.suppress(OSError):
+            with lies.open("r+b") as file:
                 alone = is_open_here_alone(file.fileno())
-            if alone:
-                spare.rename(path)
-                return True
-            remove(spare)
-        except OSError:
-            pass
-        return False
+                found = os.fstat(file.fileno())
+            if alone and found.st_nlink == 1 and Signature.of(found).same_file(spare.signature):
+                lies.rename(path)
+                return spare.hashes
+        with contextlib.suppress(OSError):
+            remove(lies)
+        return None
 
     def settled(self, place: Place) -> None:
         """A version has its copy there now, or never will: it keeps its base itself, or needs none."""
@@ -232,12 +298,7 @@ def _thin(holdings: Holdings, place: Place, successor: Place) -> bool:
     old, new = holdings.manifests.get(place.root), holdings.manifests.get(successor.root)
     if old is None or new is None or place.root == successor.root:
         return False
-    differing = [
-        index
-        for index in range(old.chunk_count)
-        if old.hashes[index * HASH_BYTES : (index + 1) * HASH_BYTES]
-        != new.hashes[index * HASH_BYTES : (index + 1) * HASH_BYTES]
-    ]
+    differing = changed_chunks(old.hashes, new.hashes)
     if len(differing) > _LARGEST_SHARE * old.chunk_count:
         return False
     path = place.path.with_name(f"{place.path.stem}.thin.db")

@@ -12,6 +12,8 @@ received. It lies where no user opens it by then. Else a new file is written, an
 A crash at any instant leaves either what was there or a partial file of the new version: the
 index names the chunks that both have, and only others are written.
 
+The version before one that came as patches stays too: with it we make the same patches for others.
+
 Spares take room that nobody misses: they go as soon as something else needs it.
 """
 
@@ -19,16 +21,17 @@ import contextlib
 import os
 import sqlite3
 import stat
+from collections.abc import Container
 from dataclasses import dataclass
 from functools import partial as bound
 from pathlib import Path
-from threading import RLock
+from threading import Lock, RLock
 from typing import Final
 
 from ringgossip.content.chunking import chunk_count
-from ringgossip.content.hashing import HASH_BYTES
-from ringgossip.content.manifest import PAGE_BYTES, Manifest
-from ringgossip.content.record import Record
+from ringgossip.content.hashing import hash_bytes
+from ringgossip.content.manifest import Manifest, changed_chunks
+from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
 from ringgossip.storage import manifests, tables
 from ringgossip.storage.disk import (
@@ -79,6 +82,7 @@ class Spares:
         self._clones = True  # until the file system says that it cannot
         self._lock = RLock()
         self._idle: dict[bytes, IdleFile] = {}
+        self._reading = Lock()  # our own descriptor must not be taken for a user's
 
     # --- what is there ----------------------------------------------------------------------
 
@@ -96,6 +100,18 @@ class Spares:
         """Return what lies here of versions of the same artifact."""
         with self._lock:
             return [idle.row for idle in self._idle.values() if idle.row.record.key == record.key]
+
+    def find_chunk(self, keys: Container[ArtifactKey], index: int, hash_: bytes) -> memoryview | None:
+        """Return the chunk with this hash, if it is at this place of a spare of one of these artifacts."""
+        with self._lock:
+            records = [idle.row.record for idle in self._idle.values() if idle.row.record.key in keys]
+        for record in records:
+            path = self._layout.part(record.root)
+            with contextlib.suppress(OSError), self._reading, path.open("rb", buffering=0) as file:
+                chunk = os.pread(file.fileno(), record.chunk_size, index * record.chunk_size)
+                if hash_bytes(chunk) == hash_:
+                    return memoryview(chunk)
+        return None
 
     @property
     def length(self) -> int:
@@ -127,7 +143,7 @@ class Spares:
         return True
 
     def _is_worth_keeping(self, record: Record, place: Place) -> bool:
-        if not self._in_place or self._clones or place.size < SPARE_FROM or place.own is not None:
+        if not self._in_place or place.size < SPARE_FROM or place.own is not None:
             return False
         if place.listing is not None:
             return False  # Somebody may be about to open another file of this folder.
@@ -137,6 +153,8 @@ class Spares:
         found = os.lstat(place.path)
         if found.st_nlink != 1 or not Signature.of(found).same_file(place.signature):
             return False  # A user's hard link is his copy, and what was changed is of no use.
+        if versions[0].patched or self._clones:
+            return versions[0].patched
         ours, theirs = (self._holdings.manifests.get(root) for root in (versions[0].root, place.root))
         return ours is not None and theirs is not None and _has_much(same_chunks(ours, theirs))
 
@@ -182,7 +200,9 @@ class Spares:
             found = os.fstat(fd)
             ours = stat.S_ISREG(found.st_mode) and Signature.of(found).inode == before.inode
             # Only a whole one was ever visible.
-            if not ours or found.st_nlink != 1 or (_is_whole(before) and not is_open_here_alone(fd)):
+            with self._reading:
+                in_use = _is_whole(before) and not is_open_here_alone(fd)
+            if not ours or found.st_nlink != 1 or in_use:
                 raise StoreError(f"{path} is in use")
             have = bit_set(same, manifest.chunk_count)
             row = tables.PartialRow(record, before.inode, have.packed())
@@ -276,21 +296,11 @@ class Spares:
 
 def same_chunks(manifest: Manifest, other: Manifest) -> BitSet:
     """Return which chunks are the same at the same position; equal pages of hashes cost next to nothing."""
-    ours, theirs = manifest.hashes, other.hashes
-    packed = bytearray()
-    for start in range(0, len(ours), PAGE_BYTES):
-        page, there = ours[start : start + PAGE_BYTES], theirs[start : start + PAGE_BYTES]
-        count = len(page) // HASH_BYTES
-        if page == there:
-            bits = (1 << count) - 1
-        else:
-            bits = 0
-            for place in range(min(count, len(there) // HASH_BYTES)):
-                at = place * HASH_BYTES
-                if page[at : at + HASH_BYTES] == there[at : at + HASH_BYTES]:
-                    bits |= 1 << place
-        packed += bits.to_bytes((count + 7) // 8, "little")
-    return BitSet(manifest.chunk_count, bytes(packed))
+    count = manifest.chunk_count
+    changed = BitSet(count)
+    for index in changed_chunks(manifest.hashes, other.hashes):
+        changed.add(index)
+    return bit_set(((1 << count) - 1) ^ changed.as_int(), count)
 
 
 def _has_much(common: BitSet) -> bool:

@@ -211,14 +211,16 @@ class Store:
         metadata: Mapping[str, Scalar] | None = None,
         progress: Progress | None = None,
         inside: Path | None = None,
+        recycle: bool = False,
     ) -> Prepared:
         """Check and hash a user's file, or take a snapshot of a live database; its bytes are held from now.
 
-        It must lie below `inside`, if that is given, links in it notwithstanding.
+        It must lie below `inside`, if that is given, links in it notwithstanding. `recycle`: nobody pulls the
+        newest version of a database, so the snapshot before that may be written over.
 
         Raises `UsageError`, `ArtifactRefused`, `SnapshotPostponed` or `StoreError`.
         """
-        return self._publishing.prepare(kind, path, name, metadata or {}, progress, inside)
+        return self._publishing.prepare(kind, path, name, metadata or {}, progress, inside, recycle)
 
     def keep_copies(self) -> None:
         """Copy what was published and will be written over, unless the disk is nearly full."""
@@ -276,6 +278,9 @@ class Store:
             if manifest and index < manifest.chunk_count and manifest.chunk_hash(index) == hash_:
                 with contextlib.suppress(StoreError):
                     return self.read_chunk(other, index)
+        spare = self._spares.find_chunk(self._holdings.keys_of(root), index, hash_)
+        if spare is not None:
+            return spare
         found = self._index.ask(lambda database: manifests.find_chunks(database, [hash_], b""))
         for root, index in found.get(hash_, ()):
             with contextlib.suppress(StoreError):

@@ -1,5 +1,6 @@
 """Game databases for tests, and the writer process that the demo runs too."""
 
+import random
 import sqlite3
 import subprocess
 import sys
@@ -68,3 +69,38 @@ def stop(process: "subprocess.Popen[str]") -> None:
     process.wait()
     if process.stdout is not None:
         process.stdout.close()
+
+
+class RandomWriter:
+    """A program that has its database open in WAL mode, or in rollback mode."""
+
+    def __init__(self, path: Path, rng: random.Random) -> None:
+        self.path, self.rng = path, rng
+        self.database = sqlite3.connect(path, isolation_level=None)
+        self.database.execute(f"PRAGMA page_size={rng.choice((512, 4096, 16384))}")
+        self.database.execute(f"PRAGMA journal_mode={rng.choice(('WAL', 'WAL', 'WAL', 'DELETE'))}")
+        self.database.execute(f"PRAGMA wal_autocheckpoint={rng.choice((10, 100, 1000))}")
+        self.database.execute("CREATE TABLE games(game_id TEXT PRIMARY KEY, game_status TEXT, moves BLOB)")
+        self.play(60)
+
+    def play(self, games: int) -> None:
+        rows = [(f"{self.rng.getrandbits(64):x}", self.rng.randbytes(20_000)) for _ in range(games)]
+        with self.database:
+            self.database.execute("BEGIN")
+            self.database.executemany("INSERT INTO games VALUES(?, 'completed', ?)", rows)
+
+    def change(self) -> None:
+        match self.rng.randrange(8):
+            case 0:
+                self.database.execute("DELETE FROM games WHERE rowid % 9 = ?", (self.rng.randrange(9),))
+            case 1:
+                self.database.execute("UPDATE games SET game_status = 'finished' WHERE rowid % 7 = 1")
+            case 2:
+                self.database.execute("VACUUM")
+            case 3:
+                self.database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+            case _:
+                self.play(self.rng.randint(1, 6))
+
+    def rows(self) -> list[tuple[object, ...]]:
+        return self.database.execute("SELECT * FROM games ORDER BY game_id").fetchall()

@@ -94,10 +94,10 @@ def receive(
 
 
 def publish(
-    store: Store, path: Path, kind: str = "models", name: str | None = None, sequence: int = 1
+    store: Store, path: Path, kind: str = "models", name: str | None = None, sequence: int = 1, **how: Any
 ) -> Record:
     """Prepare, sign and persist."""
-    prepared = store.prepare(kind, path, name or path.name)
+    prepared = store.prepare(kind, path, name or path.name, **how)
     record = record_of(
         Manifest(0, prepared.chunk_size, b""),
         prepared.name,

@@ -98,3 +98,22 @@ def test_a_file_that_is_replaced_needs_no_copy(store: Store, tmp_path: Path) -> 
     store.drop(records[0], superseded=True)
     assert list((store.data / "published").iterdir()) == []
     assert store.find_chunk(hash_bytes(content(MIB, seed=1))) == content(MIB, seed=1)
+
+
+@pytest.mark.parametrize("as_patches", [True, False])
+def test_who_got_patches_keeps_the_version_before_to_make_them_for_others(store, monkeypatch, as_patches):
+    monkeypatch.setattr("ringgossip.storage.space.Space.is_plenty", lambda _: True)
+    before = [content(MIB, seed=number) for number in range(5)]
+    after = [b"new" + chunk[3:] for chunk in before]  # no chunk stays the same, as with weights
+    old, _ = receive(store, b"".join(before))
+    manifest = manifest_of(b"".join(after))
+    record = record_of(manifest, sequence=2)
+    store.reserve(record)
+    store.begin_partial(record, manifest, old.root)
+    for index, chunk in enumerate(after):
+        body = compressed(chunk, before[index]) if as_patches else memoryview(chunk)
+        assert store.verify_and_write(record.root, index, body, None)
+    store.finalise(record)
+    store.drop(old, superseded=True)
+    assert store.find_chunk(hash_bytes(before[3]), record.root, 3) == (before[3] if as_patches else None)
+    assert store.find_chunk(hash_bytes(before[3]), record.root, 2) is None

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from games import RandomWriter
 from stores import read_all, record_of
 
 from ringgossip.content.manifest import Manifest
@@ -23,41 +24,6 @@ from ringgossip.storage.snapshot_helper import SnapshotHelper, SnapshotTaken
 from ringgossip.storage.store import Store
 
 CHUNK = 64 * 1024
-
-
-class Writer:
-    """A program that has its database open in WAL mode, or in rollback mode."""
-
-    def __init__(self, path: Path, rng: random.Random) -> None:
-        self.path, self.rng = path, rng
-        self.database = sqlite3.connect(path, isolation_level=None)
-        self.database.execute(f"PRAGMA page_size={rng.choice((512, 4096, 16384))}")
-        self.database.execute(f"PRAGMA journal_mode={rng.choice(('WAL', 'WAL', 'WAL', 'DELETE'))}")
-        self.database.execute(f"PRAGMA wal_autocheckpoint={rng.choice((10, 100, 1000))}")
-        self.database.execute("CREATE TABLE games(game_id TEXT PRIMARY KEY, game_status TEXT, moves BLOB)")
-        self.play(60)
-
-    def play(self, games: int) -> None:
-        rows = [(f"{self.rng.getrandbits(64):x}", self.rng.randbytes(20_000)) for _ in range(games)]
-        with self.database:
-            self.database.execute("BEGIN")
-            self.database.executemany("INSERT INTO games VALUES(?, 'completed', ?)", rows)
-
-    def change(self) -> None:
-        match self.rng.randrange(8):
-            case 0:
-                self.database.execute("DELETE FROM games WHERE rowid % 9 = ?", (self.rng.randrange(9),))
-            case 1:
-                self.database.execute("UPDATE games SET game_status = 'finished' WHERE rowid % 7 = 1")
-            case 2:
-                self.database.execute("VACUUM")
-            case 3:
-                self.database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
-            case _:
-                self.play(self.rng.randint(1, 6))
-
-    def rows(self) -> list[tuple[object, ...]]:
-        return self.database.execute("SELECT * FROM games ORDER BY game_id").fetchall()
 
 
 class Large(SnapshotHelper):
@@ -105,7 +71,7 @@ def test_every_replica_is_what_its_writer_committed(
 ) -> None:
     rng = random.Random(seed)
     monkeypatch.setattr(spares, "SPARE_FROM", 0)
-    writer = Writer(tmp_path / "games.db", rng)
+    writer = RandomWriter(tmp_path / "games.db", rng)
     readers: list[tuple[int, bytes]] = []
     held: Record | None = None
     with closing(writer.database), Store.open(tmp_path / "author", changes_from=0, helper=Large) as author:

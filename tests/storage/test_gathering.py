@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 
 from ringgossip.content.chunking import hash_stream
+from ringgossip.content.manifest import changed_chunks
 from ringgossip.storage import snapshot_source
 from ringgossip.storage.disk import copy_range
-from ringgossip.storage.snapshot_changes import Gathering, changed_chunks
+from ringgossip.storage.snapshot_changes import Gathering
 from ringgossip.storage.snapshot_helper import SnapshotHelper, SnapshotTaken
 from ringgossip.storage.snapshot_source import copy_database
 

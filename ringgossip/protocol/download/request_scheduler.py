@@ -368,6 +368,8 @@ class RequestScheduler:
 
     def _owed_first(self, source: Source, pull: Pull) -> int:
         """Return the bytes that this source owes us and that are as urgent: it sends what is urgent first."""
+        if len(self._pulls) == 1:
+            return source.outstanding
         return sum(
             sum(ask.waiting.values())
             for ask in source.asks.values()

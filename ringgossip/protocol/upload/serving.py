@@ -50,7 +50,7 @@ from ringgossip.wire.messages import (
 )
 
 _Place = TypeVar("_Place")  # a chunk, or a page of the manifest
-_BURST_SECONDS = 0.005
+_BURST_SECONDS = 0.015
 _PAUSE = 1.0  # seconds without a question: the next one begins something new
 _LAST_SENT = 64  # contents
 _BITMAP = 900_000  # bytes of one `Have`

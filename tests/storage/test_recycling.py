@@ -1,0 +1,124 @@
+"""A snapshot is written into the file of an older one: it is the same as a fresh one, and nobody notices."""
+
+import os
+import random
+import sqlite3
+from contextlib import closing
+
+import pytest
+from games import RandomWriter, large_games
+from stores import flip, publish, read_all
+
+from ringgossip.errors import ArtifactRefused
+from ringgossip.storage.disk import ChunkChanged, is_known_who_reads
+from ringgossip.storage.snapshot_helper import SnapshotHelper
+from ringgossip.storage.space import Space
+from ringgossip.storage.store import Store
+
+pytestmark = pytest.mark.linux
+
+
+@pytest.fixture(autouse=True)
+def _a_disk_that_allows_it(tmp_path, monkeypatch):
+    monkeypatch.setattr(Space, "is_plenty", lambda _: True)
+    with (tmp_path / "probe").open("w") as file:
+        if not is_known_who_reads(file.fileno()):
+            pytest.skip("this file system does not know who reads a file")
+
+
+class Helper(SnapshotHelper):
+    """Counts what is recycled; with `large` nothing is checked, as of a large database."""
+
+    def __init__(self, large=False):
+        super().__init__()
+        self.more, self.recycled = {"check_up_to": 0} if large else {}, 0
+
+    def snapshot(self, source, destination, **options):
+        self.recycled += bool(options["there"])
+        return super().snapshot(source, destination, **options, **self.more)
+
+
+class Author:
+    """Publishes version after version, and drops the one before as the protocol does."""
+
+    def __init__(self, store, source):
+        self.store, self.source, self.newest = store, source, None
+
+    def publish(self, recycle=True):
+        before = self.newest
+        sequence = before.sequence + 1 if before else 1
+        self.newest = publish(self.store, self.source, "games", sequence=sequence, recycle=recycle)
+        if before:
+            self.store.drop(before, superseded=True)
+        return self.store.path_of(self.newest)
+
+    def commit_and_publish(self, game, **how):
+        with closing(sqlite3.connect(self.source)) as database, database:
+            database.execute("UPDATE games SET body = randomblob(40000) WHERE game_id = ?", (game,))
+        return self.publish(**how)
+
+
+@pytest.mark.parametrize("large", [False, True])
+@pytest.mark.parametrize("seed", range(int(os.environ.get("RINGGOSSIP_SEEDS", 4))))
+def test_a_recycled_snapshot_is_byte_for_byte_a_fresh_one(tmp_path, seed, large):
+    rng, helper = random.Random(seed), Helper(large)
+    writer = RandomWriter(tmp_path / "games.db", rng)
+    writer.play(300)
+    store = Store.open(tmp_path / "data", changes_from=0 if large else 2**40, helper=lambda: helper)
+    with closing(writer.database), store, SnapshotHelper() as other:
+        author, fresh = Author(store, writer.path), tmp_path / "fresh.db"
+        for _ in range(14):
+            author.publish(recycle=rng.random() < 0.9)
+            taken = other.snapshot(writer.path, fresh, chunk_size=author.newest.chunk_size)
+            assert store._holdings.manifests.get(author.newest.root).hashes == taken.hashes
+            assert read_all(store, author.newest) == fresh.read_bytes()
+            fresh.unlink()
+            for _ in range(rng.choice((1, 1, 3))):
+                writer.change()
+        assert len(list((store.data / "snapshots").iterdir())) <= 4
+    assert helper.recycled >= 3
+
+
+@pytest.fixture
+def author(tmp_path):
+    with Store.open(tmp_path / "data", helper=Helper) as store:
+        yield Author(store, large_games(tmp_path / "games.db", 30))
+
+
+@pytest.mark.parametrize("who", ["nobody", "a reader", "a hard link", "a writer", "a puller"])
+def test_only_a_file_that_nobody_uses_is_written_again(author, tmp_path, who):
+    first = author.publish()
+    content = first.read_bytes()
+    author.commit_and_publish(1)
+    if who == "a hard link":
+        os.link(first, tmp_path / "mine.db")
+    if who == "a writer":
+        first.write_bytes(bytes(len(content)))
+    with (first if who == "a reader" else tmp_path / "probe").open("rb") as reader:
+        third = author.commit_and_publish(2, recycle=who != "a puller")
+        assert who != "a reader" or reader.read() == content
+    assert who != "a hard link" or (tmp_path / "mine.db").read_bytes() == content
+    assert author.store._helper.recycled == (who == "nobody")
+    assert third.read_bytes()[100:] == author.source.read_bytes()[100:]
+
+
+def test_what_the_disk_spoiled_is_neither_sent_nor_inherited_for_ever(author):
+    flip(author.publish(), 900_000)
+    author.commit_and_publish(1)
+    author.commit_and_publish(2)
+    with pytest.raises(ChunkChanged):
+        read_all(author.store, author.newest)
+    for game in (3, 4, 5):
+        assert author.commit_and_publish(game).read_bytes()[100:] == author.source.read_bytes()[100:]
+
+
+def test_damage_is_found_in_a_recycled_snapshot_too(author):
+    author.publish()
+    good = author.commit_and_publish(1).read_bytes()
+    with author.source.open("r+b") as file:
+        file.seek(4096 * 5)  # where a game's body says which page follows
+        file.write(b"\xff" * 4)
+    with pytest.raises(ArtifactRefused, match="damaged"):
+        author.publish()
+    assert author.store._helper.recycled == 1
+    assert read_all(author.store, author.newest) == good
