@@ -17,6 +17,8 @@ MAX_CHUNK_SIZE: Final = 16 * 1024 * 1024  # A receiver holds some whole chunks i
 MAX_SIZE: Final = 2**53 - 1  # What JSON carries exactly.
 MAX_CHUNKS: Final = 2**32 - 1  # A chunk's index fits four bytes.
 
+TINY_BYTES: Final = 64 * 1024  # Up to here a file costs its bookkeeping, and its bytes next to nothing.
+
 # One read serves many small chunks: fewer system calls.
 _READ_BYTES: Final = 1024 * 1024
 

@@ -1,6 +1,7 @@
 """What sockets need of whoever holds the core: its inputs, and a way to perform their effects."""
 
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from typing import Protocol
 
 from ringgossip.identity import Address, PeerId
@@ -94,6 +95,10 @@ class CoreHost(Protocol):
 
     def perform(self, effects: Sequence[Effect]) -> None:
         """Perform effects in order and look again when the core must be woken."""
+        ...
+
+    def together(self) -> AbstractContextManager[None]:
+        """Return a block without `await`: what is performed in it leaves together at its end."""
         ...
 
     def count(self, name: str, amount: int = 1) -> None:

@@ -397,7 +397,7 @@ class Link:
     # --- receiving ---------------------------------------------------------------------------
 
     async def _receive(self) -> str:
-        reader, host = self._reader, self._host
+        reader = self._reader
         turn = trio.current_time()
         while not self.ended:
             now = trio.current_time()
@@ -414,23 +414,33 @@ class Link:
                 if self._stream.rested:
                     turn = trio.current_time()  # other tasks ran while we waited
                 continue
-            message = decode(frame)
-            if isinstance(message, UnknownMessage):
-                host.count("unknown_messages")
-            elif isinstance(message, BodyLane):
-                self.offered = (message.token, message.dialler_key + message.acceptor_key)
-            elif isinstance(message, ChunkPiece):
-                if not await self._receive_piece(message):
-                    return "it ended in the middle of a chunk"
-            elif isinstance(message, BridgeWanted | BridgeOffered):
-                if self.hear_of_bridge is not None:
-                    self.hear_of_bridge(self, message)
-            else:
-                host.perform(host.core.receive(message, self.peer, self.number, trio.current_time()))
+            with self._host.together():
+                piece = self._hear(frame, turn + _TURN)
+            if piece is not None and not await self._receive_piece(piece):
+                return "it ended in the middle of a chunk"
         if self._closing:
             # Ignore what the other side still sends, but let our last messages get out.
             await trio.sleep_forever()
         return "broken"
+
+    def _hear(self, frame: memoryview | None, until: float) -> ChunkPiece | None:
+        """Handle this message and those that came with it, up to the head of a piece, which is returned."""
+        host = self._host
+        while frame is not None:
+            message, now = decode(frame), trio.current_time()
+            if isinstance(message, ChunkPiece):
+                return message
+            if isinstance(message, UnknownMessage):
+                host.count("unknown_messages")
+            elif isinstance(message, BodyLane):
+                self.offered = (message.token, message.dialler_key + message.acceptor_key)
+            elif isinstance(message, (BridgeWanted, BridgeOffered)):
+                if self.hear_of_bridge is not None:
+                    self.hear_of_bridge(self, message)
+            else:
+                host.perform(host.core.receive(message, self.peer, self.number, now))
+            frame = None if self.ended or now > until else self._reader.next_frame()
+        return None
 
     async def _receive_piece(self, piece: ChunkPiece) -> bool:
         """Receive one piece, or skip it if it is not wanted; return False if the stream ended."""

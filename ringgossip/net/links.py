@@ -49,7 +49,7 @@ from ringgossip.net.tls import HANDSHAKE_TIMEOUT, Handshaker, Refused, TlsStream
 from ringgossip.protocol.core import Dial, Knock, LinkId, SendChunk, Tell
 from ringgossip.wire.codec import encode
 from ringgossip.wire.frames import pack_frame
-from ringgossip.wire.messages import BodyLane, GetChunks, Message
+from ringgossip.wire.messages import BodyLane, GetChunks, Message, merged
 
 _PLAIN_BYTES = 4 * 2**20
 MOST_DIALS = 64
@@ -93,7 +93,7 @@ class Links:
         self._nursery = nursery
         self._last = 0
         self._links: dict[LinkId, Link] = {}
-        self._unflushed: dict[LinkId, Link] = {}
+        self._unflushed: dict[Link, Message] = {}  # the last one of each link, which the next may join
         # Of each peer the links in the order of opening; the last is current.
         self._current: dict[PeerId, list[Link]] = {}
         self._limiter = AcceptLimiter()
@@ -121,19 +121,29 @@ class Links:
         link = self.current(peer)
         if link is None:
             return
-        # One message often goes to many peers, one after the other.
-        if self._framed is None or self._framed[0] is not message:
-            self._framed = (message, pack_frame(encode(message)))
         if isinstance(message, GetChunks):
             self._inbox.expect(message)
-        link.queue(self._framed[1])
-        self._unflushed[link.number] = link
+        before = self._unflushed.get(link)
+        both = None if before is None else merged(before, message)
+        if before is not None and both is None:
+            self._queue(link, before)
+        self._unflushed[link] = both or message
+
+    def _queue(self, link: Link, message: Message) -> None:
+        try:
+            # One message often goes to many peers, one after the other.
+            if self._framed is None or self._framed[0] is not message:
+                self._framed = (message, pack_frame(encode(message)))
+            link.queue(self._framed[1])
+        except Exception as error:
+            self._host.contain("Send", error)
 
     def flush(self) -> None:
         """Send what was queued since the last time."""
         if self._unflushed:
             unflushed, self._unflushed = self._unflushed, {}
-            for link in unflushed.values():
+            for link, last in unflushed.items():
+                self._queue(link, last)
                 link.flush()
 
     def send_chunk(self, effect: SendChunk) -> None:
@@ -146,6 +156,8 @@ class Links:
         """End a link; the core will not hear of it again."""
         link = self._links.pop(number, None)
         if link is not None:
+            if link in self._unflushed:
+                self._queue(link, self._unflushed.pop(link))
             self._uncurrent(link)
             link.close(reason)
 

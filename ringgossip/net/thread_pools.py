@@ -13,18 +13,20 @@ import os
 import queue
 import threading
 from collections import deque
-from collections.abc import Callable
-from typing import Any, TypeVar
+from collections.abc import Callable, Sequence
+from typing import Any, Generic, TypeVar
 
 import trio
 
 from ringgossip.errors import OperationFailed, PeerGone
 
 T = TypeVar("T")
+A = TypeVar("A")
 Call = Callable[[], None]
 
 # How long what is posted for later waits at most: half of what links are given to do ahead.
 PAUSE = 0.010
+_BATCH = 64
 
 
 class Mailbox:
@@ -205,6 +207,51 @@ class Workers:
         return not any(thread.is_alive() for thread in self._threads)
 
 
+class Batches(Generic[A, T]):
+    """Work that is cheaper for many at once: what comes while one batch is under way is the next."""
+
+    def __init__(self, workers: Workers, work: Callable[[list[A]], Sequence[T | Exception]]) -> None:
+        """`work` runs in a thread, and returns a result or an error for each item."""
+        self._workers = workers
+        self._work = work
+        self._waiting: list[tuple[A, Callable[[T], None], Callable[[Exception], None]]] = []
+        self._running = False
+
+    def submit(self, item: A, done: Callable[[T], None], failed: Callable[[Exception], None]) -> None:
+        """As `Workers.submit`; items are worked on in the order in which they came."""
+        self._waiting.append((item, done, failed))
+        if not self._running:
+            self._running = True
+            self._workers.mailbox.post(self._begin)  # after what else this turn brings
+
+    def _begin(self) -> None:
+        batch, self._waiting = self._waiting[:_BATCH], self._waiting[_BATCH:]
+        self._running = bool(batch)
+
+        def ended(results: Sequence[T | Exception]) -> None:
+            for (_, done, failed), result in zip(batch, results, strict=True):
+                try:
+                    failed(result) if isinstance(result, Exception) else done(result)
+                except Exception as error:
+                    self._workers.mailbox.contain("what a thread had done", error)
+            self._begin()
+
+        if batch:
+            items = [item for item, _, _ in batch]
+            self._workers.submit(lambda: self._work(items), ended, lambda error: ended([error] * len(batch)))
+
+
+def one_by_one(jobs: list[Callable[[], Any]]) -> list[Any]:
+    """Return what each job returns or raises: the work of `Batches` that saves only the way to a thread."""
+    results = []
+    for job in jobs:
+        try:
+            results.append(job())
+        except Exception as error:
+            results.append(error)
+    return results
+
+
 # --- the pools of a peer -------------------------------------------------------------------
 
 _BOOKKEEPERS = 8
@@ -226,6 +273,8 @@ class ThreadPools:
         self.signatures = Workers("verify", 1, mailbox)
         self.copiers = Workers("copy", 2, mailbox)
         self.finishers = Workers("finish", 4, mailbox)
+        # Tiny files, many at a time: with more threads they would only take the interpreter from each other.
+        self.tiny = Workers("tiny", 1, mailbox)
         self.publishers = Workers("publish", 2, mailbox)
         self.names = Workers("names", 2, mailbox)
         self.folders = Workers("folders", 1, mailbox)
@@ -236,13 +285,17 @@ class ThreadPools:
         # Work on one content stays in order; work on several contents shares the index's commits.
         self._bookkeepers = [Workers(f"books{number}", 1, mailbox) for number in range(_BOOKKEEPERS)]
 
-    def for_folder(self) -> tuple[Workers, Workers]:
-        """Return threads that look through one shared folder, and threads that read what lies in it.
+    def for_folder(self) -> tuple[Workers, Workers, Workers]:
+        """Return threads that look through one shared folder, that read its files, and its tiny files.
 
         Its own: it may lie on a file server that does not answer, for which no thread can cease to wait.
         """
         number = len(self._of_folders)
-        pools = Workers(f"look{number}", 1, self._mailbox), Workers(f"share{number}", 2, self._mailbox)
+        pools = (
+            Workers(f"look{number}", 1, self._mailbox),
+            Workers(f"share{number}", 2, self._mailbox),
+            Workers(f"tiny{number}", 1, self._mailbox, patient=True),
+        )
         self._of_folders += pools
         return pools
 
@@ -260,6 +313,7 @@ class ThreadPools:
             self.signatures,
             self.copiers,
             self.finishers,
+            self.tiny,
             self.publishers,
             self.names,
             self.folders,

@@ -6,17 +6,19 @@ and, where there is none, a `StorageTrouble`.
 
 from collections.abc import Callable
 from functools import lru_cache
+from pathlib import Path
 from typing import Any, Protocol
 
 import trio
 
+from ringgossip.content.chunking import TINY_BYTES
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record, verify_record
 from ringgossip.errors import ArtifactRefused, PeerMisbehaved
 from ringgossip.events import StorageTrouble
 from ringgossip.identity import PeerId
 from ringgossip.identity.certificate import NodeCertificate
-from ringgossip.net.thread_pools import ThreadPools
+from ringgossip.net.thread_pools import Batches, ThreadPools, Workers, one_by_one
 from ringgossip.node.shared_disk import SharedDisk
 from ringgossip.protocol.core import (
     LINK,
@@ -48,6 +50,9 @@ from ringgossip.wire.messages import Busy, NoChunks, Page, Placed
 _MOST_PAGE_READS = 16  # questions for pages that one peer may have waiting
 _MOST_PERSISTED = 256  # records, and certificates, written in one transaction
 _VERIFIED_HERE = 2  # so many signatures are no more work than to ask a thread
+
+
+_Keeper = Workers | Batches[Callable[[], Any], Any]
 
 
 class DiskBoard(Protocol):
@@ -84,6 +89,12 @@ class DiskEffects:
         self._unkept: list[bytes] = []  # certificates
         self._writing = False
         self._page_reads: dict[PeerId, int] = {}
+        self._own = Batches(crews.index, self._persist_own)
+        self._tiny_finishing: Batches[tuple[Record, bool], Path] = Batches(
+            crews.tiny, lambda versions: store.finalise_all(versions)
+        )
+        self._tiny_books: _Keeper = Batches(crews.tiny, one_by_one)
+        self._keepers: dict[bytes, tuple[_Keeper, int]] = {}  # who works on a content, and on how many jobs
 
     # --- records ------------------------------------------------------------------------
 
@@ -116,16 +127,21 @@ class DiskEffects:
             self._write_more()
             return
 
-        def persisted(_: object) -> list[Effect]:
-            self._crews.copiers.submit(self._store.keep_copies, _nothing, self._failed)
-            return self._board.core.record_persisted(record, _now())
-
-        self._keep_books(
-            record.root,
-            lambda: self._store.persist(record),
-            persisted,
-            lambda reason: self._board.core.persist_failed(record, reason, _now()),
+        core = self._board.core
+        if record.root in self._keepers:  # after an older version with this content is dropped
+            self._keep_books(record.root, lambda: None, lambda _: [effect], lambda _: [effect])
+            return
+        self._own.submit(
+            record,
+            lambda _: self._told(core.record_persisted(record, _now())),
+            lambda error: self._told(core.persist_failed(record, explain(error), _now())),
         )
+
+    def _persist_own(self, records: list[Record]) -> list[Path | Exception | None]:
+        """In a thread: write records of ours, and have copies kept of what will be written over."""
+        results, crews = self._store.persist_all(records), self._crews
+        crews.post(lambda: crews.copiers.submit(self._store.keep_copies, _nothing, self._failed))
+        return results
 
     def _write_more(self) -> None:
         if self._writing or not (self._unwritten or self._unkept):
@@ -173,6 +189,9 @@ class DiskEffects:
     def send_pages(self, effect: SendPages) -> None:
         """Read pages of a manifest and send them."""
         peer, request, root = effect.peer, effect.request, effect.root
+        if not effect.bases and (cached := self._store.cached_pages(root, effect.pages)) is not None:
+            self._told([Send(peer, page, LINK) for page in answers_to(effect, cached, {})])
+            return
         reading = self._page_reads.get(peer, 0)
         if reading >= _MOST_PAGE_READS:
             self._told([Send(peer, Busy(request, 1.0), LINK)])
@@ -212,6 +231,7 @@ class DiskEffects:
             lambda: (self._store.reserve(effect.record), self._store.older(effect.record)),
             lambda found: self._board.core.reserved(root, found[0], _now(), found[1]),
             lambda reason: self._board.core.reserve_refused(root, reason, _now()),
+            effect.record.size <= TINY_BYTES,
         )
 
     def find_pages(self, effect: FindPages) -> None:
@@ -241,6 +261,7 @@ class DiskEffects:
             lambda: self._store.begin_partial(record, manifest, effect.base),
             opened,
             lambda reason: self._board.core.rejected(record, reason, False, _now()),
+            record.size <= TINY_BYTES,
         )
 
     def _copy(self, record: Record, manifest: Manifest, copying: int) -> None:
@@ -284,11 +305,14 @@ class DiskEffects:
             final = isinstance(error, ArtifactRefused)
             self._told(self._board.core.rejected(record, explain(error), final, _now()))
 
-        self._crews.finishers.submit(
-            lambda: self._store.finalise(record, effect.keep_predecessor),
-            lambda path: self._told(self._board.core.finalised(record, str(path), _now())),
-            failed,
-        )
+        def done(path: Path) -> None:
+            self._told(self._board.core.finalised(record, str(path), _now()))
+
+        version = record, effect.keep_predecessor
+        if record.size <= TINY_BYTES:
+            self._tiny_finishing.submit(version, done, failed)
+        else:
+            self._crews.finishers.submit(lambda: self._store.finalise(*version), done, failed)
 
     def drop(self, effect: Drop | Evict) -> None:
         """Delete a version that is superseded, or not needed here."""
@@ -332,12 +356,20 @@ class DiskEffects:
         job: Callable[[], Any],
         done: Callable[[Any], list[Effect]],
         failed: Callable[[str], list[Effect]],
+        tiny: bool = False,
     ) -> None:
-        self._crews.bookkeeper(root).submit(
-            job,
-            lambda result: self._told(done(result)),
-            lambda error: self._told(failed(explain(error))),
+        """Do a job after all others of the same content."""
+        keeper, jobs = self._keepers.get(
+            root, (self._tiny_books if tiny else self._crews.bookkeeper(root), 0)
         )
+        self._keepers[root] = keeper, jobs + 1
+
+        def ended(answer: Callable[[Any], list[Effect]], result: object) -> None:
+            if left := self._keepers.pop(root)[1] - 1:
+                self._keepers[root] = keeper, left
+            self._told(answer(result))
+
+        keeper.submit(job, lambda result: ended(done, result), lambda error: ended(failed, explain(error)))
 
     def _told(self, effects: list[Effect]) -> None:
         self._board.perform(effects)

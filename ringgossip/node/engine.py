@@ -5,9 +5,11 @@ calls the core; what takes time comes back through the mailbox. An exception out
 of the core ends the peer; any other ends only what it touches (`node/faults.py`).
 """
 
+import resource
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from random import SystemRandom
 from typing import Any
@@ -77,12 +79,13 @@ from ringgossip.protocol.membership.abilities import https_port
 from ringgossip.protocol.membership.cards import MemberFacts
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.requests.answers import DrainReport, SyncReport
-from ringgossip.protocol.settings import rules_of, settings_of
+from ringgossip.protocol.settings import ProtocolSettings, rules_of, settings_of
 from ringgossip.storage.store import Store
 from ringgossip.wire.seal import Opener, Sealer
 
 # Chunks read and about to be sent; those asked for have their own, configured budget.
 _SENDING_BYTES = 32 * 2**20
+_MANY_OPEN_FILES = 1024
 _WORTH_MOVING = 0.2  # seconds
 # Bodies from bulk connections that are not written yet; more would not stay in the processor's cache.
 _ARRIVING_BYTES = 8 * 2**20
@@ -136,7 +139,7 @@ class Engine:
             notary=notary,
             facts=self._facts(),
             seeds=tuple(seed for seed in config.seeds if seed != ports.address),
-            settings=settings_of(config),
+            settings=_within_open_files(settings_of(config)),
             boot=boot,
             nonce=nonce,
             restored=replace(store.restored, disk=store.disk_use(), keys=kept),
@@ -242,11 +245,19 @@ class Engine:
                 self.perform(self._core.wake(now))
 
     def _batch(self, deliver: Call) -> None:
-        self._batching = True
-        deliver()
-        self._batching = False
+        with self.together():
+            deliver()
         self._mailbox.pause = max(PAUSE, self._core.lag.slack / 4)
-        self._settle()
+
+    @contextmanager
+    def together(self) -> Iterator[None]:
+        """Send what is performed in this block, and move the timer, once at its end."""
+        self._batching = True
+        try:
+            yield
+        finally:
+            self._batching = False
+            self._settle()
 
     def _set_alarm(self) -> None:
         due, asleep_until = self._core.next_wakeup(), self._alarm.deadline
@@ -392,6 +403,14 @@ class Engine:
         """End `run`; a reason is why this peer must not go on."""
         self.stop_reason = self.stop_reason or reason
         self._stopped.set()
+
+
+def _within_open_files(settings: ProtocolSettings) -> ProtocolSettings:
+    """Each pull keeps a file open: where few may be, tiny ones are pulled like any other."""
+    allowed, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if not 0 <= allowed < _MANY_OPEN_FILES:
+        return settings
+    return replace(settings, download=replace(settings.download, tiny_per_place=1))
 
 
 def boot_of(store: Store) -> int:

@@ -11,6 +11,7 @@ import trio
 from ringgossip.events import Event, EventsMissed
 
 MOST_WAITING = 1000
+_AT_A_TURN = 64
 
 
 class Listener:
@@ -19,7 +20,7 @@ class Listener:
     def __init__(self, most: int = MOST_WAITING) -> None:
         self._most = most
         self._events: deque[Event] = deque()
-        self._missed = 0
+        self._missed = self._taken = 0
         self._closed = False
         self._bell = trio.Event()
 
@@ -40,7 +41,12 @@ class Listener:
         return self
 
     async def __anext__(self) -> Event:
-        await trio.lowlevel.checkpoint()
+        # A turn of the loop for each of many events would cost more than they do.
+        self._taken += 1
+        if self._taken % _AT_A_TURN == 0:
+            await trio.lowlevel.checkpoint()
+        else:
+            await trio.lowlevel.checkpoint_if_cancelled()
         while not self._events and not self._missed:
             if self._closed:
                 raise StopAsyncIteration

@@ -379,7 +379,7 @@ class Peer:
         self._still_open()
         kind = normalise_kind(kind)
         name = require_artifact_name(name)
-        if source.is_relative_to(self._engine.store.data / FOLDER):
+        if f"{source}/".startswith(f"{self._engine.store.data}/{FOLDER}/"):
             raise UsageError(
                 f"{source} is collected from what others publish: switch `collect:` on where it is wanted"
             )
@@ -388,14 +388,15 @@ class Peer:
         try:
             async with lock:
                 with self._claimed(kind, name):
-                    await self._check_source(kind, name, source, replace)
                     store, core = self._engine.store, self._engine.core
                     before = core.versions.visible(ArtifactKey(kind, self.name, name))
                     recycle = before is not None and not core.serving.is_pulled(before.root)
-                    prepared = await (crew or self._engine.pools.publishers).call(
-                        lambda: store.prepare(kind, source, name, metadata, progress, inside, recycle),
-                        self._discard,
-                    )
+
+                    def prepare() -> Prepared:
+                        self._check_source(kind, name, source, replace)
+                        return store.prepare(kind, source, name, metadata, progress, inside, recycle)
+
+                    prepared = await (crew or self._engine.pools.publishers).call(prepare, self._discard)
                     answer = await self._sign(prepared, deadline, revive)
                     if isinstance(answer, Published):
                         self._own_names().add(kind, name)
@@ -424,9 +425,9 @@ class Peer:
             return nullcontext()  # Published once, whatever lies beside it: new versions change nothing.
         return self._own_names().claim(kind, name)
 
-    async def _check_source(self, kind: str, name: str, source: Path, replace: bool) -> None:
-        store = self._engine.store
-        before = await self._engine.pools.index.call(lambda: store.source_of(kind, name))
+    def _check_source(self, kind: str, name: str, source: Path, replace: bool) -> None:
+        """Refuse a name that belongs to another file; blocks."""
+        before = self._engine.store.source_of(kind, name)
         if before is not None and before != str(source) and not replace:
             raise OperationFailed(
                 f"{kind} {name} was published from {before}: give another name, or say replace"
@@ -935,12 +936,21 @@ class Peer:
         async with trio.open_nursery() as nursery:
             for share in self.config.share:
                 pause = self.config.min_interval_seconds
-                lookers, readers = engine.pools.for_folder()
+                lookers, readers, tiny = engine.pools.for_folder()
                 publish = partial(self.publish_source, crew=readers)
                 contain = engine.contain
                 ended = partial(engine.core.catalog.retired, self.name)
                 folder = SharedFolder(
-                    share, publish, lookers, self._tell, pause, known, contain, self.skipped, ended
+                    share,
+                    publish,
+                    lookers,
+                    self._tell,
+                    pause,
+                    known,
+                    contain,
+                    self.skipped,
+                    ended,
+                    partial(self.publish_source, crew=tiny),
                 )
                 nursery.start_soon(engine.faults.keep_running, f"shared folder {share.folder}", folder.run)
                 if share.fetch:

@@ -16,9 +16,9 @@ notes, incidents 1, 13, 14 and 21.
 With `folders: true` whole folders are published instead (`finished_folders.py`).
 """
 
-import math
 import os
 import stat
+from collections import deque
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -31,6 +31,7 @@ import trio
 
 from ringgossip.config import ShareFolder
 from ringgossip.content.catalog import Catalog
+from ringgossip.content.chunking import TINY_BYTES
 from ringgossip.content.names import check_artifact_name, fold_name
 from ringgossip.content.record import ArtifactKey, Scalar
 from ringgossip.errors import OperationFailed, PeerGone, SnapshotPostponed, StoreError, TimedOut, UsageError
@@ -50,6 +51,7 @@ LOOK_INTERVAL = 0.5
 _SHARE_OF_TIME = 0.1
 _TRY_AGAIN = 5.0
 _AT_ONCE = 8  # publications under way; the store's threads are fewer
+_TINY_AT_ONCE = 128  # they share transactions and messages
 _SIDECARS = ("-wal", "-shm", "-journal")
 # A rename gives folder and file their times one after the other, by a clock that ticks every 1 to 10 ms.
 _ONE_INSTANT = 10_000_000  # nanoseconds
@@ -89,6 +91,29 @@ class _Seen:
     noted: bool = False  # what its author should know was logged
 
 
+class _Backlog:
+    """Files that wait to be published, and the tasks that do it: one for each of 20,000 would take 100 MB."""
+
+    def __init__(
+        self, nursery: trio.Nursery, publish: Callable[[str, Look], Awaitable[None]], tasks: int
+    ) -> None:
+        self._nursery = nursery
+        self._publish = publish
+        self._free = tasks
+        self._waiting: deque[tuple[str, Look]] = deque()
+
+    def add(self, name: str, look: Look) -> None:
+        self._waiting.append((name, look))
+        if self._free:
+            self._free -= 1
+            self._nursery.start_soon(self._work)
+
+    async def _work(self) -> None:
+        while self._waiting:
+            await self._publish(*self._waiting.popleft())
+        self._free += 1
+
+
 class SharedFolder:
     """One `share:` of the configuration."""
 
@@ -103,15 +128,18 @@ class SharedFolder:
         contain: Callable[[str, Exception], None] | None = None,
         skipped: "Skipped | None" = None,
         ended: Callable[[], object] = lambda: None,
+        publish_tiny: Publish | None = None,
     ) -> None:
         """`contain` hears of exceptions that are bugs, and ended the publication of one file.
 
         `skipped` is told what is not published. When the answer of `ended` changes, what was
         published counts no more, and the folder is looked through as at the start.
+        `publish_tiny` is for tiny files, which wait for no large one.
         """
         self._ended = ended
         self._share = share
         self._publish = publish
+        self._publish_tiny = publish_tiny or publish
         self._workers = workers
         self._tell = tell
         self._already = already
@@ -128,12 +156,10 @@ class SharedFolder:
 
     async def run(self) -> None:
         """Publish what is finished, for ever."""
-        ready, waiting = trio.open_memory_channel[tuple[str, Look]](math.inf)
         ended, first = self._ended(), True
         async with trio.open_nursery() as nursery:
-            # A task for each of 20,000 files would take 100 MB.
-            for _ in range(_AT_ONCE):
-                nursery.start_soon(self._publish_all, waiting)
+            usual = _Backlog(nursery, self._publish_one, _AT_ONCE)
+            tiny = _Backlog(nursery, self._publish_one, _TINY_AT_ONCE)
             while True:
                 started = trio.current_time()
                 try:
@@ -155,11 +181,13 @@ class SharedFolder:
                 for name in self.finished(found, now):
                     seen = self._seen[name]
                     seen.busy = True
-                    ready.send_nowait((name, seen.look))
+                    (tiny if self._is_tiny(seen.look) else usual).add(name, seen.look)
                 skipped.update(islice(self._refused.items(), MOST_SKIPPED))
                 folder = self._share.folder
                 self._skipped.update(self, {str(folder / name): why for name, why in skipped.items()})
-                await trio.sleep(max(LOOK_INTERVAL, (now - started) / _SHARE_OF_TIME))
+                # A database is looked at as soon as its next snapshot is allowed.
+                due = [pacer.due - now for pacer in self._pacers.values() if pacer.due > now]
+                await trio.sleep(max(min([LOOK_INTERVAL, *due]), (now - started) / _SHARE_OF_TIME))
 
     def _look(self) -> tuple[dict[str, Look], dict[str, str]]:
         """Return what `look_through` yields, and what it skips; blocks."""
@@ -200,16 +228,16 @@ class SharedFolder:
         renamed = ctime > mtime and self._renamed.get(name) == inode
         return (renamed and seen.looks >= 2) or now - seen.since >= self._share.settle_seconds
 
-    async def _publish_all(self, waiting: "trio.MemoryReceiveChannel[tuple[str, Look]]") -> None:
-        async for name, look in waiting:
-            await self._publish_one(name, look)
+    def _is_tiny(self, look: Look) -> bool:
+        return not self._live and self._folders is None and look[0] <= TINY_BYTES
 
     async def _publish_one(self, name: str, look: Look) -> None:
+        publish = self._publish_tiny if self._is_tiny(look) else self._publish
         seen = self._seen[name]
         started = trio.current_time()
         reading: float | None = None  # seconds for which a database was read; None: as long as it all took
         try:
-            receipt = await self._publish(
+            receipt = await publish(
                 self._share.kind,
                 self._share.folder / name,
                 name,
@@ -403,7 +431,7 @@ class OwnNames:
     def __init__(self) -> None:
         self._names: dict[tuple[str, str], str] = {}  # folded -> as it was published
         self._folders: dict[tuple[str, str], str] = {}  # -> some name that lies in it
-        self._claimed: dict[tuple[str, str], None] = {}  # kind and name of what is being published
+        self._claimed: dict[tuple[str, str], str] = {}  # what is being published -> folded, and a /
 
     def add(self, kind: str, name: str) -> None:
         """Note a name that was published."""
@@ -422,7 +450,7 @@ class OwnNames:
         if other is not None:
             where = "" if name.strip("/") == other.strip("/") else " on disks that ignore case"
             raise OperationFailed(f"{kind} {name} cannot lie beside {other}{where}: give it another name")
-        self._claimed[kind, name] = None
+        self._claimed[kind, name] = fold_name(name).removesuffix("/") + "/"
         try:
             yield
         finally:
@@ -440,12 +468,11 @@ class OwnNames:
         above = next((self._names[kind, at] for at in _folders(folded) if (kind, at) in self._names), None)
         if above is not None:
             return above
-        claimed = (other for of, other in self._claimed if of == kind and other != name)
-        return next((other for other in claimed if _meet(folded, fold_name(other).removesuffix("/"))), None)
-
-
-def _meet(one: str, other: str) -> bool:
-    return one == other or one.startswith(other + "/") or other.startswith(one + "/")
+        path = folded + "/"
+        for (of, other), theirs in self._claimed.items():
+            if (path.startswith(theirs) or theirs.startswith(path)) and of == kind and other != name:
+                return other
+        return None
 
 
 def _folders(folded: str) -> list[str]:

@@ -12,7 +12,7 @@ import os
 import signal
 import struct
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from threading import Lock
@@ -402,6 +402,11 @@ _FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
 def open_inside(top: Path, path: Path, flags: int) -> int:
     """Open what `path` leads to; raises `ArtifactRefused` if that is not below `top`, else as `os.open`."""
+    # As a rule no link is on the way, and nothing need be resolved.
+    below = path.parts[len(top.parts) :]
+    if below and ".." not in below and path.parts[: len(top.parts)] == top.parts:
+        with contextlib.suppress(OSError), _walk(top, below[:-1]) as folder:
+            return os.open(below[-1], flags | os.O_NOFOLLOW, dir_fd=folder)
     with _parent(top, path) as (folder, name, _):
         return os.open(name, flags | os.O_NOFOLLOW, dir_fd=folder)
 
@@ -424,12 +429,19 @@ def _parent(top: Path, path: Path) -> Iterator[tuple[int, str, Path]]:
     if not real.is_relative_to(top) or real == top:
         raise ArtifactRefused(f"{path} leads out of the shared folder {top}: it is not published")
     *folders, name = real.relative_to(top).parts
+    with _walk(top, folders) as fd:
+        yield fd, name, real
+
+
+@contextmanager
+def _walk(top: Path, folders: Iterable[str]) -> Iterator[int]:
+    """Give a folder below `top`, open; raises `OSError` where a link is on the way."""
     fd = os.open(top, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         for folder in folders:
             inner = os.open(folder, _FOLDER, dir_fd=fd)
             os.close(fd)
             fd = inner
-        yield fd, name, real
+        yield fd
     finally:
         os.close(fd)

@@ -23,7 +23,6 @@ import stat
 import sys
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import islice
@@ -58,6 +57,7 @@ from ringgossip.storage.disk import (
     write_at,
     written_ranges,
 )
+from ringgossip.storage.index import Pending
 
 MAX_OPEN: Final = 16  # files of one folder
 _FEW: Final = 32  # files and folders: of more the whole file system is synced, which costs less
@@ -263,7 +263,7 @@ class ArrivingFolder:
         top: Path,
         manifest: Manifest,
         listing: bytes,
-        keep: Callable[[bytes], Future[None]],
+        keep: Callable[[bytes], Pending[None]],
         older: OlderFolder | None = None,
     ) -> None:
         """Make or go on with the folder at `top`. Raises `OSError`.
@@ -280,7 +280,7 @@ class ArrivingFolder:
         self._size, self._chunk_size = size, chunk_size = manifest.size, manifest.chunk_size
         self._early = top.with_suffix(".early")
         self._keep = keep
-        self._kept: Future[None] | None = None  # until then a crash takes us back to the early file
+        self._kept: Pending[None] | None = None  # until then a crash takes us back to the early file
         self._files: FolderFiles | None = None
         self._lock = RLock()
         self._early_file: Handle[int] | None = None

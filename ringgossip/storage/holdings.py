@@ -259,13 +259,18 @@ class ManifestCache:
         self._bytes = 0
         self._lock = RLock()
 
-    def get(self, root: bytes) -> Manifest | None:
+    def cached(self, root: bytes) -> Manifest | None:
+        """Return a manifest that is in memory; never waits for a disk."""
         with self._lock:
             manifest = self._known.get(root)
             if manifest is not None:
                 self._known.move_to_end(root)
-                return manifest
-        manifest = self._index.ask(lambda database: manifests.get(database, root))
+            return manifest
+
+    def get(self, root: bytes) -> Manifest | None:
+        if (manifest := self.cached(root)) is not None:
+            return manifest
+        manifest = self._index.read(lambda database: manifests.get(database, root))
         if manifest is not None:
             if manifest.root != root:
                 # Good files would be taken for damaged ones.
@@ -295,6 +300,11 @@ class ManifestCache:
         # A page at a time: others wait for the index too.
         for page in index.ask(lambda database: manifests.put(database, manifest)):
             index.call(partial(manifests.put_chunks, page=page))
+
+    def ensure(self, database: sqlite3.Connection, root: bytes) -> None:
+        """In the index: write a manifest again whose `store`, for which nobody waits, met a full disk."""
+        if not manifests.has(database, root) and (manifest := self.cached(root)) is not None:
+            _store_small(database, manifest)
 
 
 def _is_lost(place: Place, problem: OSError) -> bool:
@@ -366,7 +376,7 @@ class Holdings:
         """Return what is in a folder, if it is known here; None for a file."""
         if not record.is_folder:
             return None
-        row = self.index.ask(partial(tables.folder, root=record.root))
+        row = self.index.read(partial(tables.folder, root=record.root))
         return None if row is None else read_listing(row[0], record.size, record.chunk_size)
 
     # --- changing ---------------------------------------------------------------------------

@@ -1,8 +1,8 @@
-"""Who speaks to index.db? One thread, in batches; a question comes back as a future.
+"""The connection to index.db: one thread at a time, and group commit.
 
-Everything that waits in the queue goes into one transaction, so that many
-small writes share one sync, and a future is only answered when its write is on
-disk (WAL with synchronous=FULL). A question that fails undoes only itself.
+Writes wait in a queue and share one transaction, and so one sync (WAL with synchronous=FULL). Whoever needs
+an answer works off the queue himself, since handing it to another thread costs more than most questions.
+What nobody waits for is committed a moment later. A question that fails undoes only itself.
 
 Locking mode is exclusive: no shared memory, so an index on NFS works too.
 Source: design section 7.
@@ -12,11 +12,10 @@ import contextlib
 import os
 import sqlite3
 import threading
+from collections import deque
 from collections.abc import Callable
-from concurrent.futures import Future
 from pathlib import Path
-from queue import Empty, Queue
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Generic, TypeVar, cast
 
 from ringgossip.errors import StoreError
 from ringgossip.storage.disk import NoRoom
@@ -27,7 +26,7 @@ T = TypeVar("T")
 FORMAT: Final = 1
 _APPLICATION: Final = 0x52474F53  # in the file's header: an index of ours, and nobody's own database
 _QUEUE: Final = 4096
-_BATCH: Final = 256
+_LATER_SECONDS: Final = 0.05  # after which what nobody waits for is committed
 _CHECK_UP_TO: Final = 256 * 2**20  # A check reads everything; above, damage is found where it is met.
 
 
@@ -39,16 +38,39 @@ class IndexBroken(StoreError):
     """Damage was met while the index was used; at the next start all of it is checked."""
 
 
+class Pending(Generic[T]):
+    """Work that was given to the index."""
+
+    __slots__ = ("_commit", "answer", "done", "problem", "work")
+
+    def __init__(self, work: Callable[[sqlite3.Connection], T], commit: Callable[[], None]) -> None:
+        self.work = work
+        self._commit = commit
+        self.answer: T | None = None
+        self.problem: Exception | None = None
+        self.done = False
+
+    def result(self) -> T:
+        """Return its answer when what it wrote is on disk; raises `StoreError` for what the disk refuses."""
+        if not self.done:
+            self._commit()
+        if self.problem is not None:
+            raise self.problem
+        return cast(T, self.answer)
+
+
 class Index:
-    """The database, its thread and its queue. Thread-safe."""
+    """The database and its queue. Thread-safe."""
 
     def __init__(self, connection: sqlite3.Connection, born: bool, path: Path) -> None:
         self.born = born
         self._suspect = _suspect(path)
         self._connection = connection
-        self._queue: Queue[tuple[Callable[[sqlite3.Connection], Any], Future[Any]] | None] = Queue(_QUEUE)
-        self._closed = False
+        self._queue: deque[Pending[Any]] = deque()
+        self._uncommitted: list[Pending[Any]] = []
+        self._turn = threading.Lock()  # of whoever uses the connection
         self._closing = threading.Lock()
+        self._closed, self._written = threading.Event(), threading.Event()
         self._thread = threading.Thread(target=self._run, name="ringgossip index", daemon=True)
         self._thread.start()
 
@@ -75,74 +97,103 @@ class Index:
             raise
         return cls(connection, born, path)
 
-    def call(self, work: Callable[[sqlite3.Connection], T]) -> "Future[T]":
-        """Do `work` in the thread; the future is answered when what it wrote is on disk."""
-        future: Future[T] = Future()
-        with self._closing:
-            if self._closed:
-                raise StoreError("the store was closed")
-            self._queue.put((work, future))
-        return future
+    def call(self, work: Callable[[sqlite3.Connection], T]) -> Pending[T]:
+        """Have `work` done soon, before anything that is asked later."""
+        pending = self._put(work)
+        if len(self._queue) > _QUEUE:
+            self._commit()
+        elif not self._written.is_set():
+            self._written.set()
+        return pending
 
     def ask(self, work: Callable[[sqlite3.Connection], T]) -> T:
-        """Do `work` in the thread and wait for it; raises `StoreError` for what the disk refuses."""
-        return self.call(work).result()
+        """Do `work`, and wait until it is on disk; raises `StoreError` for what the disk refuses."""
+        return self._put(work).result()
+
+    def read(self, work: Callable[[sqlite3.Connection], T], *, stale: bool = False) -> T:
+        """Do `work`, which writes nothing, and wait for no sync. `stale`: it need not see what is queued."""
+        with self._turn:
+            self._require_open()
+            if not stale:
+                self._perform()
+            try:
+                return work(self._connection)
+            except sqlite3.Error as problem:
+                if not self._connection.in_transaction:
+                    self._end(problem)  # SQLite has rolled back what was written before.
+                raise self._explained(problem) from None
 
     def close(self) -> None:
         """Finish what is in the queue and close the file."""
         with self._closing:
-            if self._closed:
+            if self._closed.is_set():
                 return
-            self._closed = True
-            self._queue.put(None)
+            self._closed.set()
+        self._written.set()
         self._thread.join()
-
-    def _run(self) -> None:
-        last = False
-        while not last:
-            batch = []
-            item = self._queue.get()
-            while item is not None:
-                batch.append(item)
-                if len(batch) >= _BATCH:
-                    break
-                try:
-                    item = self._queue.get_nowait()
-                except Empty:
-                    break
-            last = item is None
-            self._perform(batch)
-        with contextlib.suppress(sqlite3.Error):
+        self._commit()
+        with self._turn, contextlib.suppress(sqlite3.Error):
             self._connection.close()
 
-    def _perform(self, batch: list[tuple[Callable[[sqlite3.Connection], Any], "Future[Any]"]]) -> None:
-        done: list[tuple[Future[Any], Any]] = []
-        try:
-            self._connection.execute("BEGIN")
-            for work, future in batch:
+    def _require_open(self) -> None:
+        if self._closed.is_set():
+            raise StoreError("the store was closed")
+
+    def _put(self, work: Callable[[sqlite3.Connection], T]) -> Pending[T]:
+        pending = Pending(work, self._commit)
+        with self._closing:
+            self._require_open()
+            self._queue.append(pending)
+        return pending
+
+    def _run(self) -> None:
+        while not self._closed.is_set() and self._written.wait() and not self._closed.wait(_LATER_SECONDS):
+            self._written.clear()
+            self._commit()
+
+    def _commit(self) -> None:
+        with self._turn:
+            self._perform()
+            if self._uncommitted:
                 try:
-                    self._connection.execute("SAVEPOINT one")
-                    answer = work(self._connection)
-                    self._connection.execute("RELEASE one")
+                    self._connection.execute("COMMIT")
+                except sqlite3.Error as problem:
+                    self._end(problem)
+                else:
+                    self._end(None)
+
+    def _perform(self) -> None:
+        """Do what is in the queue now, in the transaction that is open or a new one."""
+        connection = self._connection
+        for _ in range(len(self._queue)):
+            pending = self._queue.popleft()
+            self._uncommitted.append(pending)
+            try:
+                if not connection.in_transaction:
+                    connection.execute("BEGIN")
+                connection.execute("SAVEPOINT one")
+                try:
+                    pending.answer = pending.work(connection)
                 except Exception as problem:
                     # A full disk ends the whole transaction by itself; then nothing in it can be kept.
-                    if not self._connection.in_transaction:
+                    if not connection.in_transaction:
                         raise
-                    self._connection.execute("ROLLBACK TO one")
-                    self._connection.execute("RELEASE one")
-                    future.set_exception(self._explained(problem))
-                else:
-                    done.append((future, answer))
-            self._connection.execute("COMMIT")
-        except Exception as problem:
+                    connection.execute("ROLLBACK TO one")
+                    pending.problem = self._explained(problem)
+                connection.execute("RELEASE one")
+            except Exception as problem:
+                self._end(problem)
+
+    def _end(self, problem: Exception | None) -> None:
+        """The transaction is committed, or lost for this reason."""
+        if problem is not None:
             with contextlib.suppress(sqlite3.Error):
                 self._connection.execute("ROLLBACK")
-            for _, future in batch:
-                if not future.done():
-                    future.set_exception(self._explained(problem))
-            return
-        for future, answer in done:
-            future.set_result(answer)
+        for pending in self._uncommitted:
+            if problem is not None and pending.problem is None:
+                pending.problem = self._explained(problem)
+            pending.done = True
+        self._uncommitted.clear()
 
     def _explained(self, problem: Exception) -> Exception:
         reason = explain(problem)
@@ -194,6 +245,7 @@ def _prepare(connection: sqlite3.Connection, path: Path, store: bytes) -> bool:
         connection.execute(f"PRAGMA application_id={_APPLICATION}")
     connection.execute("PRAGMA journal_mode=WAL")
     connection.execute("PRAGMA synchronous=FULL")
+    connection.execute("PRAGMA temp_store=MEMORY")  # what a savepoint may have to undo
     connection.execute("PRAGMA cache_size=-8192")
     connection.execute("PRAGMA journal_size_limit=67108864")
     if newborn:

@@ -22,6 +22,7 @@ import shutil
 import stat
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import lru_cache
 from pathlib import Path
 from typing import IO
 
@@ -31,6 +32,7 @@ from ringgossip.storage.disk import sync_folder, trouble
 from ringgossip.storage.index import is_index
 
 _FOLDERS = ("replicas", "partial", "published", "snapshots", "damaged")
+_PATHS = 256
 _OPEN_FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
@@ -57,6 +59,10 @@ class Layout:
             raise StoreError(f"{data} lies below what is no folder: choose another `data:`") from None
         except OSError as problem:
             raise trouble(problem, f"the data folder {data} cannot be used") from None
+        self._prefix = f"{self.data}".rstrip("/") + "/"
+        # A version on its way asks for its paths a dozen times, and a `Path` is dear to make.
+        self.replica_path = lru_cache(_PATHS)(self._replica_path)
+        self.part = lru_cache(_PATHS)(self._part)
         self.index = self.data / "index.db"
         self.partial = self.data / "partial"
         self.published = self.data / "published"
@@ -103,7 +109,7 @@ class Layout:
 
     # --- names and paths ------------------------------------------------------------------
 
-    def replica_path(self, kind: str, origin: str, name: str, kept: int | None = None) -> Path:
+    def _replica_path(self, kind: str, origin: str, name: str, kept: int | None = None) -> Path:
         """Return where a replica, or a kept version of it, lies; raise `StoreError` for a hostile name."""
         folders, base = _components(kind, origin, name, kept)
         return self.data.joinpath(*folders, base)
@@ -142,13 +148,13 @@ class Layout:
 
     def shown(self, path: Path) -> str:
         """Return `path` as the index keeps it: relative inside the data folder, which may be moved."""
-        return str(path.relative_to(self.data)) if path.is_relative_to(self.data) else str(path)
+        return str(path).removeprefix(self._prefix)
 
     def found(self, shown: str) -> Path:
         """Undo `shown`."""
         return self.data / shown
 
-    def part(self, root: bytes) -> Path:
+    def _part(self, root: bytes) -> Path:
         """Return the path of a file in progress."""
         return self.partial / f"{root.hex()}.part"
 
@@ -168,6 +174,36 @@ class Layout:
                 shutil.move(path, target)  # `replicas` may be another disk
                 return target
             number += 1
+
+
+class ReplicaFolders(contextlib.ExitStack):
+    """Folders into which replicas are renamed: each is opened once, and synced once for all of them."""
+
+    def __init__(self, layout: Layout) -> None:
+        super().__init__()
+        self._layout = layout
+        self._open: dict[tuple[str, str, str], int] = {}
+        self._synced: dict[int, OSError | None] = {}
+
+    def of(self, kind: str, origin: str, name: str) -> int:
+        """Return a descriptor of the folder of this replica, which is made if need be."""
+        key = (kind, origin, name.removesuffix("/").rpartition("/")[0])
+        if key not in self._open:
+            self._open[key], _ = self.enter_context(
+                self._layout.replica_folder(kind, origin, name, create=True)
+            )
+        return self._open[key]
+
+    def sync(self, folder: int) -> None:
+        """Make its names survive a power cut, when all are given. A failure is raised for each who asks."""
+        if folder not in self._synced:
+            self._synced[folder] = None
+            try:
+                sync_folder(folder)
+            except OSError as problem:
+                self._synced[folder] = problem
+        if (failure := self._synced[folder]) is not None:
+            raise failure
 
 
 def _make_folder(data: Path) -> None:

@@ -6,7 +6,7 @@ to the pages that name it, so any version that has such a page can give the chun
 Versions differ in few hashes, so pages that are nearly alike are a family, and what
 they have in common is noted once: a new version costs as much as it has new chunks.
 
-All functions run in the index thread and take its connection.
+All functions are run by `Index`, and take its connection.
 """
 
 import sqlite3

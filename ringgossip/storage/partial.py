@@ -16,7 +16,6 @@ import os
 import sqlite3
 import stat
 from collections.abc import Callable
-from concurrent.futures import Future
 from pathlib import Path
 from threading import Condition, Lock, Thread
 from time import monotonic
@@ -32,6 +31,7 @@ from ringgossip.storage.disk import (
     ChunkMissing,
     Handle,
     Signature,
+    begin_to_write,
     read_at,
     set_room_aside,
     sync_data,
@@ -42,7 +42,7 @@ from ringgossip.storage.disk import (
 )
 from ringgossip.storage.folders import ArrivingFolder, OlderFolder, early_of, remove_all
 from ringgossip.storage.holdings import BitSet, bit_set
-from ringgossip.storage.index import Index
+from ringgossip.storage.index import Index, Pending
 from ringgossip.storage.spares import Basis, IdleFile
 
 SYNC_BYTES: Final = 32 * 2**20  # Written bytes after which a file is synced in the background...
@@ -99,7 +99,7 @@ class Partial:
         self.synced = (
             bytes(len(self.written.packed())) if basis and not basis.synced else self.written.packed()
         )
-        self.row_committed: Future[None] | None = None
+        self.row_committed: Pending[None] | None = None
         self._failed = False  # a sync did: what was written since the one before may be lost
         self._dirty = 0
         self._dirty_since = 0.0
@@ -123,7 +123,8 @@ class Partial:
                 there = known.row.have
                 self.moved = known.row.inode != self.inode
             if basis is None and not there:
-                os.ftruncate(fd, 0)
+                if found.st_size:
+                    os.ftruncate(fd, 0)
                 set_room_aside(fd, record.size)
             self._resume(there)
             if there and not self.moved:
@@ -142,7 +143,7 @@ class Partial:
         root, path = self.record.root, self.path
         remembered = None if known is None else index.ask(lambda database: tables.folder(database, root))
 
-        def keep(listing: bytes) -> Future[None]:
+        def keep(listing: bytes) -> Pending[None]:
             self.synced = bytes(len(self.written.packed()))
 
             def work(database: sqlite3.Connection) -> None:
@@ -315,6 +316,12 @@ class Partial:
             committed = index.call(lambda database: tables.set_have(database, row.record.root, row.have))
         if wait:
             committed.result()
+
+    def begin_flush(self) -> None:
+        """Have the kernel begin what `flush` will wait for."""
+        with self._handle as fd:
+            if isinstance(fd, int):
+                begin_to_write(fd)
 
     def flush(self) -> None:
         """Bring everything to the disk; the index need not know, since the file becomes visible now."""

@@ -33,6 +33,7 @@ from ringgossip.content.record import Record, Scalar
 from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.kinds import KINDS, Kind
 from ringgossip.storage import tables
+from ringgossip.storage.batching import Steps
 from ringgossip.storage.disk import (
     PASSING,
     Handle,
@@ -50,6 +51,7 @@ from ringgossip.storage.holdings import Holdings, Place, PlaceKind
 from ringgossip.storage.snapshots import LiveDatabases
 
 _PENDING: Final = 4096  # Prepared and not yet signed.
+_SMALL: Final = 2**20  # To try a clone in vain costs more than to read such a file.
 
 Progress = Callable[[str, int, int], None]  # phase, done, total
 
@@ -88,6 +90,7 @@ class Publishing:
     _in_hand: dict[int, Place] = field(default_factory=dict)  # what a thread found, and will wait with
     _written_over: list[Record] = field(default_factory=list)
     _rewritten: set[bytes] = field(default_factory=set)  # folders some of whose files were written over
+    _cloneless: set[int] = field(default_factory=set)  # devices of which a file could not be cloned
     _lock: Lock = field(default_factory=Lock)
 
     def prepare(
@@ -170,7 +173,7 @@ class Publishing:
         if place.kind is not PlaceKind.USER:
             remove(place.path)
 
-    def persist(self, record: Record) -> Path | None:
+    def persist(self, record: Record) -> Steps[Path | None]:
         """Write our own record, durably, with its copy if it has one here; return where that lies."""
         key = (record.kind, record.name, record.root)
         with self._lock:
@@ -190,9 +193,12 @@ class Publishing:
             if changes is not None:
                 tables.put_changes(database, changes)
             if waiting is not None:
+                self.holdings.manifests.ensure(database, record.root)
                 tables.set_publication(database, record.kind, record.name, waiting.source)
 
-        self.holdings.index.ask(work)
+        committed = self.holdings.index.call(work)
+        yield
+        committed.result()
         if place is None:
             return None
         over = place.root in self._rewritten
@@ -279,7 +285,7 @@ class Publishing:
         return row if row is not None and row.signature == signature else None
 
     def _source(self, rules: Kind, path: Path) -> tables.SourceRow | None:
-        return self.holdings.index.ask(partial(tables.source, kind=rules.name, path=str(path)))
+        return self.holdings.index.read(partial(tables.source, kind=rules.name, path=str(path)))
 
     def _held(self, root: bytes, path: Path, signature: Signature | None) -> Place | None:
         """Return the place of a source's content, which is in the store or waits to be signed."""
@@ -362,18 +368,22 @@ class Publishing:
 
     def _clone(self, fd: int, size: int) -> tuple[Path, int] | None:
         """Return a file of ours that shares the user's bytes, or None where the file system cannot."""
+        device = os.fstat(fd).st_dev
+        if not size or (size < _SMALL and device in self._cloneless):
+            return None
         path = _temporary(self.holdings.layout.published)
         flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
         copy = None
         try:
             copy = os.open(path, flags, 0o666)
-            if size and clone(fd, copy):
+            if clone(fd, copy):
                 return path, copy
         except OSError as problem:
             if copy is not None:
                 os.close(copy)
             remove(path)
             raise trouble(problem, f"{path} cannot be made") from None
+        self._cloneless.add(device)
         os.close(copy)
         remove(path)
         return None
@@ -447,7 +457,7 @@ class Publishing:
         These are the hashes, joined, of the chunks that each fills. Also tell whether one was written over.
         """
         before = self._source(rules, top)
-        row = None if before is None else self.holdings.index.ask(partial(tables.folder, root=before.root))
+        row = None if before is None else self.holdings.index.read(partial(tables.folder, root=before.root))
         manifest = None if before is None else self.holdings.manifests.get(before.root)
         if row is None or manifest is None or manifest.chunk_size != listing.chunk_size:
             return {}, False

@@ -17,7 +17,7 @@ import contextlib
 import os
 import sqlite3
 import stat
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from threading import RLock
 
@@ -30,6 +30,7 @@ from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused, PeerMisbehaved, StoreError
 from ringgossip.storage import tables
+from ringgossip.storage.batching import Steps, in_step
 from ringgossip.storage.disk import (
     ChunkMissing,
     Signature,
@@ -40,6 +41,7 @@ from ringgossip.storage.disk import (
 )
 from ringgossip.storage.folders import OlderFolder, look, rename_folder
 from ringgossip.storage.holdings import PREVIOUS_SECONDS, BitSet, Holdings, Place, PlaceKind
+from ringgossip.storage.layout import ReplicaFolders
 from ringgossip.storage.partial import Keeper, Partial
 from ringgossip.storage.reuse import Reuse, twin
 from ringgossip.storage.snapshots import thin_superseded
@@ -142,7 +144,9 @@ class Receiving:
                 self._plans[root] = plan
             else:
                 plan.close()
-        self._keeper.nudge()
+            first = len(self._open) == 1
+        if first:
+            self._keeper.nudge()
         return partial.have, plan.planned.as_int()
 
     def _older_folder(self, record: Record) -> OlderFolder | None:
@@ -255,18 +259,25 @@ class Receiving:
 
     # --- ending --------------------------------------------------------------------------------
 
-    def finalise(self, record: Record, keep_predecessor: bool) -> Path:
-        """Make a whole version visible and return its path.
+    def finalise(self, versions: Iterable[tuple[Record, bool]]) -> list[Path | Exception]:
+        """Make whole versions of different artifacts visible; with each, whether the one before it stays.
 
-        Raises `ArtifactRefused` when its content is to blame, `StoreError` when our disk is.
+        Returns for each its path, `ArtifactRefused` when its content is to blame, or `StoreError`.
         """
+        with ReplicaFolders(self._layout) as folders:
+            return in_step(self._finalise(record, keep, folders) for record, keep in versions)
+
+    def _finalise(self, record: Record, keep_predecessor: bool, folders: ReplicaFolders) -> Steps[Path]:
         held = self._same_content(record)
         if held is not None:
             return self._rename_version(record, held, keep_predecessor)
         partial = self._open.get(record.root)
         if partial is None or not partial.written.full:
             raise StoreError(f"{record.key.text} is not complete")
+        partial.begin_flush()
+        yield
         partial.flush()
+        yield
         if partial.folder is None:
             reason = check_arrival(record.kind, partial.path)
         elif partial.folder.files is None:
@@ -276,15 +287,21 @@ class Receiving:
         if reason is not None:
             raise ArtifactRefused(f"{record.key.text} is not what its kind demands: {reason}")
         assert partial.row_committed is not None
-        partial.row_committed.result()
+        try:
+            partial.row_committed.result()
+        except StoreError:
+            # The disk was full then. Without its row a crash would leave a file that nobody knows.
+            row = partial.row()
+            self._holdings.manifests.store(partial.manifest)
+            self._index.ask(lambda database: tables.put_partial(database, row))
         if keep_predecessor:
             self._keep_visible(record)
         try:
-            place, before = self._show(record, partial)
+            place, before = yield from self._show(record, partial, folders)
         except OSError as problem:
             raise trouble(problem, f"{record.key.text} cannot be made visible") from None
         place.patched = partial.patched
-        self._commit(record, place, before)
+        yield from self._commit(record, place, before)
         for other in [] if before is None else list(before.records):
             if other.sequence == record.sequence:
                 # Its origin signed two contents for one sequence; everybody keeps the same one.
@@ -307,26 +324,27 @@ class Receiving:
                 rows = [self._holdings.row(held, place) for held in place.records]
                 self._index.ask(lambda database, rows=rows: _put_holdings(database, rows))  # type: ignore[misc]
 
-    def _show(self, record: Record, partial: Partial) -> tuple[Place, Place | None]:
+    def _show(
+        self, record: Record, partial: Partial, folders: ReplicaFolders
+    ) -> Steps[tuple[Place, Place | None]]:
         """Rename the file to where it is visible; return its place and that of the version before it."""
         if partial.folder is not None:
             return self._show_folder(record, partial)
         path = self._layout.replica_path(*record.key)
         # Its chunks may have come from elsewhere in the store, and the file that lies there is as good.
         orphan = partial.orphan_inode or twin(self._orphan(record), partial)
-        with self._layout.replica_folder(*record.key, create=True) as (folder, base):
-            before = None
-            if self._is_newest(record):
-                kind = PlaceKind.REPLICA
-                before = self._make_way(record, orphan, path, folder, base)
-            else:
-                # Visible sequences never go back: an older version that took longer gets its own name.
-                kind = PlaceKind.KEPT
-                path = self._layout.replica_path(*record.key, kept=record.sequence)
-                base = path.name
-            rename_into(folder, base, partial.path)
-            sync_folder(folder)
-            signature = Signature.of(os.stat(base, dir_fd=folder, follow_symlinks=False))
+        folder, before = folders.of(*record.key), None
+        if self._is_newest(record):
+            kind = PlaceKind.REPLICA
+            before = self._make_way(record, orphan, path, folder, path.name)
+        else:
+            # Visible sequences never go back: an older version that took longer gets its own name.
+            kind = PlaceKind.KEPT
+            path = self._layout.replica_path(*record.key, kept=record.sequence)
+        rename_into(folder, path.name, partial.path)
+        yield
+        folders.sync(folder)
+        signature = Signature.of(os.stat(path.name, dir_fd=folder, follow_symlinks=False))
         place = Place(kind, path, signature, record.root, record.chunk_size, proven=partial.proven)
         return place if signature.inode == partial.inode else place.unproven(), before
 
@@ -450,9 +468,7 @@ class Receiving:
             found = os.stat(base, dir_fd=folder, follow_symlinks=False)
         except FileNotFoundError:
             return None
-        if stat.S_ISDIR(found.st_mode) and any(
-            place.path.is_relative_to(path) for place in self._holdings.all_places()
-        ):
+        if stat.S_ISDIR(found.st_mode) and self._has_replicas_in(path):
             raise StoreError(f"{path} is a folder: another artifact's name begins with {record.name!r}")
         for place in self._holdings.versions(record.key):
             if place.path != path:
@@ -471,6 +487,14 @@ class Receiving:
             self._on_trouble(f"{path} was unknown to the index: moved to {moved}")
         return None
 
+    def _has_replicas_in(self, folder: Path) -> bool:
+        """Tell whether replicas lie below a folder, also those that the index does not know yet."""
+        coming = [self._layout.replica_path(*partial.record.key) for partial in self._partials()]
+        held = [place.path for place in self._holdings.all_places()]
+        return any(path.is_relative_to(folder) for path in held) or any(
+            folder in path.parents for path in coming
+        )
+
     def _give_name(self, path: Path, folder: int, base: str, kept: str, inode: int) -> None:
         with contextlib.suppress(FileNotFoundError):
             if os.stat(kept, dir_fd=folder, follow_symlinks=False).st_ino == inode:
@@ -483,16 +507,19 @@ class Receiving:
             # No hard links here: for a moment nothing is visible.
             os.rename(base, kept, src_dir_fd=folder, dst_dir_fd=folder)
 
-    def _commit(self, record: Record, place: Place, before: Place | None) -> None:
+    def _commit(self, record: Record, place: Place, before: Place | None) -> Steps[None]:
         rows = [self._holdings.row(record, place)]
         if before is not None:
             rows += [self._holdings.row(held, before) for held in before.records]
 
         def work(database: sqlite3.Connection) -> None:
+            self._holdings.manifests.ensure(database, record.root)
             tables.drop_partial(database, record.root)
             _put_holdings(database, rows)
 
-        self._index.ask(work)
+        committed = self._index.call(work)
+        yield
+        committed.result()
         self._holdings.link(record, place)
 
     def abandon(self, root: bytes, keep: bool) -> None:

@@ -14,6 +14,7 @@ import os
 import stat
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial as bound
 from pathlib import Path
 from queue import SimpleQueue
 from threading import Thread
@@ -33,7 +34,7 @@ from ringgossip.storage.partial import Partial
 _PIECE: Final = 1 * 2**20
 _TELL_BYTES: Final = 64 * 2**20
 _TELL_SECONDS: Final = 0.1
-_SLICE: Final = 2048  # hashes looked up in one turn of the index thread
+_SLICE: Final = 2048  # hashes looked up in one turn of the index
 _VERSIONS: Final = 4
 _LISTING_SECONDS: Final = 10.0  # A guess; it only saves work.
 
@@ -148,12 +149,13 @@ class Reuse:
         for index in missing:
             by_hash.setdefault(manifest.chunk_hash(index), []).append(index)
         hashes = list(by_hash)
-        ask = self._holdings.index.ask
-        if not ask(lambda database: manifests.worth_searching(database, hashes)):
+        read = self._holdings.index.read
+        # Whole contents have long been written; this one's own manifest, which is queued, is of no use.
+        if not read(lambda database: manifests.worth_searching(database, hashes), stale=True):
             return
         for start in range(0, len(hashes), _SLICE):
             some = hashes[start : start + _SLICE]
-            found = ask(lambda database, some=some: manifests.find_chunks(database, some, root))  # type: ignore[misc]
+            found = read(bound(manifests.find_chunks, hashes=some, but=root), stale=True)
             for hash_, places in found.items():
                 for other, at in places:
                     if self._is_readable(other, at, manifest.chunk_size):
@@ -304,8 +306,10 @@ class Reuse:
 
 def twin(path: Path | None, partial: Partial) -> int | None:
     """Return the inode of a file that has the very bytes of a whole partial file, None if it has others."""
+    if path is None:
+        return None
     try:
-        fd = os.open(path or "", os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
+        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
     except OSError:
         return None
     try:

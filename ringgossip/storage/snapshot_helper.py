@@ -66,18 +66,18 @@ class SnapshotTaken:
 class SnapshotPacer:
     """Snapshots of one source take at most a tenth of the time. Pure: `now` goes in."""
 
-    __slots__ = ("_next",)
+    __slots__ = ("due",)
 
     def __init__(self) -> None:
-        self._next = float("-inf")
+        self.due = float("-inf")
 
     def allowed(self, now: float) -> bool:
         """Whether a snapshot may begin."""
-        return now >= self._next
+        return now >= self.due
 
     def finished(self, now: float, seconds: float) -> None:
         """Note that a snapshot, or an attempt at one, ended `now` and took `seconds`."""
-        self._next = now + seconds * (1 / SHARE_OF_TIME - 1)
+        self.due = now + seconds * (1 / SHARE_OF_TIME - 1)
 
 
 class SnapshotHelper:

@@ -48,6 +48,11 @@ class Space:
         `make_room(bytes)` may delete what nobody needs; True if it did.
         """
         with self._lock:
+            # As a rule there is room although nothing is written yet: then no file need be looked at.
+            promised = sum([length for length, _ in self._promised.values()])
+            if size + promised + self.min_free_bytes <= free_bytes(self.folder):
+                self._promised[root] = (size, path)
+                return
             while True:
                 room = self._room(but=root)
                 needed = size - allocated(path)

@@ -25,6 +25,7 @@ from ringgossip.protocol.catalog.authorship import UNHEARD
 from ringgossip.protocol.core import Restored, Spent
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.storage import manifests, tables
+from ringgossip.storage.batching import Steps, in_step, only
 from ringgossip.storage.disk import ChunkChanged, ChunkMissing, NoRoom, Signature, disk_use, remove, trouble
 from ringgossip.storage.holdings import Holdings, PlaceKind
 from ringgossip.storage.index import Index, IndexBroken, IndexDamaged
@@ -176,8 +177,15 @@ class Store:
 
     def persist(self, record: Record) -> Path | None:
         """Write a record; on disk when this returns. For one of ours: where its copy lies."""
+        return only(self.persist_all([record]))
+
+    def persist_all(self, records: Iterable[Record]) -> list[Path | Exception | None]:
+        """Do the same for records of different artifacts, with one sync; an error is returned."""
+        return in_step(map(self._persist, records))
+
+    def _persist(self, record: Record) -> Steps[Path | None]:
         if record.store == self.restored.store and not record.withdrawn:
-            return self._publishing.persist(record)
+            return (yield from self._publishing.persist(record))
         self._index.ask(lambda database: tables.put_record(database, record))
         return None
 
@@ -233,7 +241,7 @@ class Store:
 
     def source_of(self, kind: str, name: str) -> str | None:
         """Return from which absolute path this name of ours was published last."""
-        return self._index.ask(partial(tables.publication, kind=kind, name=name))
+        return self._index.read(partial(tables.publication, kind=kind, name=name))
 
     # --- serving --------------------------------------------------------------------------------
 
@@ -281,7 +289,7 @@ class Store:
         spare = self._spares.find_chunk(self._holdings.keys_of(root), index, hash_)
         if spare is not None:
             return spare
-        found = self._index.ask(lambda database: manifests.find_chunks(database, [hash_], b""))
+        found = self._index.read(lambda database: manifests.find_chunks(database, [hash_], b""))
         for root, index in found.get(hash_, ()):
             with contextlib.suppress(StoreError):
                 return self.read_chunk(root, index)
@@ -295,16 +303,23 @@ class Store:
             return [manifests.page_of(database, root, level, index) for level, index in wanted]
 
         found = []
-        for place, page in zip(wanted, self._index.ask(work), strict=True):
+        for place, page in zip(wanted, self._index.read(work), strict=True):
             if page is None:
                 raise ChunkMissing(f"page {place} of the manifest is not here")
             found.append(page)
         return found
 
+    def cached_pages(self, root: bytes, places: Iterable[tuple[int, int]]) -> list[bytes] | None:
+        """Return the same if all are in memory, else None. This one never blocks."""
+        manifest = self._holdings.manifests.cached(root)
+        found = [None if manifest is None else manifest.find_page(*place) for place in places]
+        pages = [page for page in found if page is not None]
+        return pages if len(pages) == len(found) else None
+
     def find_pages(self, pages: Iterable[tuple[int, int, bytes]]) -> dict[bytes, bytes]:
         """Return those of the pages `(level, index, hash)` that any version brought here, by hash."""
         hashes = [hash_ for _, _, hash_ in pages]
-        return self._index.ask(lambda database: manifests.find_pages(database, hashes))
+        return self._index.read(lambda database: manifests.find_pages(database, hashes))
 
     # --- receiving --------------------------------------------------------------------------------
 
@@ -342,7 +357,11 @@ class Store:
 
         Raises `ArtifactRefused` when its content is to blame, `StoreError` when the disk is.
         """
-        return self._receiving.finalise(record, keep_predecessor)
+        return only(self.finalise_all([(record, keep_predecessor)]))
+
+    def finalise_all(self, versions: Iterable[tuple[Record, bool]]) -> list[Path | Exception]:
+        """Do the same for versions of different artifacts, which share syncs; an error is returned."""
+        return self._receiving.finalise(versions)
 
     def abandon(self, root: bytes, keep: bool) -> None:
         """Stop receiving; `keep` what was verified for another time."""

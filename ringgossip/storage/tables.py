@@ -1,6 +1,6 @@
 """The tables of index.db: records, copies, partial files and sources; those of manifests in `manifests.py`.
 
-All functions run in the index thread and take its connection.
+All functions are run by `Index`, and take its connection.
 """
 
 import json

@@ -443,6 +443,17 @@ class NoChunks(Message):
     others: Annotated[bytes, Bytes(16 * 16, multiple=16)] = b""
 
 
+def merged(first: Message, second: Message) -> Message | None:
+    """Return one message that says what these two say, if there is one: many files then cost few."""
+    if isinstance(first, News) and isinstance(second, News) and len(first.records + second.records) <= 64:
+        return News(first.records + second.records)
+    if isinstance(first, Holding) and isinstance(second, Holding):
+        only_adds = not (first.dropped or first.xor or second.dropped or second.xor)
+        if only_adds and len(first.added) + len(second.added) <= 72 * 64:
+            return Holding(first.added + second.added, b"")
+    return None
+
+
 # Tag -> message. Membership owns 10 to 19.
 MESSAGES: dict[int, type[Message]] = {
     1: Hello,

@@ -14,6 +14,7 @@ from ringgossip.content.manifest import (
     Manifest,
     ManifestBuilder,
     PageId,
+    changed_chunks,
     changed_page,
     page_changes,
     root_hash,
@@ -187,3 +188,13 @@ def test_every_page_has_the_identity_by_which_it_is_wanted(chunks: int) -> None:
     for page in fetch(builder, manifest):
         assert manifest.identity(page.level, page.index) == page.hash
     assert manifest.identity(0, chunks) is manifest.find_page(0, chunks) is None
+
+
+@given(st.integers(0, 3000), st.integers(0, 3000), st.sets(st.integers(0, 2999), max_size=20))
+def test_changed_chunks_are_those_rewritten_and_those_appended(
+    old: int, new: int, rewritten: set[int]
+) -> None:
+    base = make_manifest(3000)
+    hashes = b"".join(bytes(HASH_BYTES) if at in rewritten else base.chunk_hash(at) for at in range(new))
+    expected = [at for at in range(new) if at in rewritten or at >= old]
+    assert changed_chunks(hashes, base.hashes[: old * HASH_BYTES]) == expected

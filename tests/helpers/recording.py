@@ -2,7 +2,7 @@
 
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -225,6 +225,9 @@ class Node:
 
     def contain(self, what: str, error: Exception) -> None:
         raise error
+
+    def together(self):
+        return nullcontext()
 
     def perform(self, effects: Sequence[Effect]) -> None:
         for effect in effects:

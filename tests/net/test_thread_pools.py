@@ -16,7 +16,7 @@ from ringgossip.net.buffer_pool import SPARE_BYTES, BufferPool
 from ringgossip.net.link import LARGEST_PIECE, SMALLEST_PIECE, Meter
 from ringgossip.net.ports import open_ports
 from ringgossip.net.resolver import KEPT_FAILURE, MOST_WAITING, Resolver
-from ringgossip.net.thread_pools import PAUSE, Mailbox, Workers
+from ringgossip.net.thread_pools import PAUSE, Batches, Mailbox, Workers, one_by_one
 from ringgossip.net.tls import line_rate
 
 
@@ -295,3 +295,28 @@ def test_one_free_port_is_found_for_both_and_a_taken_one_is_one_clear_error() ->
     with pytest.raises(OperationFailed, match="is another peer running there"):
         open_ports(ports.address)
     ports.close()
+
+
+@pytest.mark.trio
+async def test_what_comes_while_a_batch_is_under_way_is_the_next_and_each_gets_its_own_result(
+    mailbox,
+) -> None:
+    workers, go, sizes, results = Workers("test", 2, mailbox), threading.Event(), [], []
+
+    def work(jobs):
+        sizes.append(len(jobs))
+        go.wait(5)
+        return one_by_one(jobs)
+
+    batches = Batches(workers, work)
+    with trio.fail_after(10):
+        for divisor in (1, 2, 0, 4):
+            batches.submit(
+                lambda by=divisor: 8 // by, results.append, lambda error: results.append(type(error))
+            )
+            while not sizes:
+                await trio.sleep(0.01)
+        go.set()
+        while len(results) < 4:
+            await trio.sleep(0.01)
+    assert (sizes, results) == ([1, 3], [8, 4, ZeroDivisionError, 2])

@@ -20,7 +20,7 @@ class Disk:
 
     def __init__(self) -> None:
         self.restored = SimpleNamespace(store=b"ours....")
-        self.index = self.core = self.signatures = self
+        self.index = self.core = self.signatures = self.tiny = self
         self.waiting = 0
         self.jobs: list[tuple[Callable[[], Any], Callable[[Any], None], Callable[[Exception], None]]] = []
         self.written: list[tuple[list[Record], list[bytes]]] = []

@@ -237,9 +237,9 @@ async def test_what_our_disk_refused_is_published_when_it_takes_it(configs, tmp_
     monkeypatch.setattr(shared_folders, "_TRY_AGAIN", 0.1)
     shared = tmp_path / "shared"
     shared.mkdir()
-    persist, refusals = Store.persist, ["the index cannot be written: the disk is full"] * 2
+    persist, refusals = Store.persist_all, ["the index cannot be written: the disk is full"] * 2
     monkeypatch.setattr(
-        Store, "persist", lambda *given: _refuse(refusals.pop()) if refusals else persist(*given)
+        Store, "persist_all", lambda *given: _refuse(refusals.pop()) if refusals else persist(*given)
     )
     share = ShareFolder(kind="models", folder=shared, match="*.pth", settle_seconds=0.2)
     async with (

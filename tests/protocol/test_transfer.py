@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 from puller import Puller, pulling
 from pytest import approx
 
+from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.events import ArtifactRejected, BadChunk, TransferStalled
 from ringgossip.identity import Address, PeerId
@@ -625,6 +626,17 @@ def test_models_go_first_and_many_of_one_kind_do_not_keep_out_another() -> None:
     puller.log.clear()
     puller.give_pages(model) if puller.sent(GetPages) else None
     assert puller.transfer.waiting() == 198
+
+
+def test_of_many_tiny_files_several_share_a_place_and_a_model_still_finds_one() -> None:
+    puller = Puller(active=2, tiny_per_place=8)
+    puller.link(A)
+    for number in range(200):
+        tiny = Manifest(10_000, 2**20, bytes([number]) * 32)
+        puller.want(puller.origin.record(tiny, f"{number}.npz", "npz"), A)
+    assert puller.transfer.waiting() == 200 - 9, "the ninth takes the second place"
+    puller.want(puller.origin.record(manifest_of(40, "model"), "m.pth", "models"), A)
+    assert "models" in [pull.record.kind for pull in puller.transfer.pulls()]
 
 
 def test_what_is_urgent_is_asked_for_although_a_holder_owes_us_a_window_full_of_what_is_not() -> None:

@@ -56,6 +56,7 @@ def test_a_link_that_is_turned_between_looking_and_opening_is_not_followed(
     shared: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     looked = Path.resolve
+    (shared / "way").symlink_to("deep")  # A path without links is opened at once.
 
     def turn_then(self: Path, strict: bool = False) -> Path:
         found = looked(self, strict)
@@ -70,11 +71,11 @@ def test_a_link_that_is_turned_between_looking_and_opening_is_not_followed(
 
     monkeypatch.setattr(disk.Path, "resolve", turn_then)
     with pytest.raises(OSError, match="symbolic links"):
-        open_inside(shared, shared / "deep/real.pth", os.O_RDONLY)
+        open_inside(shared, shared / "way/real.pth", os.O_RDONLY)
     (shared.parent / "other.pth").write_bytes(b"secret")
     (shared / "deep/other.pth").write_bytes(b"ours")
     with pytest.raises(OSError, match="Not a directory"):
-        open_inside(shared, shared / "deep/other.pth", os.O_RDONLY)
+        open_inside(shared, shared / "way/other.pth", os.O_RDONLY)
 
 
 def test_whoever_turns_a_link_all_the_time_gets_nothing_of_the_outside_published(

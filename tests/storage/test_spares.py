@@ -203,8 +203,10 @@ def test_spares_go_when_the_disk_fills_up(receiver: Receiver, monkeypatch: pytes
 
 def test_a_spare_makes_room_for_what_is_fetched(receiver: Receiver, monkeypatch: pytest.MonkeyPatch) -> None:
     receiver.receive(SECOND)
-    room = iter([0, 10 * MIB])
-    monkeypatch.setattr("ringgossip.storage.space.free_bytes", lambda _: next(room) + 256 * MIB)
+    assert receiver.spares
+    monkeypatch.setattr(
+        "ringgossip.storage.space.free_bytes", lambda _: (256 if receiver.spares else 266) * MIB
+    )
     receiver.store.reserve(record_of(manifest_of(content(5 * MIB, 3)), "other.bin"))
     assert receiver.spares == []
 

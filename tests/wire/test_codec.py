@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from ringgossip.content.record import MAX_RECORD_BYTES
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.frozen import frozen
 from ringgossip.wire import codec
@@ -24,6 +25,7 @@ from ringgossip.wire.messages import (
     GetChunks,
     Have,
     HaveMore,
+    Holding,
     HoldingsWanted,
     Interest,
     Items,
@@ -35,6 +37,7 @@ from ringgossip.wire.messages import (
     RecordsWanted,
     Text,
     Whole,
+    merged,
 )
 
 GOLDEN = Path(__file__).with_name("golden.json")
@@ -375,3 +378,15 @@ def harmless(data: bytes) -> None:
         return
     if not isinstance(got, UnknownMessage):
         assert decode(encode(got)) == got
+
+
+def test_merged_messages_say_the_same_and_keep_to_the_limits() -> None:
+    longest = News((bytes(MAX_RECORD_BYTES),) * 32)
+    both = merged(longest, longest)
+    assert decode(encode(both)) == News(longest.records * 2) and len(encode(both)) <= MAX_FRAME_BYTES
+    assert merged(both, News((b"one more",))) is None
+    a, b = b"a" * 72, b"b" * 72
+    assert merged(Holding(a, b""), Holding(b, b"")) == Holding(a + b, b"")
+    # The order of adding and dropping matters, and a sum is that of one moment.
+    for other in (Holding(b"", a), Holding(b, b"", 2, bytes(16)), longest):
+        assert merged(Holding(a, b""), other) is None and merged(other, Holding(a, b"")) is None

@@ -174,7 +174,14 @@ class RequestScheduler:
 
     def _in_turn(self, now: float) -> list[Pull]:
         """Return the pulls, the most urgent first; once a second one that is overtaken all the time."""
-        pulls = sorted(self._pulls.values(), key=_rank)
+        # Nothing can be asked of a single chunk, or its single page, that its only holder owes us.
+        pulls = [
+            pull
+            for pull in self._pulls.values()
+            if pull.count > 1
+            or (pull.phase in ASKING and not pull.pages_asked and (not pull.asked or len(pull.holders) > 1))
+        ]
+        pulls.sort(key=_rank)
         if now >= self._mercy_at and pulls and pulls[-1].rank > pulls[0].rank:
             waiting = [pull for pull in pulls if pull.phase is Phase.PULLING and pull.needed]
             last = min(waiting, key=lambda pull: pull.asked_last, default=pulls[0])

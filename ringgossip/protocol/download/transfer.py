@@ -18,8 +18,9 @@ waits behind a database. Everything under way at one time is bounded in bytes.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from math import ceil
 
-from ringgossip.content.chunking import chunk_count
+from ringgossip.content.chunking import TINY_BYTES, chunk_count
 from ringgossip.content.manifest import Manifest, ManifestBuilder, changed_page
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import ArtifactRejected, BadChunk, TransferStalled, TransferStarted
@@ -72,6 +73,7 @@ _PLENTY = 8  # known holders from which on more make nothing safer
 _OVERTAKING = 4  # places beyond `active` for what is more urgent than something under way
 # 32 bytes of memory for each chunk: with tiny ones a file that fits on a disk may take more than there is.
 _SMALL_CHUNK, _MOST_SMALL = 2**16, 2**21
+_BACKLOG = 32  # versions that wait, from which on tiny ones share places
 _ROOM = 4  # times `active`: so many pulls, most of which nobody serves now, may hold room on our disk
 
 
@@ -117,6 +119,7 @@ class Transfer:
         self._backoff = RetryBackoff(settings.retry, settings.longest_retry, rng, tries or {})
         self._hopeless: dict[bytes, str] = {}  # record hash -> why its content was rejected
         self._active: dict[str, int] = {}
+        self._tiny = 0  # of the pulls under way
         self._stalled = 0  # of the pulls under way, as of the last look
         self.chunk_bytes_wasted = 0
         self.chunk_bytes_not_received = 0  # since chunks were compressed
@@ -202,9 +205,15 @@ class Transfer:
         self._queued.put(record, self._rules.rank(record), min(_PLENTY, len(holders)), urgency)
 
     def _has_place(self, kind: str) -> bool:
-        most, moving = self._settings.active, len(self._pulls) - self._stalled
-        if len(self._pulls) >= _ROOM * most + _OVERTAKING:
+        most, taken = self._settings.active, len(self._pulls)
+        room = _ROOM * most + _OVERTAKING
+        if self._tiny and (self._tiny > most + _OVERTAKING or len(self._queued) > _BACKLOG):
+            sharing = self._settings.tiny_per_place
+            taken -= self._tiny - ceil(self._tiny / sharing)
+            room += min(self._tiny, (sharing - 1) * most)
+        if len(self._pulls) >= room:
             return False
+        moving = taken - self._stalled
         if moving < most or moving >= most + _OVERTAKING or (first := self._queued.first_rank(kind)) is None:
             return moving < most
         # The first of its kind, and what is more urgent than something under way, need not wait.
@@ -239,6 +248,7 @@ class Transfer:
         pull = Pull(record, self._rules.rank(record), now, urgency, last_progress=now)
         self._pulls[record.root] = pull
         self._keys[record.key] = pull
+        self._tiny += record.size <= TINY_BYTES
         self._active[record.kind] = self._active.get(record.kind, 0) + 1
         if self._inventory.holds_content(record):
             # Only the metadata is new: no chunk moves, not even on our own disk.
@@ -249,6 +259,7 @@ class Transfer:
     def _end(self, pull: Pull) -> None:
         del self._pulls[pull.root]
         del self._keys[pull.record.key]
+        self._tiny -= pull.record.size <= TINY_BYTES
         self._active[pull.record.kind] -= 1
         self._stalled -= pull.stall_told and self._stalled > 0
         self._inventory.partial.pop(pull.root, None)

@@ -59,6 +59,7 @@ DISK_STOPPED = "stopped"  # the hysteresis of `disk_stops`
 
 _DISK_STEP = 0.05  # a card that changed at every write would be news all day
 _POOL = 64  # partners are drawn by weight among so many
+_MOST_CANDIDATES = 64
 _MOST_ASKED = 100_000
 
 
@@ -102,6 +103,7 @@ class Rules:
         self._disk_stopped = disk_stops(disk_had_stopped, disk, settings.disk)
         self._asked: dict[ArtifactKey, tuple[int, str]] = {}
         self._gone: dict[PeerId, float] = {}  # lost members -> until when their copies count
+        self._candidates: dict[tuple[PeerId, str], tuple[Member, Candidate]] = {}  # those asked for lately
         self._census: dict[str, Census] = {}
         self._alone: dict[str, Census] = {}  # the same as if we shared our disk with nobody
         self.weights = Weighing(self.candidate)
@@ -205,7 +207,15 @@ class Rules:
         member = self._member(peer)
         if member is None:
             return None
-        facts = member.facts
+        known = self._candidates.get((peer, set_))
+        if known is None or known[0] is not member:
+            known = self._candidates[peer, set_] = member, self._read_card(member, set_)
+            if len(self._candidates) > _MOST_CANDIDATES:
+                del self._candidates[next(iter(self._candidates))]
+        return known[1]
+
+    def _read_card(self, member: Member, set_: str) -> Candidate:
+        peer, facts = member.peer, member.facts
         disk = None
         if facts.disk_used is not None and facts.disk_free is not None:
             share = min(facts.disk_used, 0.99)
@@ -240,6 +250,7 @@ class Rules:
 
     def members_changed(self, now: float) -> None:
         """Members or cards changed: decide anew, once they stand still."""
+        self._candidates.clear()
         self._census.clear()
         self._alone.clear()
         self.weights.cards_changed()

@@ -1,0 +1,68 @@
+"""Many files made visible at once: they share syncs, and no failure."""
+
+import errno
+
+import pytest
+from stores import content, fill, manifest_of, publish, read_all, receive, record_of
+
+from ringgossip.errors import ArtifactRefused, StoreError
+from ringgossip.storage import holdings, layout
+from ringgossip.storage.disk import NoRoom
+from ringgossip.storage.store import Store
+
+
+def filled(store, names, **changes):
+    versions = []
+    for name in names:
+        manifest = manifest_of(name.encode())
+        record = record_of(manifest, name, **changes)
+        fill(store, record, manifest, name.encode())
+        versions.append((record, False))
+    return versions
+
+
+def test_a_folder_is_synced_once_when_all_have_their_names(tmp_path, monkeypatch):
+    names, seen = [f"{number}.bin" for number in range(20)], []
+    with Store.open(tmp_path / "data") as store:
+        _, first = receive(store, b"first")
+        monkeypatch.setattr(layout, "sync_folder", lambda _: seen.append(len(list(first.parent.iterdir()))))
+        paths = store.finalise_all(filled(store, names))
+    assert seen == [21]
+    assert [path.read_text() for path in paths] == names
+
+
+def test_none_counts_as_a_copy_if_that_sync_fails(tmp_path, monkeypatch):
+    def fail(_):
+        monkeypatch.undo()  # The kernel tells of a failure once.
+        raise OSError(errno.EIO, "Input/output error")
+
+    with Store.open(tmp_path / "data") as store:
+        receive(store, b"first")
+        monkeypatch.setattr(layout, "sync_folder", fail)
+        assert [type(result) for result in store.finalise_all(filled(store, "abc"))] == [StoreError] * 3
+
+
+@pytest.mark.parametrize("names", [("run", "run/a.bin"), ("run/a.bin", "run")])
+def test_one_that_is_refused_takes_no_other_with_it(tmp_path, names):
+    with Store.open(tmp_path / "data") as store:
+        batch = filled(store, ["no.db"], kind="games") + filled(store, [*names, "last.bin"])
+        refused, first, in_its_way, last = store.finalise_all(batch)
+    assert isinstance(refused, ArtifactRefused) and isinstance(in_its_way, StoreError)
+    assert (first.read_text(), last.read_text()) == (names[0], "last.bin")
+    with Store.open(tmp_path / "data") as store:
+        assert {held.name for held in store.restored.holdings} == {names[0], "last.bin"}
+
+
+@pytest.mark.parametrize("ours", [True, False])
+def test_a_manifest_that_met_a_full_disk_is_written_with_its_copy(tmp_path, monkeypatch, ours):
+    def refuse(*_):
+        monkeypatch.undo()
+        raise NoRoom("the disk is full")
+
+    data, source = content(5000), tmp_path / "net.bin"
+    source.write_bytes(data)
+    with Store.open(tmp_path / "data") as store:
+        monkeypatch.setattr(holdings, "_store_small", refuse)
+        record = publish(store, source) if ours else receive(store, data)[0]
+    with Store.open(tmp_path / "data") as store:
+        assert read_all(store, record) == data
