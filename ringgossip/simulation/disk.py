@@ -14,6 +14,10 @@ from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.protocol.core import KeyStep, Restored, Spent
 
+# As in `storage/`: from which size a receiver keeps a spare, and which share of the disk must stay free.
+_SPARE_FROM = 4 * 2**20
+_PLENTY = 0.1
+
 
 @dataclass(frozen=True, slots=True)
 class DiskTimes:
@@ -209,7 +213,7 @@ class Disk:
 
     @property
     def used(self) -> int:
-        """Bytes taken by our copies and set aside for transfers."""
+        """Bytes taken by our copies and set aside for transfers. Spares count as free."""
         ours = {held.record.root: held.record.size for held in self.holdings.values() if not held.of_user}
         return sum(ours.values()) + sum(self.reserved.values())
 
@@ -221,7 +225,22 @@ class Disk:
         if capacity is not None and self.used + record.size > capacity:
             return "no space left on the disk"
         self.reserved[record.root] = record.size
+        while self.previous and not self._is_plenty():
+            del self.previous[next(iter(self.previous))]
         return None
+
+    def keep_spare(self, record: Record, *, ours: bool) -> None:
+        """Keep a version that is about to be dropped, to make patches from, if there is plenty of room."""
+        self.previous.pop(record.key, None)
+        manifest = self.manifests.get(record.root)
+        if manifest is not None and (ours or record.size >= _SPARE_FROM) and self._is_plenty():
+            self.previous[record.key] = manifest
+
+    def _is_plenty(self) -> bool:
+        if self.times.capacity is None:
+            return True
+        spares = sum(manifest.size for manifest in self.previous.values())
+        return self.used + spares <= (1 - _PLENTY) * self.times.capacity
 
     # --- files in progress -------------------------------------------------------------------
 

@@ -202,8 +202,8 @@ class DiskEffects:
     def _drop(self, effect: Drop | Evict) -> None:
         self._before(effect)
         disk, record = self.disk, effect.record
-        if isinstance(effect, Drop) and record.signer == self.notary.certificate.peer_id:
-            disk.previous[record.key] = disk.manifests[record.root]
+        if isinstance(effect, Drop):
+            disk.keep_spare(record, ours=record.signer == self.notary.certificate.peer_id)
         disk.drop(record)
 
     # --- a disk that several peers share ----------------------------------------------------

@@ -214,3 +214,18 @@ def test_a_rotten_chunk_is_read_as_something_else() -> None:
     assert disk.read(record.root, 1) == manifest.chunk_hash(1)
     assert disk.lose_root(record.root) == [record]
     assert disk.read(record.root, 1) is None and not disk.holds(record.key, 1)
+
+
+@pytest.mark.parametrize(("chunks_of_room", "kept"), [(300, True), (210, False)])
+def test_a_receiver_keeps_a_spare_for_patches_until_its_room_is_needed(
+    chunks_of_room: int, kept: bool
+) -> None:
+    disk = Disk(DiskTimes(capacity=chunks_of_room * 64 * KIB))
+    old, new = content("old", 100), content("new", 100)
+    before = filled(disk, old)
+    filled(disk, new, 2)
+    disk.keep_spare(before, ours=False)
+    disk.drop(before)
+    assert (old in disk.versions(new.root), disk.used) == (kept, new.size)
+    assert disk.reserve(record_of(content("other", 100), name="b.pth")) is None
+    assert disk.versions(new.root) == [new]
