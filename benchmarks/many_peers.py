@@ -8,7 +8,7 @@ rsync clients of one daemon, all at once: neither encrypted nor verified nor syn
 
     python benchmarks/many_peers.py                       2, 9, 19 and 39 receivers of 100 MB and of 1 MB
     python benchmarks/many_peers.py --quick               3 receivers of 20 MB: a self-check
-    python benchmarks/many_peers.py --receivers 19 --rounds 3 --no-compare
+    python benchmarks/many_peers.py --receivers 19 --rounds 1 --no-compare
 """
 
 import argparse
@@ -22,6 +22,7 @@ from _cluster import RunningPeer, cluster, random_file, scratch, table
 from swarm import rsync
 
 _SMALL = 1_000_000  # bytes: one chunk
+_IDLE = 0.01  # of a core
 
 
 def publish(peers: list[RunningPeer], source: Path, name: str) -> tuple[float, float, float]:
@@ -37,27 +38,38 @@ def publish(peers: list[RunningPeer], source: Path, name: str) -> tuple[float, f
     return seconds, cpu, (first.client.status()["counters"]["chunk_bytes_sent"] - sent) / size
 
 
+def wait_until_idle(peers: list[RunningPeer]) -> None:
+    """Forty peers that were started at once on one machine shake hands for a while: that is no transfer."""
+    for _ in range(30):
+        before = sum(peer.cpu() for peer in peers)
+        time.sleep(1.0)
+        if sum(peer.cpu() for peer in peers) - before <= _IDLE * len(peers):
+            return
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--quick", action="store_true")
     parser.add_argument("--receivers", type=int, nargs="+")
     parser.add_argument("--mb", type=int)
-    parser.add_argument("--rounds", type=int, default=1)
+    parser.add_argument("--rounds", type=int)
     parser.add_argument("--no-compare", action="store_true", help="without rsync")
     parser.add_argument("--folder", help="where to work; default: the temporary folder")
     options = parser.parse_args()
     counts = options.receivers or ([3] if options.quick else [2, 9, 19, 39])
     size = (options.mb or (20 if options.quick else 100)) * 1_000_000
     compare = not options.no_compare and shutil.which("rsync") is not None
+    rounds = options.rounds or (1 if options.quick else 3)
     rows, cheapest = [], 0.0
     for count in counts:
         with scratch(options.folder) as folder:
             samples = []
             with cluster(folder, count + 1, settle=0.5 if options.quick else 3.0) as peers:
+                wait_until_idle(peers)
                 small = folder / "small.safetensors"
                 random_file(small, _SMALL)
                 small_seconds, _, small_copies = publish(peers, small, small.name)
-                for number in range(options.rounds):
+                for number in range(rounds):
                     source = folder / f"model-{number}.safetensors"
                     random_file(source, size)
                     samples.append(publish(peers, source, source.name))
@@ -66,14 +78,14 @@ def main() -> int:
             a_gb = cpu / (count * size / 1e9)
             cheapest = cheapest or a_gb
             row = [str(count), f"{seconds:.1f}", f"{a_gb:.1f}", f"{a_gb / cheapest:.2f}", f"{copies:.1f}"]
-            row += [f"{small_seconds:.1f}", f"{small_copies:.1f}"]
+            row += [f"{samples[0][0]:.1f}", f"{small_seconds:.1f}", f"{small_copies:.1f}"]
             if compare:
                 seconds, cpu = rsync(folder / "rsync", count, size)
                 row += [f"{seconds:.1f}", f"{cpu / (count * size / 1e9):.1f}"]
             rows.append(row)
     head = ["receivers", "last copy, s", "CPU s/GB", f"of {counts[0]}'s", "copies from first"]
-    head += ["1 MB, s", "copies", *(["rsync, s", "CPU s/GB"] if compare else [])]
-    print(f"One file of {size / 1e6:.0f} MB to all of a cluster, {options.rounds} round(s), medians")
+    head += ["first round, s", "1 MB, s", "copies", *(["rsync, s", "CPU s/GB"] if compare else [])]
+    print(f"One file of {size / 1e6:.0f} MB to all of a cluster, {rounds} round(s), medians")
     print(table(head, rows))
     return 0
 

@@ -79,9 +79,8 @@ class LiveDatabases:
     changes_from: int | None = CHANGES_FROM  # bytes; None: every snapshot is kept whole
     _leaning: dict[Place, Place] = field(default_factory=dict)  # what is no version's copy yet, and its base
     _spares: OrderedDict[Path, _Spare] = field(default_factory=OrderedDict)
-    _recycling: dict[int, bytes] = field(
-        default_factory=dict
-    )  # threads that want a whole spare, and its mark
+    # Threads that want a whole spare, and its mark.
+    _recycling: dict[int, bytes] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.holdings.reuse = self._keep_spare
