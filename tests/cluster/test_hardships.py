@@ -117,7 +117,8 @@ def test_a_disk_that_fills_in_the_middle_is_told_and_the_rest_comes_later(
     small.keys |= {
         "data": str(small.data),
         "disk": NO_RULES,
-        "bandwidth": {"receive_bytes_per_second": 8 * MIB},
+        # The file has its room from the start: a full disk shows at the next sync, up to 2.5 s later.
+        "bandwidth": {"receive_bytes_per_second": 4 * MIB},
     }
     origin.start()
     small.start()

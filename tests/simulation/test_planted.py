@@ -161,7 +161,7 @@ def stored_unverified(patch: pytest.MonkeyPatch) -> None:
     wrong: dict[tuple[int, bytes, int], bytes] = {}
 
     def unread(bodies: Bodies, end: Any, peer: Any, body: Any, now: float) -> list[Any]:
-        accepted = bodies._accepted.get((peer, body.request, body.index))
+        accepted, _ = bodies._accepted.get((peer, body.request, body.index), (None, None))
         if accepted is not None and accepted.hash != body.hash:
             wrong[id(bodies), accepted.root, accepted.index] = body.hash
             body = replace(body, hash=accepted.hash)
