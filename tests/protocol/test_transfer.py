@@ -428,9 +428,7 @@ def test_partial_holders_tell_what_they_have_and_are_asked_for_no_more() -> None
     assert puller.pull.holders[B] == 0b1000000111
 
 
-def test_a_short_pull_is_told_to_its_holders_and_only_if_it_lasts_to_neighbours_who_hear_of_its_end_too() -> (
-    None
-):
+def test_a_short_pull_is_told_to_its_holders_and_only_if_it_lasts_to_neighbours_who_hear_of_its_end_too():
     puller = Puller()
     short = manifest_of(16)
     record = puller.origin.record(short)

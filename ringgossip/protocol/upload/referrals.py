@@ -23,9 +23,7 @@ _PARTNERS = 4
 _NAMED = 64  # chunks in one referral: more the wire does not allow
 _TIMES = 2  # that a peer is referred for a short content
 _SHORT = 2**18  # bytes
-_FEW_CHUNKS = (
-    32  # from so many on neighbours hear of a pull at once, as `DownloadSettings.swarm_at_once` says
-)
+_FEW_CHUNKS = 32  # from so many on neighbours hear of a pull at once (`DownloadSettings.swarm_at_once`)
 _MOST_CHUNKS = 4096  # of one content
 _KEPT = 60.0  # seconds after the last question
 _MOST = 64  # contents
