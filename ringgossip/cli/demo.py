@@ -49,10 +49,11 @@ def command(peers: int, seconds: float, keep: Path | None, stay: bool, as_json: 
             story = Story(cluster, seconds, say, stays=stay)
             result = story.tell()
         result["seconds"] = round(time.monotonic() - began, 2)
-        emit(result, as_json, lambda: _verdict(result, keep, stay))
-        if stay:
-            sys.stdout.flush()
-            with suppress(KeyboardInterrupt):
+        # Whoever has read "Ctrl-C ends it" may press it at once.
+        with suppress(KeyboardInterrupt):
+            emit(result, as_json, lambda: _verdict(result, keep, stay))
+            if stay:
+                sys.stdout.flush()
                 story.go_on()
     return 0 if result["passed"] else 1
 
