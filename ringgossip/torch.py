@@ -31,10 +31,13 @@ from typing import Any, Final
 
 from ringgossip.artifacts import Artifact, Receipt
 from ringgossip.client import Client
+from ringgossip.content.chunking import Readable, hash_stream
+from ringgossip.content.manifest import Manifest
 from ringgossip.content.names import require_artifact_name
 from ringgossip.embedded.loops import in_thread
 from ringgossip.embedded.peer import BackgroundPeer, Peer
 from ringgossip.errors import OperationFailed, TimedOut, UsageError
+from ringgossip.kinds import KINDS
 from ringgossip.log import log
 
 __all__ = ["Latest", "Saving", "Version", "latest", "save"]
@@ -328,21 +331,17 @@ class Latest:
         self._seen = artifact
         path = Path(str(artifact.path))
         try:
-            if path.suffix == ".safetensors":
-                from safetensors.torch import load_file
-
-                return Version(load_file(path, device=str(self._map_location)), artifact)
-            import torch
-
-            return Version(
-                torch.load(
-                    path,
-                    map_location=self._map_location,
-                    weights_only=True,
-                    mmap=zipfile.is_zipfile(path),  # Old formats cannot be mapped.
-                ),
-                artifact,
-            )
+            # The path leads to whatever is newest, also between the times that PyTorch opens it.
+            with path.open("rb", buffering=0) as file:
+                opened = os.fstat(file.fileno())
+                try:
+                    state = _read(path, self._map_location)
+                except Exception:
+                    if os.path.samestat(opened, path.stat()):
+                        raise
+                    return None
+                same = os.path.samestat(opened, path.stat()) and opened.st_size == artifact.size
+                return Version(state, artifact) if same and _root(file, artifact) == artifact.root else None
         except FileNotFoundError:
             return None
         except (OSError, pickle.UnpicklingError, RuntimeError) as problem:
@@ -350,6 +349,23 @@ class Latest:
             raise OperationFailed(
                 f"{artifact.text}, version {artifact.sequence}, cannot be loaded: {first}"
             ) from problem
+
+
+def _read(path: Path, map_location: Any) -> Any:
+    if path.suffix == ".safetensors":
+        from safetensors.torch import load_file
+
+        return load_file(path, device=str(map_location))
+    import torch
+
+    # Old formats cannot be mapped.
+    return torch.load(path, map_location=map_location, weights_only=True, mmap=zipfile.is_zipfile(path))
+
+
+def _root(file: Readable, artifact: Artifact) -> str:
+    """Return the root that this file has as a version of the artifact."""
+    size, chunk_size = artifact.size, KINDS[artifact.kind].chunk_size
+    return Manifest(size, chunk_size, hash_stream(file, size, chunk_size)).root.hex()
 
 
 def latest(peer: Any, name: str, *, map_location: Any = "cpu", timeout: float | None = None) -> Latest:

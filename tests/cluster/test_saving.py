@@ -216,3 +216,21 @@ def test_the_last_save_of_a_program_with_its_own_peer_is_published(cluster: Clus
         asyncio.run(train())
     assert [saving.result(0).holders for saving in saved] == [("node-1",)] * 2
     assert "b" in next(latest(actor.client, "own.pth", timeout=60)).state_dict
+
+
+@pytest.mark.parametrize("moment", ["wait_for", "is_zipfile"])
+def test_weights_are_those_of_their_version_although_a_newer_one_comes_meanwhile(pair, monkeypatch, moment):
+    (trainer, actor), name = pair, f"overtaken-{moment}.pth"
+    owner = type(actor.client) if moment == "wait_for" else ringgossip.torch.zipfile
+    real = getattr(owner, moment)
+
+    def overtaken(*given, **named):
+        answer = real(*given, **named)
+        monkeypatch.undo()
+        save(trainer.client, {"step": torch.tensor(2)}, name, copies=1).result(60)
+        return answer
+
+    save(trainer.client, {"step": torch.tensor(1)}, name, copies=1).result(60)
+    monkeypatch.setattr(owner, moment, overtaken)
+    found = next(latest(actor.client, name, timeout=60))
+    assert (found.artifact.sequence, found.state_dict["step"]) == (2, 2)
