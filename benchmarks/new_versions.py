@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 """A database grows by 100 games: what does its new version cost both ends, beside the size of the file?
 
-The database lies open in WAL mode in this process, as at a self-play worker. Time is from the call of
+The database is that of `changes.py`, open in WAL mode in this process as at a self-play worker.
+Time is from the call of
 `publish` to the new version verified, synced and visible at the other peer. What is written is counted by
 the receiver's disk, which root can give it (`--disk`): /proc/PID/io counts up to 2 MB for a block of 4 KiB
 (measured: 33.6 MB where 0.5 were written).
@@ -15,6 +16,7 @@ the receiver's disk, which root can give it (`--disk`): /proc/PID/io counts up t
 import argparse
 import contextlib
 import os
+import random
 import sqlite3
 import subprocess
 import sys
@@ -26,32 +28,40 @@ from pathlib import Path
 from statistics import median
 
 from _cluster import RunningPeer, cluster, random_file, scratch, table, wait_until
+from changes import add_games
 
-GAME_BYTES = 30_000
+GAME_BYTES = 24_400
+_TABLES = ("games", "game_players", "game_initial_state", "game_moves")
 
 
 def make_database(path: Path, size: int) -> sqlite3.Connection:
-    """Return an open WAL database of about `size` bytes of games."""
+    """Return an open WAL database of about `size` bytes: the same 100 games under ever new keys."""
+    add_games(path, 100, random.Random(1))
     with contextlib.closing(sqlite3.connect(path)) as database:
-        database.execute("PRAGMA journal_mode=OFF")
-        database.execute("PRAGMA synchronous=OFF")
-        database.execute(
-            "CREATE TABLE games(game_id TEXT PRIMARY KEY, board_type TEXT, num_players INTEGER,"
-            " game_status TEXT, moves BLOB)"
-        )
-        for start in range(0, size // GAME_BYTES, 1000):
-            play(database, min(1000, size // GAME_BYTES - start))
+        for pragma in ("journal_mode=OFF", "synchronous=OFF", "cache_size=-2000000"):
+            database.execute(f"PRAGMA {pragma}")
+        copies = []
+        for name in _TABLES:
+            columns = ", ".join(row[1] for row in database.execute(f"PRAGMA table_info({name})") if row[0])
+            database.execute(f"CREATE TEMP TABLE first_{name} AS SELECT * FROM {name}")
+            database.execute(f"CREATE INDEX temp.by_{name} ON first_{name}(game_id)")
+            copies.append(f"INSERT INTO {name} SELECT ?, {columns} FROM first_{name} WHERE game_id = ?")
+        first = [game for (game,) in database.execute("SELECT game_id FROM games")]
+        with database:
+            for number in range(100, size // GAME_BYTES):
+                keys = str(uuid.uuid4()), first[number % 100]
+                for copy in copies:
+                    database.execute(copy, keys)
     database = sqlite3.connect(path)
     database.execute("PRAGMA journal_mode=WAL")
+    database.execute("PRAGMA schema_version").fetchone()
     return database
 
 
-def play(database: sqlite3.Connection, games: int) -> None:
-    with database:
-        database.executemany(
-            "INSERT INTO games VALUES(?, 'hex8', 2, 'completed', ?)",
-            ((str(uuid.uuid4()), os.urandom(GAME_BYTES)) for _ in range(games)),
-        )
+def play(path: Path, games: int) -> None:
+    """Commit each game by itself, as workers do: SQLite begins its WAL anew several times meanwhile."""
+    for _ in range(games):
+        add_games(path, 1, random.Random())
 
 
 @contextlib.contextmanager
@@ -83,11 +93,11 @@ def grow(folder: Path, size: int, rounds: int, disk: Path | None) -> list[float]
     """Return medians: seconds, CPU seconds at the author, at the receiver, bytes written, bytes sent."""
     samples = []
     source = folder / "games.db"
-    with cluster(folder, 2) as peers, contextlib.closing(make_database(source, size)) as database:
+    with cluster(folder, 2) as peers, contextlib.closing(make_database(source, size)):
         author, receiver = peers
         for number in range(2 + rounds):
             if number:
-                play(database, 100)
+                play(source, 100)
             already, sent = written(disk), received(receiver)
             start, cpu = time.monotonic(), [peer.cpu() for peer in peers]
             artifact = author.client.publish("games", source, timeout=600).artifact

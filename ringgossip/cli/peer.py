@@ -142,8 +142,10 @@ class _Life:
     async def _live(self) -> None:
         import trio
 
+        from ringgossip.own_process import tune_for_peer
         from ringgossip.service.host import open_peer
 
+        tune_for_peer()
         async with open_peer(self._config, embedded=False) as peer, peer.listen(opening=True) as events:
             self._ready = True
             self._announce(peer)

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
-from ringgossip.content.chunking import check_chunk_size, chunk_count
+from ringgossip.content.chunking import TINY_BYTES, check_chunk_size, chunk_count
 from ringgossip.content.hashing import HASH_BYTES, ChunkHash, RootHash, hash_tagged
 
 HASHES_PER_PAGE: Final = 1024
@@ -85,6 +85,11 @@ class Manifest:
     @property
     def chunk_count(self) -> int:
         return self._lengths[0]
+
+    @property
+    def is_tiny(self) -> bool:
+        """Whether it is less than one chunk, and so short that it is not worth looking for in other files."""
+        return self.size < min(self.chunk_size, TINY_BYTES)
 
     @property
     def level_count(self) -> int:

@@ -10,6 +10,7 @@ Source: design sections 4 and 7; Microsoft, "Naming Files, Paths, and Namespaces
 """
 
 import re
+from functools import lru_cache
 from typing import Final
 from unicodedata import ucd_3_2_0
 
@@ -32,6 +33,11 @@ def check_artifact_name(name: str) -> str | None:
     # Before anything that costs time: a character has at least one byte.
     if len(name) > MAX_NAME_BYTES:
         return f"it is longer than {MAX_NAME_BYTES} bytes"
+    return _name_problem(name)
+
+
+@lru_cache(maxsize=4096)  # asked at each step of a publication, and at each look through a shared folder
+def _name_problem(name: str) -> str | None:
     try:
         encoded = name.encode()
     except UnicodeEncodeError:

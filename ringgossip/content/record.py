@@ -59,9 +59,6 @@ def _key_hash(kind: str, origin: str, name: str) -> bytes:
     return hash_tagged(_KEY_CONTEXT, f"{kind}/{origin}/{name}".encode())
 
 
-_body_hash = lru_cache(maxsize=1024)(hash_bytes)  # a new record comes from several, and is asked often
-
-
 class ArtifactKey(NamedTuple):
     """What identifies an artifact: its kind, the one node that may publish it, and its name."""
 
@@ -110,9 +107,17 @@ class Record:
     signature: bytes
     withdrawn: bool = False  # its origin says that there is no such artifact any more
     key: ArtifactKey = field(init=False, repr=False, compare=False)
+    hash: bytes = field(init=False, repr=False, compare=False)  # of the body: its value in a digest
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "key", ArtifactKey(self.kind, self.origin, self.name))
+        object.__setattr__(self, "hash", hash_bytes(self.body))
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Record) and self.body == other.body and self.signature == other.signature
+
+    def __hash__(self) -> int:
+        return hash(self.body)
 
     @property
     def metadata(self) -> dict[str, Scalar]:
@@ -124,11 +129,6 @@ class Record:
     def is_folder(self) -> bool:
         """Whether its content is a whole folder (`content/folders.py`)."""
         return is_folder_name(self.name)
-
-    @property
-    def hash(self) -> bytes:
-        """The hash of the body: the value of this record in a digest."""
-        return _body_hash(self.body)
 
     @property
     def packed(self) -> bytes:

@@ -273,8 +273,8 @@ class ThreadPools:
         self.signatures = Workers("verify", 1, mailbox)
         self.copiers = Workers("copy", 2, mailbox)
         self.finishers = Workers("finish", 4, mailbox)
-        # Tiny files, many at a time: with more threads they would only take the interpreter from each other.
-        self.tiny = Workers("tiny", 1, mailbox)
+        # Tiny files, many at a time: some are begun while others wait for the disk.
+        self.tiny = Workers("tiny", 2, mailbox)
         self.publishers = Workers("publish", 2, mailbox)
         self.names = Workers("names", 2, mailbox)
         self.folders = Workers("folders", 1, mailbox)
@@ -294,7 +294,7 @@ class ThreadPools:
         pools = (
             Workers(f"look{number}", 1, self._mailbox),
             Workers(f"share{number}", 2, self._mailbox),
-            Workers(f"tiny{number}", 1, self._mailbox, patient=True),
+            Workers(f"tiny{number}", 1, self._mailbox),
         )
         self._of_folders += pools
         return pools

@@ -5,13 +5,13 @@ calls the core; what takes time comes back through the mailbox. An exception out
 of the core ends the peer; any other ends only what it touches (`node/faults.py`).
 """
 
+import os
 import resource
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from random import SystemRandom
 from typing import Any
 
 import trio
@@ -143,7 +143,7 @@ class Engine:
             boot=boot,
             nonce=nonce,
             restored=replace(store.restored, disk=store.disk_use(), keys=kept),
-            rng=SystemRandom(),
+            rng=BufferedRandom(),
             now=trio.current_time(),
         )
         keys, cluster = credentials.gossip_keys, credentials.cluster
@@ -416,6 +416,28 @@ def _within_open_files(settings: ProtocolSettings) -> ProtocolSettings:
 def boot_of(store: Store) -> int:
     """Return this start's number, on disk already; blocks."""
     return store.next_boot(int(time.time()))
+
+
+# --- chance --------------------------------------------------------------------------------
+
+
+class BufferedRandom:
+    """The kernel's random numbers, fetched in blocks: each system call hands the interpreter to a thread."""
+
+    def __init__(self) -> None:
+        self._block = b""
+
+    def getrandbits(self, k: int, /) -> int:
+        """Return an integer of `k` random bits."""
+        length = (k + 7) // 8
+        if length > len(self._block):
+            self._block = os.urandom(length + 1024)
+        taken, self._block = self._block[:length], self._block[length:]
+        return int.from_bytes(taken) >> (8 * length - k)
+
+    def random(self) -> float:
+        """Return a float in [0, 1)."""
+        return self.getrandbits(53) / 2**53
 
 
 # --- certificates and signatures -----------------------------------------------------------

@@ -29,8 +29,9 @@ class Listener:
         if len(self._events) >= self._most:
             self._events.popleft()
             self._missed += 1
+        if not self._events:
+            self._bell.set()
         self._events.append(event)
-        self._bell.set()
 
     def close(self) -> None:
         """No event will come any more."""
@@ -65,7 +66,7 @@ class Audience:
         self._listeners: list[Listener] = []
         self._opening: list[Event] = []  # the first that were told, while the peer was being opened
         self._is_open = False
-        self._changed = trio.Event()
+        self._changed: trio.Event | None = None  # made when somebody waits
 
     def tell(self, event: Event) -> None:
         """Give an event to everybody."""
@@ -73,8 +74,9 @@ class Audience:
             self._opening.append(event)
         for listener in self._listeners:
             listener.put(event)
-        self._changed.set()
-        self._changed = trio.Event()
+        if self._changed is not None:
+            self._changed.set()
+            self._changed = None
 
     def add(self, opening: bool = False) -> Listener:
         """Return a new listener, who also hears what was told while the peer `opening`; `remove` it."""
@@ -101,6 +103,6 @@ class Audience:
 
     async def changed(self, at_most: float) -> None:
         """Wait until something was told, or so many seconds."""
-        event = self._changed
+        event = self._changed = trio.Event() if self._changed is None else self._changed
         with trio.move_on_after(at_most):
             await event.wait()

@@ -6,8 +6,8 @@ is looked at again whenever the core has told something.
 
 import os
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from itertools import count
@@ -16,13 +16,13 @@ from typing import Any
 
 import trio
 
-from ringgossip.collecting.reading import FOLDER, Collected, pick
+from ringgossip.collecting.reading import Collected, pick
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.kinds.metadata import check_board_type, check_num_players, describe, parse_config_key
 from ringgossip.content.names import is_folder_name, require_artifact_name
 from ringgossip.content.record import ArtifactKey, Record, Scalar
-from ringgossip.errors import OperationFailed, PeerGone, SnapshotPostponed, StoreError, TimedOut, UsageError
+from ringgossip.errors import OperationFailed, PeerGone, SnapshotPostponed, TimedOut, UsageError
 from ringgossip.events import (
     ArtifactCompleted,
     ArtifactRejected,
@@ -42,6 +42,7 @@ from ringgossip.node.contents import Contents
 from ringgossip.node.engine import Engine
 from ringgossip.node.event_listeners import Audience, Listener
 from ringgossip.node.fetching import FetchedFolder
+from ringgossip.node.publisher import Outcome, Publication, Publisher
 from ringgossip.node.shapes import (
     Artifact,
     BreakerShape,
@@ -66,13 +67,12 @@ from ringgossip.node.shapes import (
     way_text,
 )
 from ringgossip.node.shared_folders import (
-    OwnNames,
     SharedFolder,
     Skipped,
     published_already,
     warn_of_unshared,
 )
-from ringgossip.protocol.core import BY_BULK, Draft, Effect, Published, PublishRefused, Tell
+from ringgossip.protocol.core import BY_BULK, Published, Tell
 from ringgossip.protocol.explaining import Explanation
 from ringgossip.protocol.membership.membership import Member
 from ringgossip.protocol.policy.eligibility import DiskUse
@@ -81,9 +81,11 @@ from ringgossip.protocol.requests.answers import DrainReport, SyncReport, SyncRe
 from ringgossip.protocol.requests.requests import ORPHANS
 from ringgossip.protocol.searching import Wanted
 from ringgossip.protocol.views import TransferView, UploadView
+from ringgossip.storage.batching import only
 from ringgossip.storage.publishing import Prepared, Progress
 
 _LEAVE_SECONDS = 2.0
+_SHARED_TIMEOUT = 3600.0  # for a file of a shared folder; it is tried again then
 _LOOK = 0.25
 _MOST_WAYS = 3  # of which `explain` tells
 _ECHO_AGAIN = 0.5  # a datagram that has not come back by then is sent again
@@ -131,8 +133,7 @@ class Peer:
         self._audience = audience
         self._outcomes = _Outcomes()
         self._tickets = count(1)
-        self._names: OwnNames | None = None
-        self._publishing: dict[tuple[str, str], trio.Lock] = {}
+        self._publisher = Publisher(engine)
         self._closed = False
         self.skipped = Skipped()  # the files of shared folders that are not published
         self._warnings: list[str] = []
@@ -371,96 +372,17 @@ class Peer:
         inside: Path | None = None,
         crew: Workers | None = None,
     ) -> Receipt:
-        """Publish with any metadata: what `publish` and shared folders do.
+        """Publish with any metadata.
 
         Not `revive`: what was withdrawn stays so until its content or metadata change.
         With `inside`, `source` must lie below that folder, wherever links lead. `crew` reads it.
         """
         self._still_open()
-        kind = normalise_kind(kind)
-        name = require_artifact_name(name)
-        if f"{source}/".startswith(f"{self._engine.store.data}/{FOLDER}/"):
-            raise UsageError(
-                f"{source} is collected from what others publish: switch `collect:` on where it is wanted"
-            )
-        deadline = trio.current_time() + timeout
-        lock = self._publishing.setdefault((kind, name), trio.Lock())
-        try:
-            async with lock:
-                with self._claimed(kind, name):
-                    store, core = self._engine.store, self._engine.core
-                    before = core.versions.visible(ArtifactKey(kind, self.name, name))
-                    recycle = before is not None and not core.serving.is_pulled(before.root)
-
-                    def prepare() -> Prepared:
-                        self._check_source(kind, name, source, replace)
-                        return store.prepare(kind, source, name, metadata, progress, inside, recycle)
-
-                    prepared = await (crew or self._engine.pools.publishers).call(prepare, self._discard)
-                    answer = await self._sign(prepared, deadline, revive)
-                    if isinstance(answer, Published):
-                        self._own_names().add(kind, name)
-        finally:
-            if lock.statistics().tasks_waiting == 0 and not lock.locked():
-                self._publishing.pop((kind, name), None)
-        if isinstance(answer, PublishRefused):
-            # Our own disk is no fault of the file's: whoever watches over it tries again.
-            kind_of_error = StoreError if answer.again else OperationFailed
-            raise kind_of_error(f"{kind} {name} was not published: {answer.reason}")
+        what = Publication(normalise_kind(kind), source, name, metadata, replace, progress, revive, inside)
+        deadline, readers = trio.current_time() + timeout, crew or self._engine.pools.publishers
+        answer, prepared = only(await self._publisher.publish([what], readers, deadline))
         await self._await_copies(answer.record, copies, deadline, progress)
         return self._receipt(answer, copies, prepared)
-
-    def _own_names(self) -> OwnNames:
-        if self._names is None:
-            core = self._engine.core
-            self._names = OwnNames()
-            for record in core.catalog.records():
-                if record.origin == core.name:
-                    self._names.add(record.kind, record.name)
-        return self._names
-
-    def _claimed(self, kind: str, name: str) -> AbstractContextManager[None]:
-        """Return a block in which no name that collides with this one is published; entering it may raise."""
-        if self._engine.core.catalog.get(ArtifactKey(kind, self.name, name)) is not None:
-            return nullcontext()  # Published once, whatever lies beside it: new versions change nothing.
-        return self._own_names().claim(kind, name)
-
-    def _check_source(self, kind: str, name: str, source: Path, replace: bool) -> None:
-        """Refuse a name that belongs to another file; blocks."""
-        before = self._engine.store.source_of(kind, name)
-        if before is not None and before != str(source) and not replace:
-            raise OperationFailed(
-                f"{kind} {name} was published from {before}: give another name, or say replace"
-            )
-
-    async def _sign(self, prepared: Prepared, deadline: float, revive: bool) -> Published | PublishRefused:
-        engine = self._engine
-
-        def discard(effect: Published | PublishRefused) -> None:
-            if isinstance(effect, PublishRefused) or effect.unchanged:
-                self._discard(prepared)
-
-        draft = Draft(
-            next(self._tickets),
-            prepared.kind,
-            prepared.name,
-            prepared.size,
-            prepared.chunk_size,
-            prepared.root,
-            prepared.metadata,
-            revive=revive,
-        )
-        answer = await self._answered(
-            draft.ticket, lambda now: engine.core.publish(draft, now), deadline, discard
-        )
-        if answer is None:
-            raise TimedOut(f"{prepared.kind} {prepared.name} is prepared, but its record is not on disk yet")
-        return answer
-
-    def _discard(self, prepared: Prepared) -> None:
-        """Nobody signs what was prepared: a snapshot may be as large as its database."""
-        store = self._engine.store
-        self._engine.pools.publishers.submit(lambda: store.discard(prepared), _nothing, _nothing)
 
     async def _await_copies(
         self, record: Record, copies: int, deadline: float, progress: Progress | None
@@ -547,17 +469,10 @@ class Peer:
         `UsageError` for what is no artifact, `OperationFailed` for one of another node.
         """
         self._still_open()
-        key, core = ArtifactKey.parse(artifact), self._engine.core
+        key = ArtifactKey.parse(artifact)
         record = self._record(key)
         key = key if record is None else record.key
-        ticket = next(self._tickets)
-        deadline = trio.current_time() + timeout
-        answer = await self._answered(ticket, lambda now: core.withdraw(ticket, key, now), deadline)
-        if answer is None:
-            raise TimedOut(f"{artifact} is not withdrawn yet: its record is not on disk")
-        if isinstance(answer, PublishRefused):
-            raise OperationFailed(f"{artifact} was not withdrawn: {answer.reason}")
-        return self._artifact(answer.record)
+        return self._artifact(await self._publisher.withdraw(key, trio.current_time() + timeout))
 
     def retire(self, order: bytes) -> tuple[str, int]:
         """Take an order of the cluster's authority that retires a node; every peer will hear of it.
@@ -580,29 +495,6 @@ class Peer:
         deaf, effects = self._engine.core.new_gossip_key(order, trio.current_time())
         self._engine.perform(effects)
         return deaf
-
-    async def _answered(
-        self,
-        ticket: int,
-        ask: Callable[[float], list[Effect]],
-        deadline: float,
-        then: Callable[[Published | PublishRefused], None] | None = None,
-    ) -> Published | PublishRefused | None:
-        """Ask the core to publish; return its answer, or None if none came; `then` hears it even later."""
-        answers: list[Published | PublishRefused] = []
-        answered = trio.Event()
-
-        def answer(effect: Published | PublishRefused) -> None:
-            answers.append(effect)
-            answered.set()
-            if then is not None:
-                then(effect)
-
-        self._engine.answers[ticket] = answer
-        self._engine.perform(ask(trio.current_time()))
-        with trio.move_on_at(deadline):
-            await answered.wait()
-        return answers[0] if answers else None
 
     # --- sync, drain, signals -----------------------------------------------------------
 
@@ -900,8 +792,7 @@ class Peer:
         }
 
     def _missing(self) -> int:
-        transfer = self._engine.core.transfer
-        return len(transfer.pulls()) + transfer.waiting()
+        return self._engine.core.transfer.missing()
 
     def health_check(self) -> Health:
         """Return whether this peer does its work; from memory, in no time."""
@@ -937,7 +828,7 @@ class Peer:
             for share in self.config.share:
                 pause = self.config.min_interval_seconds
                 lookers, readers, tiny = engine.pools.for_folder()
-                publish = partial(self.publish_source, crew=readers)
+                publish = partial(self._publish_shared, readers)
                 contain = engine.contain
                 ended = partial(engine.core.catalog.retired, self.name)
                 folder = SharedFolder(
@@ -950,7 +841,7 @@ class Peer:
                     contain,
                     self.skipped,
                     ended,
-                    partial(self.publish_source, crew=tiny),
+                    partial(self._publish_shared, tiny),
                 )
                 nursery.start_soon(engine.faults.keep_running, f"shared folder {share.folder}", folder.run)
                 if share.fetch:
@@ -958,6 +849,10 @@ class Peer:
                     nursery.start_soon(engine.faults.keep_running, f"fetching {share.fetch}", fetched.run)
             if self.config.share:
                 nursery.start_soon(warn_of_unshared, self.config.share, engine.pools.folders)
+
+    async def _publish_shared(self, readers: Workers, batch: Sequence[Publication]) -> list[Outcome]:
+        self._still_open()
+        return await self._publisher.publish(batch, readers, trio.current_time() + _SHARED_TIMEOUT)
 
     def _tell(self, event: Event) -> None:
         self._engine.perform([Tell(event)])
@@ -982,10 +877,6 @@ class Peer:
         """The engine stopped by itself."""
         self._closed = True
         self._audience.close()
-
-
-def _nothing(_: object) -> None:
-    """Nobody waits for it."""
 
 
 def _names(given: Iterable[str] | None, what: str) -> tuple[str, ...] | None:

@@ -19,28 +19,28 @@ With `folders: true` whole folders are published instead (`finished_folders.py`)
 import os
 import stat
 from collections import deque
-from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from itertools import islice
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import trio
 
 from ringgossip.config import ShareFolder
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.chunking import TINY_BYTES
-from ringgossip.content.names import check_artifact_name, fold_name
-from ringgossip.content.record import ArtifactKey, Scalar
+from ringgossip.content.names import check_artifact_name
+from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import OperationFailed, PeerGone, SnapshotPostponed, StoreError, TimedOut, UsageError
 from ringgossip.events import Event, SnapshotDeferred, StorageTrouble
 from ringgossip.kinds import KINDS
 from ringgossip.log import log
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.finished_folders import FoundFolders
-from ringgossip.node.shapes import Receipt
+from ringgossip.node.publisher import Outcome, Publication
 from ringgossip.storage.disk import Signature
 from ringgossip.storage.snapshot_helper import SnapshotPacer
 from ringgossip.storage.store import Store
@@ -51,7 +51,8 @@ LOOK_INTERVAL = 0.5
 _SHARE_OF_TIME = 0.1
 _TRY_AGAIN = 5.0
 _AT_ONCE = 8  # publications under way; the store's threads are fewer
-_TINY_AT_ONCE = 128  # they share transactions and messages
+_TINY_BATCH = 64  # tiny files that are published together
+_TINY_BATCHES = 2  # one is read while the other waits for the disk
 _SIDECARS = ("-wal", "-shm", "-journal")
 # A rename gives folder and file their times one after the other, by a clock that ticks every 1 to 10 ms.
 _ONE_INSTANT = 10_000_000  # nanoseconds
@@ -59,22 +60,7 @@ _ONE_INSTANT = 10_000_000  # nanoseconds
 Look = tuple[int, ...]  # size, mtime, ctime, inode; for a database those of its WAL too
 
 
-class Publish(Protocol):
-    """`Peer.publish_source`."""
-
-    async def __call__(
-        self,
-        kind: str,
-        source: Path,
-        name: str,
-        metadata: Mapping[str, Scalar],
-        *,
-        timeout: float,
-        revive: bool,
-        inside: Path,
-    ) -> Receipt: ...
-
-
+Publish = Callable[[Sequence[Publication]], Awaitable[Sequence[Outcome]]]
 Already = Callable[[ShareFolder, Mapping[str, Look]], Awaitable[Iterable[str]]]
 
 
@@ -95,8 +81,13 @@ class _Backlog:
     """Files that wait to be published, and the tasks that do it: one for each of 20,000 would take 100 MB."""
 
     def __init__(
-        self, nursery: trio.Nursery, publish: Callable[[str, Look], Awaitable[None]], tasks: int
+        self,
+        nursery: trio.Nursery,
+        publish: Callable[[Mapping[str, Look]], Awaitable[None]],
+        tasks: int,
+        batch: int,
     ) -> None:
+        self._batch = batch
         self._nursery = nursery
         self._publish = publish
         self._free = tasks
@@ -110,7 +101,8 @@ class _Backlog:
 
     async def _work(self) -> None:
         while self._waiting:
-            await self._publish(*self._waiting.popleft())
+            count = min(self._batch, len(self._waiting))
+            await self._publish(dict(self._waiting.popleft() for _ in range(count)))
         self._free += 1
 
 
@@ -158,8 +150,8 @@ class SharedFolder:
         """Publish what is finished, for ever."""
         ended, first = self._ended(), True
         async with trio.open_nursery() as nursery:
-            usual = _Backlog(nursery, self._publish_one, _AT_ONCE)
-            tiny = _Backlog(nursery, self._publish_one, _TINY_AT_ONCE)
+            usual = _Backlog(nursery, self.publish, _AT_ONCE, 1)
+            tiny = _Backlog(nursery, self.publish, _TINY_BATCHES, _TINY_BATCH)
             while True:
                 started = trio.current_time()
                 try:
@@ -231,29 +223,39 @@ class SharedFolder:
     def _is_tiny(self, look: Look) -> bool:
         return not self._live and self._folders is None and look[0] <= TINY_BYTES
 
-    async def _publish_one(self, name: str, look: Look) -> None:
-        publish = self._publish_tiny if self._is_tiny(look) else self._publish
+    async def publish(self, files: Mapping[str, Look]) -> None:
+        """Publish finished files together."""
+        share, started = self._share, trio.current_time()
+        publish = self._publish_tiny if all(map(self._is_tiny, files.values())) else self._publish
+        # A file that lies here as ever does not take back what a user withdrew.
+        batch = [
+            Publication(
+                share.kind, share.folder / name, name, share.metadata, revive=False, inside=share.folder
+            )
+            for name in files
+        ]
+        try:
+            outcomes = await publish(batch)
+        except Exception as error:
+            outcomes = [error] * len(batch)
+        for (name, look), outcome in zip(files.items(), outcomes, strict=True):
+            self._note(name, look, outcome, started)
+
+    def _note(self, name: str, look: Look, outcome: Outcome, started: float) -> None:
+        """Remember what became of a file, and when it is tried again."""
         seen = self._seen[name]
-        started = trio.current_time()
         reading: float | None = None  # seconds for which a database was read; None: as long as it all took
         try:
-            receipt = await publish(
-                self._share.kind,
-                self._share.folder / name,
-                name,
-                self._share.metadata,
-                timeout=3600.0,
-                # A file that lies here as ever does not take back what a user withdrew.
-                revive=False,
-                inside=self._share.folder,
-            )
+            if isinstance(outcome, Exception):
+                raise outcome
+            _, prepared = outcome
             seen.done = look
             seen.not_before = started + self._min_interval
             self._refused.pop(name, None)
-            reading = receipt.snapshot_seconds
-            if self._live and receipt.warnings and not seen.noted:
+            reading = prepared.snapshot_seconds
+            if self._live and prepared.warnings and not seen.noted:
                 seen.noted = True
-                notes = "; ".join(receipt.warnings)
+                notes = "; ".join(prepared.warnings)
                 log.warning("%s is published. Note: %s", self._share.folder / name, notes)
         except PeerGone:
             return
@@ -415,69 +417,6 @@ async def published_already(
         ):
             names.append(name)
     return names
-
-
-# --- names that some disk would take for the same file -------------------------------------
-
-
-class OwnNames:
-    """The names that one peer has published or is publishing.
-
-    Disks of Macs and Windows ignore case: there `Best.pth` and `best.pth` are one file, and `A/x`
-    cannot lie beside a file `a`. Only publishing asks this: what is admitted must not depend on
-    what else is there.
-    """
-
-    def __init__(self) -> None:
-        self._names: dict[tuple[str, str], str] = {}  # folded -> as it was published
-        self._folders: dict[tuple[str, str], str] = {}  # -> some name that lies in it
-        self._claimed: dict[tuple[str, str], str] = {}  # what is being published -> folded, and a /
-
-    def add(self, kind: str, name: str) -> None:
-        """Note a name that was published."""
-        folded = fold_name(name).removesuffix("/")
-        self._names.setdefault((kind, folded), name)
-        for folder in _folders(folded):
-            self._folders[kind, folder] = name
-
-    @contextmanager
-    def claim(self, kind: str, name: str) -> Iterator[None]:
-        """Keep names that collide with `name` from being published meanwhile.
-
-        Raises `OperationFailed` if another one was published, or is being published.
-        """
-        other = self.collision(kind, name)
-        if other is not None:
-            where = "" if name.strip("/") == other.strip("/") else " on disks that ignore case"
-            raise OperationFailed(f"{kind} {name} cannot lie beside {other}{where}: give it another name")
-        self._claimed[kind, name] = fold_name(name).removesuffix("/") + "/"
-        try:
-            yield
-        finally:
-            self._claimed.pop((kind, name), None)
-
-    def collision(self, kind: str, name: str) -> str | None:
-        """Return another name that cannot lie beside `name` everywhere, or None."""
-        folded = fold_name(name).removesuffix("/")  # a folder and a file have no place for both
-        alike = self._names.get((kind, folded))
-        if alike is not None:
-            return None if alike == name else alike
-        inside = self._folders.get((kind, folded))
-        if inside is not None:
-            return inside
-        above = next((self._names[kind, at] for at in _folders(folded) if (kind, at) in self._names), None)
-        if above is not None:
-            return above
-        path = folded + "/"
-        for (of, other), theirs in self._claimed.items():
-            if (path.startswith(theirs) or theirs.startswith(path)) and of == kind and other != name:
-                return other
-        return None
-
-
-def _folders(folded: str) -> list[str]:
-    parts = folded.split("/")
-    return ["/".join(parts[:end]) for end in range(1, len(parts))]
 
 
 # --- what is not published, and why --------------------------------------------------------

@@ -473,7 +473,7 @@ class PeerCore:
             self.catalog.admit(record)
         self.versions.restore(restored.holdings)
         self.replica_map.restore()
-        self.membership.set_catalog_root(self.catalog.root)
+        self.membership.catalog_changed(lambda: self.catalog.root)
         for key, sequence, priority in self.marks.asked():
             self.rules.ask(key, sequence, priority)
 
@@ -708,7 +708,7 @@ class PeerCore:
         retired, holder = catalog.retired(name), catalog.newest(name)
         catalog.add_certificate(certificate)
         self.guests.entered(certificate, now)
-        self.membership.set_catalog_root(catalog.root)
+        self.membership.catalog_changed(lambda: catalog.root)
         out: Out = [PersistCertificate(certificate.der)]
         out += self.membership.certificate_arrived(certificate, now)
         out += self.admission.certificate_arrived(certificate)
@@ -771,7 +771,7 @@ class PeerCore:
             out.append(Tell(ArtifactWithdrawn(record.key.text, record.sequence)))
         # The others hear of it, whatever it says.
         self._count("records_admitted")
-        self.membership.set_catalog_root(self.catalog.root)
+        self.membership.catalog_changed(lambda: self.catalog.root)
         out += self.rumors.tell(record, now, but=sender)
         if record.origin == self.name:
             out += self.authorship.met(record, before, now)

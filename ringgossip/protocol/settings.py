@@ -189,7 +189,7 @@ class DownloadSettings:
     most_chunks: Count = 384  # asked of one holder at a time: below the queue it keeps for us
     active: Count = 12  # pulls at the same time, as in the files of users
     # While many wait, so many tiny files are pulled in the place of one: they share syncs and round trips.
-    tiny_per_place: Count = 8
+    tiny_per_place: Count = 16
     silence: Seconds = 10.0  # a holder without any progress for so long loses its requests
     slow: Seconds = 30.0  # and is asked last for so long
     second_ask: Pause = 0.25  # how long a chunk must be overdue before an idle holder is asked for it too

@@ -14,6 +14,7 @@ The same arguments and verbs give the same `run_hash`.
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from random import Random
 
 from ringgossip.content.catalog import Catalog
@@ -462,5 +463,5 @@ def acquaint(nodes: Sequence[Node]) -> None:
                 first.add_certificate(other.certificate)
         else:
             core.catalog.share_certificates(first)
-        core.membership.set_catalog_root(core.catalog.root)
+        core.membership.catalog_changed(partial(getattr, core.catalog, "root"))
         core.rules.members_changed(node.clock())

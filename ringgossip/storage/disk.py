@@ -72,7 +72,9 @@ class Signature(NamedTuple):
 
     @classmethod
     def of(cls, found: os.stat_result) -> "Signature":
-        return cls(*map(_signed, (found.st_size, found.st_mtime_ns, found.st_ctime_ns, found.st_ino)))
+        return cls(
+            found.st_size, _signed(found.st_mtime_ns), _signed(found.st_ctime_ns), _signed(found.st_ino)
+        )
 
     @classmethod
     def unpack(cls, packed: bytes) -> "Signature":
@@ -93,7 +95,7 @@ class Signature(NamedTuple):
 
 def _signed(number: int) -> int:
     """Return a number of 64 bits as SQLite keeps it, with a sign: some inodes of overlayfs need all."""
-    return (number + 2**63) % 2**64 - 2**63
+    return number if 0 <= number < 2**63 else (number + 2**63) % 2**64 - 2**63
 
 
 class ManyFiles(Protocol):

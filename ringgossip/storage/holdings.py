@@ -267,10 +267,11 @@ class ManifestCache:
                 self._known.move_to_end(root)
             return manifest
 
-    def get(self, root: bytes) -> Manifest | None:
+    def get(self, root: bytes, *, stale: bool = False) -> Manifest | None:
+        """Return a manifest. `stale`: it does no harm to miss one that was stored a moment ago."""
         if (manifest := self.cached(root)) is not None:
             return manifest
-        manifest = self._index.read(lambda database: manifests.get(database, root))
+        manifest = self._index.read(lambda database: manifests.get(database, root), stale=stale)
         if manifest is not None:
             if manifest.root != root:
                 # Good files would be taken for damaged ones.
@@ -325,7 +326,8 @@ def _remembered(place: Place) -> Signature:
 
 def _store_small(database: sqlite3.Connection, manifest: Manifest) -> None:
     for page in manifests.put(database, manifest):
-        manifests.put_chunks(database, page)
+        if not manifest.is_tiny:  # which is found by its root
+            manifests.put_chunks(database, page)
 
 
 class Holdings:
@@ -364,7 +366,9 @@ class Holdings:
     def versions(self, key: ArtifactKey) -> list[Place]:
         """Return the places of all versions of an artifact, the newest first."""
         with self._lock:
-            known = self._versions.get(key, {})
+            known = self._versions.get(key)
+            if not known:
+                return []
             newest_first = sorted(known, key=lambda record: record.sequence, reverse=True)
             return list(dict.fromkeys(known[record] for record in newest_first))
 

@@ -41,7 +41,7 @@ class IndexBroken(StoreError):
 class Pending(Generic[T]):
     """Work that was given to the index."""
 
-    __slots__ = ("_commit", "answer", "done", "problem", "work")
+    __slots__ = ("__weakref__", "_commit", "answer", "done", "problem", "work")
 
     def __init__(self, work: Callable[[sqlite3.Connection], T], commit: Callable[[], None]) -> None:
         self.work = work
@@ -98,7 +98,7 @@ class Index:
         return cls(connection, born, path)
 
     def call(self, work: Callable[[sqlite3.Connection], T]) -> Pending[T]:
-        """Have `work` done soon, before anything that is asked later."""
+        """Have `work` done soon, before anything that is asked later. It may be undone and done again."""
         pending = self._put(work)
         if len(self._queue) > _QUEUE:
             self._commit()
@@ -163,26 +163,44 @@ class Index:
                     self._end(None)
 
     def _perform(self) -> None:
-        """Do what is in the queue now, in the transaction that is open or a new one."""
+        """Do what is in the queue now, in the transaction that is open or a new one.
+
+        A savepoint costs more than most work, so all share one; after a failure each is done alone.
+        """
+        batch = [self._queue.popleft() for _ in range(len(self._queue))]
+        if batch and not self._attempt(batch):
+            for pending in batch:
+                self._attempt([pending])
+
+    def _attempt(self, batch: list[Pending[Any]]) -> bool:
+        """Do all of this work or none of it; False if one of several failed."""
         connection = self._connection
-        for _ in range(len(self._queue)):
-            pending = self._queue.popleft()
-            self._uncommitted.append(pending)
+        try:
+            if not connection.in_transaction:
+                connection.execute("BEGIN")
+            connection.execute("SAVEPOINT work")
+            failure = None
             try:
-                if not connection.in_transaction:
-                    connection.execute("BEGIN")
-                connection.execute("SAVEPOINT one")
-                try:
+                for pending in batch:
                     pending.answer = pending.work(connection)
-                except Exception as problem:
-                    # A full disk ends the whole transaction by itself; then nothing in it can be kept.
-                    if not connection.in_transaction:
-                        raise
-                    connection.execute("ROLLBACK TO one")
-                    pending.problem = self._explained(problem)
-                connection.execute("RELEASE one")
             except Exception as problem:
-                self._end(problem)
+                # A full disk ends the whole transaction by itself; then nothing in it can be kept.
+                if not connection.in_transaction:
+                    raise
+                connection.execute("ROLLBACK TO work")
+                failure = problem
+            connection.execute("RELEASE work")
+        except Exception as problem:
+            self._end(problem)
+            failure = problem
+        if failure is not None:
+            if len(batch) > 1:
+                return False
+            batch[0].problem = self._explained(failure)
+        self._uncommitted += batch
+        if not connection.in_transaction:
+            self._end(failure)
+        return True
 
     def _end(self, problem: Exception | None) -> None:
         """The transaction is committed, or lost for this reason."""

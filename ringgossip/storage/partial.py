@@ -125,7 +125,8 @@ class Partial:
             if basis is None and not there:
                 if found.st_size:
                     os.ftruncate(fd, 0)
-                set_room_aside(fd, record.size)
+                if not self.manifest.is_tiny:  # which is written at once
+                    set_room_aside(fd, record.size)
             self._resume(there)
             if there and not self.moved:
                 self._claim_unsynced(fd)

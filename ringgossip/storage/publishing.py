@@ -20,6 +20,7 @@ from functools import partial
 from pathlib import Path
 from threading import Lock, get_ident
 from typing import Final
+from weakref import WeakValueDictionary
 
 from ringgossip.content.chunking import hash_stream
 from ringgossip.content.folders import Listing, read_listing
@@ -48,6 +49,7 @@ from ringgossip.storage.disk import (
 )
 from ringgossip.storage.folders import FolderFiles, copy_folder, list_folder, look, remove_all, signature
 from ringgossip.storage.holdings import Holdings, Place, PlaceKind
+from ringgossip.storage.index import Pending
 from ringgossip.storage.snapshots import LiveDatabases
 
 _PENDING: Final = 4096  # Prepared and not yet signed.
@@ -91,6 +93,7 @@ class Publishing:
     _written_over: list[Record] = field(default_factory=list)
     _rewritten: set[bytes] = field(default_factory=set)  # folders some of whose files were written over
     _cloneless: set[int] = field(default_factory=set)  # devices of which a file could not be cloned
+    _unwritten: WeakValueDictionary[str, Pending[None]] = field(default_factory=WeakValueDictionary)
     _lock: Lock = field(default_factory=Lock)
 
     def prepare(
@@ -187,8 +190,9 @@ class Publishing:
         changes = None if place is None else self.holdings.changes_row(place)
 
         def work(database: sqlite3.Connection) -> None:
-            tables.put_record(database, record)
-            if place is not None:
+            if place is None:
+                tables.put_record(database, record)
+            else:
                 tables.put_holding(database, self.holdings.row(record, place))
             if changes is not None:
                 tables.put_changes(database, changes)
@@ -285,7 +289,10 @@ class Publishing:
         return row if row is not None and row.signature == signature else None
 
     def _source(self, rules: Kind, path: Path) -> tables.SourceRow | None:
-        return self.holdings.index.read(partial(tables.source, kind=rules.name, path=str(path)))
+        # Only this source's own row need be written first: rows of others can wait for each other.
+        written = self._unwritten.get(str(path))
+        stale = written is None or written.done
+        return self.holdings.index.read(partial(tables.source, kind=rules.name, path=str(path)), stale=stale)
 
     def _held(self, root: bytes, path: Path, signature: Signature | None) -> Place | None:
         """Return the place of a source's content, which is in the store or waits to be signed."""
@@ -313,9 +320,8 @@ class Publishing:
         try:
             inspection = inspect_source(rules.name, path)
             readable = fd if cloned is None else cloned[1]
-            if hasattr(os, "posix_fadvise"):  # not on macOS
+            if before.size >= _SMALL and hasattr(os, "posix_fadvise"):  # not on macOS
                 os.posix_fadvise(readable, 0, 0, os.POSIX_FADV_SEQUENTIAL)
-            os.lseek(readable, 0, os.SEEK_SET)
             done = 0
 
             def read(view: memoryview) -> int:
@@ -364,7 +370,8 @@ class Publishing:
                     self.holdings.index.call(partial(tables.put_holding, row=row))
 
     def _remember(self, rules: Kind, path: Path, row: tables.SourceRow) -> None:
-        self.holdings.index.call(partial(tables.put_source, kind=rules.name, path=str(path), row=row))
+        put = partial(tables.put_source, kind=rules.name, path=str(path), row=row)
+        self._unwritten[str(path)] = self.holdings.index.call(put)
 
     def _clone(self, fd: int, size: int) -> tuple[Path, int] | None:
         """Return a file of ours that shares the user's bytes, or None where the file system cannot."""

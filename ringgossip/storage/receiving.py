@@ -98,7 +98,7 @@ class Receiving:
             )
         except OSError as problem:
             raise trouble(problem, f"{self._layout.data} cannot be looked at") from None
-        return self._holdings.manifests.get(record.root)
+        return self._holdings.manifests.get(record.root, stale=True)
 
     def older(self, record: Record) -> Manifest | None:
         """Return the manifest of the newest version of the artifact that can be read here."""

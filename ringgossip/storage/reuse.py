@@ -89,7 +89,7 @@ class Reuse:
         for first, count in _runs([index for index in missing if index in partial.claimed]):
             self.runs.append(Run(first, count, None, first, in_place=True))
         missing = [index for index in missing if index not in partial.claimed]
-        if missing:
+        if missing and not partial.manifest.is_tiny:
             self._by_hash(missing)
         for run in self.runs:
             for index in range(run.first, run.first + run.count):

@@ -25,6 +25,11 @@ from ringgossip.own_process import command
 MAX_STALL = 2.0  # Design, section 7: longer is deferred and told.
 LOCK_TIMEOUT = 1.0  # Other databases wait meanwhile; whoever asked tries again.
 SHARE_OF_TIME = 0.1  # Design, section 7: snapshots take at most 10 % of the time.
+_SHORT_REST, _INSTALMENTS = (
+    2.5,
+    50,
+)  # So many seconds of rest are taken at once, and this part of all that is owed.
+MOST_PUT_OFF = 60.0  # seconds of rest
 # quick_check reads 0.2-1.5 GB/s, so up to here it costs about a second. Above, the chunks are
 # still proven to be what SQLite gave us; that SQLite's own file was whole is then its owner's word.
 CHECK_UP_TO = 256 << 20
@@ -64,12 +69,16 @@ class SnapshotTaken:
 
 
 class SnapshotPacer:
-    """Snapshots of one source take at most a tenth of the time. Pure: `now` goes in."""
+    """Snapshots of one source take at most a tenth of the time, in the long run. Pure: `now` goes in.
 
-    __slots__ = ("due",)
+    The rest that a slow one owes is spread over those that follow: else one busy moment of the disk
+    would hold back new games for ten times as long.
+    """
+
+    __slots__ = ("_rested_at", "due")
 
     def __init__(self) -> None:
-        self.due = float("-inf")
+        self.due = self._rested_at = float("-inf")
 
     def allowed(self, now: float) -> bool:
         """Whether a snapshot may begin."""
@@ -77,7 +86,9 @@ class SnapshotPacer:
 
     def finished(self, now: float, seconds: float) -> None:
         """Note that a snapshot, or an attempt at one, ended `now` and took `seconds`."""
-        self.due = now + seconds * (1 / SHARE_OF_TIME - 1)
+        self._rested_at = max(self._rested_at, now - seconds) + seconds / SHARE_OF_TIME
+        owed = self._rested_at - now
+        self.due = now + max(min(owed, _SHORT_REST + owed / _INSTALMENTS), owed - MOST_PUT_OFF)
 
 
 class SnapshotHelper:

@@ -12,6 +12,7 @@ it leaves in the destination is the store's to clear.
 """
 
 import json
+import math
 import os
 import re
 import select
@@ -20,11 +21,10 @@ import sqlite3
 import sys
 import threading
 import time
-from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, nullcontext
-from dataclasses import dataclass
+from contextlib import closing, contextmanager, nullcontext, suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, BinaryIO
@@ -63,6 +63,11 @@ MOST_REMEMBERED = 32
 # ... and so often all is read again: a program that writes a database without SQLite changes no WAL.
 READ_ALL_SECONDS = 3600.0
 
+# Seconds between two looks at the WALs of large databases: from the first, after a commit, up to the second.
+POLL_SECONDS = (0.02, 0.1)
+# The peer takes our reading for a sign of life, so it ends when one request has taken so long.
+POLL_BESIDE_REQUEST = 300.0
+
 Answer = tuple[dict[str, Any], bytes]
 
 
@@ -75,9 +80,12 @@ class Remembered:
     hashes: bytes = b""
     chunk_size: int = 0
     read_all: float = 0.0
+    large: bool = False
+    # Of whoever uses the tracker or has the `-shm` open: to close that drops the lock of a snapshot.
+    turn: threading.Lock = field(default_factory=threading.Lock)
 
 
-_remembered: OrderedDict[Path, Remembered] = OrderedDict()
+_remembered: dict[Path, Remembered] = {}
 
 
 def _remember(path: Path) -> Remembered:
@@ -85,11 +93,60 @@ def _remember(path: Path) -> Remembered:
     found = path.stat()
     known, file = _remembered.pop(path, None), (found.st_dev, found.st_ino)
     if known is None or known.file != file:
-        known = Remembered(file, WalTracker(Path(f"{path}-wal")))
+        known = Remembered(file, WalTracker(Path(f"{path}-wal")), read_all=time.monotonic())
     _remembered[path] = known
     while len(_remembered) > MOST_REMEMBERED:
-        _remembered.popitem(last=False)
+        del _remembered[next(iter(_remembered))]
     return known
+
+
+class WalPoller:
+    """A thread that follows the WALs of large databases, and sleeps while there is none to follow."""
+
+    def __init__(self) -> None:
+        self._wanted = threading.Event()
+        self._until = math.inf
+        with suppress(RuntimeError):  # No more threads are allowed: it only saves work.
+            threading.Thread(target=self._run, daemon=True).start()
+
+    @contextmanager
+    def beside_request(self) -> Iterator[None]:
+        self._until = time.monotonic() + POLL_BESIDE_REQUEST
+        self._wanted.set()
+        yield
+        self._until = math.inf
+        self._wanted.set()
+
+    def _run(self) -> None:
+        pause = POLL_SECONDS[0]
+        while self._wanted.wait():
+            time.sleep(pause)
+            self._wanted.clear()
+            if (now := time.monotonic()) > self._until:
+                continue
+            followed = [
+                (path, known)
+                for path, known in _remembered.copy().items()
+                if known.large and not known.tracker.missed and now < known.read_all + READ_ALL_SECONDS
+            ]
+            written = sum(_poll(path, known) for path, known in followed)
+            pause = POLL_SECONDS[0] if written else min(2 * pause, POLL_SECONDS[1])
+            if followed or self._until < math.inf:
+                self._wanted.set()
+
+
+def _poll(path: Path, known: Remembered) -> bool:
+    """Note what was committed, unless the database is being copied; return whether there was anything."""
+    if not known.turn.acquire(blocking=False):
+        return False
+    try:
+        with Path(f"{path}-shm").open("rb", buffering=0) as index:
+            return known.tracker.poll(index.fileno())
+    except OSError:
+        known.tracker.look(None)
+        return False
+    finally:
+        known.turn.release()
 
 
 def take_snapshot(
@@ -116,8 +173,9 @@ def take_snapshot(
     _reserve(path, target, renewed)
     seen: list[GameCounts] = []
     known, gathering = _remember(path), None
+    known.large = path.stat().st_size > check_up_to
     # What SQLite checks must be a whole file.
-    if path.stat().st_size > check_up_to if base else there:
+    if known.large if base else there:
         recent = known.chunk_size == chunk_size and started < known.read_all + READ_ALL_SECONDS
         before = known.hashes if recent else b""
         gathering = Gathering(
@@ -129,7 +187,8 @@ def take_snapshot(
     early = nullcontext() if base and gathering is None else _synced(target)
     try:
         with early, ThreadPoolExecutor(HASHERS) as hashers:
-            copied = copy_database(path, target, max_stall, lock_timeout, gathering, known.tracker)
+            with known.turn:
+                copied = copy_database(path, target, max_stall, lock_timeout, gathering, known.tracker)
             size = make_standalone(target)
             if gathering is not None and copied.gathered:
                 settled = hashers.submit(gathering.settle, target, size)
@@ -151,7 +210,8 @@ def take_snapshot(
     except BaseException:
         target.unlink(missing_ok=True)
         raise
-    known.tracker.finish()
+    with known.turn:
+        known.tracker.finish()
     known.hashes, known.chunk_size = hashes, chunk_size
     if gathering is None or not copied.gathered or gathering.read_all:
         known.read_all = started
@@ -194,11 +254,7 @@ def take_fingerprint(source: str, blob: bytes) -> Answer:
     path = real_path(Path(source))
     known = _remembered.get(path)
     if known is not None:
-        try:
-            with Path(f"{path}-shm").open("rb", buffering=0) as index:
-                known.tracker.look(index.fileno())
-        except OSError:
-            known.tracker.look(None)
+        _poll(path, known)
     return {}, fingerprint(path)
 
 
@@ -349,8 +405,11 @@ def main() -> None:
     os.dup2(2, 1)
     requests: SimpleQueue[Answer] = SimpleQueue()
     threading.Thread(target=read_requests, args=(sys.stdin.buffer, requests), daemon=True).start()
+    poller = WalPoller()
     while True:
-        facts, blob = answer(*requests.get())
+        request = requests.get()
+        with poller.beside_request():
+            facts, blob = answer(*request)
         try:
             out.write(json.dumps({**facts, "blob": len(blob)}).encode() + b"\n")
             out.write(blob)

@@ -97,11 +97,12 @@ class LiveDatabases:
         """Take a snapshot of about `size` bytes of what was `before` last; `still` may refuse it."""
         temporary = self.holdings.layout.snapshots / f"{token_hex(8)}.tmp"
         promised = str(temporary).encode()
+        recycle = recycle and self._can_recycle()  # before the promise, of which little is used then
         self.space.reserve(promised, size, temporary)
         base = None
         try:
             hashes, there, often = b"", None, False
-            if recycle and before is not None and self._can_recycle():
+            if recycle and before is not None:
                 often = any(
                     place.signature.mtime > (time() - PREVIOUS_SECONDS) * 1e9
                     for place in self.holdings.places(before)

@@ -163,10 +163,9 @@ class Spares:
     def path_for(self, record: Record) -> Path:
         """Return the file that is likely to become this version's partial file: it has its room already."""
         path = self._layout.part(record.root)
-        if not path.exists():
-            for row in self.of_artifact(record):
-                if row.record.chunk_size == record.chunk_size:
-                    return self._layout.part(row.record.root)
+        for row in self.of_artifact(record):
+            if row.record.chunk_size == record.chunk_size and not path.exists():
+                return self._layout.part(row.record.root)
         return path
 
     def begin(self, record: Record, manifest: Manifest) -> Basis | None:

@@ -241,7 +241,7 @@ class Store:
 
     def source_of(self, kind: str, name: str) -> str | None:
         """Return from which absolute path this name of ours was published last."""
-        return self._index.read(partial(tables.publication, kind=kind, name=name))
+        return self._index.read(partial(tables.publication, kind=kind, name=name), stale=True)
 
     # --- serving --------------------------------------------------------------------------------
 

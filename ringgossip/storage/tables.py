@@ -126,20 +126,19 @@ def put_record(database: sqlite3.Connection, record: Record) -> None:
     Of different records of one sequence two stay, as in the catalog: one is the proof against the
     other, and whoever signs thousands for one sequence fills no disk.
     """
-    _insert_record(database, record)
-    _drop_older(database, record)
+    key, packed = record.key, record.packed
+    query = "SELECT packed FROM records WHERE kind = ? AND origin = ? AND name = ? LIMIT 2"
+    known = [row[0] for row in database.execute(query, key)]
+    if packed not in known:
+        database.execute(
+            "INSERT OR REPLACE INTO records VALUES(?, ?, ?, ?, ?, ?, ?)",
+            (record.hash, *key, record.sequence, record.store, packed),
+        )
+    if known not in ([], [packed]):
+        _drop_older(database, key)
 
 
-def _insert_record(database: sqlite3.Connection, record: Record) -> None:
-    key = (record.kind, record.origin, record.name)
-    database.execute(
-        "INSERT OR REPLACE INTO records VALUES(?, ?, ?, ?, ?, ?, ?)",
-        (record.hash, *key, record.sequence, record.store, record.packed),
-    )
-
-
-def _drop_older(database: sqlite3.Connection, record: Record) -> None:
-    key = (record.kind, record.origin, record.name)
+def _drop_older(database: sqlite3.Connection, key: ArtifactKey) -> None:
     database.execute(
         """DELETE FROM records WHERE kind = ? AND origin = ? AND name = ?
            AND (sequence < (SELECT max(sequence) FROM records WHERE kind = ? AND origin = ? AND name = ?)
@@ -205,12 +204,11 @@ def marks(database: sqlite3.Connection) -> tuple[tuple[ArtifactKey, str, int], .
 
 def put_holding(database: sqlite3.Connection, row: HoldingRow) -> None:
     """Remember a copy, and the record that it is a copy of."""
-    _insert_record(database, row.record)
     database.execute(
         "INSERT OR REPLACE INTO holdings VALUES(?, ?, ?, ?, ?, ?, ?, ?, ?)",
         (row.record.hash, row.record.root, row.place, row.path, *row.signature, row.pinned),
     )
-    _drop_older(database, row.record)
+    put_record(database, row.record)
 
 
 def drop_holding(database: sqlite3.Connection, record: Record) -> None:

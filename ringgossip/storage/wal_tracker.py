@@ -6,6 +6,8 @@ and writes over them from the start. The first salt of its header counts these r
 the salts of its time, so what is left of the time before can still be read. That this was all of it tells
 SQLite's counter of transactions: there must be as many commits.
 
+A busy writer resets its WAL every few seconds, so that of a large database is polled between snapshots.
+
 Whenever something may have been missed (two resets, frames written over, a WAL that was cut or made
 anew) every page counts as changed. No lock is taken, so no writer is held up.
 
@@ -79,7 +81,7 @@ class Changes:
 class WalTracker:
     """Follows the WAL of one database. `index` is its `-shm`, if there is one: closing it drops locks."""
 
-    __slots__ = ("_at", "_file", "_fresh", "_since", "_wal")
+    __slots__ = ("_at", "_file", "_fresh", "_in_vain", "_since", "_wal")
 
     def __init__(self, wal: Path) -> None:
         self._wal = wal
@@ -87,6 +89,7 @@ class WalTracker:
         self._file = (0, 0)  # which file the WAL was
         self._since = Changes(missed=True)  # the last snapshot, until the one under way began
         self._fresh = Changes()  # since then
+        self._in_vain = 0  # polls in a row
 
     def begin(self, index: int | None) -> None:
         """A snapshot, or another try at it, begins: what is committed from now on may not be in it."""
@@ -106,22 +109,51 @@ class WalTracker:
         self._since, self._fresh = self._fresh, Changes()
 
     def look(self, index: int | None) -> None:
-        """Note what was committed since the last look. The more often, the less is missed."""
+        """Note what was committed since the last look; if that cannot be told, anything may have been."""
+        now, file = self._where(index)
+        if not self._advance(now, file):
+            self._fresh.missed, self._at, self._file = True, now, file
+
+    def poll(self, index: int) -> bool:
+        """Look between two snapshots, before frames are written over; return whether anything happened.
+
+        A writer may be half through a reset just now: nothing counts as missed at the first tries.
+        """
+        if read_position(index) == self._at:
+            return False
+        self._in_vain = 0 if self._advance(*self._where(index)) else self._in_vain + 1
+        if self._in_vain >= _ATTEMPTS:
+            self.look(index)
+        return True
+
+    @property
+    def missed(self) -> bool:
+        """Whether the next snapshot has to read everything, so that it is no use to look until then."""
+        return self._fresh.missed
+
+    def _where(self, index: int | None) -> tuple[Position | None, tuple[int, int]]:
+        """Return where the WAL ends, and which file it is."""
         try:
-            before, self._at = self._at, None if index is None else read_position(index)
-            if before is None or self._at is None or not self._follow(before, self._at):
-                self._fresh.missed = True
+            found = self._wal.stat()
+            return None if index is None else read_position(index), (found.st_dev, found.st_ino)
         except OSError:
-            self._fresh.missed, self._at = True, None
+            return None, (0, 0)
+
+    def _advance(self, now: Position | None, file: tuple[int, int]) -> bool:
+        try:
+            if self._at is None or now is None or file != self._file or not self._follow(self._at, now):
+                return False
+        except OSError:
+            return False
+        self._at = now
+        return True
 
     def _follow(self, before: Position, now: Position) -> bool:
         """Note the pages of all frames between two positions; False if some cannot be known any more."""
         with self._wal.open("rb", buffering=0) as file:
             wal = file.fileno()
-            found = os.fstat(wal)
-            was, self._file = self._file, (found.st_dev, found.st_ino)
             # A program that has the database for itself writes its WAL, and not the `-shm`.
-            if was != self._file or os.pread(wal, _WAL_HEADER_BYTES, 0)[16:24] != now.salts:
+            if os.pread(wal, _WAL_HEADER_BYTES, 0)[16:24] != now.salts:
                 return False
             if now.salts == before.salts:
                 return self._note(wal, before.frames, now.frames, now) is not None

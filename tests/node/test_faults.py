@@ -12,7 +12,7 @@ from ringgossip.identity import Address
 from ringgossip.net.link import Link
 from ringgossip.node.housekeeping import Housekeeping
 from ringgossip.node.opening import open_runtime_peer
-from ringgossip.node.peer import Peer
+from ringgossip.node.publisher import Publisher
 
 pytestmark = pytest.mark.trio
 
@@ -61,7 +61,7 @@ async def test_a_bug_in_one_publication_leaves_the_other_files_of_its_folder(tmp
     folder.mkdir()
     for name in ("a.pth", "b.pth"):
         (folder / name).write_bytes(os.urandom(1000))
-    failing_once(monkeypatch, Peer, "_receipt")
+    failing_once(monkeypatch, Publisher, "_outcome")
     share = ShareFolder(kind="models", folder=folder, settle_seconds=0.1)
     async with open_runtime_peer(config(tmp_path, "alice", share=(share,))) as alice:
         with trio.fail_after(15):

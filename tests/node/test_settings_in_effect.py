@@ -148,9 +148,9 @@ async def test_a_shared_file_that_changes_all_the_time_is_published_once_in_so_m
     config = configured(tmp_path, RINGRIFT_MIN_SYNC_INTERVAL="20")
     published = []
 
-    async def publish(kind: str, source: Path, name: str, metadata: object, **_: object) -> SimpleNamespace:
-        published.append(name)
-        return SimpleNamespace(snapshot_seconds=0.0)
+    async def publish(batch):
+        published.extend(each.name for each in batch)
+        return [(None, SimpleNamespace(snapshot_seconds=0.0))]
 
     share = ShareFolder(kind="models", folder=tmp_path)
     folder = SharedFolder(share, publish, None, None, config.min_interval_seconds)  # type: ignore[arg-type]
@@ -158,7 +158,7 @@ async def test_a_shared_file_that_changes_all_the_time_is_published_once_in_so_m
     still = {"a.pth": (10, 5, 5, 1)}
     folder.finished(still, now - 6.0)
     assert folder.finished(still, now) == ["a.pth"]
-    await folder._publish_one("a.pth", still["a.pth"])
+    await folder.publish(still)
     changed = {"a.pth": (10, 5, 7, 2)}
     assert folder.finished(changed, now + 1.0) == folder.finished(changed, now + 19.0) == []
     assert folder.finished(changed, now + 21.0) == ["a.pth"]

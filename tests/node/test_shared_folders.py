@@ -24,16 +24,15 @@ from ringgossip.identity import Address
 from ringgossip.kinds import KINDS
 from ringgossip.node import shared_folders
 from ringgossip.node.opening import open_runtime_peer
+from ringgossip.node.publisher import OwnNames
 from ringgossip.node.shared_folders import (
     MOST_LISTED,
-    OwnNames,
     SharedFolder,
     Skipped,
     by_folder,
     look_through,
     published_already,
 )
-from ringgossip.results import Receipt
 from ringgossip.simulation.notary import Authority
 from ringgossip.storage.disk import Signature
 from ringgossip.storage.store import Store
@@ -106,24 +105,21 @@ def test_a_commit_to_a_database_behind_a_link_is_seen(tmp_path: Path) -> None:
 @pytest.mark.trio
 async def test_waiting_for_a_database_is_no_time_that_its_snapshots_cost(autojump_clock) -> None:
     results = [
-        Receipt(None, 0, 0, (), (), snapshot_seconds=1.0),
+        (None, SimpleNamespace(warnings=(), snapshot_seconds=0.25)),
         SnapshotPostponed("locked"),
         StoreError("slow"),
     ]
 
-    async def publish(*_: object, **__: object) -> Receipt:
+    async def publish(batch):
         await trio.sleep(30.0)
-        result = results.pop(0)
-        if isinstance(result, Exception):
-            raise result
-        return result
+        return [results.pop(0)]
 
     folder = SharedFolder(ShareFolder(kind="games", folder=Path("/shared")), publish, None, lambda _: None)
     now = trio.current_time()
-    for number, rest in enumerate((9.0, 30.0, 270.0)):
+    for number, rest in enumerate((2.25, 30.0, 210.0)):
         look = {"games.db": (number,)}
         assert folder.finished(look, now) == ["games.db"]
-        await folder._publish_one("games.db", look["games.db"])
+        await folder.publish(look)
         again, now = {"games.db": (number + 1,)}, trio.current_time() + rest
         assert folder.finished(again, now - 0.1) == []
 

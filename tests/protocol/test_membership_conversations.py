@@ -95,7 +95,7 @@ def test_a_ping_for_whoever_had_our_address_before_is_not_answered() -> None:
 def test_the_root_of_the_catalog_rides_on_pings_and_answers() -> None:
     lab = Lab("bob")
     bob = lab.cards["bob"]
-    lab.machine.set_catalog_root(b"our root" + bytes(24))
+    lab.machine.catalog_changed(lambda: b"our root" + bytes(24))
     out = lab.hear(Ping(3, lab.card.key, pulse_of(bob, root=b"his root"), b""), bob, 0.1)
     assert PulseHeard(bob.peer, b"his root") in out
     assert PULSE.unpack(messages(out, Ack)[0].pulse)[4] == b"our root"

@@ -331,17 +331,29 @@ def test_closing_ends_a_copy_under_way_and_leaves_nothing(tmp_path: Path) -> Non
     assert not (tmp_path / "copy").exists()
 
 
-def test_snapshots_take_at_most_a_tenth_of_the_time() -> None:
-    pacer = SnapshotPacer()
-    assert pacer.allowed(now=0.0)
-    busy, now = 0.0, 0.0
-    for seconds in (1.0, 30.0, 0.2, 5.0):
-        while not pacer.allowed(now):
-            now += 0.01
-        now, busy = now + seconds, busy + seconds
-        pacer.finished(now, seconds)
-        assert not pacer.allowed(now + 8.9 * seconds)
-    assert not pacer.allowed(10 * busy - 0.02)
+def rests_after(lengths) -> list[float]:
+    pacer, now, rests = SnapshotPacer(), 0.0, []
+    for seconds in lengths:
+        assert pacer.allowed(now)
+        pacer.finished(now + seconds, seconds)
+        assert not pacer.allowed(pacer.due - 0.01)
+        rests.append(pacer.due - now - seconds)
+        now = pacer.due
+    return rests
+
+
+@pytest.mark.parametrize("lengths", [[1.0, 30.0, 0.2, 5.0], [0.5] * 1000, [3.0] * 100, [0.01] * 100])
+def test_snapshots_take_at_most_a_tenth_of_the_time_but_for_a_minute_of_rest(lengths) -> None:
+    rests = rests_after(lengths)
+    for count in range(1, len(lengths) + 1):
+        assert -1e-6 <= 9 * sum(lengths[:count]) - sum(rests[:count]) <= 60 + 1e-6
+
+
+def test_the_rest_after_a_slow_snapshot_is_spread_over_the_next_ones() -> None:
+    lengths = [0.2, 2.0, *[0.2] * 30]
+    rests = rests_after(lengths)
+    assert max(rests) < 3.0
+    assert (rests[0], rests[-1], sum(rests)) == pytest.approx((1.8, 1.8, 9 * sum(lengths)))
 
 
 def wal_of(salts: bytes, frames: int) -> bytes:

@@ -10,6 +10,7 @@ its structure is looked at. No check unpickles, and none needs memory that grows
 with the file.
 """
 
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,8 @@ from ringgossip.errors import ArtifactRefused
 from ringgossip.kinds import KINDS
 
 __all__ = ["Inspection", "check_arrival", "inspect_source"]
+
+_checks = cache(import_module)
 
 
 def inspect_source(kind: str, path: Path) -> Inspection:
@@ -38,7 +41,7 @@ def _run(kind: str, check: str, path: Path) -> Any:
     if not module:
         return None
     try:
-        return getattr(import_module(module), check)(path)
+        return getattr(_checks(module), check)(path)
     except (ArtifactRefused, OSError):
         raise
     except Exception as problem:

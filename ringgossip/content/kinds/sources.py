@@ -17,6 +17,8 @@ from typing import BinaryIO
 from ringgossip.content.kinds.metadata import Value
 from ringgossip.errors import ArtifactRefused
 
+_BUFFER_BYTES = 8192  # Left open, Python asks the kernel whether the file is a terminal.
+
 
 @dataclass(frozen=True, slots=True)
 class Inspection:
@@ -41,7 +43,7 @@ def open_steady(path: Path) -> Iterator[tuple[BinaryIO, int]]:
     if not stat.S_ISREG(before.st_mode):
         os.close(descriptor)
         raise ArtifactRefused(f"{path} is not a regular file")
-    with os.fdopen(descriptor, "rb") as file:
+    with os.fdopen(descriptor, "rb", _BUFFER_BYTES) as file:
         try:
             yield file, before.st_size
         except OSError as problem:

@@ -39,6 +39,10 @@ def bits_of(chunks: int) -> Iterator[int]:
     Goes through 64-bit words, because taking the lowest bit of a large integer
     again and again costs the square of its length.
     """
+    if not chunks & (chunks - 1):  # one member, or none
+        if chunks:
+            yield chunks.bit_length() - 1
+        return
     words = (chunks.bit_length() + 63) // 64
     for position, (word,) in enumerate(_WORDS.iter_unpack(chunks.to_bytes(words * 8, "little"))):
         base = position * 64

@@ -42,6 +42,8 @@ _LATELY = 1.0  # seconds: who has brought nothing for so long may hang, or is sl
 _HANGS = 3.0  # seconds, or much longer than others take: it keeps nobody else from being asked
 _WASTE = 0.04  # of what comes may come in vain; busy peers hear too late what is not needed any more
 _MUCH_TWICE = 0.1  # of what comes: then nobody is asked again while all take long
+# A round of asking looks at every pull: with so many, what happens within these seconds shares one round.
+_MANY, _GATHER = 64, 0.02
 _MERCY = -1  # goes before every rank
 _MOST_STRUCK = 4096  # peers that sent wrong chunks and are not linked now
 _outstanding, _rank = attrgetter("outstanding"), attrgetter("rank")
@@ -84,6 +86,7 @@ class RequestScheduler:
         self._found_late: dict[bytes, LateChunks] = {}  # while one round of asking lasts, by root
         self._working: dict[bytes, int] = {}  # the same: how many pullers of a root send us something
         self.ask_at = NEVER  # when a bucket or an overdue chunk allows the next request
+        self._filled_at = -NEVER
         self._short = False  # budget or bucket ended the last round: somebody may have been left out
         self._owed = 0  # `outstanding`, kept while one round of asking lasts
 
@@ -194,7 +197,10 @@ class RequestScheduler:
     def fill(self, now: float) -> Out:
         """Ask as much as windows, budget and bucket allow; the best source and the first pull first."""
         out: Out = []
-        self.ask_at = NEVER
+        if len(self._pulls) > _MANY and now < self._filled_at + _GATHER:
+            self.ask_at = self._filled_at + _GATHER
+            return out
+        self.ask_at, self._filled_at = NEVER, now
         self._found_late.clear()
         self._working.clear()
         thin, self._short = self._is_thin(), False
@@ -299,6 +305,8 @@ class RequestScheduler:
             if pull.phase is Phase.MANIFEST:
                 asked = self._ask_pages(source, pull, holding, now)
                 if asked:
+                    if pull.count == 1:
+                        pulls.remove(pull)  # That was its only page.
                     return asked
                 continue
             if pull.phase is not Phase.PULLING or not holding:
@@ -311,6 +319,8 @@ class RequestScheduler:
                 continue
             indices = self._choose(source, pull, holding, own, now)
             if indices:
+                if pull.count == 1 == len(pull.holders):
+                    pulls.remove(pull)
                 return self._send_ask(source, pull, indices, now)
         return []
 

@@ -19,6 +19,7 @@ waits behind a database. Everything under way at one time is bounded in bytes.
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from math import ceil
+from operator import attrgetter
 
 from ringgossip.content.chunking import TINY_BYTES, chunk_count
 from ringgossip.content.manifest import Manifest, ManifestBuilder, changed_page
@@ -75,6 +76,7 @@ _OVERTAKING = 4  # places beyond `active` for what is more urgent than something
 _SMALL_CHUNK, _MOST_SMALL = 2**16, 2**21
 _BACKLOG = 32  # versions that wait, from which on tiny ones share places
 _ROOM = 4  # times `active`: so many pulls, most of which nobody serves now, may hold room on our disk
+_rank = attrgetter("rank")
 
 
 class Transfer:
@@ -217,7 +219,7 @@ class Transfer:
         if moving < most or moving >= most + _OVERTAKING or (first := self._queued.first_rank(kind)) is None:
             return moving < most
         # The first of its kind, and what is more urgent than something under way, need not wait.
-        return not self._active.get(kind) or any(pull.rank > first for pull in self._pulls.values())
+        return not self._active.get(kind) or max(map(_rank, self._pulls.values())) > first
 
     def _advance(self, now: float) -> Out:
         """Start pulls for which there is a place, then fill the windows."""
@@ -768,6 +770,10 @@ class Transfer:
             for pull in self._pulls.values()
             if pull.phase is Phase.PULLING and pull.bytes_received and not pull.stall_told
         ]
+
+    def missing(self) -> int:
+        """Return how many wanted versions are not complete here."""
+        return len(self._pulls) + self.waiting()
 
     def waiting(self) -> int:
         """Return how many wanted versions have no place yet."""

@@ -9,6 +9,7 @@ only members are told that know of such (`abilities`): their news waits in queue
 Source: SWIM (Das et al. 2002), section 4.1.
 """
 
+from collections.abc import Callable
 from math import ceil, log10
 from struct import Struct
 from typing import Generic, TypeVar
@@ -122,7 +123,7 @@ class Voice:
         """
         self.buddy = buddy
         self.me = me
-        self.root = NO_ROOT
+        self.root: Callable[[], bytes] = lambda: NO_ROOT  # of the catalog
         self.tag = me.card.key[:4]
         self._roster = roster
         self._factor = factor
@@ -157,7 +158,7 @@ class Voice:
 
     def _pack_pulse(self, digest: int) -> bytes:
         me = self.me
-        return PULSE.pack(me.card.boot, me.incarnation, me.card.version, digest, self.root)
+        return PULSE.pack(me.card.boot, me.incarnation, me.card.version, digest, self.root())
 
     # --- news ---------------------------------------------------------------------------
 

@@ -315,11 +315,10 @@ class Membership:
         """Somebody's credentials are valid no more: whoever holds them is no member."""
         return self._finish(self._expiry.look(now), now)
 
-    def set_catalog_root(self, root: bytes) -> None:
-        """Let probes and answers carry the first 8 bytes of this root."""
-        if self._voice.root != root[:8]:
-            self._voice.root = root[:8]
-            self._voice.changed()
+    def catalog_changed(self, root: Callable[[], bytes]) -> None:
+        """Let probes and answers carry the first 8 bytes of a new root, computed when the next one leaves."""
+        self._voice.root = root
+        self._voice.changed()
 
     # --- links -------------------------------------------------------------------------------
 

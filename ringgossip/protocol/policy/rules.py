@@ -101,6 +101,8 @@ class Rules:
         # Remembered, or a restart between both limits would let in what had been stopped.
         self._disk_had_stopped = disk_had_stopped
         self._disk_stopped = disk_stops(disk_had_stopped, disk, settings.disk)
+        self._myself: tuple[object, Candidate] | None = None  # and what it was made of
+        self._plans: dict[str, Plan] = {}  # by kind, while we stay the same
         self._asked: dict[ArtifactKey, tuple[int, str]] = {}
         self._gone: dict[PeerId, float] = {}  # lost members -> until when their copies count
         self._candidates: dict[tuple[PeerId, str], tuple[Member, Candidate]] = {}  # those asked for lately
@@ -121,6 +123,13 @@ class Rules:
 
     def myself(self) -> Candidate:
         """Return ourselves as our settings and disk say, with no card believed."""
+        state = (self._facts, self.settings, self.disk, self._disk_stopped)
+        if self._myself is None or self._myself[0] != state:
+            self._myself = state, self._describe_myself()
+            self._plans.clear()
+        return self._myself[1]
+
+    def _describe_myself(self) -> Candidate:
         facts, settings = self._facts, self.settings
         return Candidate(
             self._name,
@@ -385,16 +394,19 @@ class Rules:
 
     def plan(self, kind: str) -> Plan:
         """Return how we spread what we publish of this kind."""
-        settings, facts = self.settings, self._facts
-        return plan_for(
+        settings, facts, me = self.settings, self._facts, self.myself()
+        if kind in self._plans:
+            return self._plans[kind]
+        self._plans[kind] = plan_for(
             settings.strategy,
             kind,
             facts.role,
             ephemeral=facts.ephemeral,
-            receive=taken(self.myself()),
+            receive=taken(me),
             interval=settings.interval,
             ephemeral_interval=settings.ephemeral_interval,
         )
+        return self._plans[kind]
 
     def push_targets(self, record: Record, now: float) -> tuple[list[PeerId], Out]:
         """Return whom to tell first of a version of ours, and who will not receive it."""

@@ -1,0 +1,237 @@
+"""Publish files of this node: have the store prepare them, and the core number and sign them.
+
+Several files can go this way together. They then share the way to a thread, one transaction and one
+message, which for tiny files is most of what they cost. One that fails takes no other with it.
+"""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import cached_property, partial
+from itertools import count
+from pathlib import Path
+
+import trio
+
+from ringgossip.collecting.reading import FOLDER
+from ringgossip.content.names import fold_name, require_artifact_name
+from ringgossip.content.record import ArtifactKey, Record, Scalar
+from ringgossip.errors import OperationFailed, StoreError, TimedOut, UsageError
+from ringgossip.frozen import frozen
+from ringgossip.net.thread_pools import Workers, one_by_one
+from ringgossip.node.engine import Engine
+from ringgossip.protocol.core import Draft, Effect, Published, PublishRefused
+from ringgossip.storage.publishing import Prepared, Progress
+
+_Answer = Published | PublishRefused
+_Question = Callable[[int, float], list[Effect]]  # an input of the core, given a ticket and the time
+
+
+@frozen
+class Publication:
+    """A file or folder that is to be published."""
+
+    kind: str
+    source: Path
+    name: str
+    metadata: Mapping[str, Scalar]
+    replace: bool = False  # the name may have belonged to another file
+    progress: Progress | None = None
+    revive: bool = True  # False: what was withdrawn stays so until its content or metadata change
+    inside: Path | None = None  # `source` must lie below this folder, wherever links lead
+
+
+Outcome = tuple[Published, Prepared] | Exception
+
+
+class Publisher:
+    """Publications of one name take turns, in the order in which they came."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._tickets = count(1)
+        self._turns: dict[tuple[str, str], list[trio.Event]] = {}  # by kind and name; set when it is over
+
+    async def publish(self, batch: Sequence[Publication], readers: Workers, deadline: float) -> list[Outcome]:
+        """Publish files with different names, which `readers` read; return what became of each."""
+        with ExitStack() as held:
+            for earlier in held.enter_context(self._turn([(each.kind, each.name) for each in batch])):
+                await earlier.wait()
+            jobs = one_by_one([partial(self._begin, each, held) for each in batch])
+            ready = [place for place, job in enumerate(jobs) if not isinstance(job, Exception)]
+            read = await readers.call(partial(one_by_one, [jobs[place] for place in ready]), self._discard)
+            found = dict(enumerate(jobs)) | dict(zip(ready, read, strict=True))
+            prepared = {place: one for place, one in found.items() if isinstance(one, Prepared)}
+            questions = [(partial(self._sign, one, batch[at].revive), one) for at, one in prepared.items()]
+            for place, answer in zip(prepared, await self._ask(questions, deadline), strict=True):
+                found[place] = self._outcome(prepared[place], answer)
+            return list(found.values())
+
+    async def withdraw(self, key: ArtifactKey, deadline: float) -> Record:
+        """End an artifact of this node, and return its last record."""
+        core = self._engine.core
+        [answer] = await self._ask([(lambda ticket, now: core.withdraw(ticket, key, now), None)], deadline)
+        if answer is None:
+            raise TimedOut(f"{key.text} is not withdrawn yet: its record is not on disk")
+        if isinstance(answer, PublishRefused):
+            raise OperationFailed(f"{key.text} was not withdrawn: {answer.reason}")
+        return answer.record
+
+    @contextmanager
+    def _turn(self, keys: list[tuple[str, str]]) -> Iterator[list[trio.Event]]:
+        """Get in line for these names; give the turns that must be over first."""
+        over = trio.Event()
+        earlier = [turn for key in keys for turn in self._turns.get(key, ())]
+        for key in keys:
+            self._turns.setdefault(key, []).append(over)
+        try:
+            yield earlier
+        finally:
+            over.set()
+            for key in keys:
+                self._turns[key].remove(over)
+                if not self._turns[key]:
+                    del self._turns[key]
+
+    @cached_property
+    def _names(self) -> "OwnNames":
+        core, names = self._engine.core, OwnNames()
+        for record in core.catalog.records():
+            if record.origin == core.name:
+                names.add(record.kind, record.name)
+        return names
+
+    def _begin(self, what: Publication, held: ExitStack) -> Callable[[], Prepared]:
+        """Claim the name while `held` is open, and return the work that is left for a thread."""
+        core = self._engine.core
+        key = ArtifactKey(what.kind, core.name, require_artifact_name(what.name))
+        if f"{what.source}/".startswith(f"{self._engine.store.data}/{FOLDER}/"):
+            raise UsageError(
+                f"{what.source} is collected from what others publish: "
+                "switch `collect:` on where it is wanted"
+            )
+        if core.catalog.get(key) is None:  # New versions change nothing, whatever lies beside them.
+            held.enter_context(self._names.claim(what.kind, what.name))
+        before = core.versions.visible(key)
+        return partial(self._prepare, what, before is not None and not core.serving.is_pulled(before.root))
+
+    def _prepare(self, what: Publication, recycle: bool) -> Prepared:
+        store, kind, name = self._engine.store, what.kind, what.name
+        before = store.source_of(kind, name)
+        if before is not None and before != str(what.source) and not what.replace:
+            raise OperationFailed(
+                f"{kind} {name} was published from {before}: give another name, or say replace"
+            )
+        return store.prepare(kind, what.source, name, what.metadata, what.progress, what.inside, recycle)
+
+    def _sign(self, one: Prepared, revive: bool, ticket: int, now: float) -> list[Effect]:
+        content = (one.size, one.chunk_size, one.root, one.metadata)
+        return self._engine.core.publish(Draft(ticket, one.kind, one.name, *content, revive=revive), now)
+
+    async def _ask(
+        self, questions: Sequence[tuple[_Question, Prepared | None]], deadline: float
+    ) -> list[_Answer | None]:
+        """Return the core's answers, None where none came in time. What it does not sign is discarded."""
+        engine, answers, answered = self._engine, dict[int, _Answer](), trio.Event()
+
+        def hear(place: int, answer: _Answer) -> None:
+            answers[place] = answer
+            if len(answers) == len(questions):
+                answered.set()
+            if isinstance(answer, PublishRefused) or answer.unchanged:
+                self._discard([questions[place][1]])
+
+        with engine.together():
+            for place, (question, _) in enumerate(questions):
+                ticket = next(self._tickets)
+                engine.answers[ticket] = partial(hear, place)
+                engine.perform(question(ticket, trio.current_time()))
+        if questions:
+            with trio.move_on_at(deadline):
+                await answered.wait()
+        return [answers.get(place) for place in range(len(questions))]
+
+    def _outcome(self, prepared: Prepared, answer: _Answer | None) -> Outcome:
+        if answer is None:
+            return TimedOut(f"{prepared.kind} {prepared.name} is prepared, but its record is not on disk yet")
+        if isinstance(answer, PublishRefused):
+            # Our own disk is no fault of the file's: whoever watches over it tries again.
+            error = StoreError if answer.again else OperationFailed
+            return error(f"{prepared.kind} {prepared.name} was not published: {answer.reason}")
+        self._names.add(prepared.kind, prepared.name)
+        return answer, prepared
+
+    def _discard(self, found: Sequence[object]) -> None:
+        """Nobody signs what was prepared: a snapshot may be as large as its database."""
+        for one in found:
+            if isinstance(one, Prepared):
+                job = partial(self._engine.store.discard, one)
+                self._engine.pools.publishers.submit(job, lambda _: None, lambda _: None)
+
+
+# --- names that some disk would take for the same file -------------------------------------
+
+
+class OwnNames:
+    """The names that one peer has published or is publishing.
+
+    Disks of Macs and Windows ignore case: there `Best.pth` and `best.pth` are one file, and `A/x`
+    cannot lie beside a file `a`. Only publishing asks this: what is admitted must not depend on
+    what else is there.
+    """
+
+    def __init__(self) -> None:
+        self._names: dict[tuple[str, str], str] = {}  # folded -> as it was published
+        self._folders: dict[tuple[str, str], str] = {}  # -> some name that lies in it
+        # The same two of what is being published.
+        self._claimed: dict[tuple[str, str], str] = {}
+        self._claimed_in: dict[tuple[str, str], dict[str, None]] = {}
+
+    def add(self, kind: str, name: str) -> None:
+        """Note a name that was published."""
+        folded = fold_name(name).removesuffix("/")
+        self._names.setdefault((kind, folded), name)
+        for folder in _folders(folded):
+            self._folders[kind, folder] = name
+
+    @contextmanager
+    def claim(self, kind: str, name: str) -> Iterator[None]:
+        """Keep names that collide with `name` from being published meanwhile.
+
+        Raises `OperationFailed` if another one was published, or is being published.
+        """
+        other = self.collision(kind, name)
+        if other is not None:
+            where = "" if name.strip("/") == other.strip("/") else " on disks that ignore case"
+            raise OperationFailed(f"{kind} {name} cannot lie beside {other}{where}: give it another name")
+        folded = fold_name(name).removesuffix("/")
+        folders = [(kind, folder) for folder in _folders(folded)]
+        self._claimed[kind, folded] = name
+        for folder in folders:
+            self._claimed_in.setdefault(folder, {})[name] = None
+        try:
+            yield
+        finally:
+            del self._claimed[kind, folded]
+            for folder in folders:
+                del self._claimed_in[folder][name]
+                if not self._claimed_in[folder]:
+                    del self._claimed_in[folder]
+
+    def collision(self, kind: str, name: str) -> str | None:
+        """Return another name that cannot lie beside `name` everywhere, or None."""
+        folded = fold_name(name).removesuffix("/")  # a folder and a file have no place for both
+        alike = self._taken_by(kind, folded)
+        if alike is not None:
+            return None if alike == name else alike
+        for folder in _folders(folded):
+            if (above := self._taken_by(kind, folder)) is not None:
+                return above
+        return self._folders.get((kind, folded)) or next(iter(self._claimed_in.get((kind, folded), ())), None)
+
+    def _taken_by(self, kind: str, folded: str) -> str | None:
+        return self._names.get((kind, folded)) or self._claimed.get((kind, folded))
+
+
+def _folders(folded: str) -> list[str]:
+    parts = folded.split("/")
+    return ["/".join(parts[:end]) for end in range(1, len(parts))]
