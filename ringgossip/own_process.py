@@ -4,7 +4,6 @@ A child that is started by `python -m` may find another installation, or none: w
 to its `sys.path` counts only there.
 """
 
-import contextlib
 import gc
 import os
 import sys
@@ -29,11 +28,6 @@ def tune_for_peer() -> None:
     # A peer makes many objects and hardly any cycles.
     gc.freeze()
     gc.set_threshold(10_000)
-    # Linux then lets a thread that wakes wait for the end of another's turn: mostly it would only find the
-    # interpreter taken, or interrupt a worker. Its share of the processor stays the same. Source: sched(7).
-    with contextlib.suppress(AttributeError, OSError):
-        if os.sched_getscheduler(0) == os.SCHED_OTHER:
-            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
 def command(module: str, python: str = sys.executable) -> list[str]:

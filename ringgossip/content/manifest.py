@@ -68,7 +68,7 @@ def _page_length(lengths: tuple[int, ...], level: int, index: int) -> int:
 class Manifest:
     """The chunk hashes of one content; upper levels and root are computed when first asked for."""
 
-    __slots__ = ("_lengths", "_levels", "_root", "chunk_size", "hashes", "size")
+    __slots__ = ("__weakref__", "_lengths", "_levels", "_root", "chunk_size", "hashes", "size")
 
     def __init__(self, size: int, chunk_size: int, hashes: bytes) -> None:
         """Take the flat hashes of all chunks; raise `ValueError` when there are not exactly as many."""
@@ -158,18 +158,17 @@ class Manifest:
 def changed_chunks(hashes: bytes, base: bytes) -> list[int]:
     """Return the places of those `hashes` that are not at the same place in `base`.
 
-    Whole pages are compared first, then parts of these: versions of a large file differ in few.
+    Whole pages are compared first, then quarters of these: versions of a large file differ in few.
     """
-    places, span = [0], len(hashes)
-    for step in (PAGE_BYTES, 32 * HASH_BYTES, HASH_BYTES):
-        places = [
-            at
-            for start in places
-            for at in range(start, min(start + span, len(hashes)), step)
-            if hashes[at : at + step] != base[at : at + step]
-        ]
-        span = step
-    return [at // HASH_BYTES for at in places]
+    same, end = hashes.startswith, min(len(hashes), len(base))
+    places, step = list(range(0, end, PAGE_BYTES)), PAGE_BYTES
+    while places := [at for at in places if at < end and not same(base[at : at + step], at)]:
+        if step == HASH_BYTES:
+            break
+        step //= 4
+        quarters = (0, step, 2 * step, 3 * step)
+        places = [at + quarter for at in places for quarter in quarters]
+    return [at // HASH_BYTES for at in (*places, *range(end, len(hashes), HASH_BYTES))]
 
 
 def page_changes(old: bytes, new: bytes) -> bytes:

@@ -41,6 +41,7 @@ from ringgossip.forking import close_in_children
 from ringgossip.log import log
 from ringgossip.net.buffer_pool import BufferPool
 from ringgossip.net.chunk_bodies import Body, Head, Inbox, Outbox, Verdict
+from ringgossip.net.thread_pools import wait_for_turns
 from ringgossip.net.tls import limit_unsent, tune
 from ringgossip.protocol.core import SendChunk
 from ringgossip.wire.frames import MAX_BODY_BYTES
@@ -278,6 +279,7 @@ class BulkConnection:
         self._chunks.put(None)
 
     def _run(self, work: Callable[[], str]) -> None:
+        wait_for_turns()
         try:
             ending: str | PeerMisbehaved | OSError = work()
         except (PeerMisbehaved, OSError) as error:

@@ -12,7 +12,7 @@ import os
 import signal
 import struct
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from threading import Lock
@@ -39,6 +39,7 @@ sync_data: Final[Callable[[int], None]] = getattr(os, "fdatasync", os.fsync)
 # of its host first. Measured: 0.45 CPU seconds a GiB in such pieces, 0.4 to 1.5 in larger ones.
 _WRITE_BYTES: Final = 256 * 1024
 _BLOCK_BYTES: Final = 4096  # what file systems, and caches, write at least
+_MOST_PREFETCHED: Final = 256 * 2**20  # A guess: more may leave the cache before it is used.
 
 
 # What is wrong with a machine or its network for now, and not with a file.
@@ -239,6 +240,14 @@ def written_ranges(fd: int, size: int) -> Iterator[tuple[int, int]]:
             start, end = at, size
         yield start, min(end, size)
         at = end
+
+
+def prefetch(fd: AnyFile, indices: Sequence[int], chunk_size: int) -> None:
+    """Have the kernel read scattered chunks at the same time, if they are few; it waits for none of them."""
+    if isinstance(fd, int) and hasattr(os, "posix_fadvise") and len(indices) * chunk_size <= _MOST_PREFETCHED:
+        with contextlib.suppress(OSError):
+            for index in indices:
+                os.posix_fadvise(fd, index * chunk_size, chunk_size, os.POSIX_FADV_WILLNEED)
 
 
 def begin_to_write(fd: int) -> None:

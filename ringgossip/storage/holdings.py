@@ -20,7 +20,7 @@ import os
 import resource
 import sqlite3
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import partial
@@ -28,11 +28,12 @@ from pathlib import Path
 from threading import Lock, RLock
 from time import monotonic
 from typing import Final
+from weakref import WeakValueDictionary
 
 from ringgossip.content.chunking import chunk_count, chunk_length
 from ringgossip.content.folders import Listing, read_listing
-from ringgossip.content.hashing import hash_bytes
-from ringgossip.content.manifest import Manifest
+from ringgossip.content.hashing import HASH_BYTES, hash_bytes
+from ringgossip.content.manifest import HASHES_PER_PAGE, Manifest
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
 from ringgossip.storage import manifests, tables
@@ -44,6 +45,7 @@ from ringgossip.storage.disk import (
     Handle,
     NoRoom,
     Signature,
+    prefetch,
     read_at,
     remove,
     trouble,
@@ -256,6 +258,7 @@ class ManifestCache:
         self._index = index
         self._path = path
         self._known: OrderedDict[bytes, Manifest] = OrderedDict()
+        self._in_use: WeakValueDictionary[bytes, Manifest] = WeakValueDictionary()  # of those that had to go
         self._bytes = 0
         self._lock = RLock()
 
@@ -265,7 +268,18 @@ class ManifestCache:
             manifest = self._known.get(root)
             if manifest is not None:
                 self._known.move_to_end(root)
-            return manifest
+            return manifest or self._in_use.get(root)
+
+    def has_chunk(self, root: bytes, index: int, hash_: bytes) -> bool:
+        """Tell whether a content has this chunk at this place; one page is read at most.
+
+        Two manifests of 50 GB do not fit here, and would push each other out at every chunk.
+        """
+        page, place = divmod(index, HASHES_PER_PAGE)
+        if (manifest := self.cached(root)) is not None:
+            return manifest.hashes.startswith(hash_, index * HASH_BYTES)
+        hashes = self._index.read(lambda database: manifests.page_of(database, root, 0, page))
+        return hashes is not None and hashes.startswith(hash_, place * HASH_BYTES)
 
     def get(self, root: bytes, *, stale: bool = False) -> Manifest | None:
         """Return a manifest. `stale`: it does no harm to miss one that was stored a moment ago."""
@@ -289,7 +303,9 @@ class ManifestCache:
             self._known[manifest.root] = manifest
             self._bytes += len(manifest.hashes) + _MANIFEST_BYTES
             while self._bytes > _CACHE_BYTES and len(self._known) > 1:
-                self._bytes -= len(self._known.popitem(last=False)[1].hashes) + _MANIFEST_BYTES
+                root, oldest = self._known.popitem(last=False)
+                self._in_use[root] = oldest
+                self._bytes -= len(oldest.hashes) + _MANIFEST_BYTES
 
     def store(self, manifest: Manifest) -> None:
         """Write a manifest to the index; what is asked of the index later finds it there."""
@@ -741,8 +757,21 @@ class Holdings:
 
     def matches(self, root: bytes, index: int, view: memoryview) -> bool:
         """Tell whether these are the bytes of a chunk."""
-        manifest = self.manifests.get(root)
-        return manifest is not None and hash_bytes(view) == manifest.chunk_hash(index)
+        hash_ = hash_bytes(view)
+        if self.manifests.has_chunk(root, index, hash_):
+            return True
+        manifest = self.manifests.get(root)  # which raises if it is the index that is damaged
+        return manifest is not None and hash_ == manifest.chunk_hash(index)
+
+    def prefetch(self, root: bytes, indices: Sequence[int]) -> None:
+        """Have the disk begin to read these chunks of a content: patches will need them one by one."""
+        for place in self.places(root)[:1]:
+            inside = [index for index in indices if index * place.chunk_size < place.size]
+            if place.own is not None and place.base is not None:
+                self.prefetch(place.base, [index for index in inside if index not in place.own])
+                inside = [index for index in inside if index in place.own]
+            with contextlib.suppress(OSError, StoreError), self.files.get(place) as fd:
+                prefetch(fd, inside, place.chunk_size)
 
     def lose(self, place: Place, reason: str) -> None:
         """Stop serving a place, move a damaged file of ours aside, tell; always raises `ChunkChanged`.

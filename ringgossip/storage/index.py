@@ -264,6 +264,8 @@ def _prepare(connection: sqlite3.Connection, path: Path, store: bytes) -> bool:
     connection.execute("PRAGMA journal_mode=WAL")
     connection.execute("PRAGMA synchronous=FULL")
     connection.execute("PRAGMA temp_store=MEMORY")  # what a savepoint may have to undo
+    # A version of a large file replaces megabytes of its manifest: Debian's SQLite would wipe them.
+    connection.execute("PRAGMA secure_delete=OFF")
     connection.execute("PRAGMA cache_size=-8192")
     connection.execute("PRAGMA journal_size_limit=67108864")
     if newborn:

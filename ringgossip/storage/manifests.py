@@ -19,7 +19,7 @@ from ringgossip.content.manifest import HASHES_PER_PAGE, Manifest, changed_chunk
 PREFIX_BYTES: Final = 8
 # How many of a content's hashes are looked up to see whether looking for all is worth it.
 _SAMPLE: Final = 256
-_SEARCHED: Final = 16  # For so many hashes a page is searched; for more it is quicker to take it apart.
+_SEARCHED: Final = 64  # For so many hashes a page is searched; for more it is quicker to take it apart.
 
 
 def put(database: sqlite3.Connection, manifest: Manifest) -> list[int]:
@@ -200,10 +200,12 @@ def find_chunks(
 
 
 def _offset(page: bytes, hash_: bytes) -> int:
-    at = page.find(hash_)
-    while at >= 0 and at % HASH_BYTES:
-        at = page.find(hash_, at + 1)
-    return at // HASH_BYTES if at >= 0 else -1
+    """Return the place of a hash in a page, or -1. Only first bytes are searched: a thirtieth of it."""
+    firsts, place = page[::HASH_BYTES], -1
+    while (place := firsts.find(hash_[0], place + 1)) >= 0:
+        if page.startswith(hash_, place * HASH_BYTES):
+            break
+    return place
 
 
 def _prefix(hash_: bytes) -> int:

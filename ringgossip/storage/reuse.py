@@ -26,7 +26,16 @@ from ringgossip.content.manifest import PAGE_BYTES, Manifest
 from ringgossip.errors import StoreError
 from ringgossip.protocol.download.chunk_picker import bits_of, full_set
 from ringgossip.storage import manifests
-from ringgossip.storage.disk import AnyFile, ChunkMissing, Handle, copy_range, read_at, trouble, write_at
+from ringgossip.storage.disk import (
+    AnyFile,
+    ChunkMissing,
+    Handle,
+    copy_range,
+    prefetch,
+    read_at,
+    trouble,
+    write_at,
+)
 from ringgossip.storage.folders import ArrivingFolder
 from ringgossip.storage.holdings import BitSet, Holdings
 from ringgossip.storage.partial import Partial
@@ -35,6 +44,7 @@ _PIECE: Final = 1 * 2**20
 _TELL_BYTES: Final = 64 * 2**20
 _TELL_SECONDS: Final = 0.1
 _SLICE: Final = 2048  # hashes looked up in one turn of the index
+_SAMPLE: Final = 32
 _VERSIONS: Final = 4
 _LISTING_SECONDS: Final = 10.0  # A guess; it only saves work.
 
@@ -77,8 +87,8 @@ class Reuse:
 
     def _plan(self, orphan: Path | None, siblings: Sequence[Partial]) -> None:
         partial = self._partial
-        missing = _missing(partial)
-        missing = self._by_version(missing) if missing else []
+        wanted = _missing(partial)
+        missing = self._by_version(wanted) if wanted else []
         for sibling in siblings if missing else ():
             same, missing = _split(missing, partial.manifest, sibling.manifest)
             there = {index for index in same if index in sibling.written or index in sibling.claimed}
@@ -89,6 +99,10 @@ class Reuse:
         for first, count in _runs([index for index in missing if index in partial.claimed]):
             self.runs.append(Run(first, count, None, first, in_place=True))
         missing = [index for index in missing if index not in partial.claimed]
+        if partial.is_update:
+            self._holdings.prefetch(partial.base, missing)
+            with partial.handle() as fd:
+                prefetch(fd, wanted, partial.record.chunk_size)
         if missing and not partial.manifest.is_tiny:
             self._by_hash(missing)
         for run in self.runs:
@@ -153,6 +167,10 @@ class Reuse:
         # Whole contents have long been written; this one's own manifest, which is queued, is of no use.
         if not read(lambda database: manifests.worth_searching(database, hashes), stale=True):
             return
+        if self._partial.is_update:  # Its own manifest is written then, and has all of them.
+            sample = hashes[:: max(1, len(hashes) // _SAMPLE)]
+            if not read(bound(manifests.find_chunks, hashes=sample, but=root), stale=True):
+                return
         for start in range(0, len(hashes), _SLICE):
             some = hashes[start : start + _SLICE]
             found = read(bound(manifests.find_chunks, hashes=some, but=root), stale=True)

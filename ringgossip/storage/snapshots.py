@@ -127,6 +127,8 @@ class LiveDatabases:
             if base is not None and not taken.only_changes:
                 self.holdings.base_taken(base)
                 base = None
+            if base is not None and (older := self.holdings.manifests.cached(before or b"")) is not None:
+                self.holdings.prefetch(older.root, changed_chunks(manifest.hashes, older.hashes))
             own = None if base is None else _own(manifest, hashes)
             return Snapshot(taken, manifest, temporary, base, own, bool(there))
         except BaseException:

@@ -282,8 +282,7 @@ class Store:
         It is found sooner if it is the one at this place of another version of the content `root`.
         """
         for other in self._holdings.other_versions(root):
-            manifest = self._holdings.manifests.get(other)
-            if manifest and index < manifest.chunk_count and manifest.chunk_hash(index) == hash_:
+            if self._holdings.manifests.has_chunk(other, index, hash_):
                 with contextlib.suppress(StoreError):
                     return self.read_chunk(other, index)
         spare = self._spares.find_chunk(self._holdings.keys_of(root), index, hash_)
