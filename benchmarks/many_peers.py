@@ -6,6 +6,10 @@ all peers for each GB that was received, and how many copies the first one sent.
 should cost no more; the time then grows as their number over the cores. Beside it stand as many plain
 rsync clients of one daemon, all at once: neither encrypted nor verified nor synced, and all from the first.
 
+Every row receives as many bytes, so a small cluster has more rounds. In a virtual machine the first gigabyte
+of page cache can be five times cheaper than the rest, and only a small cluster would get by with that. The
+first round, in which connections are opened, is also shown by itself.
+
     python benchmarks/many_peers.py                       2, 9, 19 and 39 receivers of 100 MB and of 1 MB
     python benchmarks/many_peers.py --quick               3 receivers of 20 MB: a self-check
     python benchmarks/many_peers.py --receivers 19 --rounds 1 --no-compare
@@ -69,7 +73,7 @@ def main() -> int:
                 small = folder / "small.safetensors"
                 random_file(small, _SMALL)
                 small_seconds, _, small_copies = publish(peers, small, small.name)
-                for number in range(rounds):
+                for number in range(rounds * max(counts) // count):
                     source = folder / f"model-{number}.safetensors"
                     random_file(source, size)
                     samples.append(publish(peers, source, source.name))
@@ -78,14 +82,21 @@ def main() -> int:
             a_gb = cpu / (count * size / 1e9)
             cheapest = cheapest or a_gb
             row = [str(count), f"{seconds:.1f}", f"{a_gb:.1f}", f"{a_gb / cheapest:.2f}", f"{copies:.1f}"]
-            row += [f"{samples[0][0]:.1f}", f"{small_seconds:.1f}", f"{small_copies:.1f}"]
+            row += [f"{samples[0][0]:.1f}", f"{samples[0][1] / (count * size / 1e9):.1f}"]
+            row += [f"{small_seconds:.1f}", f"{small_copies:.1f}"]
             if compare:
                 seconds, cpu = rsync(folder / "rsync", count, size)
                 row += [f"{seconds:.1f}", f"{cpu / (count * size / 1e9):.1f}"]
             rows.append(row)
     head = ["receivers", "last copy, s", "CPU s/GB", f"of {counts[0]}'s", "copies from first"]
-    head += ["first round, s", "1 MB, s", "copies", *(["rsync, s", "CPU s/GB"] if compare else [])]
-    print(f"One file of {size / 1e6:.0f} MB to all of a cluster, {rounds} round(s), medians")
+    head += [
+        "first round, s",
+        "CPU s/GB",
+        "1 MB, s",
+        "copies",
+        *(["rsync, s", "CPU s/GB"] if compare else []),
+    ]
+    print(f"One file of {size / 1e6:.0f} MB to all of a cluster, {rounds} round(s) at {max(counts)}, medians")
     print(table(head, rows))
     return 0
 

@@ -44,6 +44,7 @@ from ringgossip.node.faults import Faults
 from ringgossip.node.gossip_keys import change_keys, keep_keys, restore_keys
 from ringgossip.node.settings import facts_of, taken_over
 from ringgossip.node.shared_disk import SharedDisk
+from ringgossip.own_process import follow_lag
 from ringgossip.protocol.core import (
     DATAGRAM,
     Abandon,
@@ -248,6 +249,7 @@ class Engine:
         with self.together():
             deliver()
         self._mailbox.pause = max(PAUSE, self._core.lag.slack / 4)
+        follow_lag(self._core.lag.seconds)
 
     @contextmanager
     def together(self) -> Iterator[None]:

@@ -7,8 +7,8 @@ apart: a peer that lags says more in one message, and waits longer before it ask
 
 _SAMPLES = 8
 _USUAL = 0.005  # seconds; so long a thread may have to wait for Python's interpreter on an idle machine
-_TURNS = 12  # of a lagging loop whose work is done together; chosen with `benchmarks/many_peers.py`
-_MOST_SLACK = 0.5  # seconds
+_TURNS = 24  # of a lagging loop whose work is done together; chosen with `benchmarks/many_peers.py`
+_MOST_SLACK = 1.0  # seconds
 
 
 class Lag:
@@ -21,9 +21,14 @@ class Lag:
         self.slack = 0.0  # seconds for which it pays to wait, so that more is done in one turn
 
     @property
+    def seconds(self) -> float:
+        """The lag itself, as far as it counts."""
+        return self.slack / _TURNS
+
+    @property
     def patience(self) -> float:
         """Seconds by which an answer may be late because we lag, and others that are like us."""
-        return 6 * self.slack
+        return 4 * self.slack
 
     def woken(self, due: float, now: float) -> None:
         """Something that was due then is done now."""

@@ -16,9 +16,9 @@ def test_neither_a_timer_nor_one_long_stop_is_lag():
     assert slack_after(*[0.002] * 20) == slack_after(0.0, 60.0, 0.0) == 0.0
 
 
-def test_slack_grows_with_the_lag_up_to_half_a_second():
-    assert slack_after(0.015, 0.015) == pytest.approx(0.12)
-    assert slack_after(5.0, 5.0) == 0.5
+def test_slack_grows_with_the_lag_up_to_a_second():
+    assert slack_after(0.015, 0.015) == pytest.approx(0.24)
+    assert slack_after(5.0, 5.0) == 1.0
 
 
 def test_it_ends_when_the_peer_is_in_time_again():

@@ -202,7 +202,7 @@ class Prober:
     def _begin(self, now: float) -> Out:
         # A peer that lags would read an answer too late, and its false suspicion makes work for everybody.
         settings, health = self._settings, self._health
-        slower = 1 + max(health.score, 2 * health.lag.slack / settings.probe_timeout)
+        slower = 1 + max(health.score, health.lag.slack / settings.probe_timeout)
         self._started = now
         self._period_ends = now + settings.probe_interval * slower
         key = (self._pop_urgent() if self._urgent else None) or self._roster.next_target(self._rng)
