@@ -123,6 +123,7 @@ class WalTracker:
             return False
         self._in_vain = 0 if self._advance(*self._where(index)) else self._in_vain + 1
         if self._in_vain >= _ATTEMPTS:
+            self._in_vain = 0
             self.look(index)
         return True
 
@@ -184,9 +185,10 @@ class WalTracker:
 def _read_frame(wal: int, number: int, page_size: int) -> tuple[int, int, bytes] | None:
     """Return page, size after a commit, and salts of a whole frame; None behind the last one."""
     at = _WAL_HEADER_BYTES + number * (_FRAME_HEADER_BYTES + page_size)
-    if os.fstat(wal).st_size < at + _FRAME_HEADER_BYTES + page_size:
+    header = os.pread(wal, _FRAME.size, at)  # A writer may cut the file at any moment.
+    if len(header) < _FRAME.size or os.fstat(wal).st_size < at + _FRAME_HEADER_BYTES + page_size:
         return None
-    page, size, salts = _FRAME.unpack(os.pread(wal, _FRAME.size, at))
+    page, size, salts = _FRAME.unpack(header)
     return page, size, salts
 
 

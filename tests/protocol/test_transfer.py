@@ -796,3 +796,15 @@ def test_a_record_that_names_anothers_root_keeps_nobody_from_the_true_one() -> N
     puller.wake(600.0)
     assert puller.finished == [true]
     assert puller.transfer.pulls() == []
+
+
+def test_many_pulls_share_a_round_of_asking_and_none_is_forgotten() -> None:
+    puller = Puller(active=100)
+    puller.link(A)
+    for number in range(100):
+        tiny = Manifest(10_000, 2**20, bytes([number]) * 32)
+        puller.manifests[tiny.root] = tiny
+        puller.want(puller.origin.record(tiny, f"{number}.npz", "npz"), A)
+    assert len(puller.asked()) == 64
+    puller.wake(0.02)
+    assert len({send.message.root for send in puller.sent(GetChunks)}) == len(puller.asked()) == 100

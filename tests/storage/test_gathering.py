@@ -3,6 +3,7 @@
 import random
 import sqlite3
 import threading
+import time
 from contextlib import closing
 from pathlib import Path
 
@@ -242,3 +243,26 @@ def test_without_a_reader_of_its_own_games_are_counted_in_a_whole_copy(
     target.touch()
     assert not copy_database(source, target, 1.0, 1.0, Gathering(b"", CHUNK, lambda _: None)).gathered
     assert target.stat().st_size == source.stat().st_size
+
+
+@pytest.mark.skipif(not Path("/proc/self/io").exists(), reason="needs the kernel's count of bytes read")
+def test_only_changes_are_read_although_the_wal_began_anew_many_times(helper, source, tmp_path) -> None:
+    def read_by_helper() -> int:
+        return int(Path(f"/proc/{helper.pid}/io").read_text().split()[1])
+
+    with closing(sqlite3.connect(source, isolation_level=None)) as database:
+        database.execute("PRAGMA wal_autocheckpoint=1")
+        database.execute("UPDATE games SET body = randomblob(3000) WHERE id = 0")
+        database.execute("CREATE INDEX by_balance ON games(balance)")  # Counting reads only this.
+        under = take(helper, source, tmp_path / "base")
+        for row in range(500, ROWS, 500):
+            database.execute("UPDATE games SET body = randomblob(3000) WHERE id = ?", (row,))
+            for _ in range(3):  # until it has surely looked
+                before, deadline = read_by_helper(), time.monotonic() + 10
+                while read_by_helper() == before:
+                    assert time.monotonic() < deadline, "it does not look at the WAL"
+                    time.sleep(0.05)
+        before = read_by_helper()
+        one = take(helper, source, tmp_path / "copy", under.hashes)
+        assert read_by_helper() - before < one.size / 3
+        assert one.hashes == take(helper, source, tmp_path / "whole").hashes

@@ -3,6 +3,7 @@
 import random
 import sqlite3
 import tracemalloc
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -111,3 +112,20 @@ def test_manifests_of_many_small_files_take_no_more_memory_than_their_cache_has(
         used, _ = tracemalloc.get_traced_memory()
         tracemalloc.stop()
     assert used < 3 * 2**18
+
+
+def test_manifests_that_do_not_fit_the_cache_are_not_read_whole_for_a_chunk(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("ringgossip.storage.holdings._CACHE_BYTES", 1)
+    chunks = [memoryview(number.to_bytes(8)) for number in range(2500)]
+    with Store.open(tmp_path) as store:
+        holdings = store._holdings
+        large = Manifest(2500 * 4096, 4096, b"".join(map(hash_bytes, chunks)))
+        root = large.root
+        store._index.ask(partial(manifests.put, manifest=large))
+        holdings.manifests.put(large)
+        holdings.manifests.put(OTHER)
+        assert holdings.manifests.cached(root) is large, "it is in memory anyway"
+        del large
+        assert all(holdings.matches(root, index, chunks[index]) for index in (0, 1023, 1024, 2499))
+        assert holdings.manifests.cached(root) is None
+        assert not holdings.matches(root, 1024, chunks[0])

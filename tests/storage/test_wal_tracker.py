@@ -101,6 +101,8 @@ def follow(path: Path, seed: int) -> int:
             writer.act()
             if rng.random() < 0.2:
                 tracker.look(writer.index())
+            elif seed % 2 and (index := writer.index()) is not None:
+                tracker.poll(index)
         tracker.begin(writer.index())
         now = writer.pages(page_size)
         changed = tracker.changed(writer.index())
@@ -117,5 +119,5 @@ def follow(path: Path, seed: int) -> int:
 
 
 def test_no_changed_page_is_missed_and_many_are_known(tmp_path: Path) -> None:
-    known = [follow(tmp_path / f"{seed}.db", seed) for seed in range(8)]
-    assert sum(known) > 8 * 120 / 4
+    known = [follow(tmp_path / f"{seed}.db", seed) for seed in range(16)]
+    assert sum(known) > 16 * 120 / 4

@@ -1,0 +1,66 @@
+"""Files that are published together fail alone, and publications of one name take turns."""
+
+import threading
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+import trio.testing
+from peers import CLUSTER, make_cluster
+
+from ringgossip.config import PeerConfig
+from ringgossip.identity import Address
+from ringgossip.node.opening import open_runtime_peer
+from ringgossip.node.publisher import Publication
+
+pytestmark = pytest.mark.trio
+
+
+@asynccontextmanager
+async def publishing(folder):
+    """Give a peer, and a function that publishes a batch there."""
+    make_cluster(folder, "alice")
+    places = {"data": folder / "data", "credentials": folder / "alice", "listen": Address("127.0.0.1", 0)}
+    async with open_runtime_peer(PeerConfig(cluster=CLUSTER, node="alice", **places)) as peer:
+        readers, deadline = peer._engine.pools.publishers, trio.current_time() + 60
+        yield peer, lambda *batch: peer._publisher.publish(batch, readers, deadline)
+
+
+def model(folder, name, content, **more):
+    path = folder / f"{len(content)}.bin"
+    path.write_bytes(content)
+    return Publication("models", path, name, more.pop("metadata", {}), **more)
+
+
+async def test_each_file_of_a_batch_has_its_own_outcome(tmp_path):
+    async with publishing(tmp_path) as (peer, publish):
+        outcomes = await publish(
+            model(tmp_path, "../out", b"1"),
+            model(tmp_path, "run/a", b"22"),
+            model(tmp_path, "empty", b""),
+            model(tmp_path, "Run", b"333"),
+            model(tmp_path, "run/A/b", b"4444"),
+            model(tmp_path, "wordy", b"55555", metadata={"note": "x" * 600}),
+            model(tmp_path, "run/b", b"666666"),
+        )
+        said = [str(one) if isinstance(one, Exception) else one[0].record.key.text for one in outcomes]
+        expected = ["cannot name", "alice/run/a", "is empty", *["beside run/a"] * 2, "512", "alice/run/b"]
+        assert [(words, text) for words, text in zip(expected, said, strict=True) if words not in text] == []
+        assert {one.name: one.size for one in peer.artifacts()} == {"run/a": 2, "run/b": 6}
+        # The name of one that failed is free again.
+        [(published, _)] = await publish(model(tmp_path, "Empty", b"7777777"))
+        assert published.record.sequence == 1
+
+
+async def test_who_gives_up_waiting_lets_nobody_overtake(tmp_path):
+    go_on = threading.Event()
+    async with publishing(tmp_path) as (peer, publish):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(publish, model(tmp_path, "best", b"1", progress=lambda *_: go_on.wait(30)))
+            await trio.testing.wait_all_tasks_blocked()
+            with trio.move_on_after(0.05):
+                await publish(model(tmp_path, "best", b"22", replace=True))
+            nursery.start_soon(publish, model(tmp_path, "best", b"333", replace=True))
+            await trio.sleep(0.3)
+            go_on.set()
+        assert [(one.sequence, one.size) for one in peer.artifacts()] == [(2, 3)]
