@@ -52,7 +52,7 @@ def command(
     Programs may write to a database meanwhile: a snapshot is published. Exit code 1
     if fewer than --copies nodes have it in time; it stays published.
     """
-    from ringgossip.cli.progress import Bar
+    from ringgossip.cli.output import Bar
 
     with local_client(data) as client, Bar() as bar:
         receipt = client.publish(

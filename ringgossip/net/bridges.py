@@ -25,10 +25,9 @@ from ringgossip.net.link import Link
 from ringgossip.net.sockets import receive_exactly
 from ringgossip.net.tls import tune
 from ringgossip.protocol.core import NEVER
-from ringgossip.wire.bridges import BridgeOffered, BridgeWanted
 from ringgossip.wire.codec import encode
 from ringgossip.wire.frames import pack_frame
-from ringgossip.wire.messages import Message
+from ringgossip.wire.messages import BridgeOffered, BridgeWanted, Message
 
 # Where a bulk connection names its cipher this stands.
 LEG = MAGIC + b"="

@@ -24,10 +24,9 @@ from ringgossip.net.core_host import CoreHost
 from ringgossip.net.routes.route import Route
 from ringgossip.net.tls import TlsStream, limit_unsent, line_rate
 from ringgossip.protocol.core import Dial, LinkId, SendChunk
-from ringgossip.wire.bridges import BridgeOffered, BridgeWanted
 from ringgossip.wire.codec import UnknownMessage, decode, encode
 from ringgossip.wire.frames import FrameReader, pack_frame
-from ringgossip.wire.messages import BodyLane, ChunkPiece, Message
+from ringgossip.wire.messages import BodyLane, BridgeOffered, BridgeWanted, ChunkPiece, Message
 
 # A peer that reads nothing while so much waits for it is cut off at once, ...
 MOST_CONTROL_BYTES = 64 * 2**20

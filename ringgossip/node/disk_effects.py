@@ -55,7 +55,7 @@ _VERIFIED_HERE = 2  # so many signatures are no more work than to ask a thread
 _Keeper = Workers | Batches[Callable[[], Any], Any]
 
 
-class DiskBoard(Protocol):
+class DiskHost(Protocol):
     """Whoever holds the core."""
 
     @property
@@ -78,22 +78,22 @@ class DiskEffects:
     """Performs the effects of storage and of signatures."""
 
     def __init__(
-        self, board: DiskBoard, store: Store, crews: ThreadPools, cluster: str, shared: SharedDisk
+        self, host: DiskHost, store: Store, pools: ThreadPools, cluster: str, shared: SharedDisk
     ) -> None:
-        self._board = board
+        self._host = host
         self._shared = shared
         self._store = store
-        self._crews = crews
+        self._pools = pools
         self._cluster = cluster
         self._unwritten: list[Record] = []
         self._unkept: list[bytes] = []  # certificates
         self._writing = False
         self._page_reads: dict[PeerId, int] = {}
-        self._own = Batches(crews.index, self._persist_own)
+        self._own = Batches(pools.index, self._persist_own)
         self._tiny_finishing: Batches[tuple[Record, bool], Path] = Batches(
-            crews.tiny, lambda versions: store.finalise_all(versions)
+            pools.tiny, lambda versions: store.finalise_all(versions)
         )
-        self._tiny_books: _Keeper = Batches(crews.tiny, one_by_one)
+        self._tiny_books: _Keeper = Batches(pools.tiny, one_by_one)
         self._keepers: dict[bytes, tuple[_Keeper, int]] = {}  # who works on a content, and on how many jobs
 
     # --- records ------------------------------------------------------------------------
@@ -105,17 +105,17 @@ class DiskEffects:
         def check() -> tuple[str | None, ...]:
             return tuple(_fault(record, cluster, der) for record, der in records)
 
-        if len(records) <= _VERIFIED_HERE and not self._crews.signatures.waiting:
+        if len(records) <= _VERIFIED_HERE and not self._pools.signatures.waiting:
             reasons = check()
-            core, batch = self._board.core, effect.batch
-            self._board.next(lambda: self._told(core.records_verified(batch, reasons, _now())))
+            core, batch = self._host.core, effect.batch
+            self._host.next(lambda: self._told(core.records_verified(batch, reasons, _now())))
             return
-        self._crews.signatures.submit(
+        self._pools.signatures.submit(
             check,
-            lambda reasons: self._told(self._board.core.records_verified(effect.batch, reasons, _now())),
+            lambda reasons: self._told(self._host.core.records_verified(effect.batch, reasons, _now())),
             # Not verified is not admitted; the next comparison offers them again.
             lambda error: self._told(
-                self._board.core.records_verified(effect.batch, (explain(error),) * len(records), _now())
+                self._host.core.records_verified(effect.batch, (explain(error),) * len(records), _now())
             ),
         )
 
@@ -127,7 +127,7 @@ class DiskEffects:
             self._write_more()
             return
 
-        core = self._board.core
+        core = self._host.core
         if record.root in self._keepers:  # after an older version with this content is dropped
             self._keep_books(record.root, lambda: None, lambda _: [effect], lambda _: [effect])
             return
@@ -139,8 +139,8 @@ class DiskEffects:
 
     def _persist_own(self, records: list[Record]) -> list[Path | Exception | None]:
         """In a thread: write records of ours, and have copies kept of what will be written over."""
-        results, crews = self._store.persist_all(records), self._crews
-        crews.post(lambda: crews.copiers.submit(self._store.keep_copies, _nothing, self._failed))
+        results, pools = self._store.persist_all(records), self._pools
+        pools.post(lambda: pools.copiers.submit(self._store.keep_copies, _nothing, self._failed))
         return results
 
     def _write_more(self) -> None:
@@ -153,7 +153,7 @@ class DiskEffects:
         def written(_: None) -> None:
             self._writing = False
             for record in batch:
-                self._told(self._board.core.record_persisted(record, _now()))
+                self._told(self._host.core.record_persisted(record, _now()))
             self._write_more()
 
         def failed(error: Exception) -> None:
@@ -163,11 +163,11 @@ class DiskEffects:
             # The core tries records again; certificates go with what is written next, not at once for ever.
             self._unkept = certificates + self._unkept
             for record in batch:
-                self._told(self._board.core.persist_failed(record, explain(error), _now()))
+                self._told(self._host.core.persist_failed(record, explain(error), _now()))
             if self._unwritten:
                 self._write_more()
 
-        self._crews.index.submit(lambda: self._store.persist_batch(batch, certificates), written, failed)
+        self._pools.index.submit(lambda: self._store.persist_batch(batch, certificates), written, failed)
 
     def persist_certificate(self, effect: PersistCertificate) -> None:
         """Keep a certificate; nothing comes back. Many come at once when we join, and share a sync."""
@@ -176,13 +176,13 @@ class DiskEffects:
 
     def remember(self, effect: Remember) -> None:
         """Keep what a user decided; nothing comes back."""
-        self._crews.index.submit(
+        self._pools.index.submit(
             lambda: self._store.remember(effect.key, effect.mark, effect.sequence), _nothing, self._failed
         )
 
     def persist_spent(self, effect: PersistSpent) -> None:
         """Keep what has left of the byte budgets; nothing comes back."""
-        self._crews.index.submit(lambda: self._store.persist_spent(effect.spent), _nothing, self._failed)
+        self._pools.index.submit(lambda: self._store.persist_spent(effect.spent), _nothing, self._failed)
 
     # --- serving ------------------------------------------------------------------------------
 
@@ -219,7 +219,7 @@ class DiskEffects:
                 self._trouble(explain(error))  # it may name our paths: for our own log
             answer([Send(peer, NoChunks(request, root, (), "no such page here"), LINK)])
 
-        self._crews.readers.submit(read, found, failed)
+        self._pools.readers.submit(read, found, failed)
 
     # --- receiving ------------------------------------------------------------------------------
 
@@ -229,8 +229,8 @@ class DiskEffects:
         self._keep_books(
             root,
             lambda: (self._store.reserve(effect.record), self._store.older(effect.record)),
-            lambda found: self._board.core.reserved(root, found[0], _now(), found[1]),
-            lambda reason: self._board.core.reserve_refused(root, reason, _now()),
+            lambda found: self._host.core.reserved(root, found[0], _now(), found[1]),
+            lambda reason: self._host.core.reserve_refused(root, reason, _now()),
             effect.record.size <= TINY_BYTES,
         )
 
@@ -240,9 +240,9 @@ class DiskEffects:
         self._keep_books(
             root,
             lambda: self._store.find_pages(effect.pages),
-            lambda found: self._board.core.pages_found(root, found, _now()),
+            lambda found: self._host.core.pages_found(root, found, _now()),
             # What is not found is fetched.
-            lambda reason: self._board.core.pages_found(root, {}, _now()),
+            lambda reason: self._host.core.pages_found(root, {}, _now()),
         )
 
     def begin_partial(self, effect: BeginPartial) -> None:
@@ -251,7 +251,7 @@ class DiskEffects:
 
         def opened(sets: tuple[int, int]) -> list[Effect]:
             have, copying = sets
-            effects = self._board.core.partial_ready(record.root, have, copying, _now())
+            effects = self._host.core.partial_ready(record.root, have, copying, _now())
             if copying:
                 self._copy(record, manifest, copying)
             return effects
@@ -260,18 +260,18 @@ class DiskEffects:
             record.root,
             lambda: self._store.begin_partial(record, manifest, effect.base),
             opened,
-            lambda reason: self._board.core.rejected(record, reason, False, _now()),
+            lambda reason: self._host.core.rejected(record, reason, False, _now()),
             record.size <= TINY_BYTES,
         )
 
     def _copy(self, record: Record, manifest: Manifest, copying: int) -> None:
         root, left = record.root, copying
-        post = self._crews.post
+        post = self._pools.post
 
         def progressed(copied: int, failed: int) -> None:
             nonlocal left
             left &= ~(copied | failed)
-            self._told(self._board.core.chunks_copied(root, copied, failed, _now()))
+            self._told(self._host.core.chunks_copied(root, copied, failed, _now()))
 
         def copy() -> None:
             for copied, failed in self._store.copy_local(root):
@@ -286,7 +286,7 @@ class DiskEffects:
             self._trouble(explain(error))
             ended(None)
 
-        self._crews.copiers.submit(copy, ended, failed)
+        self._pools.copiers.submit(copy, ended, failed)
 
     def abandon(self, effect: Abandon) -> None:
         """Stop receiving."""
@@ -303,16 +303,16 @@ class DiskEffects:
 
         def failed(error: Exception) -> None:
             final = isinstance(error, ArtifactRefused)
-            self._told(self._board.core.rejected(record, explain(error), final, _now()))
+            self._told(self._host.core.rejected(record, explain(error), final, _now()))
 
         def done(path: Path) -> None:
-            self._told(self._board.core.finalised(record, str(path), _now()))
+            self._told(self._host.core.finalised(record, str(path), _now()))
 
         version = record, effect.keep_predecessor
         if record.size <= TINY_BYTES:
             self._tiny_finishing.submit(version, done, failed)
         else:
-            self._crews.finishers.submit(lambda: self._store.finalise(*version), done, failed)
+            self._pools.finishers.submit(lambda: self._store.finalise(*version), done, failed)
 
     def drop(self, effect: Drop | Evict) -> None:
         """Delete a version that is superseded, or not needed here."""
@@ -340,9 +340,9 @@ class DiskEffects:
         record = effect.record
 
         def answer(path: str | None, reason: str) -> None:
-            self._told(self._board.core.looked(record, path, reason, _now()))
+            self._told(self._host.core.looked(record, path, reason, _now()))
 
-        self._crews.shared.submit(
+        self._pools.shared.submit(
             lambda: self._shared.look(record, effect.place),
             lambda path: answer(str(path), ""),
             lambda error: answer(None, explain(error)),
@@ -360,7 +360,7 @@ class DiskEffects:
     ) -> None:
         """Do a job after all others of the same content."""
         keeper, jobs = self._keepers.get(
-            root, (self._tiny_books if tiny else self._crews.bookkeeper(root), 0)
+            root, (self._tiny_books if tiny else self._pools.bookkeeper(root), 0)
         )
         self._keepers[root] = keeper, jobs + 1
 
@@ -372,7 +372,7 @@ class DiskEffects:
         keeper.submit(job, lambda result: ended(done, result), lambda error: ended(failed, explain(error)))
 
     def _told(self, effects: list[Effect]) -> None:
-        self._board.perform(effects)
+        self._host.perform(effects)
 
     def _failed(self, error: Exception) -> None:
         self._trouble(explain(error))

@@ -31,8 +31,7 @@ from ringgossip.net.https import HttpsPort
 from ringgossip.net.links import Links
 from ringgossip.net.ports import Ports
 from ringgossip.net.resolver import Resolver
-from ringgossip.net.routes.direct import DirectRoute
-from ringgossip.net.routes.https import HttpsRoute
+from ringgossip.net.routes.direct import DirectRoute, HttpsRoute
 from ringgossip.net.routes.proxy import ProxyRoute
 from ringgossip.net.routes.ranking import Ranking
 from ringgossip.net.routes.relay import RelayRoute

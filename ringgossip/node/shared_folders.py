@@ -42,7 +42,7 @@ from ringgossip.net.thread_pools import Workers
 from ringgossip.node.finished_folders import FoundFolders
 from ringgossip.node.publisher import Outcome, Publication
 from ringgossip.storage.disk import Signature
-from ringgossip.storage.snapshot_helper import SnapshotPacer
+from ringgossip.storage.snapshots.helper import SnapshotPacer
 from ringgossip.storage.store import Store
 
 FETCHING = ".ringgossip-fetching"  # a folder for what rsync has not brought whole (`node/fetching.py`)

@@ -131,7 +131,7 @@ from ringgossip.protocol.requests.requests import Requests
 from ringgossip.protocol.requests.signals import Signals
 from ringgossip.protocol.searching import Search
 from ringgossip.protocol.settings import ProtocolSettings, RuleSettings
-from ringgossip.protocol.upload.forwarding import Forwarding
+from ringgossip.protocol.upload.budget import Forwarding
 from ringgossip.protocol.upload.serving import Serving
 from ringgossip.protocol.views import Views
 from ringgossip.protocol.waiting import Waiting
@@ -1185,7 +1185,7 @@ class PeerCore:
         return True
 
     def may_bridge(self, peer: PeerId) -> bool:
-        """Tell whether a member is there and knows what a bridge is (`wire/bridges.py`)."""
+        """Tell whether a member is there and knows what a bridge is (`wire/messages.py`)."""
         member = self.membership.member(peer)
         return member is not None and member.state == "alive" and BRIDGES in member.facts.abilities
 

@@ -24,8 +24,7 @@ from ringgossip.protocol.membership.abilities import REPORTS
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.upload.serving import Serving
-from ringgossip.wire.messages import Message, Report, ReportWanted
-from ringgossip.wire.reports import Arriving
+from ringgossip.wire.messages import Arriving, Message, Report, ReportWanted
 
 PACE = 25  # questions a second: of fifty members each is asked every two seconds
 PATIENCE = 5.0  # seconds; a busy machine answers late, one that stands still does not

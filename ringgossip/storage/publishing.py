@@ -50,7 +50,7 @@ from ringgossip.storage.disk import (
 from ringgossip.storage.folders import FolderFiles, copy_folder, list_folder, look, remove_all, signature
 from ringgossip.storage.holdings import Holdings, Place, PlaceKind
 from ringgossip.storage.index import Pending
-from ringgossip.storage.snapshots import LiveDatabases
+from ringgossip.storage.snapshots.keeping import LiveDatabases
 
 _PENDING: Final = 4096  # Prepared and not yet signed.
 _SMALL: Final = 2**20  # To try a clone in vain costs more than to read such a file.

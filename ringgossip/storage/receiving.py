@@ -44,7 +44,7 @@ from ringgossip.storage.holdings import PREVIOUS_SECONDS, BitSet, Holdings, Plac
 from ringgossip.storage.layout import ReplicaFolders
 from ringgossip.storage.partial import Keeper, Partial
 from ringgossip.storage.reuse import Reuse, twin
-from ringgossip.storage.snapshots import thin_superseded
+from ringgossip.storage.snapshots.keeping import thin_superseded
 from ringgossip.storage.space import Space
 from ringgossip.storage.spares import IdleFile, Spares
 

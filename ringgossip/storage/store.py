@@ -34,8 +34,8 @@ from ringgossip.storage.publishing import Prepared, Progress, Publishing
 from ringgossip.storage.receiving import Receiving
 from ringgossip.storage.recovery import restore
 from ringgossip.storage.scrub import Scrubbed, Scrubber
-from ringgossip.storage.snapshot_helper import SnapshotHelper
-from ringgossip.storage.snapshots import CHANGES_FROM, LiveDatabases
+from ringgossip.storage.snapshots.helper import SnapshotHelper
+from ringgossip.storage.snapshots.keeping import CHANGES_FROM, LiveDatabases
 from ringgossip.storage.space import Space
 from ringgossip.storage.spares import Spares
 
@@ -104,7 +104,7 @@ class Store:
         """Lock and open the store in the folder `data`, made if missing.
 
         `shared`: other machines read our files where they lie.
-        From `changes_from` bytes on only changes of a live database are kept (`snapshots.py`).
+        From `changes_from` bytes on only changes of a live database are kept (`snapshots/keeping.py`).
         Raises `StoreError` when another process has it, or the disk refuses. A
         damaged index is moved aside and a new store begins, as where it was lost:
         what lies in `replicas/` is then verified again as its records come back.

@@ -15,17 +15,6 @@ from typing import Annotated
 
 from ringgossip.frozen import frozen
 from ringgossip.identity.key_order import MAX_ORDER_BYTES
-from ringgossip.wire.bridges import BridgeOffered as BridgeOffered
-from ringgossip.wire.bridges import BridgeWanted as BridgeWanted
-from ringgossip.wire.favours import Offer as Offer
-from ringgossip.wire.favours import OfferAnswered as OfferAnswered
-from ringgossip.wire.favours import Placed as Placed
-from ringgossip.wire.favours import PlaceWanted as PlaceWanted
-from ringgossip.wire.favours import Pledged as Pledged
-from ringgossip.wire.favours import PledgeWanted as PledgeWanted
-from ringgossip.wire.favours import SignalTold as SignalTold
-from ringgossip.wire.favours import SyncDone as SyncDone
-from ringgossip.wire.favours import SyncWanted as SyncWanted
 from ringgossip.wire.fields import Bytes as Bytes
 from ringgossip.wire.fields import Card as Card
 from ringgossip.wire.fields import Certificate as Certificate
@@ -43,12 +32,6 @@ from ringgossip.wire.fields import Whole as Whole
 from ringgossip.wire.proof import KeyProven as KeyProven
 from ringgossip.wire.proof import KeysOffered as KeysOffered
 from ringgossip.wire.proof import KeysUnknown as KeysUnknown
-from ringgossip.wire.reachability import Echo as Echo
-from ringgossip.wire.reachability import Knocked as Knocked
-from ringgossip.wire.reachability import KnockWanted as KnockWanted
-from ringgossip.wire.relay import Relayed as Relayed
-from ringgossip.wire.reports import Report as Report
-from ringgossip.wire.reports import ReportWanted as ReportWanted
 
 PROTOCOL_VERSION = 1
 
@@ -310,6 +293,211 @@ class HoldingsList(Message):
     first: bool
     last: bool
     entries: Annotated[bytes, Bytes(72 * 4000, multiple=72)]
+
+
+# --- replication: holding things for others, and what users ask for (links only) ------------------
+
+# An entry (72 bytes) names a version as in `Holding`: key hash, sequence, root.
+
+Entries = Annotated[bytes, Bytes(72 * 1000, multiple=72)]
+Entry = Annotated[bytes, Bytes(72, 72, multiple=72)]
+
+
+@frozen
+class Offer(Message):
+    """Please hold these versions; each is answered by `OfferAnswered`, and at the end by `Holding`.
+
+    `asked`: a user wants it, so that it counts as wanted whatever the role says.
+    `priority` is a place in `config.words.PRIORITIES`; `rate` limits all of them
+    together, in bytes a second, 0: no limit.
+    """
+
+    entries: Entries
+    priority: Annotated[int, Whole(4)]
+    asked: bool
+    rate: Count
+
+
+@frozen
+class OfferAnswered(Message):
+    """`code` is empty: they are being pulled; `present`: held already; `failed: why`; else a rule's."""
+
+    entries: Entries
+    code: Annotated[str, Text(200)]
+
+
+@frozen
+class SignalTold(Message):
+    """A program said that this happened at `node`: a word of `events.SIGNALS`."""
+
+    kind: Annotated[str, Text(64)]
+    node: Annotated[str, Text(128)]
+    config_key: Annotated[str, Text(128)]
+
+
+@frozen
+class PledgeWanted(Message):
+    """Will you keep these for ten minutes? The sender would let its own copies go.
+
+    `exact`: a later version does not stand for one of these.
+    """
+
+    entries: Entries
+    exact: bool = False
+
+
+@frozen
+class Pledged(Message):
+    """These are kept (`granted`), or are not to be counted on."""
+
+    entries: Entries
+    granted: bool
+
+
+@frozen
+class SyncWanted(Message):
+    """Which whole versions of this kind do you hold? Empty: of every kind. Answered by `SyncDone`."""
+
+    request: Request
+    kind: Annotated[str, Text(32)]
+
+
+@frozen
+class SyncDone(Message):
+    """A part of what the sender holds; `last` ends the list."""
+
+    request: Request
+    last: bool
+    entries: Entries
+
+
+@frozen
+class PlaceWanted(Message):
+    """Where on the disk that we share does your copy of this very version lie? Answered by `Placed`."""
+
+    entry: Entry
+
+
+@frozen
+class Placed(Message):
+    """`place` is relative to the root of the shared disk, wherever that is mounted; empty: not on it."""
+
+    entry: Entry
+    place: Annotated[str, Text(4096)]
+
+
+# --- how members are doing (links only, and only while somebody looks) ----------------------------
+
+# Kind, how many artifacts of it, and how many bytes.
+Amounts = Annotated[tuple[tuple[Annotated[str, Text(32)], Count, Count], ...], Items(64)]
+
+# An artifact on its way: its name, bytes here, bytes in all, bytes a second, and who gives them.
+Arriving = tuple[
+    Annotated[str, Text(512)],
+    Count,
+    Count,
+    Count,
+    Annotated[tuple[Annotated[str, Text(128)], ...], Items(4)],
+]
+
+
+@frozen
+class ReportWanted(Message):
+    """What do you hold and lack, and what moves? Answered by `Report`.
+
+    `others` are keys, joined, of members that the asker has no link with: what those say who
+    are linked with the receiver is passed on.
+    """
+
+    others: Annotated[bytes, Bytes(8 * 64, multiple=8)] = b""
+
+
+@frozen
+class Report(Message):
+    """How the sender is doing.
+
+    `lacked` is what it wants and has not got, in bytes that are still to come. `arriving` names
+    the largest of that which is being pulled. `received` and `sent` are bytes of chunks since
+    it started, at most of the last day. `trouble`: what somebody should do there. `of`: the key of
+    the member that said so, if that is not the sender.
+    """
+
+    held: Amounts
+    lacked: Amounts
+    arriving: Annotated[tuple[Arriving, ...], Items(16)]
+    sending: Count
+    received: Count
+    sent: Count
+    trouble: Annotated[str, Text(500)]
+    of: Annotated[bytes, Bytes(8)] = b""
+
+
+# --- can a member be reached? ---------------------------------------------------------------------
+
+
+@frozen
+class Echo(Message):
+    """A datagram that is sent back as long as it came, with `answer` set; answers are not answered."""
+
+    number: Request
+    answer: bool
+    filler: Annotated[bytes, Bytes(1183)]
+
+
+@frozen
+class KnockWanted(Message):
+    """Please connect to `address`, one of those on my card, show this token, and say what came of it."""
+
+    request: Request
+    address: Annotated[str, Text(300)]
+    token: Annotated[bytes, Bytes(16, 16)]
+
+
+@frozen
+class Knocked(Message):
+    """What came of it: `reason` is empty if who asked was found. `clock`: Unix seconds at the sender."""
+
+    request: Request
+    reason: Annotated[str, Text(200)]
+    clock: Count
+
+
+# --- a third member connects two that do not reach each other -------------------------------------
+
+
+@frozen
+class BridgeWanted(Message):
+    """Please connect me with `peer`; a second connection between us that begins with `token` is for that."""
+
+    peer: Peer
+    token: Annotated[bytes, Bytes(16, 16)]
+
+
+@frozen
+class BridgeOffered(Message):
+    """`peer` wants a link with you; a second connection between us that begins with `token` leads there."""
+
+    peer: Peer
+    token: Annotated[bytes, Bytes(16, 16)]
+
+
+# --- words through a third member -----------------------------------------------------------------
+
+
+@frozen
+class Relayed(Message):
+    """A word about holdings from `sender` to `to`; whoever gets it from `sender` passes it on to `to`, once.
+
+    `body` is packed: `Holding`, `HoldingsDigest`, `HoldingsWanted` or `HoldingsList`. The signature is
+    the sender's, over all of this, the cluster and the recipient's boot; (`boot`, `number`) only rises.
+    """
+
+    sender: Peer
+    to: Peer
+    boot: Count
+    number: Count
+    body: Annotated[bytes, Bytes(80_000)]
+    signature: Annotated[bytes, Bytes(64, 64)]
 
 
 # --- transfer (links only) -----------------------------------------------------------

@@ -16,7 +16,7 @@ ORIGIN = Origin()
 
 
 class Disk:
-    """A store, its index's thread and the board above in one: what was written, what was told."""
+    """A store, its index's thread and the host above in one: what was written, what was told."""
 
     def __init__(self) -> None:
         self.restored = SimpleNamespace(store=b"ours....")

@@ -2,7 +2,7 @@
 
 from ringgossip.config.settings import Forward
 from ringgossip.protocol.core import NEVER
-from ringgossip.protocol.upload.forwarding import Forwarding
+from ringgossip.protocol.upload.budget import Forwarding
 
 
 def test_what_passes_is_bounded_by_the_second_and_by_the_day() -> None:

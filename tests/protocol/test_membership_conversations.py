@@ -606,8 +606,8 @@ def test_a_list_of_members_has_an_end() -> None:
 def test_cards_are_told_on_until_several_members_show_that_they_have_them() -> None:
     names = ("bob", "carol", "dave", "eve", "frank")
     lab = Lab(*names)
-    waiting = len(lab.machine._voice.cards)
-    digest = lab.machine._roster.digest
+    waiting = len(lab.machine._broadcaster.cards)
+    digest = lab.machine._member_table.digest
 
     def shows_our_digest(name: str) -> None:
         card = lab.cards[name]
@@ -615,15 +615,15 @@ def test_cards_are_told_on_until_several_members_show_that_they_have_them() -> N
 
     for _ in range(20):  # it may lie: what it repeats is what we told it
         shows_our_digest("bob")
-    assert len(lab.machine._voice.cards) == waiting > 0
+    assert len(lab.machine._broadcaster.cards) == waiting > 0
     for name in names:
         shows_our_digest(name)
-    assert len(lab.machine._voice.cards) == 0
+    assert len(lab.machine._broadcaster.cards) == 0
 
 
 def test_while_many_come_a_list_by_datagram_is_answered_with_a_few_cards_to_begin_with() -> None:
     def answered(*names: str) -> int:
-        lab, page = Lab("bob", *names), pages(Lab("bob").machine._roster, False, None)[0]
+        lab, page = Lab("bob", *names), pages(Lab("bob").machine._member_table, False, None)[0]
         out = lab.hear(page, lab.cards["bob"], 0.1)
         said = [effect.message for effect in out if isinstance(effect, Send)]
         return sum(len(message.cards) for message in said if isinstance(message, Cards))
@@ -644,8 +644,8 @@ def test_while_many_come_rounds_of_gossip_are_fewer() -> None:
 
 def test_a_card_that_others_tell_us_is_told_less_often_whatever_is_remembered_of_its_bytes() -> None:
     lab = Lab("bob", "carol", "dave")
-    lab.machine._voice._heard_too = 3
-    carol, told = lab.cards["carol"], lab.machine._voice.cards.waiting
+    lab.machine._broadcaster._heard_too = 3
+    carol, told = lab.cards["carol"], lab.machine._broadcaster.cards.waiting
     assert told[carol.key] == 0
     for times, teller in ((3, "bob"), (6, "dave")):
         read_card.cache_clear()  # as where there are more cards than it keeps

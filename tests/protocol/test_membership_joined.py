@@ -7,8 +7,8 @@ from member_network import card_of, pulse_of
 
 from ringgossip.protocol.membership.abilities import JOINED, TOKENS
 from ringgossip.protocol.membership.cards import Card
-from ringgossip.protocol.membership.gossip import PULSE, Voice
-from ringgossip.protocol.membership.member_table import ALIVE, SUSPECT, Roster, standing_of
+from ringgossip.protocol.membership.gossip import PULSE, Broadcaster
+from ringgossip.protocol.membership.member_table import ALIVE, SUSPECT, MemberTable, standing_of
 from ringgossip.protocol.membership.push_pull import compare, pages
 from ringgossip.protocol.membership.routes import Routes
 
@@ -16,11 +16,11 @@ NEW, OLD = card_of("new", abilities=frozenset({TOKENS})), card_of("old")
 SPOT = card_of("spot", abilities=frozenset({TOKENS, JOINED}))
 
 
-def roster_of(me: Card, *others: Card) -> Roster:
-    roster = Roster(me, 100)
+def roster_of(me: Card, *others: Card) -> MemberTable:
+    member_table = MemberTable(me, 100)
     for card in others:
-        roster.put(standing_of(card, 0, ALIVE), 0.0)
-    return roster
+        member_table.put(standing_of(card, 0, ALIVE), 0.0)
+    return member_table
 
 
 def digest_in(message: Any) -> int:
@@ -29,31 +29,37 @@ def digest_in(message: Any) -> int:
 
 
 @pytest.fixture
-def voice() -> Voice:
-    roster = roster_of(NEW, OLD, SPOT)
-    return Voice(roster, roster.table[NEW.key], 4)
+def broadcaster() -> Broadcaster:
+    member_table = roster_of(NEW, OLD, SPOT)
+    return Broadcaster(member_table, member_table.by_key[NEW.key], 4)
 
 
-def test_each_member_compares_digests_of_what_it_hears(voice: Voice) -> None:
+def test_each_member_compares_digests_of_what_it_hears(broadcaster: Broadcaster) -> None:
     for listener, theirs in ((OLD, roster_of(OLD, NEW)), (SPOT, roster_of(SPOT, NEW, OLD))):
         standing = standing_of(listener, 0, ALIVE)
         assert (
-            digest_in(voice.ping(1, standing)) == digest_in(voice.ack(1, standing)) == theirs.digest_with(NEW)
+            digest_in(broadcaster.ping(1, standing))
+            == digest_in(broadcaster.ack(1, standing))
+            == theirs.digest_with(NEW)
         )
-    assert digest_in(voice.ack(1, None)) == roster_of(OLD, NEW).digest, "a stranger may be old"
+    assert digest_in(broadcaster.ack(1, None)) == roster_of(OLD, NEW).digest, "a stranger may be old"
 
 
-def test_news_of_joined_members_goes_only_to_those_who_know_of_such(voice: Voice) -> None:
-    voice.introduce(SPOT, b"certificate")
-    voice.tell(standing_of(SPOT, 0, SUSPECT), b"mia.")
+def test_news_of_joined_members_goes_only_to_those_who_know_of_such(broadcaster: Broadcaster) -> None:
+    broadcaster.introduce(SPOT, b"certificate")
+    broadcaster.tell(standing_of(SPOT, 0, SUSPECT), b"mia.")
     old, spot = standing_of(OLD, 0, ALIVE), standing_of(SPOT, 0, ALIVE)
-    assert (voice.gossip(old), voice.gossip(None), voice.ping(1, old).updates) == (None, None, b"")
-    voice.introduce(NEW, b"")
-    assert voice.gossip(old).cards == (NEW.packed,)  # type: ignore[union-attr]
-    told = voice.gossip(spot)
+    assert (broadcaster.gossip(old), broadcaster.gossip(None), broadcaster.ping(1, old).updates) == (
+        None,
+        None,
+        b"",
+    )
+    broadcaster.introduce(NEW, b"")
+    assert broadcaster.gossip(old).cards == (NEW.packed,)  # type: ignore[union-attr]
+    told = broadcaster.gossip(spot)
     assert told is not None
     assert (set(told.cards), told.certificates) == ({NEW.packed, SPOT.packed}, (b"certificate",))
-    assert told.updates[:8] == voice.ping(1, spot).updates[:8] == SPOT.key
+    assert told.updates[:8] == broadcaster.ping(1, spot).updates[:8] == SPOT.key
 
 
 def test_lists_for_older_members_are_complete_without_joined_ones() -> None:

@@ -78,7 +78,7 @@ def test_fifty_that_join_at_once_say_little_and_nothing_once_all_know() -> None:
     net.run_until(net.agreed, 5.0)
     assert sum(node.datagrams for node in net.nodes) <= 18 * 50
     net.run(net.now + 4.0)
-    assert not any(node.machine._voice.has_news for node in net.nodes)
+    assert not any(node.machine._broadcaster.has_news for node in net.nodes)
 
 
 def test_fifty_that_join_under_loss_all_see_all() -> None:

@@ -1,4 +1,4 @@
-"""The small parts of membership: deadlines, the queue of news, the roster, lists in pages."""
+"""The small parts of membership: deadlines, the queue of news, the member_table, lists in pages."""
 
 import itertools
 from collections import Counter
@@ -13,8 +13,8 @@ from ringgossip.identity import Address
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.membership.cards import MAX_CARD_BYTES
 from ringgossip.protocol.membership.failure_detector import LocalHealth
-from ringgossip.protocol.membership.gossip import BroadcastQueue, Voice
-from ringgossip.protocol.membership.member_table import ALIVE, DEAD, SUSPECT, Roster, standing_of
+from ringgossip.protocol.membership.gossip import Broadcaster, BroadcastQueue
+from ringgossip.protocol.membership.member_table import ALIVE, DEAD, SUSPECT, MemberTable, standing_of
 from ringgossip.protocol.membership.push_pull import DATAGRAM_ROOM, compare, pack_cards, pages
 from ringgossip.protocol.timers import Deadlines
 from ringgossip.wire.codec import encode
@@ -22,11 +22,11 @@ from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT
 from ringgossip.wire.seal import MAX_PLAINTEXT_BYTES
 
 
-def roster_of(size: int) -> Roster:
-    roster = Roster(card_of("me"), 5000)
+def roster_of(size: int) -> MemberTable:
+    member_table = MemberTable(card_of("me"), 5000)
     for number in range(size):
-        roster.put(standing_of(card_of(f"peer-{number}"), 0, ALIVE), 0.0)
-    return roster
+        member_table.put(standing_of(card_of(f"peer-{number}"), 0, ALIVE), 0.0)
+    return member_table
 
 
 def test_a_deadline_that_was_moved_or_cancelled_is_not_due_at_its_old_time() -> None:
@@ -95,15 +95,15 @@ def test_news_fits_into_the_room_it_gets(items: list[tuple[int, int]], room: int
 
 
 def test_everybody_is_probed_once_a_round_and_newcomers_in_between() -> None:
-    rng, roster = Random(1), roster_of(20)
+    rng, member_table = Random(1), roster_of(20)
     for _ in range(3):
-        drawn = [roster.next_target(rng) for _ in range(20)]
-        assert sorted(map(bytes, drawn)) == sorted(roster.others())  # type: ignore[arg-type]
-    before = set(roster.others())
-    [roster.next_target(rng) for _ in range(5)]
+        drawn = [member_table.next_target(rng) for _ in range(20)]
+        assert sorted(map(bytes, drawn)) == sorted(member_table.others())  # type: ignore[arg-type]
+    before = set(member_table.others())
+    [member_table.next_target(rng) for _ in range(5)]
     for number in range(30):
-        roster.put(standing_of(card_of(f"new-{number}"), 0, ALIVE), 1.0)
-    rest = [roster.next_target(rng) for _ in range(45)]
+        member_table.put(standing_of(card_of(f"new-{number}"), 0, ALIVE), 1.0)
+    rest = [member_table.next_target(rng) for _ in range(45)]
     assert len(set(rest)) == 45
     new = [place for place, key in enumerate(rest) if key not in before]
     assert min(new) < 10 and max(new) > 35
@@ -111,45 +111,45 @@ def test_everybody_is_probed_once_a_round_and_newcomers_in_between() -> None:
 
 def test_a_roster_that_was_filled_is_one_that_met_everybody() -> None:
     cards = tuple(card_of(name) for name in ("me", "ann", "bob"))
-    filled, met = Roster(cards[0], 5000), Roster(cards[0], 5000)
+    filled, met = MemberTable(cards[0], 5000), MemberTable(cards[0], 5000)
     filled.fill(cards)
     for card in cards:
         met.put(standing_of(card, 0, ALIVE), 0.0)
-    assert (filled.table, filled.names, filled.digest, filled.live) == (
-        met.table, met.names, met.digest, met.live,
+    assert (filled.by_key, filled.names, filled.digest, filled.live) == (
+        met.by_key, met.names, met.digest, met.live,
     )  # fmt: skip
     assert sorted(filled.others()) == sorted(met.others())
 
 
 @given(st.lists(st.tuples(st.integers(0, 9), st.sampled_from([ALIVE, SUSPECT, DEAD])), max_size=40))
 def test_ring_digest_and_count_follow_the_table(changes: list[tuple[int, int]]) -> None:
-    rng, roster = Random(1), Roster(card_of("me"), 5000)
+    rng, member_table = Random(1), MemberTable(card_of("me"), 5000)
     for at, (number, state) in enumerate(changes):
-        roster.put(standing_of(card_of(f"peer-{number}"), at, state), float(at))
-        roster.next_target(rng)
-        live = [key for key, standing in roster.table.items() if standing.state < DEAD]
-        assert sorted(roster.others()) == sorted(set(live) - {roster.me})
-        assert roster.live == len(live)
+        member_table.put(standing_of(card_of(f"peer-{number}"), at, state), float(at))
+        member_table.next_target(rng)
+        live = [key for key, standing in member_table.by_key.items() if standing.state < DEAD]
+        assert sorted(member_table.others()) == sorted(set(live) - {member_table.me})
+        assert member_table.live == len(live)
         digest = 0
         for key in live:
-            digest ^= roster.table[key].card.mark
-        assert roster.digest == digest
-        assert set(roster.fallen) == set(roster.table) - set(live)
+            digest ^= member_table.by_key[key].card.mark
+        assert member_table.digest == digest
+        assert set(member_table.fallen) == set(member_table.by_key) - set(live)
 
 
 @pytest.mark.parametrize("size", [0, 2, 3, 4, 5, 30])
 def test_a_sample_has_different_members_without_ourselves(size: int) -> None:
-    rng, roster = Random(2), roster_of(size)
+    rng, member_table = Random(2), roster_of(size)
     for _ in range(50):
         but = card_of("peer-1").key
-        found = roster.sample(rng, 3, but=but)
+        found = member_table.sample(rng, 3, but=but)
         assert len(found) == len(set(found)) == min(3, size - (size > 1))
-        assert roster.me not in found and but not in found
+        assert member_table.me not in found and but not in found
 
 
 def test_pages_cover_every_key_once_and_fit_into_datagrams() -> None:
-    roster = roster_of(130)
-    parts = pages(roster, False, None)
+    member_table = roster_of(130)
+    parts = pages(member_table, False, None)
     assert len(parts) == 3
     assert all(len(encode(page)) <= MAX_DATAGRAM_PLAINTEXT for page in parts)
     assert parts[0].low == bytes(8) and parts[-1].high == b"\xff" * 8
@@ -197,9 +197,9 @@ def test_news_of_a_card_that_fills_more_than_a_datagram_should_hold_is_told_too(
     hosts = [f"{number}.{'w' * 20}.{'x' * 60}.{'y' * 60}.{'z' * 60}" for number in range(5)]
     card = card_of("gpu", addresses=tuple(Address(host, 7946) for host in hosts))
     assert MAX_DATAGRAM_PLAINTEXT < len(card.packed) <= MAX_CARD_BYTES
-    voice = Voice(roster_of(3), standing_of(card_of("me"), 0, ALIVE), factor=3)
-    voice.introduce(card, b"c" * 250)
-    told = voice.gossip()
+    broadcaster = Broadcaster(roster_of(3), standing_of(card_of("me"), 0, ALIVE), factor=3)
+    broadcaster.introduce(card, b"c" * 250)
+    told = broadcaster.gossip()
     assert told is not None and told.cards == (card.packed,)
     assert len(encode(told)) <= MAX_PLAINTEXT_BYTES
 

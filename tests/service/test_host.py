@@ -19,7 +19,7 @@ from ringgossip.config.settings import Bandwidth
 from ringgossip.errors import OperationFailed, PeerGone, StoreError
 from ringgossip.identity import Address
 from ringgossip.net.ports import open_ports
-from ringgossip.service.cluster_page import policy
+from ringgossip.service.pages import policy
 
 pytestmark = pytest.mark.trio
 

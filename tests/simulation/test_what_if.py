@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from ringgossip.cli.simulate_text import run_text
+from ringgossip.cli.simulate_one import run_text
 from ringgossip.errors import ConfigError
 from ringgossip.simulation.plans import as_data
 from ringgossip.simulation.running import run_story

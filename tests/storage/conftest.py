@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from ringgossip.storage.snapshot_helper import SnapshotHelper
+from ringgossip.storage.snapshots.helper import SnapshotHelper
 
 
 @pytest.fixture(scope="module")

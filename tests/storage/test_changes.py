@@ -16,7 +16,7 @@ from stores import flip, publish, read_all, record_of
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.storage.disk import ChunkChanged, ChunkMissing
-from ringgossip.storage.snapshots import thin_superseded
+from ringgossip.storage.snapshots.keeping import thin_superseded
 from ringgossip.storage.store import Store
 
 KILLS = 8

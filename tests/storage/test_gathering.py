@@ -11,11 +11,11 @@ import pytest
 
 from ringgossip.content.chunking import hash_stream
 from ringgossip.content.manifest import changed_chunks
-from ringgossip.storage import snapshot_source
 from ringgossip.storage.disk import copy_range
-from ringgossip.storage.snapshot_changes import Gathering
-from ringgossip.storage.snapshot_helper import SnapshotHelper, SnapshotTaken
-from ringgossip.storage.snapshot_source import copy_database
+from ringgossip.storage.snapshots import source as snapshot_source
+from ringgossip.storage.snapshots.changes import Gathering
+from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
+from ringgossip.storage.snapshots.source import copy_database
 
 CHUNK = 65536
 ROWS = 3000

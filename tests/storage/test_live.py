@@ -11,7 +11,7 @@ from games import large_games
 from stores import fill, publish, read_all, record_of
 
 from ringgossip.storage.publishing import Publishing
-from ringgossip.storage.snapshots import thin_superseded
+from ringgossip.storage.snapshots.keeping import thin_superseded
 from ringgossip.storage.store import Store
 
 

@@ -13,7 +13,7 @@ from stores import MIB, content, fill, flip, manifest_of, publish, read_all, rec
 
 from ringgossip.storage import tables
 from ringgossip.storage.disk import Signature
-from ringgossip.storage.snapshot_helper import SnapshotHelper
+from ringgossip.storage.snapshots.helper import SnapshotHelper
 from ringgossip.storage.store import ChunkChanged, Store
 
 

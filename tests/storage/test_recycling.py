@@ -11,7 +11,7 @@ from stores import flip, publish, read_all
 
 from ringgossip.errors import ArtifactRefused
 from ringgossip.storage.disk import ChunkChanged, is_known_who_reads
-from ringgossip.storage.snapshot_helper import SnapshotHelper
+from ringgossip.storage.snapshots.helper import SnapshotHelper
 from ringgossip.storage.space import Space
 from ringgossip.storage.store import Store
 

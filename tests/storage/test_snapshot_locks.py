@@ -17,7 +17,7 @@ import pytest
 from games import add_games, count_committed, create_games_db
 
 from ringgossip.content.kinds.games import verify_game_count
-from ringgossip.storage.snapshot_helper import SnapshotHelper
+from ringgossip.storage.snapshots.helper import SnapshotHelper
 
 CHUNK = 65536
 PROJECT = Path(__file__).parents[3]
@@ -152,7 +152,7 @@ def test_the_helper_ends_when_its_peer_is_killed_even_amid_a_copy(tmp_path: Path
     program = """
         import sys
         from pathlib import Path
-        from ringgossip.storage.snapshot_helper import SnapshotHelper
+        from ringgossip.storage.snapshots.helper import SnapshotHelper
         helper, source = SnapshotHelper(), Path(sys.argv[1])
         helper.fingerprint(source)
         print(helper.pid, flush=True)

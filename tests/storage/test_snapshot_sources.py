@@ -18,8 +18,8 @@ from games import add_games, create_games_db, stop
 
 from ringgossip.content.kinds.games import check_arrival, check_sqlite_integrity
 from ringgossip.errors import ArtifactRefused, SnapshotPostponed, StoreError
-from ringgossip.storage.snapshot_helper import SnapshotHelper, SnapshotTaken
-from ringgossip.storage.snapshot_source import page_checksum
+from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
+from ringgossip.storage.snapshots.source import page_checksum
 
 CHUNK = 65536
 PROJECT = Path(__file__).parents[3]

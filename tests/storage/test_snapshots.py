@@ -19,9 +19,9 @@ import ringgossip
 from ringgossip.content.chunking import hash_stream
 from ringgossip.content.kinds.games import check_arrival, check_sqlite_integrity, verify_game_count
 from ringgossip.errors import PeerGone, StoreError
-from ringgossip.storage import snapshot_source
 from ringgossip.storage.disk import copy_range
-from ringgossip.storage.snapshot_helper import SnapshotHelper, SnapshotPacer, SnapshotTaken
+from ringgossip.storage.snapshots import source as snapshot_source
+from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotPacer, SnapshotTaken
 
 CHUNK = 65536
 
@@ -203,7 +203,7 @@ def test_a_helper_that_dies_is_started_again(tmp_path: Path) -> None:
 
 def test_a_helper_whose_peer_was_killed_in_the_middle_of_work_ends_without_a_word() -> None:
     helper = subprocess.Popen(
-        [sys.executable, "-m", "ringgossip.storage.snapshot_process"],
+        [sys.executable, "-m", "ringgossip.storage.snapshots.process"],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
@@ -267,7 +267,7 @@ def test_a_source_that_does_not_answer_any_more_is_given_up_in_the_middle_of_a_c
     hanging.write_text(
         f"""#!{sys.executable}
 import time
-from ringgossip.storage import snapshot_process
+from ringgossip.storage.snapshots import process as snapshot_process
 snapshot_process.SYNC_SECONDS = 1e-4
 snapshot_process.copy_database = lambda *_: time.sleep(5)
 snapshot_process.main()

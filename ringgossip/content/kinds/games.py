@@ -9,7 +9,7 @@ Trap: closing any descriptor of a file drops the POSIX locks its process holds o
 it. SQLite itself knows, so a database that this process has open is only opened
 through SQLite here. Where a program brings a second SQLite library of its own,
 call the checks in another process, as peers do for every live database
-(`storage/snapshot_process.py`).
+(`storage/snapshots/process.py`).
 """
 
 import os

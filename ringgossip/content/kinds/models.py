@@ -5,10 +5,10 @@ such as the `.pth` and `.pt` of old torch versions, are accepted unchecked, and
 that is said. Nothing is ever unpickled.
 """
 
+import re
 from pathlib import Path
 from typing import BinaryIO
 
-from ringgossip.content.kinds.safetensors import check_size, looks_like_safetensors
 from ringgossip.content.kinds.sources import Inspection, open_steady
 from ringgossip.content.kinds.zips import check_members, read_directory
 from ringgossip.errors import ArtifactRefused
@@ -64,3 +64,32 @@ def _check_zip(file: BinaryIO, size: int, name: str) -> tuple[str, ...]:
     if not any(member.name.endswith("data.pkl") for member in members):
         warnings = (*warnings, f"{name} is a whole zip, but not laid out as torch.save does")
     return warnings
+
+
+# --- safetensors ----------------------------------------------------------------------------------
+#
+# A file is 8 bytes with the header's length, the header in JSON, and the tensors.
+# There are no checksums. Source: the format's description in its README.
+
+MAX_HEADER_BYTES = 100_000_000  # the format's own limit
+
+# Inside a string, such as a value of `__metadata__`, the quotes would be escaped.
+# Parsing the JSON would take many times the memory.
+_END_OF_TENSOR = re.compile(rb'"data_offsets"\s*:\s*\[\s*[0-9]{1,20}\s*,\s*([0-9]{1,20})\s*\]')
+
+
+def looks_like_safetensors(head: bytes) -> bool:
+    """Tell whether a file that begins with these 9 bytes or more is in this format."""
+    return int.from_bytes(head[:8], "little") <= MAX_HEADER_BYTES and head[8:9] == b"{"
+
+
+def check_size(file: BinaryIO, size: int) -> None:
+    """Raise `ArtifactRefused` unless `size`, in bytes, is what the header of `file` needs."""
+    file.seek(0)
+    length = int.from_bytes(file.read(8), "little")
+    header = file.read(length)
+    if len(header) < length:
+        raise ArtifactRefused("its header is cut short")
+    needed = 8 + length + max((int(end[1]) for end in _END_OF_TENSOR.finditer(header)), default=0)
+    if size != needed:
+        raise ArtifactRefused(f"it has {size} bytes, its header needs {needed}")

@@ -1,10 +1,11 @@
 """The plain way: a TCP connection to an address of the peer."""
 
 import socket
+from collections.abc import Callable
 
 import trio
 
-from ringgossip.identity import Address
+from ringgossip.identity import Address, PeerId
 from ringgossip.net.resolver import Finder
 from ringgossip.net.routes.route import LONGEST_PAUSE
 from ringgossip.net.sockets import connect
@@ -42,3 +43,44 @@ class DirectRoute:
     async def open_beside(self, dial: Dial, first: socket.socket) -> socket.socket:
         """Connect to the very address that answered: a name may have several."""
         return await connect(Address(*first.getpeername()[:2]))
+
+
+# --- to the HTTPS port, where firewalls let nothing else through ----------------------------------
+#
+# Links are accepted there as at the peer port, with the same handshake, so it costs no more.
+
+
+class HttpsRoute:
+    """Connects to where a peer says that it is, at another port."""
+
+    name = "https"
+    rests = False
+    longest_pause = LONGEST_PAUSE
+
+    def __init__(self, direct: DirectRoute, port_of: Callable[[PeerId], int | None]) -> None:
+        """`port_of`: the number of a member's HTTPS port, if it has one."""
+        self._direct = direct
+        self._port_of = port_of
+
+    def _address(self, dial: Dial) -> Address | None:
+        port = None if dial.peer is None else self._port_of(dial.peer)
+        return None if port is None else Address(dial.address.host, port)
+
+    def rank(self, dial: Dial) -> int | None:
+        """Follow the direct way."""
+        return None if self._address(dial) is None else 12
+
+    def place(self, dial: Dial) -> Address | None:
+        """Each address works or fails by itself."""
+        return self._address(dial)
+
+    async def open(self, dial: Dial) -> socket.socket:
+        """Connect as the direct way does."""
+        address = self._address(dial)
+        if address is None:
+            raise OSError("it has no HTTPS port any more")
+        return await self._direct.open(Dial(address, dial.peer))
+
+    async def open_beside(self, dial: Dial, first: socket.socket) -> socket.socket:
+        """Connect to the very address that answered."""
+        return await self._direct.open_beside(dial, first)

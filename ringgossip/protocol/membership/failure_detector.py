@@ -17,8 +17,8 @@ from math import log, log10
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.core import DATAGRAM, LINK, NEVER, Draw, LinkId, NeedLink, Out, Send
 from ringgossip.protocol.lag import Lag
-from ringgossip.protocol.membership.gossip import Voice
-from ringgossip.protocol.membership.member_table import Roster, Standing, draw_below
+from ringgossip.protocol.membership.gossip import Broadcaster
+from ringgossip.protocol.membership.member_table import MemberTable, Standing, draw_below
 from ringgossip.protocol.membership.routes import Routes
 from ringgossip.protocol.settings import MembershipSettings
 from ringgossip.protocol.timers import Deadlines
@@ -121,24 +121,36 @@ class Prober:
     """Asks, and asks for others."""
 
     __slots__ = (
-        "_deadlines", "_health", "_number", "_period_ends", "_probe", "_relays", "_rng", "_roster",
-        "_routes", "_settings", "_started", "_urgent", "_voice", "due",
+        "_broadcaster",
+        "_deadlines",
+        "_health",
+        "_member_table",
+        "_number",
+        "_period_ends",
+        "_probe",
+        "_relays",
+        "_rng",
+        "_routes",
+        "_settings",
+        "_started",
+        "_urgent",
+        "due",
     )  # fmt: skip
 
     def __init__(
         self,
         settings: MembershipSettings,
-        roster: Roster,
+        member_table: MemberTable,
         routes: Routes,
-        voice: Voice,
+        broadcaster: Broadcaster,
         health: LocalHealth,
         deadlines: Deadlines,
         rng: Draw,
     ) -> None:
         self._settings = settings
-        self._roster = roster
+        self._member_table = member_table
         self._routes = routes
-        self._voice = voice
+        self._broadcaster = broadcaster
         self._health = health
         self._deadlines = deadlines
         self._rng = rng
@@ -205,15 +217,15 @@ class Prober:
         slower = 1 + max(health.score, health.lag.slack / settings.probe_timeout)
         self._started = now
         self._period_ends = now + settings.probe_interval * slower
-        key = (self._pop_urgent() if self._urgent else None) or self._roster.next_target(self._rng)
+        key = (self._pop_urgent() if self._urgent else None) or self._member_table.next_target(self._rng)
         if key is None:
             self.due = self._period_ends
             return []
-        standing = self._roster.table[key]
+        standing = self._member_table.by_key[key]
         number = self.next_number()
         self.due = now + settings.probe_timeout * slower
         probe = self._probe = _Probe(key, standing.card.boot, number, self.due)
-        sends: Out = [*self._routes.probe(standing, self._voice.ping(number, standing))]
+        sends: Out = [*self._routes.probe(standing, self._broadcaster.ping(number, standing))]
         if not sends or self._routes.is_indirect(key):
             # Others at once, and once more at the timeout: half a period is still left then.
             probe.direct = False
@@ -224,17 +236,17 @@ class Prober:
     def _pop_urgent(self) -> bytes | None:
         while self._urgent:
             key = self._urgent.pop(0)
-            if self._roster.is_target(key):
+            if self._member_table.is_target(key):
                 return key
         return None
 
     def _ask_others(self, probe: _Probe, now: float) -> Out:
         """The direct way was silent: try the link, other addresses, and other members."""
         probe.timeout_at = NEVER
-        standing = self._roster.table.get(probe.key)
+        standing = self._member_table.by_key.get(probe.key)
         if standing is None:
             return []
-        ping = self._voice.ping(probe.number, standing)
+        ping = self._broadcaster.ping(probe.number, standing)
         out: Out = []
         if probe.key in self._routes.linked:
             out.append(Send(standing.card.peer, ping, LINK))
@@ -244,39 +256,39 @@ class Prober:
         request = PingRequest(probe.number, probe.key)
         for place, key in enumerate(self._helpers(probe.key)):
             # The first by its link: a member behind NAT gets a datagram only if it sent us one lately.
-            sends = self._routes.ask(self._roster.table[key], request, place == 0, now)
+            sends = self._routes.ask(self._member_table.by_key[key], request, place == 0, now)
             probe.asked += bool(sends)
             out += sends
         return out
 
     def _helpers(self, target: bytes) -> list[bytes]:
         """Who may reach both it and us: who vouched or told of it, those with links to us, anybody."""
-        roster, routes, count = self._roster, self._routes, self._settings.indirect_probes
+        member_table, routes, count = self._member_table, self._routes, self._settings.indirect_probes
         last = routes.voucher(target)
-        chosen = [last] if last is not None and roster.is_target(last) else []
-        near = [key for key in routes.linked if key not in (target, last) and roster.is_target(key)]
+        chosen = [last] if last is not None and member_table.is_target(last) else []
+        near = [key for key in routes.linked if key not in (target, last) and member_table.is_target(key)]
         while near and len(chosen) < count:
             chosen.append(near.pop(draw_below(self._rng, len(near))))
         if len(chosen) < count:
-            drawn = roster.sample(self._rng, count, but=target)
+            drawn = member_table.sample(self._rng, count, but=target)
             chosen += [key for key in drawn if key not in chosen][: count - len(chosen)]
         return chosen[:count]
 
     def link_opened(self, key: bytes) -> Out:
         """A link to a member opened: if it is being probed, ask there too."""
         probe = self._probe
-        standing = self._roster.table.get(key)
+        standing = self._member_table.by_key.get(key)
         if probe is None or probe.key != key or probe.timeout_at < NEVER or standing is None:
             return []
-        return [Send(standing.card.peer, self._voice.ping(probe.number, standing), LINK)]
+        return [Send(standing.card.peer, self._broadcaster.ping(probe.number, standing), LINK)]
 
     def _give_up(self, probe: _Probe) -> Standing | None:
-        standing = self._roster.table.get(probe.key)
+        standing = self._member_table.by_key.get(probe.key)
         if standing is not None and standing.card.boot != probe.boot:
             return None  # It has restarted: the life that we asked could not answer.
         if probe.direct:
             self._health.note(max(0, probe.asked - probe.nacks) if probe.asked else 1)
-        if standing is None or not self._roster.is_target(probe.key):
+        if standing is None or not self._member_table.is_target(probe.key):
             return None
         self._routes.missed(standing)
         return standing
@@ -312,14 +324,14 @@ class Prober:
 
     def help(self, request: PingRequest, asker: PeerId, source: Address | LinkId, now: float) -> Out:
         """Probe a member for somebody else."""
-        standing = self._roster.table.get(request.target)
-        muted = request.target in self._roster.muted
+        standing = self._member_table.by_key.get(request.target)
+        muted = request.target in self._member_table.muted
         if standing is None or muted or len(self._relays) >= _MAX_RELAYS:
             return [_reply(asker, source, Nack(request.number))]
         number = self.next_number()
         self._relays[number] = (asker, source, request.number, request.target)
         self._deadlines.set(("nack", number), now + self._settings.probe_timeout * self._settings.nack_after)
-        ping = self._voice.ping(number, standing)
+        ping = self._broadcaster.ping(number, standing)
         out: Out = [*self._routes.send(standing, ping)]
         if request.target in self._routes.linked:
             out.append(Send(standing.card.peer, ping, LINK))

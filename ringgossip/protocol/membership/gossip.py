@@ -16,7 +16,14 @@ from typing import Generic, TypeVar
 
 from ringgossip.protocol.core import NEVER, Choose, Draw, Out
 from ringgossip.protocol.membership.cards import Card
-from ringgossip.protocol.membership.member_table import ALIVE, DEAD, SUSPECT, UPDATE_BYTES, Roster, Standing
+from ringgossip.protocol.membership.member_table import (
+    ALIVE,
+    DEAD,
+    SUSPECT,
+    UPDATE_BYTES,
+    MemberTable,
+    Standing,
+)
 from ringgossip.protocol.membership.routes import Routes
 from ringgossip.protocol.settings import GossipSettings
 from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT, Ack, Gossip, Ping
@@ -104,16 +111,28 @@ class BroadcastQueue(Generic[Item]):
         return [entry[1] for _, _, entry in taken]
 
 
-class Voice:
-    """The one who speaks."""
+class Broadcaster:
+    """Keeps the broadcast queues, and packs their news into probes and answers."""
 
     __slots__ = (
-        "_factor", "_heard_too", "_joined_cards", "_joined_updates", "_limit_of", "_old_pulse", "_pulse",
-        "_roster", "_updates", "buddy", "cards", "me", "root", "tag",
+        "_factor",
+        "_heard_too",
+        "_joined_cards",
+        "_joined_updates",
+        "_limit_of",
+        "_member_table",
+        "_old_pulse",
+        "_pulse",
+        "_updates",
+        "buddy",
+        "cards",
+        "me",
+        "root",
+        "tag",
     )  # fmt: skip
 
     def __init__(
-        self, roster: Roster, me: Standing, factor: int, buddy: bool = True, heard_too: int = 0
+        self, member_table: MemberTable, me: Standing, factor: int, buddy: bool = True, heard_too: int = 0
     ) -> None:
         """`factor` times the logarithm of the number of members is how often news is told.
 
@@ -125,7 +144,7 @@ class Voice:
         self.me = me
         self.root: Callable[[], bytes] = lambda: NO_ROOT  # of the catalog
         self.tag = me.card.key[:4]
-        self._roster = roster
+        self._member_table = member_table
         self._factor = factor
         self._heard_too = heard_too
         self._updates: BroadcastQueue[bytes] = BroadcastQueue()
@@ -145,7 +164,7 @@ class Voice:
         """What we say of ourselves all the time."""
         pulse = self._pulse
         if pulse is None:
-            pulse = self._pulse = self._pack_pulse(self._roster.digest)
+            pulse = self._pulse = self._pack_pulse(self._member_table.digest)
         return pulse
 
     def _pulse_for(self, to: Card | None) -> bytes:
@@ -153,7 +172,7 @@ class Voice:
         if to is not None and to.hears_of_joined:
             return self._pulse or self.pulse
         if self._old_pulse is None:
-            self._old_pulse = self._pack_pulse(self._roster.digest_with(None))
+            self._old_pulse = self._pack_pulse(self._member_table.digest_with(None))
         return self._old_pulse
 
     def _pack_pulse(self, digest: int) -> bytes:
@@ -215,7 +234,7 @@ class Voice:
     @property
     def _limit(self) -> int:
         """How often news is told; source: SWIM section 4.1, memberlist's RetransmitMult."""
-        members = self._roster.live
+        members = self._member_table.live
         if self._limit_of[0] != members:
             self._limit_of = (members, self._factor * ceil(log10(members + 1)))
         return self._limit_of[1]
@@ -280,16 +299,30 @@ class Gossiper:
     """Holds rounds while there is news."""
 
     __slots__ = (
-        "_last", "_rng", "_roster", "_rounds", "_routes", "_settings", "_started", "_voice", "choose", "due",
+        "_broadcaster",
+        "_last",
+        "_member_table",
+        "_rng",
+        "_rounds",
+        "_routes",
+        "_settings",
+        "_started",
+        "choose",
+        "due",
     )  # fmt: skip
 
     def __init__(
-        self, settings: GossipSettings, roster: Roster, routes: Routes, voice: Voice, rng: Draw
+        self,
+        settings: GossipSettings,
+        member_table: MemberTable,
+        routes: Routes,
+        broadcaster: Broadcaster,
+        rng: Draw,
     ) -> None:
         self._settings = settings
-        self._roster = roster
+        self._member_table = member_table
         self._routes = routes
-        self._voice = voice
+        self._broadcaster = broadcaster
         self._rng = rng
         self.choose: Choose | None = None
         self._started = 0.0
@@ -322,19 +355,19 @@ class Gossiper:
         self._last = now
         self._rounds += 1
         out: Out = []
-        roster = self._roster
+        member_table = self._member_table
         if self.choose is None:
-            chosen = roster.sample(self._rng, settings.fanout)
+            chosen = member_table.sample(self._rng, settings.fanout)
         else:
-            known = {name: key for name, key in roster.names.items() if key != roster.me}
-            others = [name for name, key in known.items() if roster.table[key].state < DEAD]
+            known = {name: key for name, key in member_table.names.items() if key != member_table.me}
+            others = [name for name, key in known.items() if member_table.by_key[key].state < DEAD]
             chosen = [known[name] for name in self.choose(others, settings.fanout)]
         for key in chosen:
-            standing = self._roster.table[key]
-            message = self._voice.gossip(standing)
+            standing = self._member_table.by_key[key]
+            message = self._broadcaster.gossip(standing)
             if message is not None:
                 out += self._routes.send(standing, message)
-        if not self._voice.has_news:
+        if not self._broadcaster.has_news:
             self.due = NEVER
         elif not settings.forward:
             self.due = now + settings.interval
@@ -345,7 +378,7 @@ class Gossiper:
         return out
 
     def _crowded(self) -> bool:
-        return self._settings.forward and self._voice.untold >= _CROWD
+        return self._settings.forward and self._broadcaster.untold >= _CROWD
 
     def _pause(self) -> float:
         return self._settings.interval * (_CROWD_PAUSE if self._crowded() else 1.0)

@@ -9,8 +9,8 @@ accused, and if it lives it refutes that.
 from ringgossip.identity import Address
 from ringgossip.protocol.core import DATAGRAM, NEVER, Dial, Draw, NeedLink, Out, Send
 from ringgossip.protocol.membership.failure_detector import Prober
-from ringgossip.protocol.membership.gossip import Voice
-from ringgossip.protocol.membership.member_table import DEAD, Roster
+from ringgossip.protocol.membership.gossip import Broadcaster
+from ringgossip.protocol.membership.member_table import DEAD, MemberTable
 from ringgossip.protocol.membership.routes import Routes
 from ringgossip.protocol.settings import MembershipSettings
 from ringgossip.protocol.timers import Deadlines
@@ -93,22 +93,31 @@ class Seeds:
 class Reconnecting:
     """Goes round among the dead, the youngest first."""
 
-    __slots__ = ("_dead", "_deadlines", "_prober", "_rng", "_roster", "_routes", "_settings", "_voice")
+    __slots__ = (
+        "_broadcaster",
+        "_dead",
+        "_deadlines",
+        "_member_table",
+        "_prober",
+        "_rng",
+        "_routes",
+        "_settings",
+    )
 
     def __init__(
         self,
         settings: MembershipSettings,
-        roster: Roster,
+        member_table: MemberTable,
         routes: Routes,
-        voice: Voice,
+        broadcaster: Broadcaster,
         prober: Prober,
         deadlines: Deadlines,
         rng: Draw,
     ) -> None:
         self._settings = settings
-        self._roster = roster
+        self._member_table = member_table
         self._routes = routes
-        self._voice = voice
+        self._broadcaster = broadcaster
         self._prober = prober
         self._deadlines = deadlines
         self._rng = rng
@@ -129,15 +138,15 @@ class Reconnecting:
         """Ask the next one."""
         for _ in range(len(self._dead)):
             key = self._dead.pop(0)
-            standing = self._roster.table.get(key)
+            standing = self._member_table.by_key.get(key)
             if standing is None or standing.state != DEAD:
                 continue
             self._dead.append(key)
-            recent = now - self._roster.fallen[key] < self._settings.revisit_recent
+            recent = now - self._member_table.fallen[key] < self._settings.revisit_recent
             self._within(
                 self._settings.revisit_interval if recent else self._settings.revisit_late_interval, now
             )
-            ping = self._voice.ping(self._prober.next_number(), standing)
+            ping = self._broadcaster.ping(self._prober.next_number(), standing)
             addresses = self._routes.datagram_addresses(standing)
             out: Out = [Send(address, ping, DATAGRAM) for address in addresses[:2]]
             if not addresses or self._rng.random() < _LINK_SHARE:

@@ -18,13 +18,13 @@ from ringgossip.identity import Address
 from ringgossip.protocol.core import DATAGRAM, Notary, Out, Send, Stop, Tell
 from ringgossip.protocol.membership.cards import MAX_BOOT, Card, MemberFacts, fault_of, make_card
 from ringgossip.protocol.membership.failure_detector import LocalHealth
-from ringgossip.protocol.membership.gossip import Voice
+from ringgossip.protocol.membership.gossip import Broadcaster
 from ringgossip.protocol.membership.member_table import (
     ALIVE,
     LEFT,
     MAX_INCARNATION,
     NOBODY,
-    Roster,
+    MemberTable,
     Standing,
     standing_of,
 )
@@ -38,24 +38,32 @@ class LocalNode:
     """Our own standing."""
 
     __slots__ = (
-        "_cluster", "_deadlines", "_health", "_next_number", "_notary", "_outbid", "_rival", "_roster",
-        "_voice", "dirty",
+        "_broadcaster",
+        "_cluster",
+        "_deadlines",
+        "_health",
+        "_member_table",
+        "_next_number",
+        "_notary",
+        "_outbid",
+        "_rival",
+        "dirty",
     )  # fmt: skip
 
     def __init__(
         self,
         cluster: str,
         notary: Notary,
-        roster: Roster,
-        voice: Voice,
+        member_table: MemberTable,
+        broadcaster: Broadcaster,
         health: LocalHealth,
         deadlines: Deadlines,
         next_number: Callable[[], int],
     ) -> None:
         self._cluster = cluster
         self._notary = notary
-        self._roster = roster
-        self._voice = voice
+        self._member_table = member_table
+        self._broadcaster = broadcaster
         self._health = health
         self._deadlines = deadlines
         self._next_number = next_number
@@ -66,17 +74,17 @@ class LocalNode:
     @property
     def standing(self) -> Standing:
         """What we say of ourselves."""
-        return self._voice.me
+        return self._broadcaster.me
 
     @property
     def card(self) -> Card:
         """Our present card."""
-        return self._voice.me.card
+        return self._broadcaster.me.card
 
     def _become(self, standing: Standing, now: float) -> None:
-        self._roster.put(standing, now)
-        self._voice.me = standing
-        self._voice.changed()
+        self._member_table.put(standing, now)
+        self._broadcaster.me = standing
+        self._broadcaster.changed()
         self.dirty = True
 
     def change_facts(self, facts: MemberFacts, now: float) -> None:
@@ -88,12 +96,12 @@ class LocalNode:
         old = self.card
         card = make_card(self._notary, self._cluster, facts, boot, old.nonce, old.version + 1)
         self._become(standing_of(card, incarnation, ALIVE), now)
-        self._voice.introduce(card, b"")
+        self._broadcaster.introduce(card, b"")
 
     def leave(self, now: float) -> None:
         """Say goodbye."""
         self._become(standing_of(self.card, self.standing.incarnation, LEFT), now)
-        self._voice.tell(self.standing, NOBODY)
+        self._broadcaster.tell(self.standing, NOBODY)
 
     def hear(self, boot: int, incarnation: int, state: int, now: float) -> bool:
         """Refute what is said of us if it is not so; return whether we did."""
@@ -106,7 +114,7 @@ class LocalNode:
             self._new_card(me.card.facts, boot + 1, 0, now)
         else:
             self._become(standing_of(me.card, incarnation + 1, ALIVE), now)
-            self._voice.tell(self.standing, NOBODY)
+            self._broadcaster.tell(self.standing, NOBODY)
         self._health.note(1)
         return True
 
@@ -127,7 +135,7 @@ class LocalNode:
             self._deadlines.set(("challenge", 0), now + _CHALLENGE_SECONDS)
         if self._rival is None or card.age > self._rival.age:
             self._rival = card
-        ping = Ping(self._next_number(), card.key, self._voice.pulse, b"")
+        ping = Ping(self._next_number(), card.key, self._broadcaster.pulse, b"")
         return [Send(address, ping, DATAGRAM) for address in card.facts.addresses[:3]]
 
     def answered(self, boot: int, source: Address) -> Out:

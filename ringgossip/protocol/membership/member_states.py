@@ -41,14 +41,14 @@ from ringgossip.protocol.core import (
 from ringgossip.protocol.guests import TOO_MANY
 from ringgossip.protocol.membership.cards import Card, fault_of
 from ringgossip.protocol.membership.failure_detector import Suspicion, suspicion_span
-from ringgossip.protocol.membership.gossip import Voice
+from ringgossip.protocol.membership.gossip import Broadcaster
 from ringgossip.protocol.membership.member_table import (
     ALIVE,
     DEAD,
     LEFT,
     NOBODY,
     SUSPECT,
-    Roster,
+    MemberTable,
     Standing,
     standing_of,
 )
@@ -81,20 +81,20 @@ class MemberStates:
 
     __slots__ = (
         "_backoff",
+        "_broadcaster",
         "_certificates",
         "_cluster",
         "_complained_at",
         "_deadlines",
         "_learned",
+        "_member_table",
         "_notary",
         "_read",
         "_rng",
-        "_roster",
         "_routes",
         "_settings",
         "_superseded",
         "_suspicions",
-        "_voice",
         "back_at",
         "changed_at",
         "dirty",
@@ -106,9 +106,9 @@ class MemberStates:
         self,
         cluster: str,
         notary: Notary,
-        roster: Roster,
+        member_table: MemberTable,
         routes: Routes,
-        voice: Voice,
+        broadcaster: Broadcaster,
         deadlines: Deadlines,
         settings: MembershipSettings,
         certificates: Callable[[PeerId], NodeCertificate | None],
@@ -118,9 +118,9 @@ class MemberStates:
         self.ended = ended  # what ended these credentials; None: they are valid
         self._cluster = cluster
         self._notary = notary
-        self._roster = roster
+        self._member_table = member_table
         self._routes = routes
-        self._voice = voice
+        self._broadcaster = broadcaster
         self._deadlines = deadlines
         self._settings = settings
         self._certificates = certificates
@@ -152,7 +152,7 @@ class MemberStates:
     def suspect(self, standing: Standing, now: float) -> Out:
         """We ourselves had no answer from this member."""
         incarnation = standing.incarnation
-        return self.hear(standing, (standing.card.boot, incarnation, SUSPECT), self._voice.tag, now)
+        return self.hear(standing, (standing.card.boot, incarnation, SUSPECT), self._broadcaster.tag, now)
 
     def _confirm(self, standing: Standing, accuser: bytes, now: float) -> Out:
         key = standing.card.key
@@ -160,16 +160,18 @@ class MemberStates:
         if suspicion is not None and suspicion.confirm(accuser):
             self._set_deadline(key, suspicion.deadline, now)
             # Each accuser's word goes round, else nobody would hear of several.
-            self._voice.tell(standing, accuser)
+            self._broadcaster.tell(standing, accuser)
             self.dirty = True
         return []
 
     def suspicion_due(self, key: bytes, now: float) -> Out:
         """A suspect had its time."""
-        standing = self._roster.table.get(key)
+        standing = self._member_table.by_key.get(key)
         if standing is None or standing.state != SUSPECT:
             return []
-        return self._believe(standing_of(standing.card, standing.incarnation, DEAD), now, self._voice.tag)
+        return self._believe(
+            standing_of(standing.card, standing.incarnation, DEAD), now, self._broadcaster.tag
+        )
 
     def suspected_since(self, key: bytes) -> float:
         """Return since when we suspect a member; whom we do not suspect, from later on."""
@@ -189,9 +191,9 @@ class MemberStates:
         key = card.key
         if key in self._superseded and new.state != LEFT:
             return []
-        old = self._roster.table.get(key)
-        self._roster.put(new, now)
-        self._voice.changed()
+        old = self._member_table.by_key.get(key)
+        self._member_table.put(new, now)
+        self._broadcaster.changed()
         self.changed_at = now
         self.dirty = True
         if new.state == SUSPECT:
@@ -204,9 +206,9 @@ class MemberStates:
             if self._deadlines.get(("tombs", 0)) == NEVER:
                 self._deadlines.set(("tombs", 0), now + self._settings.tombstone_life)
         if spread:
-            self._voice.tell(new, accuser)
+            self._broadcaster.tell(new, accuser)
         # Whoever is muted is down to us already, whatever becomes of it.
-        out = self._consequences(old, new) if key not in self._roster.muted else []
+        out = self._consequences(old, new) if key not in self._member_table.muted else []
         if old is not None and old.card is not card and old.card.facts != card.facts:
             out.append(CardChanged(card.peer))
         return out
@@ -216,7 +218,7 @@ class MemberStates:
         return self._believe(new, now)
 
     def _start_suspicion(self, standing: Standing, accuser: bytes, now: float) -> None:
-        members = self._roster.live
+        members = self._member_table.live
         needed = self._settings.confirmations if members - 2 >= self._settings.confirmations else 0
         span = suspicion_span(self._settings, members, standing.card.facts.patience)
         suspicion = Suspicion(accuser, now, *span, needed)
@@ -269,7 +271,7 @@ class MemberStates:
 
         `stated` is what its teller believes of it: of a life that is new to us we know nothing better.
         """
-        known = self._roster.table.get(card.key)
+        known = self._member_table.by_key.get(card.key)
         if known is not None and (known.card.peer != card.peer or card.age <= known.card.age):
             return []
         certificate = self.certificate_of(card.peer)
@@ -278,11 +280,11 @@ class MemberStates:
         fault = fault_of(card, certificate, self._notary, self._cluster)
         if fault is not None:
             return self.complain(origin.peer, fault, now)
-        if known is None and not self._roster.has_room(card.joined):
+        if known is None and not self._member_table.has_room(card.joined):
             return [] if certificate.grant is None else [LimitHit(certificate.grant.token, TOO_MANY)]
         over = self.wall is not None and expired(certificate, self.wall)
         if known is None and (over or self.ended(certificate) is not None):
-            self._roster.mute(card.key)
+            self._member_table.mute(card.key)
         out = self._settle_name(card, certificate, now)
         if card.key in self._superseded:
             new = standing_of(card, 0, LEFT)
@@ -297,14 +299,14 @@ class MemberStates:
         same = known is not None and known.card.boot == card.boot and known.state == new.state
         out += self._believe(new, now, spread=origin.spread and not same)
         if origin.spread:
-            self._voice.introduce(card, b"" if known is not None else certificate.der)
+            self._broadcaster.introduce(card, b"" if known is not None else certificate.der)
             self.dirty = True
         return out
 
     def _settle_name(self, card: Card, certificate: NodeCertificate, now: float) -> Out:
         """Of two certificates with one name the higher generation owns it; a tie goes to the larger id."""
-        table = self._roster.table
-        rival_key = self._roster.names.get(card.name)
+        table = self._member_table.by_key
+        rival_key = self._member_table.names.get(card.name)
         if rival_key is None or rival_key == card.key:
             return []
         rival = table[rival_key]
@@ -312,8 +314,8 @@ class MemberStates:
         if (certificate.generation, card.peer) < (theirs, rival.card.peer):
             self._superseded[card.key] = theirs
             return []
-        self._roster.name(card.name, card.key)
-        if rival_key == self._roster.me:
+        self._member_table.name(card.name, card.key)
+        if rival_key == self._member_table.me:
             self.dirty = True
             return [
                 Tell(NameTakenOver(card.name, certificate.generation)),
@@ -326,7 +328,7 @@ class MemberStates:
         return self._believe(standing_of(rival.card, rival.incarnation, LEFT), now, spread=False)
 
     def _generation(self, peer: PeerId) -> int:
-        if peer[:8] == self._roster.me:
+        if peer[:8] == self._member_table.me:
             return self._notary.certificate.generation
         certificate = self.certificate_of(peer)
         return certificate.generation if certificate is not None else 0
@@ -376,7 +378,7 @@ class MemberStates:
         if now < self._complained_at + _COMPLAINT_GAP:
             return []
         self._complained_at = now
-        standing = self._roster.table.get(peer[:8])
+        standing = self._member_table.by_key.get(peer[:8])
         name = standing.card.name if standing is not None else peer.hex()[:12]
         return [Tell(PeerProtocolError(name, reason))]
 
@@ -384,14 +386,14 @@ class MemberStates:
 
     def forget_old(self, now: float) -> None:
         """Drop tombstones that are older than anything still under way can be."""
-        fallen = self._roster.fallen
+        fallen = self._member_table.fallen
         while fallen:
             key, since = next(iter(fallen.items()))
             if since + self._settings.tombstone_life > now:
                 self._deadlines.set(("tombs", 0), since + self._settings.tombstone_life)
                 return
-            self._roster.forget(key)
-            self._voice.forget(key)
+            self._member_table.forget(key)
+            self._broadcaster.forget(key)
             self._superseded.pop(key, None)
 
 
@@ -409,10 +411,10 @@ class Expiry:
     Whose credentials have ended has left at once: what ended them proves it to everybody.
     """
 
-    __slots__ = ("_roster", "_routes", "_states")
+    __slots__ = ("_member_table", "_routes", "_states")
 
-    def __init__(self, roster: Roster, routes: Routes, states: MemberStates) -> None:
-        self._roster = roster
+    def __init__(self, member_table: MemberTable, routes: Routes, states: MemberStates) -> None:
+        self._member_table = member_table
         self._routes = routes
         self._states = states
 
@@ -423,18 +425,18 @@ class Expiry:
 
     def look(self, now: float) -> Out:
         """Judge every member's certificate anew."""
-        roster, wall = self._roster, self._states.wall
+        member_table, wall = self._member_table, self._states.wall
         out: Out = []
-        for key, standing in list(roster.table.items()):
+        for key, standing in list(member_table.by_key.items()):
             certificate = self._states.certificate_of(standing.card.peer)
-            if key == roster.me or certificate is None:
+            if key == member_table.me or certificate is None:
                 continue
             ended = self._states.ended(certificate)
             if ended is None and (wall is None or not expired(certificate, wall)):
-                if key in roster.muted:
+                if key in member_table.muted:
                     out += self._back(standing)
                 continue
-            fresh = key not in roster.muted
+            fresh = key not in member_table.muted
             if fresh:
                 out += self._over(standing, ended)
             agreed = wall is not None and wall > certificate.not_after + LENIENT
@@ -444,7 +446,7 @@ class Expiry:
 
     def _over(self, standing: Standing, ended: NodeCertificate | None) -> Out:
         card = standing.card
-        self._roster.mute(card.key)
+        self._member_table.mute(card.key)
         self._states.dirty = True
         if standing.state >= DEAD:
             return []
@@ -460,7 +462,7 @@ class Expiry:
 
     def _back(self, standing: Standing) -> Out:
         card = standing.card
-        self._roster.unmute(card.key)
+        self._member_table.unmute(card.key)
         self._states.dirty = True
         return (
             [Tell(PeerRecovered(card.name)), MemberUp(card.peer, card.boot)] if standing.state < DEAD else []

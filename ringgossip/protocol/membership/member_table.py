@@ -99,18 +99,28 @@ def _crowd(cards: tuple[Card, ...]) -> tuple[dict[bytes, Standing], dict[str, by
     return table, names, reduce(lambda digest, card: digest ^ card.mark, cards, 0)
 
 
-class Roster:
+class MemberTable:
     """All members we know, ourselves included, dead ones too until they are forgotten."""
 
     __slots__ = (
-        "_enrolled", "_lent", "_next", "_ring", "digest", "fallen", "live", "me", "most", "muted", "names",
-        "table",
+        "_enrolled",
+        "_lent",
+        "_next",
+        "_ring",
+        "by_key",
+        "digest",
+        "fallen",
+        "live",
+        "me",
+        "most",
+        "muted",
+        "names",
     )  # fmt: skip
 
     def __init__(self, me: Card, most: int) -> None:
         self.me = me.key
         self.most = most
-        self.table: dict[bytes, Standing] = {me.key: standing_of(me, 0, ALIVE)}
+        self.by_key: dict[bytes, Standing] = {me.key: standing_of(me, 0, ALIVE)}
         self.names: dict[str, bytes] = {me.name: me.key}  # changed only after `_names_of_our_own`
         self._lent = False  # these names are a crowd's, shared until somebody's change
         self.fallen: dict[bytes, float] = {}  # dead or left -> since when, in that order
@@ -126,10 +136,10 @@ class Roster:
         """Believe `standing`: a newer one of a member, or the first."""
         card = standing.card
         key = card.key
-        old = self.table.get(key)
+        old = self.by_key.get(key)
         was = old is not None and old.state < DEAD
         is_ = standing.state < DEAD
-        self.table[key] = standing
+        self.by_key[key] = standing
         if old is None or old.card.name != card.name:
             self._names_of_our_own().setdefault(card.name, key)
         if was and old is not None:
@@ -159,7 +169,7 @@ class Roster:
 
     def forget(self, key: bytes) -> None:
         """Drop a fallen member altogether."""
-        standing = self.table.pop(key)
+        standing = self.by_key.pop(key)
         del self.fallen[key]
         self.muted.pop(key, None)
         if self.names.get(standing.card.name) == key:
@@ -168,20 +178,20 @@ class Roster:
     def fill(self, cards: tuple[Card, ...]) -> None:
         """Know of all these, who were enrolled, and of nobody else. Much faster than `put` for each."""
         table, names, self.digest = _crowd(cards)
-        mine = self.table[self.me]
-        self.table.update(table)
-        self.table[self.me] = mine
+        mine = self.by_key[self.me]
+        self.by_key.update(table)
+        self.by_key[self.me] = mine
         if self.names.items() <= names.items():
             self.names, self._lent = names, True
         else:
             self._names_of_our_own().update(names)
         self.digest ^= 0 if self.me in table else mine.card.mark
         self._enrolled = self.digest
-        self._ring = list(self.table)
+        self._ring = list(self.by_key)
         for key in (self.me, *self.muted):
-            if key in self.table:
+            if key in self.by_key:
                 self._ring.remove(key)
-        self.live = len(self.table)
+        self.live = len(self.by_key)
 
     def name(self, name: str, key: bytes) -> None:
         """Let this member own a name, whoever had it."""
@@ -197,18 +207,18 @@ class Roster:
 
         Those who `joined` by a token have half of all places, so that others always find one.
         """
-        if joined and sum(standing.card.joined for standing in self.table.values()) >= self.most // 2:
-            gone = next((key for key in self.fallen if self.table[key].card.joined), None)
+        if joined and sum(standing.card.joined for standing in self.by_key.values()) >= self.most // 2:
+            gone = next((key for key in self.fallen if self.by_key[key].card.joined), None)
             if gone is None:
                 return False
             self.forget(gone)
-        if len(self.table) >= self.most and self.fallen:
+        if len(self.by_key) >= self.most and self.fallen:
             self.forget(next(iter(self.fallen)))
-        return len(self.table) < self.most
+        return len(self.by_key) < self.most
 
     def mute(self, key: bytes) -> None:
         """Let somebody, known or not yet, be no member to us; the list stays what it is in every view."""
-        standing = self.table.get(key)
+        standing = self.by_key.get(key)
         if standing is not None and standing.state < DEAD:
             self._remove(key)
         self.muted[key] = None
@@ -216,7 +226,7 @@ class Roster:
     def unmute(self, key: bytes) -> None:
         """Let it be one again."""
         del self.muted[key]
-        standing = self.table.get(key)
+        standing = self.by_key.get(key)
         if standing is not None and standing.state < DEAD:
             self._insert(key)
 
@@ -269,7 +279,7 @@ class Roster:
 
     def is_target(self, key: bytes) -> bool:
         """Tell whether this is a live member that may be probed and asked."""
-        standing = self.table.get(key)
+        standing = self.by_key.get(key)
         return standing is not None and standing.state < DEAD and key != self.me and key not in self.muted
 
     def others(self) -> Sequence[bytes]:
@@ -281,7 +291,7 @@ class Roster:
 
         O(members), for exchanges only.
         """
-        table, all_ = self.table, other is not None and other.hears_of_joined
+        table, all_ = self.by_key, other is not None and other.hears_of_joined
         return {
             key: table[key]
             for key in sorted(table)

@@ -35,7 +35,7 @@ from ringgossip.protocol.core import (
 from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.membership.cards import Card, MemberFacts, make_card, read_card
 from ringgossip.protocol.membership.failure_detector import LocalHealth, Prober
-from ringgossip.protocol.membership.gossip import NO_ROOT, PULSE, Gossiper, Voice
+from ringgossip.protocol.membership.gossip import NO_ROOT, PULSE, Broadcaster, Gossiper
 from ringgossip.protocol.membership.joining import Reconnecting, Seeds
 from ringgossip.protocol.membership.local_node import LocalNode
 from ringgossip.protocol.membership.member_states import Expiry, MemberStates, Origin
@@ -45,7 +45,7 @@ from ringgossip.protocol.membership.member_table import (
     LEFT,
     NOBODY,
     SUSPECT,
-    Roster,
+    MemberTable,
     Standing,
     standing_of,
 )
@@ -82,6 +82,7 @@ class Membership:
 
     __slots__ = (
         "_alive",
+        "_broadcaster",
         "_certificates",
         "_closed",
         "_deadlines",
@@ -90,19 +91,18 @@ class Membership:
         "_health",
         "_key",
         "_local_node",
+        "_member_table",
         "_members",
         "_members_of",
         "_prober",
         "_push_pull",
         "_reconnecting",
         "_rng",
-        "_roster",
         "_routes",
         "_seeds",
         "_settings",
         "_states",
         "_table",
-        "_voice",
         "me",
     )  # fmt: skip
 
@@ -127,9 +127,9 @@ class Membership:
         card = make_card(notary, cluster, facts, boot, nonce, 1)
         me = standing_of(card, 0, ALIVE)
         self.me = card.peer
-        self._roster = Roster(card, settings.most_members)
+        self._member_table = MemberTable(card, settings.most_members)
         self._routes = Routes(by_link_alone=card.joined)
-        self._table = self._roster.table
+        self._table = self._member_table.by_key
         self._alive: tuple[PeerId, ...] | None = None  # `alive`, until something changes
         self._members: tuple[Member, ...] = ()
         self._members_of: tuple[PeerId, ...] = ()  # the `_alive` with which `_members` was made
@@ -139,29 +139,31 @@ class Membership:
         self._rng = rng
         self._deadlines = Deadlines()
         self._health = LocalHealth(settings.worst_health)
-        self._voice = Voice(self._roster, me, gossip.retransmit, settings.buddy, gossip.heard_too)
+        self._broadcaster = Broadcaster(
+            self._member_table, me, gossip.retransmit, settings.buddy, gossip.heard_too
+        )
         self._prober = Prober(
-            settings, self._roster, self._routes, self._voice, self._health, self._deadlines, rng
+            settings, self._member_table, self._routes, self._broadcaster, self._health, self._deadlines, rng
         )
         self._states = MemberStates(
-            cluster, notary, self._roster, self._routes, self._voice, self._deadlines, settings,
+            cluster, notary, self._member_table, self._routes, self._broadcaster, self._deadlines, settings,
             certificates, rng, ended,
         )  # fmt: skip
         self._local_node = LocalNode(
-            cluster, notary, self._roster, self._voice, self._health, self._deadlines,
+            cluster, notary, self._member_table, self._broadcaster, self._health, self._deadlines,
             self._prober.next_number,
         )  # fmt: skip
         self._seeds = Seeds(
             tuple(seed for seed in dict.fromkeys(seeds) if seed not in facts.addresses), settings, rng
         )
         self._push_pull = PushPull(
-            settings, self._roster, self._routes, self._voice, self._states, self._local_node
+            settings, self._member_table, self._routes, self._broadcaster, self._states, self._local_node
         )
-        self._gossiper = Gossiper(gossip, self._roster, self._routes, self._voice, rng)
+        self._gossiper = Gossiper(gossip, self._member_table, self._routes, self._broadcaster, rng)
         self._reconnecting = Reconnecting(
-            settings, self._roster, self._routes, self._voice, self._prober, self._deadlines, rng
+            settings, self._member_table, self._routes, self._broadcaster, self._prober, self._deadlines, rng
         )
-        self._expiry = Expiry(self._roster, self._routes, self._states)
+        self._expiry = Expiry(self._member_table, self._routes, self._states)
         self._closed = False
 
     def choose_partners(self, choose: Choose) -> None:
@@ -191,12 +193,12 @@ class Membership:
     @property
     def own_card(self) -> bytes:
         """Our card, packed, as a hello carries it."""
-        return self._table[self._roster.me].card.packed
+        return self._table[self._member_table.me].card.packed
 
     @property
     def state_digest(self) -> bytes:
         """The digest of all who are alive or suspect; equal digests mean equal lists."""
-        return self._roster.digest.to_bytes(8, "big")
+        return self._member_table.digest.to_bytes(8, "big")
 
     def members(self) -> tuple[Member, ...]:
         """Return the owner of every name, ourselves and the dead included, by name."""
@@ -204,7 +206,7 @@ class Membership:
         if alive is self._members_of and alive:
             return self._members
         # A key whose name was taken over is no member any more: nobody may read two states of one name.
-        owner, me = self._roster.names, self._roster.me
+        owner, me = self._member_table.names, self._member_table.me
         found = [
             self._as_member(standing)
             for key, standing in self._table.items()
@@ -226,7 +228,7 @@ class Membership:
 
     def peer_named(self, name: str) -> PeerId | None:
         """Return who owns a name."""
-        key = self._roster.names.get(name)
+        key = self._member_table.names.get(name)
         return self._table[key].card.peer if key is not None else None
 
     def addresses(self, peer: PeerId) -> list[Address]:
@@ -243,16 +245,16 @@ class Membership:
         """Tell whether this member's certificate has expired, or its credentials have ended."""
         key = peer[:8]
         if key in self._table:
-            return key in self._roster.muted
+            return key in self._member_table.muted
         certificate = self._certificates(peer)
         return certificate is not None and self._states.ended(certificate) is not None
 
     def alive(self) -> tuple[PeerId, ...]:
         """Return all who are alive or suspect, ourselves first unless we have left."""
         if self._alive is None:
-            ours = (self.me,) if self._table[self._roster.me].state < DEAD else ()
+            ours = (self.me,) if self._table[self._member_table.me].state < DEAD else ()
             # In the order of the table, which nothing changes: who looks, or when, must change nothing.
-            me, muted = self._roster.me, self._roster.muted
+            me, muted = self._member_table.me, self._member_table.muted
             self._alive = (
                 *ours,
                 *[
@@ -269,7 +271,7 @@ class Membership:
 
     def _as_member(self, standing: Standing) -> Member:
         card = standing.card
-        if card.key in self._roster.muted:
+        if card.key in self._member_table.muted:
             return standing.as_member(LEFT)
         if standing.member is None:
             standing.member = standing.as_member(standing.state)
@@ -287,17 +289,17 @@ class Membership:
 
     def acquaint(self, cards: tuple[Card, ...]) -> None:
         """Take these as alive, unasked, and know nobody else: for worlds that begin in the middle."""
-        self._roster.fill(cards)
+        self._member_table.fill(cards)
         self._alive = None
-        self._voice.changed()
+        self._broadcaster.changed()
 
     def leave(self, now: float) -> Out:
         """Say goodbye to as many as one can at once; they tell the rest."""
         self._local_node.leave(now)
         self._alive = None
-        goodbye = Gossip(self._voice.me.pack(), (), ())
+        goodbye = Gossip(self._broadcaster.me.pack(), (), ())
         out: Out = [Send(peer, goodbye, LINK) for peer in self._routes.linked.values()]
-        for key in self._roster.sample(self._rng, _FAREWELLS):
+        for key in self._member_table.sample(self._rng, _FAREWELLS):
             out += self._routes.send(self._table[key], goodbye)
         self._closed = True
         return out
@@ -317,8 +319,8 @@ class Membership:
 
     def catalog_changed(self, root: Callable[[], bytes]) -> None:
         """Let probes and answers carry the first 8 bytes of a new root, computed when the next one leaves."""
-        self._voice.root = root
-        self._voice.changed()
+        self._broadcaster.root = root
+        self._broadcaster.changed()
 
     # --- links -------------------------------------------------------------------------------
 
@@ -337,7 +339,7 @@ class Membership:
                 for number, delay in enumerate(self._settings.list_follow_up):
                     self._deadlines.set((f"follow {number}", key), now + delay)
         if standing is not None and standing.state != ALIVE:
-            out.append(Send(peer, Gossip(self._voice.accuse(standing), (), ()), LINK))
+            out.append(Send(peer, Gossip(self._broadcaster.accuse(standing), (), ()), LINK))
         return out + self._prober.link_opened(key)
 
     def seeds(self) -> int:
@@ -409,7 +411,7 @@ class Membership:
             return out
         self._states.dirty = self._local_node.dirty = False
         self._alive = None
-        if self._voice.has_news:
+        if self._broadcaster.has_news:
             self._gossiper.hurry(now)
         for item in out:
             if isinstance(item, MemberDown):
@@ -428,14 +430,14 @@ class Membership:
         if isinstance(message, CardsWanted):
             return self._push_pull.hear_wishes(message, self.me, source, now)
         if isinstance(message, Ping | Ack) and isinstance(source, Address):
-            boot, mine = PULSE.unpack(message.pulse)[0], self._voice.me.card.boot
+            boot, mine = PULSE.unpack(message.pulse)[0], self._broadcaster.me.card.boot
             if boot > mine:
                 out = self._local_node.answered(boot, source)
                 return out or self._push_pull.want((self._key,), (), self.me, source, now)
             if boot < mine and isinstance(message, Ping):
                 return [
                     Send(source, Cards((self.own_card,), (), b""), DATAGRAM),
-                    Send(source, self._voice.ack(message.number, None), DATAGRAM),
+                    Send(source, self._broadcaster.ack(message.number, None), DATAGRAM),
                 ]
         return []
 
@@ -448,7 +450,7 @@ class Membership:
         standing = self._hear_pulse(message.pulse, sender, source, now, out)
         if standing is not None and type(source) is Address:
             self._routes.heard_from(standing, source, now)
-        out.append(answer(sender, source, self._voice.ack(message.number, standing)))
+        out.append(answer(sender, source, self._broadcaster.ack(message.number, standing)))
         return out
 
     def _hear_ack(self, message: Ack, sender: PeerId, source: Source, now: float) -> Out:
@@ -515,7 +517,7 @@ class Membership:
         elif incarnation > standing.incarnation:
             out += self._states.hear(standing, (boot, incarnation, ALIVE), NOBODY, now)
             standing = self._table[key]
-        if digest == self._roster.digest_with(card):
+        if digest == self._member_table.digest_with(card):
             self._push_pull.agree(key)
         else:
             out += self._push_pull.differ(standing, now)
@@ -570,7 +572,7 @@ class Membership:
     def _seeds_due(self, now: float) -> Out:
         for address in self._seeds.due(now):
             # Whom we know there need not be dialled.
-            for key in self._roster.others():
+            for key in self._member_table.others():
                 standing = self._table[key]
                 if standing.state == ALIVE and address in standing.card.facts.addresses:
                     self._seeds.answered(address, key)

@@ -21,7 +21,7 @@ from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.core import DATAGRAM, LINK, NEVER, Dial, LinkId, NeedLink, Out, Send
 from ringgossip.protocol.membership.cards import Card, read_card
-from ringgossip.protocol.membership.gossip import Voice
+from ringgossip.protocol.membership.gossip import Broadcaster
 from ringgossip.protocol.membership.local_node import LocalNode
 from ringgossip.protocol.membership.member_states import MemberStates, Origin, Statement
 from ringgossip.protocol.membership.member_table import (
@@ -29,7 +29,7 @@ from ringgossip.protocol.membership.member_table import (
     DEAD,
     SUSPECT,
     UPDATE_BYTES,
-    Roster,
+    MemberTable,
     Standing,
     Update,
     read_updates,
@@ -70,9 +70,9 @@ class Difference:
     heard: list[Update] = field(default_factory=list)
 
 
-def pages(roster: Roster, whole: bool, to: Card | None) -> list[MembersPage]:
+def pages(member_table: MemberTable, whole: bool, to: Card | None) -> list[MembersPage]:
     """Return our list for a member, as one page for a link or as pages of one datagram."""
-    listed = roster.list_entries(LOWEST, HIGHEST, to)
+    listed = member_table.list_entries(LOWEST, HIGHEST, to)
     entries = [(key, standing.list_entry()) for key, standing in listed.items()]
     if whole:
         return [MembersPage(LOWEST, HIGHEST, b"".join(entry for _, entry in entries))]
@@ -87,16 +87,16 @@ def pages(roster: Roster, whole: bool, to: Card | None) -> list[MembersPage]:
     return found
 
 
-def compare(page: MembersPage, roster: Roster, sender: Card | None) -> Difference:
+def compare(page: MembersPage, member_table: MemberTable, sender: Card | None) -> Difference:
     """Find what the sender of a page lacks, and what we lack."""
     found = Difference()
-    ours = roster.list_entries(page.low, page.high, sender)
+    ours = member_table.list_entries(page.low, page.high, sender)
     for update in read_updates(page.states):
         key, boot, incarnation, state, tail = update
         version = int.from_bytes(tail, "big")
         mine = ours.pop(key, None)
         if mine is None:
-            if key not in roster.table and state < DEAD:
+            if key not in member_table.by_key and state < DEAD:
                 found.strangers.append(key)
             continue
         card = mine.card
@@ -147,34 +147,34 @@ class PushPull:
         "_agreed",
         "_agreed_on",
         "_asked",
+        "_broadcaster",
         "_differs_since",
         "_exchanged_at",
         "_greeted",
         "_local_node",
-        "_roster",
+        "_member_table",
         "_routes",
         "_settings",
         "_started_at",
         "_states",
         "_table",
-        "_voice",
         "_waiting",
     )  # fmt: skip
 
     def __init__(
         self,
         settings: MembershipSettings,
-        roster: Roster,
+        member_table: MemberTable,
         routes: Routes,
-        voice: Voice,
+        broadcaster: Broadcaster,
         states: MemberStates,
         local_node: LocalNode,
     ) -> None:
         self._settings = settings
-        self._roster = roster
-        self._table = roster.table
+        self._member_table = member_table
+        self._table = member_table.by_key
         self._routes = routes
-        self._voice = voice
+        self._broadcaster = broadcaster
         self._states = states
         self._local_node = local_node
         self._asked: dict[bytes, float] = {}
@@ -219,10 +219,10 @@ class PushPull:
             if standing is None:
                 if state < DEAD:
                     strangers.append(key)
-            elif boot > standing.card.boot and key != self._roster.me:
+            elif boot > standing.card.boot and key != self._member_table.me:
                 wanted.append(key)
             elif state == ALIVE and incarnation == 0 and standing.has_begun(boot):
-                self._voice.beginning_known(key)
+                self._broadcaster.beginning_known(key)
             else:
                 if state == DEAD and self._doubts(standing, now):
                     update = (key, boot, incarnation, SUSPECT, accuser)
@@ -255,12 +255,12 @@ class PushPull:
         self, standing: Standing, update: Update, accuser: bytes, sender: PeerId, source: Source, now: float
     ) -> Out:
         key, boot, incarnation, state, _ = update
-        if key == self._roster.me:
+        if key == self._member_table.me:
             refuted = self._local_node.hear(boot, incarnation, state, now)
-            me = self._voice.me
+            me = self._broadcaster.me
             if refuted or (state in (SUSPECT, DEAD) and boot == me.card.boot and me.state == ALIVE):
                 # Whoever accuses hears the answer first, also if he missed an earlier one.
-                return [answer(sender, source, Gossip(self._voice.me.pack(), (), ()))]
+                return [answer(sender, source, Gossip(self._broadcaster.me.pack(), (), ()))]
             return []
         out = self._states.hear(standing, (boot, incarnation, state), accuser, now)
         return out + self.echo(standing)
@@ -268,13 +268,13 @@ class PushPull:
     def echo(self, before: Standing) -> Out:
         """If this member became a suspect just now, tell it, so that it can answer."""
         after = self._table[before.card.key]
-        if self._voice.buddy and before.state == ALIVE and after.state == SUSPECT:
+        if self._broadcaster.buddy and before.state == ALIVE and after.state == SUSPECT:
             return self.warn(after)
         return []
 
     def warn(self, suspect: Standing) -> Out:
         """Tell a member what is said of it."""
-        return [*self._routes.send(suspect, Gossip(self._voice.accuse(suspect), (), ()))]
+        return [*self._routes.send(suspect, Gossip(self._broadcaster.accuse(suspect), (), ()))]
 
     # --- cards ------------------------------------------------------------------------------------
 
@@ -309,7 +309,7 @@ class PushPull:
         if isinstance(source, Address):
             del found[2 * _ASK_AT_ONCE :]
         out = self._send_cards(found, sender, source)
-        if message.known == self._roster.me and self._greeted is None:
+        if message.known == self._member_table.me and self._greeted is None:
             self._greeted = {}
         return out + self._greet(now)
 
@@ -321,9 +321,9 @@ class PushPull:
         greeted = self._greeted
         if greeted is None or not self.is_young(now):
             return []
-        hello = Gossip(b"", (self._voice.me.card.packed,), ())
+        hello = Gossip(b"", (self._broadcaster.me.card.packed,), ())
         out: Out = []
-        for key in self._roster.others():
+        for key in self._member_table.others():
             if key not in greeted and len(greeted) < _GREETED:
                 greeted[key] = None
                 out += self._routes.send(self._table[key], hello)
@@ -359,10 +359,10 @@ class PushPull:
             out += self._states.learn(certificates, origin.peer, now)
         for card in cards:
             known = self._table.get(card.key)
-            if card.key == self._roster.me:
+            if card.key == self._member_table.me:
                 out += self._local_node.meet(card, None, now)
             elif known is not None and known.card.packed == card.packed:
-                self._voice.card_known(card.key)
+                self._broadcaster.card_known(card.key)
             else:
                 # What one says of itself is news, whatever it came with; so is what changes by gossip.
                 news = card.peer == origin.peer or (card.key in self._table and not stated)
@@ -384,7 +384,7 @@ class PushPull:
 
     def list_for(self, peer: PeerId) -> Out:
         """Send our whole list on the link to `peer`; what it knows better comes back."""
-        return [Send(peer, page, LINK) for page in pages(self._roster, True, self._card_of(peer))]
+        return [Send(peer, page, LINK) for page in pages(self._member_table, True, self._card_of(peer))]
 
     def _card_of(self, peer: PeerId) -> Card | None:
         standing = self._table.get(peer[:8])
@@ -399,15 +399,15 @@ class PushPull:
 
     def _few_pages(self, to: Card | None) -> list[MembersPage]:
         """Return our list in datagrams, or nothing if it takes too many."""
-        parts = pages(self._roster, False, to)
+        parts = pages(self._member_table, False, to)
         return parts if len(parts) <= _MOST_PAGES else []
 
     def hear_page(self, message: MembersPage, sender: PeerId, source: Source, now: float) -> Out:
         """Compare somebody's list with ours."""
-        difference = compare(message, self._roster, self._card_of(sender))
+        difference = compare(message, self._member_table, self._card_of(sender))
         out = self._hear_states(difference.heard, sender, source, now)
         better = difference.better
-        crowded = self._voice.untold >= _A_START
+        crowded = self._broadcaster.untold >= _A_START
         if isinstance(source, Address) and crowded and len(better) > _A_START:
             # Enough to begin with; a link is being opened, and brings the rest at a third of the price.
             first = next((at for at, (mine, *_) in enumerate(better) if mine.card.key > sender[:8]), 0)
@@ -420,12 +420,12 @@ class PushPull:
     def agree(self, key: bytes) -> None:
         """A member's digest is ours: it has every card that we tell, or says so."""
         self._differs_since = NEVER
-        if self._voice.cards.waiting:
-            if self._agreed_on != self._roster.digest:
-                self._agreed_on, self._agreed = self._roster.digest, {}
+        if self._broadcaster.cards.waiting:
+            if self._agreed_on != self._member_table.digest:
+                self._agreed_on, self._agreed = self._member_table.digest, {}
             self._agreed[key] = None
             if len(self._agreed) >= _NO_NEWS:
-                self._voice.cards_known()
+                self._broadcaster.cards_known()
 
     def differ(self, standing: Standing, now: float) -> Out:
         """Another's digest is not ours: if that lasts longer than news takes, compare."""

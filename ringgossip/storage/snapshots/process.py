@@ -35,13 +35,13 @@ from ringgossip.content.kinds.games import GameCounts, count_games, size_with_wa
 from ringgossip.content.manifest import changed_chunks
 from ringgossip.errors import ArtifactRefused, RinggossipError, StoreError
 from ringgossip.storage.disk import sync_data, trouble
-from ringgossip.storage.snapshot_changes import (
+from ringgossip.storage.snapshots.changes import (
     LARGEST_SHARE,
     Gathering,
     copy_changed,
 )
-from ringgossip.storage.snapshot_source import copy_database, fingerprint, make_standalone, real_path
-from ringgossip.storage.wal_tracker import WalTracker
+from ringgossip.storage.snapshots.source import copy_database, fingerprint, make_standalone, real_path
+from ringgossip.storage.snapshots.wal_tracker import WalTracker
 
 # A forked child of the peer may keep our input open after the peer died; so look at our parent too.
 PARENT_CHECK_SECONDS = 5.0

@@ -11,7 +11,7 @@ to 160 MB more.
 
 The version before the newest is kept for a while, for patches. When the next snapshot begins and nobody
 pulls the newest, its file is recycled: only what changed since is written into it. A whole one must be
-unchanged, have no second name and be open nowhere, as the spares of a receiver (`spares.py`).
+unchanged, have no second name and be open nowhere, as the spares of a receiver (`storage/spares.py`).
 
 Source: design section 4 (Supersession), section 7.
 """
@@ -40,7 +40,7 @@ from ringgossip.storage.disk import (
     write_at,
 )
 from ringgossip.storage.holdings import PREVIOUS_SECONDS, BitSet, Holdings, Place, PlaceKind
-from ringgossip.storage.snapshot_helper import SnapshotHelper, SnapshotTaken
+from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
 from ringgossip.storage.space import Space
 
 # A guess: what is smaller is written in a second, and its owner may like to have it as a file.

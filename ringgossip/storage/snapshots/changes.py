@@ -2,7 +2,7 @@
 
 It is a sparse file that has the changed chunks at their places; the others are
 read from a whole snapshot before it, the base, which stays for as long as anybody
-leans on it (`holdings.py`). A base is never written again, so nothing that was
+leans on it (`storage/holdings.py`). A base is never written again, so nothing that was
 published can be torn by what comes after it.
 
 The file of an older snapshot that nobody needs is brought up to date in the same way, be it
@@ -13,7 +13,7 @@ changed since the last snapshot (`wal_tracker.py`), only these are read, and wha
 differs from the base. Else each chunk of its file is read and hashed, and written only
 if it differs, or if a page in it is in the WAL too. SQLite then brings our copy of the
 WAL into our sparse file, and those chunks are hashed again. Games are counted
-meanwhile, in the same state (`snapshot_reader.py`). 1 GiB copied to be looked at cost
+meanwhile, in the same state (`reader.py`). 1 GiB copied to be looked at cost
 2.2 CPU seconds, and 1.5 so (measured).
 
 Source: SQLite, "WAL-mode File Format", sections 2.1 and 4.
@@ -33,7 +33,7 @@ from ringgossip.content.hashing import HASH_BYTES, hash_bytes
 from ringgossip.content.manifest import changed_chunks
 from ringgossip.errors import StoreError
 from ringgossip.storage.disk import copy_range, read_at, write_changed
-from ringgossip.storage.snapshot_reader import reading
+from ringgossip.storage.snapshots.reader import reading
 
 # Above this share of changed chunks a whole snapshot is kept: it is the base of those that follow.
 LARGEST_SHARE: Final = 0.5

@@ -1,6 +1,6 @@
 """Ask the snapshot helper for immutable snapshots of databases that are being written.
 
-The helper is a process of its own (`snapshot_process.py` says why). It is started
+The helper is a process of its own (`process.py` says why). It is started
 when it is first needed, restarted when it dies, and ends with the peer, however
 the peer ends. All calls here block: make them from worker threads.
 """
@@ -129,7 +129,7 @@ class SnapshotHelper:
         hashes of the snapshot that it was, if these can be trusted. `often`: this one will be renewed too.
 
         With the hashes of another snapshot, `base`, only what differs from it may be kept
-        (`snapshot_changes.py`).
+        (`changes.py`).
 
         The caller syncs the folder. Nothing is left at `destination` when this
         raises: `ArtifactRefused` (no database, damaged, unreadable),
@@ -274,7 +274,7 @@ class SnapshotHelper:
             return process
         try:
             self._process = subprocess.Popen(
-                command("ringgossip.storage.snapshot_process", self._python),
+                command("ringgossip.storage.snapshots.process", self._python),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 cwd="/",
