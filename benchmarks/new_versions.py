@@ -30,7 +30,7 @@ from statistics import median
 from _cluster import RunningPeer, cluster, random_file, scratch, table, wait_until
 from changes import add_games
 
-GAME_BYTES = 24_400
+GAME_BYTES = 23_200
 _TABLES = ("games", "game_players", "game_initial_state", "game_moves")
 
 
@@ -96,8 +96,7 @@ def grow(folder: Path, size: int, rounds: int, disk: Path | None) -> list[float]
     with cluster(folder, 2) as peers, contextlib.closing(make_database(source, size)):
         author, receiver = peers
         for number in range(2 + rounds):
-            if number:
-                play(source, 100)
+            play(source, 100)
             already, sent = written(disk), received(receiver)
             start, cpu = time.monotonic(), [peer.cpu() for peer in peers]
             artifact = author.client.publish("games", source, timeout=600).artifact

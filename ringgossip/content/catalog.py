@@ -286,8 +286,10 @@ class Catalog:
         Then neither author knew of the other. Live databases never conflict: every node
         has a `games.db` of its own.
         """
+        if KINDS[kind].live or isinstance(self._names[kind].get(name), Record):
+            return None
         records = [record for record in self.named(kind, name) if not self.unlisted(record)]
-        if KINDS[kind].live or len(records) < 2 or records[0].stamp != records[1].stamp:
+        if len(records) < 2 or records[0].stamp != records[1].stamp:
             return None
         return records[0], records[1]
 

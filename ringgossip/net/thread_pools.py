@@ -49,6 +49,12 @@ class Mailbox:
         if not self._ringing:
             self._wake()
 
+    def post_here(self, call: Call) -> None:
+        """The same from trio's thread, which need not be woken."""
+        self._calls.append(call)
+        self._ringing = True
+        self._bell.set()
+
     def post_later(self, call: Call) -> None:
         """Have `call` made soon, or in `PAUSE` if others of its kind were made just now; from any thread."""
         self._patient = True
@@ -235,7 +241,7 @@ class Batches(Generic[A, T]):
         self._waiting.append((item, done, failed))
         if not self._running:
             self._running = True
-            self._workers.mailbox.post(self._begin)  # after what else this turn brings
+            self._workers.mailbox.post_here(self._begin)  # after what else this turn brings
 
     def _begin(self) -> None:
         batch, self._waiting = self._waiting[:_BATCH], self._waiting[_BATCH:]

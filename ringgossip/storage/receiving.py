@@ -331,8 +331,11 @@ class Receiving:
         if partial.folder is not None:
             return self._show_folder(record, partial)
         path = self._layout.replica_path(*record.key)
+
         # Its chunks may have come from elsewhere in the store, and the file that lies there is as good.
-        orphan = partial.orphan_inode or twin(self._orphan(record), partial)
+        def orphan() -> int | None:
+            return partial.orphan_inode or twin(self._orphan(record), partial)
+
         folder, before = folders.of(*record.key), None
         if self._is_newest(record):
             kind = PlaceKind.REPLICA
@@ -453,7 +456,7 @@ class Receiving:
             return self._make_newest(record, place)
         path = self._layout.replica_path(*record.key)
         with self._layout.replica_folder(*record.key, create=True) as (folder, base):
-            before = self._make_way(record, None, path, folder, base)
+            before = self._make_way(record, lambda: None, path, folder, base)
             os.rename(place.path.name, base, src_dir_fd=folder, dst_dir_fd=folder)
             sync_folder(folder)
             place.signature = Signature.of(os.stat(base, dir_fd=folder, follow_symlinks=False))
@@ -461,7 +464,7 @@ class Receiving:
         return before
 
     def _make_way(
-        self, record: Record, orphan: int | None, path: Path, folder: int, base: str
+        self, record: Record, orphan: Callable[[], int | None], path: Path, folder: int, base: str
     ) -> Place | None:
         """Give the version that is visible its own name; return its place. An unknown file is moved aside."""
         try:
@@ -482,7 +485,7 @@ class Receiving:
             place.path = path.with_name(f"{base}@{older}")
             place.kind = PlaceKind.KEPT
             return place
-        if found.st_ino != orphan:
+        if found.st_ino != orphan():
             moved = self._layout.set_aside(path)
             self._on_trouble(f"{path} was unknown to the index: moved to {moved}")
         return None

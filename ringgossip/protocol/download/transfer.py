@@ -17,9 +17,9 @@ waits behind a database. Everything under way at one time is bounded in bytes.
   what its kind demands is never tried again.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from math import ceil
-from operator import attrgetter
 
 from ringgossip.content.chunking import TINY_BYTES, chunk_count
 from ringgossip.content.manifest import Manifest, ManifestBuilder, changed_page
@@ -76,7 +76,6 @@ _OVERTAKING = 4  # places beyond `active` for what is more urgent than something
 _SMALL_CHUNK, _MOST_SMALL = 2**16, 2**21
 _BACKLOG = 32  # versions that wait, from which on tiny ones share places
 _ROOM = 4  # times `active`: so many pulls, most of which nobody serves now, may hold room on our disk
-_rank = attrgetter("rank")
 
 
 class Transfer:
@@ -121,6 +120,7 @@ class Transfer:
         self._backoff = RetryBackoff(settings.retry, settings.longest_retry, rng, tries or {})
         self._hopeless: dict[bytes, str] = {}  # record hash -> why its content was rejected
         self._active: dict[str, int] = {}
+        self._ranks: Counter[int] = Counter()  # of the pulls under way
         self._tiny = 0  # of the pulls under way
         self._stalled = 0  # of the pulls under way, as of the last look
         self.chunk_bytes_wasted = 0
@@ -140,6 +140,8 @@ class Transfer:
         pull = self._keys.get(record.key)
         if pull is not None:
             before, pull.rank = pull.rank, self._rules.rank(record)
+            self._ranks[before] -= 1
+            self._ranks[pull.rank] += 1
             # Of two records with one sequence the catalog has chosen; the one it names now is wanted.
             newest = pull.newer or pull.record
             if record != pull.record and record.sequence >= newest.sequence:
@@ -219,7 +221,9 @@ class Transfer:
         if moving < most or moving >= most + _OVERTAKING or (first := self._queued.first_rank(kind)) is None:
             return moving < most
         # The first of its kind, and what is more urgent than something under way, need not wait.
-        return not self._active.get(kind) or max(map(_rank, self._pulls.values())) > first
+        return not self._active.get(kind) or any(
+            count and rank > first for rank, count in self._ranks.items()
+        )
 
     def _advance(self, now: float) -> Out:
         """Start pulls for which there is a place, then fill the windows."""
@@ -250,6 +254,7 @@ class Transfer:
         pull = Pull(record, self._rules.rank(record), now, urgency, last_progress=now)
         self._pulls[record.root] = pull
         self._keys[record.key] = pull
+        self._ranks[pull.rank] += 1
         self._tiny += record.size <= TINY_BYTES
         self._active[record.kind] = self._active.get(record.kind, 0) + 1
         if self._inventory.holds_content(record):
@@ -261,6 +266,7 @@ class Transfer:
     def _end(self, pull: Pull) -> None:
         del self._pulls[pull.root]
         del self._keys[pull.record.key]
+        self._ranks[pull.rank] -= 1
         self._tiny -= pull.record.size <= TINY_BYTES
         self._active[pull.record.kind] -= 1
         self._stalled -= pull.stall_told and self._stalled > 0

@@ -56,7 +56,8 @@ class Marks:
 
     def met(self, record: Record) -> tuple[bool, list[Effect | Notice]]:
         """It was published: tell whether it was expected, and expect it no more."""
-        table, out = self._tables[EXPECTED], list[Effect | Notice]()
+        table = self._tables[EXPECTED]
+        out: list[Effect | Notice] = []
         for key in (record.key, record.key._replace(origin="")) if table else ():
             if 0 < table.get(key, 0) <= record.sequence:
                 out += self._forget(EXPECTED, key)

@@ -112,6 +112,7 @@ class Census:
         self._takers = [member for member in eligible if kind in row_of(member)]
         self._taken = {member.place for member in self._takers}
         self._chosen: dict[tuple[bytes, str], Sequence[Candidate]] = {}  # every version has the same
+        self._by_role: dict[PeerId, Wanted] = {}  # the same for every artifact
         self._spare = [
             (member, holder_worth(member).value) for member in eligible if member.place not in self._taken
         ]
@@ -179,7 +180,9 @@ class Census:
         if self.kind in row_of(own):
             if (puller := self._puller(own, key)) is not own:
                 return No("storage_group", f"{puller.name} pulls it to the disk that {own.name} shares")
-            return Wanted("role", f"{own.name}: {_why_taken(own)} {self.kind}")
+            if me not in self._by_role:
+                self._by_role[me] = Wanted("role", f"{own.name}: {_why_taken(own)} {self.kind}")
+            return self._by_role[me]
         holders = self.holders(key, origin)
         sharing = next((member for member in holders if member.place == own.place), None)
         if sharing is own:

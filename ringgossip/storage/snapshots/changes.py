@@ -32,7 +32,7 @@ from ringgossip.content.chunking import chunk_count, chunk_length
 from ringgossip.content.hashing import HASH_BYTES, hash_bytes
 from ringgossip.content.manifest import changed_chunks
 from ringgossip.errors import StoreError
-from ringgossip.storage.disk import copy_range, read_at, write_changed
+from ringgossip.storage.disk import copy_range, prefetch, read_at, write_at, write_changed
 from ringgossip.storage.snapshots.reader import reading
 
 # Above this share of changed chunks a whole snapshot is kept: it is the base of those that follow.
@@ -112,6 +112,7 @@ class Gathering:
             parts = [[range(at, min(total, at + step))] for at in range(0, total, step)]
         else:
             self.hashes = bytearray(self.before[: total * HASH_BYTES].ljust(total * HASH_BYTES, b"\0"))
+            prefetch(file, sorted(wanted), self.chunk_size)
             runs = list(_runs(sorted(wanted)))
             parts = [runs[first::READERS] for first in range(READERS)]
         with target.open("r+b", buffering=0) as new, ThreadPoolExecutor(READERS) as readers:
@@ -172,7 +173,8 @@ class Gathering:
                 hash_ = _UNKNOWN if index in self._again else hash_bytes(chunk)
                 self.hashes[place] = hash_
                 if hash_ not in (self.base[place], self._there[place]):
-                    write_changed(target, chunk, index * chunk_size)
+                    is_hole = self._there[place] in (b"", self.base[place])
+                    (write_at if is_hole else write_changed)(target, chunk, index * chunk_size)
             if done % _CHECK_STEPS == 0 or done == len(steps):
                 check(done, len(steps))
 
