@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from ringgossip.cli import main, simulate_plot
+from ringgossip.cli import main, simulate_sweep
 from ringgossip.cli.simulate_sweep import spread
 from ringgossip.simulation.promises import MEASURES
 from ringgossip.simulation.running import run_story
@@ -99,7 +99,7 @@ def test_what_cannot_be_swept_is_one_line(
     story: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch, options: list[str], line: str
 ) -> None:
     monkeypatch.chdir(story.parent)
-    monkeypatch.setattr(simulate_plot, "find_spec", lambda name: name)
+    monkeypatch.setattr(simulate_sweep, "find_spec", lambda name: name)
     assert main(["simulate", str(story), *options]) == 2
     said = capsys.readouterr()
     assert line in said.err and said.err.count("\n") == 1 and not said.out
@@ -108,7 +108,7 @@ def test_what_cannot_be_swept_is_one_line(
 def test_without_matplotlib_it_is_said_what_to_install_before_anything_runs(
     story: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(simulate_plot, "find_spec", lambda name: None)
+    monkeypatch.setattr(simulate_sweep, "find_spec", lambda name: None)
     assert main(["simulate", str(story), "--sweep", "peers=2", "--plot", str(story.with_name("a.svg"))]) == 2
     assert capsys.readouterr().err == "error: --plot needs matplotlib: pip install 'ringgossip[sim]'\n"
 

@@ -16,7 +16,7 @@ NEW, OLD = card_of("new", abilities=frozenset({TOKENS})), card_of("old")
 SPOT = card_of("spot", abilities=frozenset({TOKENS, JOINED}))
 
 
-def roster_of(me: Card, *others: Card) -> MemberTable:
+def table_of(me: Card, *others: Card) -> MemberTable:
     member_table = MemberTable(me, 100)
     for card in others:
         member_table.put(standing_of(card, 0, ALIVE), 0.0)
@@ -30,19 +30,19 @@ def digest_in(message: Any) -> int:
 
 @pytest.fixture
 def broadcaster() -> Broadcaster:
-    member_table = roster_of(NEW, OLD, SPOT)
+    member_table = table_of(NEW, OLD, SPOT)
     return Broadcaster(member_table, member_table.by_key[NEW.key], 4)
 
 
 def test_each_member_compares_digests_of_what_it_hears(broadcaster: Broadcaster) -> None:
-    for listener, theirs in ((OLD, roster_of(OLD, NEW)), (SPOT, roster_of(SPOT, NEW, OLD))):
+    for listener, theirs in ((OLD, table_of(OLD, NEW)), (SPOT, table_of(SPOT, NEW, OLD))):
         standing = standing_of(listener, 0, ALIVE)
         assert (
             digest_in(broadcaster.ping(1, standing))
             == digest_in(broadcaster.ack(1, standing))
             == theirs.digest_with(NEW)
         )
-    assert digest_in(broadcaster.ack(1, None)) == roster_of(OLD, NEW).digest, "a stranger may be old"
+    assert digest_in(broadcaster.ack(1, None)) == table_of(OLD, NEW).digest, "a stranger may be old"
 
 
 def test_news_of_joined_members_goes_only_to_those_who_know_of_such(broadcaster: Broadcaster) -> None:
@@ -63,7 +63,7 @@ def test_news_of_joined_members_goes_only_to_those_who_know_of_such(broadcaster:
 
 
 def test_lists_for_older_members_are_complete_without_joined_ones() -> None:
-    ours, theirs = roster_of(NEW, OLD, SPOT), roster_of(OLD, NEW)
+    ours, theirs = table_of(NEW, OLD, SPOT), table_of(OLD, NEW)
     [page] = pages(ours, True, OLD)
     assert SPOT.key not in page.states
     found = compare(page, theirs, NEW)

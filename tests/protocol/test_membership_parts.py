@@ -22,7 +22,7 @@ from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT
 from ringgossip.wire.seal import MAX_PLAINTEXT_BYTES
 
 
-def roster_of(size: int) -> MemberTable:
+def table_of(size: int) -> MemberTable:
     member_table = MemberTable(card_of("me"), 5000)
     for number in range(size):
         member_table.put(standing_of(card_of(f"peer-{number}"), 0, ALIVE), 0.0)
@@ -95,7 +95,7 @@ def test_news_fits_into_the_room_it_gets(items: list[tuple[int, int]], room: int
 
 
 def test_everybody_is_probed_once_a_round_and_newcomers_in_between() -> None:
-    rng, member_table = Random(1), roster_of(20)
+    rng, member_table = Random(1), table_of(20)
     for _ in range(3):
         drawn = [member_table.next_target(rng) for _ in range(20)]
         assert sorted(map(bytes, drawn)) == sorted(member_table.others())  # type: ignore[arg-type]
@@ -109,7 +109,7 @@ def test_everybody_is_probed_once_a_round_and_newcomers_in_between() -> None:
     assert min(new) < 10 and max(new) > 35
 
 
-def test_a_roster_that_was_filled_is_one_that_met_everybody() -> None:
+def test_a_table_that_was_filled_is_one_that_met_everybody() -> None:
     cards = tuple(card_of(name) for name in ("me", "ann", "bob"))
     filled, met = MemberTable(cards[0], 5000), MemberTable(cards[0], 5000)
     filled.fill(cards)
@@ -139,7 +139,7 @@ def test_ring_digest_and_count_follow_the_table(changes: list[tuple[int, int]]) 
 
 @pytest.mark.parametrize("size", [0, 2, 3, 4, 5, 30])
 def test_a_sample_has_different_members_without_ourselves(size: int) -> None:
-    rng, member_table = Random(2), roster_of(size)
+    rng, member_table = Random(2), table_of(size)
     for _ in range(50):
         but = card_of("peer-1").key
         found = member_table.sample(rng, 3, but=but)
@@ -148,7 +148,7 @@ def test_a_sample_has_different_members_without_ourselves(size: int) -> None:
 
 
 def test_pages_cover_every_key_once_and_fit_into_datagrams() -> None:
-    member_table = roster_of(130)
+    member_table = table_of(130)
     parts = pages(member_table, False, None)
     assert len(parts) == 3
     assert all(len(encode(page)) <= MAX_DATAGRAM_PLAINTEXT for page in parts)
@@ -159,7 +159,7 @@ def test_pages_cover_every_key_once_and_fit_into_datagrams() -> None:
 
 @given(st.integers(0, 60), st.integers(0, 60), st.integers(0, 60))
 def test_two_that_compare_pages_find_all_that_differs(common: int, ours: int, theirs: int) -> None:
-    mine, yours = roster_of(common), roster_of(common)
+    mine, yours = table_of(common), table_of(common)
     for number in range(ours):
         mine.put(standing_of(card_of(f"mine-{number}"), 0, ALIVE), 0.0)
     for number in range(theirs):
@@ -197,7 +197,7 @@ def test_news_of_a_card_that_fills_more_than_a_datagram_should_hold_is_told_too(
     hosts = [f"{number}.{'w' * 20}.{'x' * 60}.{'y' * 60}.{'z' * 60}" for number in range(5)]
     card = card_of("gpu", addresses=tuple(Address(host, 7946) for host in hosts))
     assert MAX_DATAGRAM_PLAINTEXT < len(card.packed) <= MAX_CARD_BYTES
-    broadcaster = Broadcaster(roster_of(3), standing_of(card_of("me"), 0, ALIVE), factor=3)
+    broadcaster = Broadcaster(table_of(3), standing_of(card_of("me"), 0, ALIVE), factor=3)
     broadcaster.introduce(card, b"c" * 250)
     told = broadcaster.gossip()
     assert told is not None and told.cards == (card.packed,)
