@@ -808,3 +808,13 @@ def test_many_pulls_share_a_round_of_asking_and_none_is_forgotten() -> None:
     assert len(puller.asked()) == 64
     puller.wake(0.02)
     assert len({send.message.root for send in puller.sent(GetChunks)}) == len(puller.asked()) == 100
+
+
+def test_what_is_urgent_takes_an_extra_place_only_beside_what_is_less_so() -> None:
+    puller = Puller(active=1)
+    first, second, third = (puller.origin.record(manifest_of(4, name), f"{name}.db") for name in "abc")
+    puller.want(first)
+    for record, waiting in ((second, 0), (first, 0), (third, 1)):
+        puller.rules.ask(record.key, record.sequence, "high")
+        puller.want(record)
+        assert puller.transfer.waiting() == waiting
