@@ -28,10 +28,10 @@ ROGUE: Program = (
     "-c",
     """
 import ringgossip.content.record as record
-import ringgossip.node.peer as peer
+import ringgossip.node.publisher as publisher
 import ringgossip.storage.publishing as publishing
 record.check_artifact_name = lambda name: None
-peer.require_artifact_name = publishing.require_artifact_name = lambda name: name
+publisher.require_artifact_name = publishing.require_artifact_name = lambda name: name
 from ringgossip.cli import main
 main()
 """,

@@ -38,5 +38,5 @@ def test_a_peer_that_lags_tells_the_same_in_few_messages():
     for _ in range(2):
         lag.woken(0.0, 0.05)
     heard = messages(lag, {})[A]
-    assert len(heard) == 3
+    assert len(heard) == 2
     assert [index for indices in heard for index in indices] == list(range(40))
