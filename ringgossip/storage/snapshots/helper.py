@@ -25,10 +25,8 @@ from ringgossip.own_process import command
 MAX_STALL = 2.0  # Design, section 7: longer is deferred and told.
 LOCK_TIMEOUT = 1.0  # Other databases wait meanwhile; whoever asked tries again.
 SHARE_OF_TIME = 0.1  # Design, section 7: snapshots take at most 10 % of the time.
-_SHORT_REST, _INSTALMENTS = (
-    2.5,
-    50,
-)  # So many seconds of rest are taken at once, and this part of all that is owed.
+_SHORT_REST = 2.5  # Seconds of rest that are never put off.
+_INSTALMENTS = 50  # Each rest also pays one such part of all that is owed.
 MOST_PUT_OFF = 60.0  # seconds of rest
 # quick_check reads 0.2-1.5 GB/s, so up to here it costs about a second. Above, the chunks are
 # still proven to be what SQLite gave us; that SQLite's own file was whole is then its owner's word.

@@ -65,7 +65,7 @@ READ_ALL_SECONDS = 3600.0
 
 # Seconds between two looks at the WALs of large databases: from the first, after a commit, up to the second.
 POLL_SECONDS = (0.02, 0.1)
-# The peer takes our reading for a sign of life, so it ends when one request has taken so long.
+# Polling pauses when a request takes this long: the peer would take its reads for a sign that nothing hangs.
 POLL_BESIDE_REQUEST = 300.0
 
 Answer = tuple[dict[str, Any], bytes]
