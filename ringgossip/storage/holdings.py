@@ -271,12 +271,15 @@ class ManifestCache:
             return manifest or self._in_use.get(root)
 
     def has_chunk(self, root: bytes, index: int, hash_: bytes) -> bool:
-        """Tell whether a content has this chunk at this place; one page is read at most.
+        """Tell whether a content has this chunk at this place; of a large manifest one page is read.
 
         Two manifests of 50 GB do not fit here, and would push each other out at every chunk.
         """
         page, place = divmod(index, HASHES_PER_PAGE)
-        if (manifest := self.cached(root)) is not None:
+        manifest = self.cached(root)
+        if manifest is None and self._index.read(partial(manifests.length, root=root)) <= _CACHE_BYTES // 4:
+            manifest = self.get(root)
+        if manifest is not None:
             return manifest.hashes.startswith(hash_, index * HASH_BYTES)
         hashes = self._index.read(lambda database: manifests.page_of(database, root, 0, page))
         return hashes is not None and hashes.startswith(hash_, place * HASH_BYTES)

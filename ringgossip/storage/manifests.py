@@ -102,6 +102,12 @@ def has(database: sqlite3.Connection, root: bytes) -> bool:
     return database.execute("SELECT 1 FROM contents WHERE root = ?", (root,)).fetchone() is not None
 
 
+def length(database: sqlite3.Connection, root: bytes) -> int:
+    """Return how many bytes the chunk hashes of a content take, 0 if it is not here."""
+    row = database.execute("SELECT size, chunk_size FROM contents WHERE root = ?", (root,)).fetchone()
+    return 0 if row is None else level_lengths(*row)[0] * HASH_BYTES
+
+
 def get(database: sqlite3.Connection, root: bytes) -> Manifest | None:
     """Return a manifest."""
     row = database.execute("SELECT size, chunk_size FROM contents WHERE root = ?", (root,)).fetchone()

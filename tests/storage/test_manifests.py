@@ -129,3 +129,12 @@ def test_manifests_that_do_not_fit_the_cache_are_not_read_whole_for_a_chunk(tmp_
         assert all(holdings.matches(root, index, chunks[index]) for index in (0, 1023, 1024, 2499))
         assert holdings.manifests.cached(root) is None
         assert not holdings.matches(root, 1024, chunks[0])
+
+
+def test_a_small_manifest_of_an_earlier_process_is_read_once_for_all_its_chunks(tmp_path) -> None:
+    with Store.open(tmp_path) as store:
+        cache = store._holdings.manifests
+        store._index.ask(partial(manifests.put, manifest=BASE))
+        assert cache.has_chunk(BASE.root, 1, BASE.chunk_hash(1))
+        assert cache.cached(BASE.root) == BASE
+        assert not cache.has_chunk(OTHER.root, 1, OTHER.chunk_hash(1))
