@@ -22,11 +22,11 @@ from ringgossip.net.bulk_connection import LEAST_RATE, BulkConnection
 from ringgossip.net.chunk_bodies import Arriving, Body, Head, Inbox, Outbox, Verdict
 from ringgossip.net.core_host import CoreHost
 from ringgossip.net.routes.route import Route
-from ringgossip.net.tls import TlsStream, limit_unsent, line_rate
+from ringgossip.net.tls import TlsStream, is_near, limit_unsent, line_rate
 from ringgossip.protocol.core import Dial, LinkId, SendChunk
 from ringgossip.wire.codec import UnknownMessage, decode, encode
 from ringgossip.wire.frames import FrameReader, pack_frame
-from ringgossip.wire.messages import BodyLane, BridgeOffered, BridgeWanted, ChunkPiece, Message
+from ringgossip.wire.messages import BodyLane, BridgeOffered, BridgeWanted, ChunkPiece, Interest, Message
 
 # A peer that reads nothing while so much waits for it is cut off at once, ...
 MOST_CONTROL_BYTES = 64 * 2**20
@@ -237,13 +237,18 @@ class Link:
 
     # --- the bulk connection --------------------------------------------------------------
 
-    def _consider_bulk(self) -> None:
+    def expect_bodies(self) -> None:
+        """Many chunks will follow. A near peer's line is taken to be fast: a body over TLS costs twice as much."""
+        if self.dialled and not self._bulk_wanted and is_near(self._stream.socket):
+            self._consider_bulk(near=True)
+
+    def _consider_bulk(self, near: bool = False) -> None:
         """Open a bulk connection once the link has proven to be fast; the side that dialled does."""
         if self._bulk_wanted or not self.dialled or self.open_bulk is None or self._nursery is None:
             return
         # What we measure is less than the line could do where processors are what is short.
         rate = max(self.sending.rate, self.receiving.rate) or line_rate(self._stream.socket)
-        if max(rate, self.sending.line) >= LEAST_RATE:
+        if near or max(rate, self.sending.line) >= LEAST_RATE:
             self._bulk_wanted = True
             self._nursery.start_soon(self.open_bulk, self)
 
@@ -437,6 +442,8 @@ class Link:
                 if self.hear_of_bridge is not None:
                     self.hear_of_bridge(self, message)
             else:
+                if isinstance(message, Interest) and message.wanted:
+                    self.expect_bodies()
                 host.perform(host.core.receive(message, self.peer, self.number, now))
             frame = None if self.ended or now > until else self._reader.next_frame()
         return None

@@ -49,7 +49,7 @@ from ringgossip.net.tls import HANDSHAKE_TIMEOUT, Handshaker, Refused, TlsStream
 from ringgossip.protocol.core import Dial, Knock, LinkId, SendChunk, Tell
 from ringgossip.wire.codec import encode
 from ringgossip.wire.frames import pack_frame
-from ringgossip.wire.messages import BodyLane, GetChunks, Message, merged
+from ringgossip.wire.messages import BodyLane, GetChunks, Interest, Message, merged
 
 _PLAIN_BYTES = 4 * 2**20
 MOST_DIALS = 64
@@ -123,6 +123,8 @@ class Links:
             return
         if isinstance(message, GetChunks):
             self._inbox.expect(message)
+        elif isinstance(message, Interest) and message.wanted:
+            link.expect_bodies()
         before = self._unflushed.get(link)
         both = None if before is None else merged(before, message)
         if before is not None and both is None:

@@ -66,6 +66,8 @@ def limit_unsent(sock: socket.socket, amount: int) -> None:
 
 
 _DELIVERY_RATE = struct.Struct("@160xQ")  # `tcpi_delivery_rate` in `struct tcp_info` of linux/tcp.h
+_LEAST_ROUND_TRIP = struct.Struct("=148xI")  # `tcpi_min_rtt`
+_NEAR_MICROSECONDS = 1000
 
 
 def line_rate(sock: socket.socket) -> float:
@@ -73,14 +75,24 @@ def line_rate(sock: socket.socket) -> float:
 
     What we measure ourselves is less where processors are short: the line waits for us then.
     """
+    return float(_tcp_info(sock, _DELIVERY_RATE))
+
+
+def is_near(sock: socket.socket) -> bool:
+    """Tell whether the other end is in the same data centre, by the shortest round trip that the kernel saw."""
+    return 0 < _tcp_info(sock, _LEAST_ROUND_TRIP) < _NEAR_MICROSECONDS
+
+
+def _tcp_info(sock: socket.socket, field: struct.Struct) -> int:
+    """Return a field of Linux's `struct tcp_info`; 0 where there is none."""
     option = getattr(socket, "TCP_INFO", None)
     if option is None or sys.platform != "linux":
-        return 0.0
+        return 0
     try:
-        told = sock.getsockopt(socket.IPPROTO_TCP, option, _DELIVERY_RATE.size)
+        told = sock.getsockopt(socket.IPPROTO_TCP, option, field.size)
     except OSError:
-        return 0.0
-    return float(_DELIVERY_RATE.unpack(told)[0]) if len(told) == _DELIVERY_RATE.size else 0.0
+        return 0
+    return int(field.unpack(told)[0]) if len(told) == field.size else 0
 
 
 def _set(sock: socket.socket, level: int, name: str, value: int) -> None:
