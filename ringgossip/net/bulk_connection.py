@@ -11,6 +11,9 @@ and send; or receive, decrypt, verify and write. Trio's thread is told afterward
 keeps the bytes in the cache of one core: a GiB takes 4.0 to 6.1 CPU seconds, against 5.7
 to 7.9 when it is handed from thread to thread (`benchmarks/one_file.py`).
 
+Where processors are short, the threads of all connections take turns with large bodies: at once they
+would get no more done, with a buffer each. Nobody waits for the network during a turn.
+
 Bodies are encrypted whole, with AES-256 and one key for each direction. Every head and
 body has a nonce of its own, which is counted; a receiver accepts only counters above the
 last, so a replayed body is refused. It goes into a second buffer: `cryptography` refuses
@@ -41,7 +44,8 @@ from ringgossip.forking import close_in_children
 from ringgossip.log import log
 from ringgossip.net.buffer_pool import BufferPool
 from ringgossip.net.chunk_bodies import Body, Head, Inbox, Outbox, Verdict
-from ringgossip.net.thread_pools import wait_for_turns
+from ringgossip.net.sockets import wait_for_bytes
+from ringgossip.net.thread_pools import TurnLock, wait_for_turns
 from ringgossip.net.tls import limit_unsent, tune
 from ringgossip.protocol.core import SendChunk
 from ringgossip.wire.frames import MAX_BODY_BYTES
@@ -164,7 +168,26 @@ TOKEN_BYTES = 16
 LEAST_RATE = 1e6
 
 _MOST_UNSENT = 1 << 20
+# Chunks on their way through a cipher: few at a time, so that they stay in the processor's cache.
+_PLAIN_BYTES = 4 * 2**20
+_LARGE_BODY = 256 * 1024
+_WHOLE_WITHIN = 1.0  # seconds for which a body may gather in the kernel
+_AT_ONCE = contextlib.nullcontext()
 _LOOK_SECONDS = 5  # A thread that waits in the kernel looks so often whether it is to end.
+
+
+class BulkResources:
+    """What all bulk connections of a peer share."""
+
+    def __init__(self, lags: Callable[[], bool]) -> None:
+        """`lags` tells any thread whether processors are short."""
+        self._lags = lags
+        self.plain = BufferPool(_PLAIN_BYTES)
+        self.sending, self.receiving = TurnLock(), TurnLock()
+
+    def takes_turns(self, length: int) -> bool:
+        """Tell whether a body of this length waits for its turn."""
+        return length >= _LARGE_BODY and self._lags()
 
 
 class BulkConnection:
@@ -177,9 +200,8 @@ class BulkConnection:
         cipher: Cipher,
         dialled: bool,
         inbox: Inbox,
-        plain: BufferPool,
+        shared: BulkResources,
     ) -> None:
-        """`plain` lends buffers for bodies while they are sealed or opened, all links together."""
         tune(sock)
         limit_unsent(sock, _MOST_UNSENT)
         ours, theirs = keys[:KEY_BYTES], keys[KEY_BYTES:]
@@ -191,7 +213,7 @@ class BulkConnection:
         close_in_children(sock)
         self._inbox = inbox
         self._mailbox = inbox.mailbox
-        self._plain = plain
+        self._shared, self._plain = shared, shared.plain
         # Threads read the same clock as trio's, but have no trio to ask.
         self._clock_offset = trio.current_time() - time.perf_counter()
         self._sending_at: float | None = None  # when the body under way moved last
@@ -308,56 +330,57 @@ class BulkConnection:
         return "closed"
 
     def _send_body(self, chunk: SendChunk) -> None:
-        body = self._outbox.borrow(chunk, lambda: self._closed)
-        if body is None:
-            return
-        began = moved = self._now()
+        in_turn, body = self._shared.takes_turns(chunk.length), None
         try:
-            counter = self.sealer.reserve()
-            sealed = self._read_and_seal(body, counter)
-            if sealed is not None:
+            with self._shared.sending.turn() if in_turn else _AT_ONCE:
+                body = self._outbox.borrow(chunk, lambda: self._closed)
+                if body is None:
+                    return
+                rest = self._read_and_seal(body)
                 began = self._now()
-                head = self.sealer.head(counter, chunk.request, chunk.index, body.length)
-                moved = self._push(head, sealed)
+                if rest and in_turn:
+                    self._push(rest, socket.MSG_DONTWAIT)
+            self._sending_at = self._now()
+            while rest:
+                self._push(rest, 0)
+            self._sending_at = None
         finally:
-            self._outbox.give_back(body)
+            if body is not None:
+                self._outbox.give_back(body)
         if body.problem is None:
-            self._mailbox.post_later(partial(self._on_sent, body, began, moved))
+            self._mailbox.post_later(partial(self._on_sent, body, began, self._now()))
         else:
             self._mailbox.post(partial(self._on_unreadable, body))
 
-    def _read_and_seal(self, body: Body, counter: int) -> memoryview | None:
-        """Return the sealed body, which lies in its buffer; None if it could not be read."""
+    def _read_and_seal(self, body: Body) -> list[memoryview]:
+        """Return the head and the sealed body, which lies in its buffer; nothing if it could not be read."""
         plain = self._plain.take_blocking(body.length, lambda: self._closed)
         if plain is None:
             raise OSError("closed")
         try:
             data = self._outbox.read(body, plain[: body.length])
             if body.problem is not None:
-                return None
+                return []
             assert body.buffer is not None
             sealed = body.buffer[: len(data) + TAG_BYTES]
+            counter = self.sealer.reserve()
             self.sealer.seal(counter, data, sealed)
-            return sealed
+            head = self.sealer.head(counter, body.chunk.request, body.chunk.index, body.length)
+            return [memoryview(head), sealed]
         finally:
             self._plain.give(plain)
 
-    def _push(self, head: bytes, sealed: memoryview) -> float:
-        """Hand all bytes to the kernel; return when it took the last."""
-        moved = self._sending_at = self._now()
-        rest = [memoryview(head), sealed]
-        while rest:
-            try:
-                count = self._socket.sendmsg(rest)
-            except BlockingIOError:
-                continue  # Nothing moved for so long; others watch over how long that may last.
-            moved = self._sending_at = self._now()
-            while rest and count >= len(rest[0]):
-                count -= len(rest.pop(0))
-            if count:
-                rest[0] = rest[0][count:]
-        self._sending_at = None
-        return moved
+    def _push(self, rest: list[memoryview], flags: int) -> None:
+        """Hand bytes to the kernel, and remove from `rest` what it took."""
+        try:
+            count = self._socket.sendmsg(rest, (), flags)
+        except BlockingIOError:
+            return  # Nothing moved; others watch over how long that may last.
+        self._sending_at = self._now()
+        while rest and count >= len(rest[0]):
+            count -= len(rest.pop(0))
+        if count:
+            rest[0] = rest[0][count:]
 
     # --- receiving, in a thread -----------------------------------------------------------------
 
@@ -369,24 +392,36 @@ class BulkConnection:
             head = self._opener.read_head(bytes(head_bytes))
             if not head.length:
                 raise PeerMisbehaved("sent a chunk of no bytes")
-            buffer = self._inbox.borrow(head.length, lambda: self._closed)
-            if buffer is None:
-                return "closed"
-            began = self._receiving_since = self._now()
-            kept = False
-            try:
-                sealed = buffer[: head.length + TAG_BYTES]
-                if not self._fill(sealed):
-                    return "it ended in the middle of a chunk"
-                self._receiving_since = None
-                ended = self._now()
-                verdict = self._open_and_prove(head, sealed)
-                kept = verdict is None
-            finally:
-                if not kept:
-                    self._inbox.give_back(buffer)
-            came = buffer if verdict is None else verdict
-            self._mailbox.post_later(partial(self._on_received, head, began, ended, came))
+            began = self._now()
+            in_turn = self._shared.takes_turns(head.length) and wait_for_bytes(
+                self._socket, head.length + TAG_BYTES, _WHOLE_WITHIN
+            )
+            waited = self._now() - began
+            with self._shared.receiving.turn() if in_turn else _AT_ONCE:
+                if ending := self._receive_body(head, waited):
+                    return ending
+
+    def _receive_body(self, head: Head, waited: float) -> str | None:
+        """Take in a body that has been coming for `waited` seconds; return None, or why all ends."""
+        buffer = self._inbox.borrow(head.length, lambda: self._closed)
+        if buffer is None:
+            return "closed"
+        began = self._receiving_since = self._now() - waited
+        kept = False
+        try:
+            sealed = buffer[: head.length + TAG_BYTES]
+            if not self._fill(sealed):
+                return "it ended in the middle of a chunk"
+            self._receiving_since = None
+            ended = self._now()
+            verdict = self._open_and_prove(head, sealed)
+            kept = verdict is None
+        finally:
+            if not kept:
+                self._inbox.give_back(buffer)
+        came = buffer if verdict is None else verdict
+        self._mailbox.post_later(partial(self._on_received, head, began, ended, came))
+        return None
 
     def _open_and_prove(self, head: Head, sealed: memoryview) -> Verdict | None:
         """Open a body and write it to its place; None if its request is unknown: it lies in `sealed` then."""

@@ -7,6 +7,7 @@ from typing import Protocol
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.protocol.core import Effect, LinkId
+from ringgossip.protocol.lag import Lag
 from ringgossip.wire.messages import Message
 
 
@@ -32,6 +33,9 @@ class LinkInputs(Protocol):
     def bulk_failed(self, peer: PeerId, reason: str, in_use: bool, now: float) -> list[Effect]: ...
 
     def link_broken(self, link: LinkId, reason: str, now: float) -> list[Effect]: ...
+
+    @property
+    def lag(self) -> Lag: ...
 
     def hides_names(self) -> bool: ...
 

@@ -238,7 +238,7 @@ class Link:
     # --- the bulk connection --------------------------------------------------------------
 
     def expect_bodies(self) -> None:
-        """Many chunks will follow. A near peer's line is taken to be fast: a body over TLS costs twice as much."""
+        """Many chunks will follow. A near peer's line is taken to be fast, so that none goes over TLS."""
         if self.dialled and not self._bulk_wanted and is_near(self._stream.socket):
             self._consider_bulk(near=True)
 

@@ -30,6 +30,7 @@ from ringgossip.net.bulk_connection import (
     MAGIC,
     TOKEN_BYTES,
     BulkConnection,
+    BulkResources,
     new_token_and_keys,
     quickest_cipher,
 )
@@ -51,7 +52,6 @@ from ringgossip.wire.codec import encode
 from ringgossip.wire.frames import pack_frame
 from ringgossip.wire.messages import BodyLane, GetChunks, Interest, Message, merged
 
-_PLAIN_BYTES = 4 * 2**20
 MOST_DIALS = 64
 _WATCH_INTERVAL = 2.0
 _WHEN_RESTING = 4  # times as long, since such wake-ups are most of what an idle peer costs
@@ -97,8 +97,7 @@ class Links:
         # Of each peer the links in the order of opening; the last is current.
         self._current: dict[PeerId, list[Link]] = {}
         self._limiter = AcceptLimiter()
-        # Chunks on their way through a cipher: few at a time, so that they stay in the processor's cache.
-        self._plain = BufferPool(_PLAIN_BYTES)
+        self._bulk = BulkResources(lambda: host.core.lag.slack > 0)
         self._dials = trio.CapacityLimiter(MOST_DIALS)
         self.bridges = Bridges(host, self.current, self._accept_bridged, nursery)
         self._starved_told = -math.inf
@@ -286,7 +285,7 @@ class Links:
                         await trio.sleep(_OFFER_POLL)
                 if link is None or link.offered is None or cipher is None:
                     return Refused("it spoke plain text, not TLS", stranger=True)
-                bulk = BulkConnection(sock, link.offered[1], cipher, False, self._inbox, self._plain)
+                bulk = BulkConnection(sock, link.offered[1], cipher, False, self._inbox, self._bulk)
                 link.offered = None
                 await bulk.shake_hands()
             attached = link.attach(bulk)
@@ -326,7 +325,7 @@ class Links:
                     return
                 link.send(pack_frame(encode(BodyLane(token, keys[:KEY_BYTES], keys[KEY_BYTES:]))))
                 cipher = quickest_cipher()
-                bulk = BulkConnection(sock, keys, CIPHERS[cipher], True, self._inbox, self._plain)
+                bulk = BulkConnection(sock, keys, CIPHERS[cipher], True, self._inbox, self._bulk)
                 sock.send(MAGIC + cipher + token)
                 await bulk.shake_hands()
             attached = link.attach(bulk)
@@ -474,7 +473,7 @@ class Links:
         resting = False
         while True:
             await trio.sleep(_WATCH_INTERVAL * (_WHEN_RESTING if resting else 1))
-            resting = self._sending.rest() & self._inbox.rest() & self._plain.rest()
+            resting = self._sending.rest() & self._inbox.rest() & self._bulk.plain.rest()
             now, wall = trio.current_time(), time.time()
             for link in self.all():
                 try:

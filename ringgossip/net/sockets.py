@@ -1,8 +1,12 @@
-"""Plain sockets under trio: connect one, and read so many bytes and no more."""
+"""Plain sockets: connect one, and read or wait for so many bytes and no more."""
 
 import errno
+import fcntl
 import os
+import select
 import socket
+import sys
+import termios
 
 import trio
 
@@ -44,3 +48,27 @@ async def receive_exactly(sock: socket.socket, length: int) -> bytes:
             raise OSError("it ended")
         received += more
     return received
+
+
+def wait_for_bytes(sock: socket.socket, length: int, seconds: float) -> bool:
+    """Block until `length` bytes can be read at once; False if they are not there in time, or do not fit.
+
+    Sources: socket(7), `SO_RCVLOWAT`; tcp(7), `FIONREAD`.
+    """
+
+    def are_there() -> bool:
+        return int.from_bytes(fcntl.ioctl(sock, termios.FIONREAD, bytes(4)), sys.byteorder) >= length
+
+    try:
+        if are_there():
+            return True
+        if sys.platform != "linux":  # which alone wakes us when its buffer is full before that
+            return False
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, length)
+    except OSError:
+        return False
+    readable = select.poll()
+    readable.register(sock, select.POLLIN)
+    readable.poll(1000 * seconds)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
+    return are_there()

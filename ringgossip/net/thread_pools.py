@@ -13,8 +13,9 @@ import contextlib
 import os
 import queue
 import threading
+import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Generic, TypeVar
 
 import trio
@@ -112,6 +113,29 @@ def wait_for_turns() -> None:
     with contextlib.suppress(AttributeError, OSError):
         if os.sched_getscheduler(0) == os.SCHED_OTHER:
             os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+
+
+class TurnLock:
+    """Lets threads work one after the other. Nobody waits for one that hangs, say on a file server."""
+
+    def __init__(self, patience: float = 0.5) -> None:
+        self._patience = patience
+        self._lock = threading.Lock()
+        self._taken_at = 0.0
+
+    @contextlib.contextmanager
+    def turn(self) -> Iterator[None]:
+        """Wait for the others, but not for a turn that has lasted `patience` seconds."""
+        ours = self._lock.acquire(blocking=False)
+        while not ours and (left := self._taken_at + self._patience - time.monotonic()) > 0:
+            ours = self._lock.acquire(timeout=left)
+        if ours:
+            self._taken_at = time.monotonic()
+        try:
+            yield
+        finally:
+            if ours:
+                self._lock.release()
 
 
 class Workers:

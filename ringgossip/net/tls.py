@@ -79,7 +79,7 @@ def line_rate(sock: socket.socket) -> float:
 
 
 def is_near(sock: socket.socket) -> bool:
-    """Tell whether the other end is in the same data centre, by the shortest round trip that the kernel saw."""
+    """Tell whether the other end is in the same data centre, by the shortest round trip so far."""
     return 0 < _tcp_info(sock, _LEAST_ROUND_TRIP) < _NEAR_MICROSECONDS
 
 
