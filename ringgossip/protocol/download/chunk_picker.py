@@ -11,13 +11,13 @@ Source: rarest first as in Legout, Urvoy-Keller, Michiardi 2006, "Rarest first
 and choke algorithms are enough"; the planes are a vertical counter.
 """
 
-import struct
 from collections.abc import Iterable, Iterator
+from itertools import chain, islice
 from typing import Final, Protocol
 
-_WORDS: Final = struct.Struct("<Q")
-_WINDOW_BITS: Final = 1024
-_WINDOW: Final = (1 << _WINDOW_BITS) - 1
+_WINDOW: Final = (1 << 1024) - 1
+_NOT_ZERO: Final = b"\0" + b"\1" * 255
+_BITS_OF_BYTE: Final = tuple(tuple(bit for bit in range(8) if byte >> bit & 1) for byte in range(256))
 
 
 class Bits(Protocol):
@@ -36,34 +36,30 @@ def full_set(count: int) -> int:
 def bits_of(chunks: int) -> Iterator[int]:
     """Yield the members of a set, smallest first.
 
-    Goes through 64-bit words, because taking the lowest bit of a large integer
+    Goes through its bytes, because taking the lowest bit of a large integer
     again and again costs the square of its length.
     """
     if not chunks & (chunks - 1):  # one member, or none
         if chunks:
             yield chunks.bit_length() - 1
         return
-    words = (chunks.bit_length() + 63) // 64
-    for position, (word,) in enumerate(_WORDS.iter_unpack(chunks.to_bytes(words * 8, "little"))):
-        base = position * 64
-        while word:
-            low = word & -word
-            yield base + low.bit_length() - 1
-            word ^= low
+    packed = chunks.to_bytes((chunks.bit_length() + 7) // 8, "little")
+    find, place = packed.translate(_NOT_ZERO).find, -1
+    while (place := find(1, place + 1)) >= 0:
+        for bit in _BITS_OF_BYTE[packed[place]]:
+            yield 8 * place + bit
 
 
 def set_of(chunks: Iterable[int]) -> int:
-    """Return the set of some chunks; neighbours that follow each other cost one operation together."""
-    members = 0
-    first = last = -1
-    for index in chunks:
-        if index == last + 1 and first >= 0:
-            last = index
-            continue
-        if first >= 0:
-            members |= full_set(last + 1 - first) << first
-        first = last = index
-    return members | full_set(last + 1 - first) << first if first >= 0 else members
+    """Return the set of some chunks; the large integer is made once, however scattered they are."""
+    members = sorted(chunks)
+    if len(members) < 2:
+        return 1 << members[0] if members else 0
+    first = members[0] >> 3
+    packed = bytearray((members[-1] >> 3) - first + 1)
+    for index in members:
+        packed[(index >> 3) - first] |= 1 << (index & 7)
+    return int.from_bytes(packed, "little") << 8 * first
 
 
 def without(chunks: int, others: int) -> int:
@@ -166,23 +162,11 @@ def pick(candidates: int, count: int, limit: int, rng: Bits) -> list[int]:
     `count` is the number of chunks in all. Neighbours are taken together
     because they are read and written together.
     """
-    chosen: list[int] = []
     if not candidates or limit <= 0:
-        return chosen
+        return []
     start = rng.getrandbits(32) * count >> 32
-    for part, base in ((candidates >> start, start), (candidates & full_set(start), 0)):
-        while part and len(chosen) < limit:
-            # Look at a small window: the whole integer is only shifted once for each of them.
-            window = part & _WINDOW
-            if not window:
-                empty = (part ^ (part - 1)).bit_length() - 1
-                part >>= empty
-                base += empty
-                continue
-            while window and len(chosen) < limit:
-                low = window & -window
-                chosen.append(base + low.bit_length() - 1)
-                window ^= low
-            part >>= _WINDOW_BITS
-            base += _WINDOW_BITS
-    return chosen
+    above = candidates >> start
+    if (near := above & _WINDOW).bit_count() >= limit:  # as a rule: then the rest need not be taken apart
+        return [start + index for index in islice(bits_of(near), limit)]
+    upwards = (start + index for index in bits_of(above))
+    return list(islice(chain(upwards, bits_of(candidates & full_set(start))), limit))
