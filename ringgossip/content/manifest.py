@@ -27,6 +27,7 @@ from ringgossip.content.hashing import HASH_BYTES, ChunkHash, RootHash, hash_tag
 HASHES_PER_PAGE: Final = 1024
 PAGE_BYTES: Final = HASHES_PER_PAGE * HASH_BYTES
 
+_NOT_ZERO: Final = b"\0" + b"\1" * 255
 _PAGE_CONTEXT: Final = "ringgossip manifest page"
 _ROOT_CONTEXT: Final = "ringgossip manifest root"
 
@@ -70,8 +71,11 @@ class Manifest:
 
     __slots__ = ("__weakref__", "_lengths", "_levels", "_root", "chunk_size", "hashes", "size")
 
-    def __init__(self, size: int, chunk_size: int, hashes: bytes) -> None:
-        """Take the flat hashes of all chunks; raise `ValueError` when there are not exactly as many."""
+    def __init__(self, size: int, chunk_size: int, hashes: bytes, page_hashes: bytes = b"") -> None:
+        """Take the flat hashes of all chunks; raise `ValueError` when there are not exactly as many.
+
+        `page_hashes` is level 1, if that is proven already.
+        """
         check_chunk_size(chunk_size)
         if size < 0 or len(hashes) != chunk_count(size, chunk_size) * HASH_BYTES:
             raise ValueError(f"{len(hashes)} bytes of hashes do not fit a size of {size}")
@@ -79,7 +83,7 @@ class Manifest:
         self.chunk_size = chunk_size
         self.hashes = bytes(hashes)
         self._lengths = level_lengths(size, chunk_size)
-        self._levels = [self.hashes]
+        self._levels = [self.hashes, page_hashes] if page_hashes else [self.hashes]
         self._root: RootHash | None = None
 
     @property
@@ -156,19 +160,30 @@ class Manifest:
 
 
 def changed_chunks(hashes: bytes, base: bytes) -> list[int]:
-    """Return the places of those `hashes` that are not at the same place in `base`.
+    """Return the places of those `hashes` that are not at the same place in `base`."""
+    count, common = len(hashes) // HASH_BYTES, min(len(hashes), len(base)) // HASH_BYTES
+    found: list[int] = []
+    for first in range(0, common, HASHES_PER_PAGE):
+        _find_changes(hashes, base, first, min(common, first + HASHES_PER_PAGE), 0, found)
+    return [*found, *range(common, count)]
 
-    Whole pages are compared first, then quarters of these: versions of a large file differ in few.
+
+def _find_changes(ours: bytes, theirs: bytes, first: int, last: int, byte: int, found: list[int]) -> None:
+    """Add the places from `first` up to `last` that differ.
+
+    One byte of each hash finds 255 of 256 in one pass. What lies between these is compared whole.
     """
-    same, end = hashes.startswith, min(len(hashes), len(base))
-    places, step = list(range(0, end, PAGE_BYTES)), PAGE_BYTES
-    while places := [at for at in places if at < end and not same(base[at : at + step], at)]:
-        if step == HASH_BYTES:
-            break
-        step //= 4
-        quarters = (0, step, 2 * step, 3 * step)
-        places = [at + quarter for at in places for quarter in quarters]
-    return [at // HASH_BYTES for at in (*places, *range(end, len(hashes), HASH_BYTES))]
+    start, end = first * HASH_BYTES, last * HASH_BYTES
+    if ours.startswith(theirs[start:end], start):
+        return
+    column = slice(start + byte, end, HASH_BYTES)
+    differing = (int.from_bytes(ours[column]) ^ int.from_bytes(theirs[column])).to_bytes(last - first)
+    for equal in differing.translate(_NOT_ZERO).split(b"\1"):
+        if equal:
+            _find_changes(ours, theirs, first, first + len(equal), byte + 1, found)
+        first += len(equal) + 1
+        if first <= last:
+            found.append(first - 1)
 
 
 def page_changes(old: bytes, new: bytes) -> bytes:
@@ -214,7 +229,7 @@ class ManifestBuilder:
         self.size = size
         self.chunk_size = chunk_size
         self._lengths = level_lengths(size, chunk_size)
-        self._chunk_pages: dict[int, bytes] = {}
+        self._chunk_pages: dict[int, tuple[bytes, bytes]] = {}  # each with its hash
         # Pages we can verify and do not have, in the order in which they became known.
         self._wanted: dict[tuple[int, int], bytes] = {(len(self._lengths) - 1, 0): root}
         self._missing = max(1, -(-self._lengths[0] // HASHES_PER_PAGE))
@@ -251,7 +266,7 @@ class ManifestBuilder:
             return False
         del self._wanted[level, index]
         if level == 0:
-            self._chunk_pages[index] = bytes(data)
+            self._chunk_pages[index] = bytes(data), expected
             self._missing -= 1
             return True
         for offset in range(len(data) // HASH_BYTES):
@@ -280,5 +295,9 @@ class ManifestBuilder:
         """Return the manifest; raise `ValueError` while pages are missing."""
         if self._missing:
             raise ValueError(f"{self._missing} pages of the manifest are missing")
-        hashes = b"".join(self._chunk_pages[index] for index in range(len(self._chunk_pages)))
-        return Manifest(self.size, self.chunk_size, hashes)
+        pages, above = zip(
+            *(self._chunk_pages[index] for index in range(len(self._chunk_pages))), strict=True
+        )
+        return Manifest(
+            self.size, self.chunk_size, b"".join(pages), b"".join(above) if len(pages) > 1 else b""
+        )

@@ -209,14 +209,14 @@ def write_at(fd: AnyFile, view: memoryview, offset: int) -> None:
         offset += written
 
 
-def write_changed(fd: int, view: memoryview, offset: int) -> None:
-    """Bring what lies at `offset` up to date: write only those blocks of `view` that differ from it."""
-    new, old = bytes(view), os.pread(fd, len(view), offset)
-    if new == old:
+def write_changed(fd: int, view: memoryview, offset: int, old: bytes | None = None) -> None:
+    """Write only those blocks of `view` that differ from what lies at `offset`: `old`, if that was read."""
+    same = (os.pread(fd, len(view), offset) if old is None else old).startswith
+    if same(view):
         return
     first = None
-    for at in range(0, len(new), _BLOCK_BYTES):
-        if new[at : at + _BLOCK_BYTES] != old[at : at + _BLOCK_BYTES]:
+    for at in range(0, len(view), _BLOCK_BYTES):
+        if not same(view[at : at + _BLOCK_BYTES], at):
             first = at if first is None else first
         elif first is not None:
             write_at(fd, view[first:at], offset + first)

@@ -10,7 +10,7 @@ All functions are run by `Index`, and take its connection.
 """
 
 import sqlite3
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from ringgossip.content.hashing import HASH_BYTES
@@ -72,11 +72,12 @@ def _relative(database: sqlite3.Connection, page: int, data: bytes) -> tuple[int
     return page, _hashes_at(data, range(count))
 
 
-def _members(database: sqlite3.Connection, family: int) -> list[tuple[int, bytes]]:
-    """Return the pages of a family, and what they say."""
-    query = """SELECT id, data FROM pages WHERE id IN (SELECT page FROM page_families WHERE family = ?)
+def _members(database: sqlite3.Connection, family: int) -> Iterator[tuple[int, bytes]]:
+    """Yield the pages of a family and what they say, the newest first."""
+    query = """SELECT id FROM pages WHERE id IN (SELECT page FROM page_families WHERE family = ?)
                OR (id = ? AND id NOT IN (SELECT page FROM page_families))"""
-    return [(page, bytes(data)) for page, data in database.execute(query, (family, family))]
+    for (page,) in sorted(database.execute(query, (family, family)), reverse=True):
+        yield page, database.execute("SELECT data FROM pages WHERE id = ?", (page,)).fetchone()[0]
 
 
 def _drop_page(database: sqlite3.Connection, page: int) -> None:
@@ -87,12 +88,13 @@ def _drop_page(database: sqlite3.Connection, page: int) -> None:
     database.execute("DELETE FROM page_families WHERE page = ?", (page,))
     database.execute("DELETE FROM pages WHERE id = ?", (page,))
     relatives = [known for _, known in _members(database, family)]
-    gone = _hashes_at(data, changed_chunks(data, relatives[0] if relatives else b""))
+    gone = _hashes_at(data, changed_chunks(data, relatives[-1] if relatives else b""))
     for known in relatives:
         if len(gone) > _SEARCHED:
             gone = list(set(gone).difference(_hashes_at(known, range(len(known) // HASH_BYTES))))
         else:
-            gone = [hash_ for hash_ in gone if _offset(known, hash_) < 0]
+            firsts = known[::HASH_BYTES]
+            gone = [hash_ for hash_ in gone if _offset(known, hash_, firsts) < 0]
     rows = ((_prefix(hash_), family) for hash_ in gone)
     database.executemany("DELETE FROM chunk_pages WHERE prefix = ? AND page = ?", rows)
 
@@ -205,9 +207,9 @@ def find_chunks(
     return found
 
 
-def _offset(page: bytes, hash_: bytes) -> int:
+def _offset(page: bytes, hash_: bytes, firsts: bytes = b"") -> int:
     """Return the place of a hash in a page, or -1. Only first bytes are searched: a thirtieth of it."""
-    firsts, place = page[::HASH_BYTES], -1
+    firsts, place = firsts or page[::HASH_BYTES], -1
     while (place := firsts.find(hash_[0], place + 1)) >= 0:
         if page.startswith(hash_, place * HASH_BYTES):
             break

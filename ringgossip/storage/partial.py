@@ -22,6 +22,7 @@ from time import monotonic
 from typing import Final
 
 from ringgossip.content.chunking import chunk_length
+from ringgossip.content.hashing import HASH_BYTES
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
@@ -81,8 +82,10 @@ class Partial:
         self.moved = False
         self.base = b""  # the content of which chunks may come as patches
         self.patched = False  # some did, and were much shorter so
-        # What lies there is an older version, and on the disk: only what differs need be written.
-        self.is_update = basis is not None and basis.settled
+        # What lies there is an older version, and on the disk: only what differs need be written. Nothing
+        # unproven is, so a chunk that is not `written` may be read without a lock.
+        self._before = None if basis is None else basis.whole
+        self.is_update = self._before is not None
         self.folder: ArrivingFolder | None = None
         self.synced = b""
         self._lock = Lock()
@@ -208,25 +211,39 @@ class Partial:
         """The open file, for whoever writes many chunks at once."""
         return self._handle
 
-    def write(self, index: int, view: memoryview) -> None:
-        """Put a verified chunk in its place; raises `StoreError` when the disk refuses."""
+    def began_with(self, base: Manifest, index: int) -> bool:
+        """Tell whether the file had the chunk of this older version at this place, in full length."""
+        before, at = self._before, index * HASH_BYTES
+        if before is None or (index + 1) * base.chunk_size > min(before.size, base.size, self.record.size):
+            return False
+        return before.hashes.startswith(base.hashes[at : at + HASH_BYTES], at)
+
+    def old_chunk(self, index: int) -> bytes:
+        """Return what lies in the place of a chunk of an update."""
+        try:
+            with self._handle as fd:
+                assert isinstance(fd, int)
+                return os.pread(fd, self.length(index), index * self.record.chunk_size)
+        except OSError as problem:
+            raise trouble(problem, f"{self.path} cannot be read") from None
+
+    def write(self, index: int, view: memoryview, old: bytes | None = None) -> None:
+        """Put a verified chunk in the place of `old`; raises `StoreError` when the disk refuses."""
+        if self.is_update and old is None:
+            old = self.old_chunk(index)
         try:
             # One at a time: the kernel would let the others spin, which costs as much as the copy.
             with self._handle as fd, self._writing:
                 if index in self.written:
                     # It came twice. The file may be visible already: its times tell that it is unchanged.
                     return
-                self.put(fd, view, index * self.record.chunk_size)
+                if old is not None and isinstance(fd, int):
+                    write_changed(fd, view, index * self.record.chunk_size, old)
+                else:
+                    write_at(fd, view, index * self.record.chunk_size)
                 self.note_written((index,), len(view))
         except OSError as problem:
             raise trouble(problem, f"{self.record.key.text} cannot be written") from None
-
-    def put(self, fd: AnyFile, view: memoryview, offset: int) -> None:
-        """Write to the file, and no more than needed. Raises `OSError`."""
-        if self.is_update and isinstance(fd, int):
-            write_changed(fd, view, offset)
-        else:
-            write_at(fd, view, offset)
 
     def fill(self, first: int, count: int, write: Callable[[AnyFile, int, int], None]) -> bool:
         """Have `write(fd, offset, length)` put unproven bytes into chunks; False if one is proven already.

@@ -213,20 +213,22 @@ class Receiving:
             raise ChunkMissing("it is no longer received")
         if index >= partial.manifest.chunk_count or len(data) > partial.length(index):
             return False
-        if len(data) < partial.length(index):
-            try:
-                older = self._older_chunk(partial.base, index)
-                partial.patched |= older is not None and _SHORTER * len(data) < partial.length(index)
-                data = memoryview(decompress(data, partial.length(index), older))
-            except PeerMisbehaved:
-                return False
-            except StoreError:
-                return None
-        right = partial.manifest.chunk_hash(index)
-        if hash_ not in (None, right) or hash_bytes(data) != right:
+        if hash_ not in (None, partial.manifest.chunk_hash(index)):
             return False
-        partial.write(index, data)
-        return True
+        if len(data) == partial.length(index):
+            return _write_if_right(partial, index, data)
+        # The file that is brought up to date mostly has the older chunk: then it is read only once.
+        base = self._holdings.manifests.cached(partial.base)
+        if base is not None and partial.began_with(base, index):
+            old = partial.old_chunk(index)
+            right = _write_if_right(partial, index, _opened(partial, index, data, memoryview(old)), old)
+            if right or hash_bytes(old) == base.chunk_hash(index):
+                return right
+        try:
+            older = self._older_chunk(partial.base, index)
+        except StoreError:
+            return None
+        return _write_if_right(partial, index, _opened(partial, index, data, older))
 
     def _older_chunk(self, base: bytes, index: int) -> memoryview | None:
         """Return the chunk of which one may be a patch; None if the older version is shorter."""
@@ -552,6 +554,23 @@ class Receiving:
         self._keeper.close()
         for root in [partial.record.root for partial in self._partials()]:
             self.abandon(root, keep=True)
+
+
+def _opened(partial: Partial, index: int, frame: memoryview, older: memoryview | None) -> memoryview | None:
+    """Return the chunk that came compressed or as a patch of `older`; None if the frame holds none."""
+    length = partial.length(index)
+    partial.patched |= older is not None and _SHORTER * len(frame) < length
+    try:
+        return memoryview(decompress(frame, length, older))
+    except PeerMisbehaved:
+        return None
+
+
+def _write_if_right(partial: Partial, index: int, chunk: memoryview | None, old: bytes | None = None) -> bool:
+    if chunk is None or hash_bytes(chunk) != partial.manifest.chunk_hash(index):
+        return False
+    partial.write(index, chunk, old)
+    return True
 
 
 def _put_holdings(database: sqlite3.Connection, rows: list[tables.HoldingRow]) -> None:

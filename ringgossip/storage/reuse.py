@@ -1,7 +1,7 @@
 """Which chunks of a new version do we have already, and how are they brought into it fast?
 
-First versions of the same artifact are compared by position, a whole manifest
-page at a time, since databases change pages in place. Only what is left is
+First versions of the same artifact are compared by position,
+since databases change pages in place. Only what is left is
 looked up by hash, wherever in the store it lies. Runs of adjacent chunks are
 copied by the kernel, which shares blocks where the file system can, and read
 back and hashed by a second thread meanwhile: what is proven is what lies in the
@@ -12,7 +12,8 @@ CPU seconds and one core at a time, so 1.7 on two (measured).
 import errno
 import os
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from functools import partial as bound
 from pathlib import Path
@@ -22,9 +23,9 @@ from time import monotonic
 from typing import Final
 
 from ringgossip.content.hashing import HASH_BYTES, hash_bytes
-from ringgossip.content.manifest import PAGE_BYTES, Manifest
+from ringgossip.content.manifest import Manifest
 from ringgossip.errors import StoreError
-from ringgossip.protocol.download.chunk_picker import bits_of, full_set
+from ringgossip.protocol.download.chunk_picker import bits_of, full_set, set_of
 from ringgossip.storage import manifests
 from ringgossip.storage.disk import (
     AnyFile,
@@ -47,6 +48,8 @@ _SLICE: Final = 2048  # hashes looked up in one turn of the index
 _SAMPLE: Final = 32
 _VERSIONS: Final = 4
 _LISTING_SECONDS: Final = 10.0  # A guess; it only saves work.
+
+_Proven = tuple[Sequence[int], Sequence[int]]  # chunks that are right and in place, and those that are not
 
 
 @dataclass(slots=True)
@@ -100,9 +103,7 @@ class Reuse:
             self.runs.append(Run(first, count, None, first, in_place=True))
         missing = [index for index in missing if index not in partial.claimed]
         if partial.is_update:
-            self._holdings.prefetch(partial.base, missing)
-            with partial.handle() as fd:
-                prefetch(fd, wanted, partial.record.chunk_size)
+            self._prefetch(wanted)
         if missing and not partial.manifest.is_tiny:
             self._by_hash(missing)
         for run in self.runs:
@@ -110,6 +111,14 @@ class Reuse:
                 self.planned.add(index)
 
     # --- planning -------------------------------------------------------------------------------
+
+    def _prefetch(self, wanted: list[int]) -> None:
+        """Have the disk read the chunks that an update replaces, and what it needs of the version before."""
+        partial = self._partial
+        with partial.handle() as fd:
+            prefetch(fd, wanted, partial.record.chunk_size)
+        if (base := self._holdings.manifests.cached(partial.base)) is not None:
+            self._holdings.prefetch(base.root, [at for at in wanted if not partial.began_with(base, at)])
 
     def _by_version(self, missing: list[int]) -> list[int]:
         """Plan chunks that lie at the same position in another version of the artifact."""
@@ -205,31 +214,41 @@ class Reuse:
 
         Raises `StoreError` when we cannot write.
         """
-        prover = _Prover(self._partial)
-        done = failed = 0
-        length = 0
+        done, failed = list[int](), list[int]()
+        most = _TELL_BYTES // self._partial.record.chunk_size
         told = monotonic()
         buffer = memoryview(bytearray(self._piece))
-        try:
-            for good, bad, amount in self._pieces(prover, buffer):
+        pieces = self._update(buffer) if self._partial.is_update else self._copy_and_prove(buffer)
+        with closing(self), closing(pieces):
+            for good, bad in pieces:
                 if bad:
                     self.orphan_inode = None
-                done |= good
-                failed |= bad
-                length += amount
-                if length >= _TELL_BYTES or monotonic() - told >= _TELL_SECONDS:
-                    yield done, failed
-                    done = failed = length = 0
-                    told = monotonic()
+                done += good
+                failed += bad
+                if len(done) >= most or monotonic() - told >= _TELL_SECONDS:
+                    yield set_of(done), set_of(failed)
+                    done, failed, told = [], [], monotonic()
             if done or failed:
-                yield done, failed
-        finally:
-            prover.close()
-            self.close()
+                yield set_of(done), set_of(failed)
 
-    def _find_files(
-        self, folder: ArrivingFolder, prover: "_Prover", buffer: memoryview
-    ) -> Iterator[tuple[int, int, int]]:
+    def _update(self, buffer: memoryview) -> Generator[_Proven, None, None]:
+        """Prove each chunk before it is written: it passes our memory anyway, to be compared."""
+        partial = self._partial
+        for run in self.runs:
+            for step, index in enumerate(range(run.first, run.first + run.count)):
+                view = buffer[: partial.length(index)]
+                got = self._read(run, run.source_first + step, view)
+                if got == len(view) and hash_bytes(view) == partial.manifest.chunk_hash(index):
+                    partial.write(index, view)
+                    yield (index,), ()
+                else:
+                    yield (), (index,)
+
+    def _copy_and_prove(self, buffer: memoryview) -> Generator[_Proven, None, None]:
+        with closing(_Prover(self._partial)) as prover:
+            yield from self._pieces(prover, buffer)
+
+    def _find_files(self, folder: ArrivingFolder, prover: "_Prover", buffer: memoryview) -> Iterator[_Proven]:
         """Copy the end of a folder first: the rest would be written twice while its files are not known."""
         end = self._partial.written.length - 2
         for run in self.runs:
@@ -243,7 +262,7 @@ class Reuse:
     def _piece(self) -> int:
         return max(_PIECE, self._partial.record.chunk_size)
 
-    def _pieces(self, prover: "_Prover", buffer: memoryview) -> Iterator[tuple[int, int, int]]:
+    def _pieces(self, prover: "_Prover", buffer: memoryview) -> Iterator[_Proven]:
         """Copy piece by piece, and yield what was proven of those before."""
         per_piece = self._piece // self._partial.record.chunk_size
         if self._partial.folder is not None:
@@ -253,7 +272,7 @@ class Reuse:
                 count = min(per_piece, run.count - start)
                 if self._partial.has(run.first + start, count):
                     # It came with a file that an older version of the folder has too.
-                    yield ((1 << count) - 1) << (run.first + start), 0, 0
+                    yield range(run.first + start, run.first + start + count), ()
                     continue
                 self._bring(run, start, count, buffer)
                 prover.submit(run.first + start, count)
@@ -283,7 +302,7 @@ class Reuse:
                 got = partial.read_back(first, view)
                 return partial.fill(first, count, lambda fd, at, _: write_at(fd, view[:got], at))
             return True
-        if run.source is not None and self._kernel_copies and not partial.is_update:
+        if run.source is not None and self._kernel_copies:
             try:
                 with run.source as source:
                     there = (run.source_first + start) * partial.record.chunk_size
@@ -299,7 +318,7 @@ class Reuse:
                 self._kernel_copies = problem.errno == errno.EIO
         view = buffer[: partial.span(first, count)]
         got = self._read(run, run.source_first + start, view)
-        return partial.fill(first, count, lambda fd, at, _: partial.put(fd, view[:got], at))
+        return partial.fill(first, count, lambda fd, at, _: write_at(fd, view[:got], at))
 
     def _read(self, run: Run, first: int, view: memoryview) -> int:
         """Read from the run's file, or from wherever its content can be read; return how many bytes."""
@@ -356,7 +375,7 @@ class _Prover:
     def __init__(self, partial: Partial) -> None:
         self._partial = partial
         self._jobs: SimpleQueue[tuple[int, int] | None] = SimpleQueue()
-        self._results: SimpleQueue[tuple[int, int, int] | Exception] = SimpleQueue()
+        self._results: SimpleQueue[_Proven | Exception] = SimpleQueue()
         self._under_way = 0
         self._closed = False
         self._buffer = memoryview(bytearray(max(_PIECE, partial.record.chunk_size)))
@@ -374,17 +393,17 @@ class _Prover:
         if self._thread is None:
             self._prove_next()
 
-    def proven(self) -> Iterator[tuple[int, int, int]]:
-        """Yield (good, bad, bytes of the good ones) of what is done; raises what went wrong."""
+    def proven(self) -> Iterator[_Proven]:
+        """Yield what is done; raises what went wrong."""
         while not self._results.empty():
             yield self._next()
 
-    def rest(self) -> Iterator[tuple[int, int, int]]:
+    def rest(self) -> Iterator[_Proven]:
         """As `proven`, but wait for everything."""
         while self._under_way:
             yield self._next()
 
-    def _next(self) -> tuple[int, int, int]:
+    def _next(self) -> _Proven:
         result = self._results.get()
         self._under_way -= 1
         if isinstance(result, Exception):
@@ -413,21 +432,21 @@ class _Prover:
             self._results.put(problem)
         return True
 
-    def _prove(self, first: int, count: int, buffer: memoryview) -> tuple[int, int, int]:
+    def _prove(self, first: int, count: int, buffer: memoryview) -> _Proven:
         partial = self._partial
         view = buffer[: partial.span(first, count)]
         got = partial.read_back(first, view)
-        good = amount = 0
-        written: list[int] = []
+        amount, written, bad = 0, list[int](), list[int]()
         for place in range(count):
             at = place * partial.record.chunk_size
             chunk = view[at : at + partial.record.chunk_size]
             if at + len(chunk) <= got and hash_bytes(chunk) == partial.manifest.chunk_hash(first + place):
                 written.append(first + place)
-                good |= 1 << place
                 amount += len(chunk)
+            else:
+                bad.append(first + place)
         partial.note_written(written, amount)
-        return good << first, (((1 << count) - 1) & ~good) << first, amount
+        return written, bad
 
 
 def _missing(partial: Partial) -> list[int]:
@@ -438,14 +457,9 @@ def _split(missing: list[int], manifest: Manifest, other: Manifest) -> tuple[lis
     """Tell which of the missing chunks are the same at the same position, and which are not."""
     ours, theirs = manifest.hashes, other.hashes
     same, rest = [], []
-    page, equal = -1, False
     for index in missing:
         at = index * HASH_BYTES
-        if at // PAGE_BYTES != page:
-            page = at // PAGE_BYTES
-            start = page * PAGE_BYTES
-            equal = ours[start : start + PAGE_BYTES] == theirs[start : start + PAGE_BYTES]
-        if equal or ours[at : at + HASH_BYTES] == theirs[at : at + HASH_BYTES]:
+        if ours[at : at + HASH_BYTES] == theirs[at : at + HASH_BYTES]:
             same.append(index)
         else:
             rest.append(index)

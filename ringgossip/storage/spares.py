@@ -58,7 +58,7 @@ class Basis:
     have: BitSet
     hashed: int
     synced: bool  # what it has is surely on the disk...
-    settled: bool  # ... and so is all the rest that lies there
+    whole: Manifest | None  # ... and so is all the rest of this version, which lies there
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,13 +180,15 @@ class Spares:
             theirs = self._holdings.manifests.get(row.record.root)
             if theirs is not None and theirs.chunk_size == manifest.chunk_size and row.inode:
                 same = same_chunks(manifest, theirs).as_int() & int.from_bytes(row.have, "little")
-                found.append((same.bit_count(), same, row))
-        for _, same, row in sorted(found, key=lambda one: one[0], reverse=True):
-            if same and (basis := self._take(record, manifest, row, same)) is not None:
+                found.append((same.bit_count(), same, row, theirs))
+        for _, same, row, theirs in sorted(found, key=lambda one: one[0], reverse=True):
+            if same and (basis := self._take(record, manifest, row, theirs, same)) is not None:
                 return basis
         return None
 
-    def _take(self, record: Record, manifest: Manifest, before: tables.PartialRow, same: int) -> Basis | None:
+    def _take(
+        self, record: Record, manifest: Manifest, before: tables.PartialRow, theirs: Manifest, same: int
+    ) -> Basis | None:
         """Make this file the partial file of a newer version."""
         with self._lock:
             idle = self._idle.pop(before.record.root, None)
@@ -220,7 +222,7 @@ class Spares:
             with self._lock:
                 self._idle[before.record.root] = idle
             return None
-        return Basis(fd, have, same & idle.hashed, True, _is_whole(before))
+        return Basis(fd, have, same & idle.hashed, True, theirs if _is_whole(before) else None)
 
     def _clone(self, record: Record, manifest: Manifest) -> Basis | None:
         """Return a file that shares the blocks of the newest version here, where the file system can."""
@@ -240,7 +242,7 @@ class Spares:
                     same = Signature.of(os.fstat(source)).same_file(place.signature)
                 if self._clones and same:
                     hashed = have.as_int() & (-1 if place.proven is None else place.proven.as_int())
-                    return Basis(fd, have, hashed, False, True)
+                    return Basis(fd, have, hashed, False, theirs)
             except (OSError, StoreError):
                 pass  # What is wrong with it, its readers will tell.
             os.close(fd)

@@ -4,6 +4,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -34,6 +35,7 @@ from ringgossip.protocol.core import (
     SendChunk,
     Tell,
 )
+from ringgossip.protocol.lag import Lag
 from ringgossip.wire.messages import Hello, Message
 from ringgossip.wire.seal import Opener, Sealer
 
@@ -81,6 +83,10 @@ class RecordingCore:
 
     def link_broken(self, link: LinkId, reason: str, now: float) -> list[Effect]:
         return self._note("link_broken", link, reason)
+
+    @cached_property
+    def lag(self) -> Lag:
+        return Lag()
 
     def hides_names(self) -> bool:
         return self.strict

@@ -117,6 +117,8 @@ class Gathering:
             parts = [runs[first::READERS] for first in range(READERS)]
         with target.open("r+b", buffering=0) as new, ThreadPoolExecutor(READERS) as readers:
             os.ftruncate(new.fileno(), size)
+            if wanted is not None and self._there and not self.base:  # else they are mostly holes
+                prefetch(new.fileno(), sorted(wanted), self.chunk_size)
             results = [readers.submit(self._gather, file, new.fileno(), size, part, check) for part in parts]
             with reading(source, wal) as reader:
                 self.look(reader)
@@ -184,13 +186,17 @@ class Gathering:
         before = len(self.hashes) // HASH_BYTES
         del self.hashes[total * HASH_BYTES :]
         self.hashes += bytes(max(0, total - before) * HASH_BYTES)
-        buffer = memoryview(bytearray(self.chunk_size))
-        with target.open("rb", buffering=0) as file:
-            for index in sorted(self._again | set(range(before, total))):
-                if index < total:
-                    chunk = buffer[: chunk_length(index, size, self.chunk_size)]
-                    read_at(file.fileno(), chunk, index * self.chunk_size)
-                    self.hashes[index * HASH_BYTES : (index + 1) * HASH_BYTES] = hash_bytes(chunk)
+        changed = sorted(index for index in self._again | set(range(before, total)) if index < total)
+
+        def hash_share(first: int) -> None:
+            buffer = memoryview(bytearray(self.chunk_size))
+            for index in changed[first::READERS]:
+                chunk = buffer[: chunk_length(index, size, self.chunk_size)]
+                read_at(file.fileno(), chunk, index * self.chunk_size)
+                self.hashes[index * HASH_BYTES : (index + 1) * HASH_BYTES] = hash_bytes(chunk)
+
+        with target.open("rb", buffering=0) as file, ThreadPoolExecutor(READERS) as readers:
+            list(readers.map(hash_share, range(READERS)))
 
 
 def _runs(indices: list[int]) -> Iterator[range]:

@@ -57,7 +57,7 @@ class Snapshot:
     path: Path
     base: Place | None
     own: BitSet | None
-    recycled: bool  # most of its chunks lay in the file before
+    fresh: BitSet | None  # the chunks that were hashed just now, if others lay in the file before
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,8 +129,9 @@ class LiveDatabases:
                 base = None
             if base is not None and (older := self.holdings.manifests.cached(before or b"")) is not None:
                 self.holdings.prefetch(older.root, changed_chunks(manifest.hashes, older.hashes))
-            own = None if base is None else _own(manifest, hashes)
-            return Snapshot(taken, manifest, temporary, base, own, bool(there))
+            own = None if base is None else _differing(manifest, hashes)
+            fresh = _differing(manifest, there) if there else None
+            return Snapshot(taken, manifest, temporary, base, own, fresh)
         except BaseException:
             with contextlib.suppress(OSError):
                 remove(temporary)
@@ -193,7 +194,8 @@ class LiveDatabases:
             place.kind, place.base, place.own = PlaceKind.CHANGES, base.root, snapshot.own
             self._leaning[place] = base
         # What a disk spoils would be inherited for ever: it is hashed before it is sent.
-        return place.unproven() if snapshot.recycled else place
+        place.proven = snapshot.fresh
+        return place
 
     def forget(self, snapshot: Snapshot) -> None:
         """Delete a snapshot that was not kept."""
@@ -261,7 +263,7 @@ class LiveDatabases:
         self._release(self._leaning.pop(place, None))
 
 
-def _own(manifest: Manifest, base: bytes) -> BitSet:
+def _differing(manifest: Manifest, base: bytes) -> BitSet:
     own = BitSet(manifest.chunk_count)
     for index in changed_chunks(manifest.hashes, base):
         own.add(index)
