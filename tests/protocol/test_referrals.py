@@ -62,6 +62,13 @@ def test_who_comes_back_is_sent_to_those_who_have_it_and_then_given_the_chunk() 
     assert told[3][1] == [PEERS[0], PEERS[1]]
 
 
+def test_who_asks_again_for_a_chunk_that_left_twice_is_sent_to_the_other_who_got_it() -> None:
+    content = manifest_of(1, chunk=LARGE)
+    machine = holder(content)
+    told = [ask(machine, PEERS[who], content.root, 0.0) for who in (0, 0, 1, 0)]
+    assert told == [(1, []), (1, []), (1, []), (0, [PEERS[1]])]
+
+
 def test_who_has_left_counts_no_longer() -> None:
     content = manifest_of(1, chunk=LARGE)
     machine = holder(content)

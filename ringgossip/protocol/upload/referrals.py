@@ -9,7 +9,7 @@ little came of it is given the chunk; of a short content it is first sent to tho
 Nobody is referred for what is so short that talking costs more than sending it.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 
@@ -75,20 +75,19 @@ class Referrals:
         first, times = wanted.index, wanted.referred
         if times >= (_TIMES if chunks < _FEW_CHUNKS else 1):
             return [], []
-        if not self._is_spent(spread, peer, first) or not self._understands(peer):
+        if not self._is_spent(spread.given.get(first, ())) or not self._understands(peer):
             return [], []
-        # Those that left last are the rarest, which it would ask for next.
-        more = (at for at in reversed(spread.given) if at != first and self._is_spent(spread, peer, at))
-        spent = [first, *islice(more, _NAMED - 1)]
+        # Those that left last are the rarest, which it would ask for next. Its own may be on their way.
+        foreign = (at for at, takers in reversed(spread.given.items()) if at != first and peer not in takers)
+        spent = [first, *islice((at for at in foreign if self._is_spent(spread.given[at])), _NAMED - 1)]
         others = [other for other in spread.pullers if other != peer and self._linked(other)]
         spread.pullers[peer] = None
-        if times or chunks >= _FEW_CHUNKS:
-            return spent, [other for other in spread.given[first] if self._linked(other)][:COPIES]
+        if times or chunks >= _FEW_CHUNKS or peer in spread.given[first]:
+            return spent, [other for other in spread.given[first] if other in others][:COPIES]
         if chunks == 1:
             return spent, [others[(len(others) - COPIES) // COPIES]]
         return spent, nearest(peer, others, _PARTNERS)
 
-    def _is_spent(self, spread: _Spread, peer: PeerId, index: int) -> bool:
-        """Tell whether enough others have a chunk from us."""
-        given = spread.given.get(index, ())
-        return len(given) >= COPIES and peer not in given and sum(map(self._linked, given)) >= COPIES
+    def _is_spent(self, takers: Sequence[PeerId]) -> bool:
+        """Tell whether enough of those who got a chunk from us are still there."""
+        return len(takers) >= COPIES and sum(map(self._linked, takers)) >= COPIES
