@@ -4,6 +4,9 @@ All of it runs in threads; a failure of any kind becomes the input that says so,
 and, where there is none, a `StorageTrouble`.
 """
 
+# Else the annotations of inner functions are worked out anew for every file that comes.
+from __future__ import annotations
+
 from collections.abc import Callable
 from functools import lru_cache
 from pathlib import Path

@@ -123,13 +123,14 @@ def spend(spent: Spent, amount: int, day: int) -> Spent:
 
 def left(budget: Budget, spent: Spent, day: int) -> int | None:
     """Return how many bytes may still leave on `day`, 0 or more; None: as many as you like."""
+    if budget.send_bytes_per_day is None and budget.send_bytes_per_month is None:
+        return None  # asked for every chunk
     now = turn_page(spent, day)
     limits = (
         (budget.send_bytes_per_day, now.today),
         (budget.send_bytes_per_month, now.this_month),
     )
-    rests = [max(0, limit - used) for limit, used in limits if limit is not None]
-    return min(rests) if rests else None
+    return min(max(0, limit - used) for limit, used in limits if limit is not None)
 
 
 def spent_until(budget: Budget, spent: Spent, day: int) -> str:
