@@ -198,3 +198,12 @@ def test_changed_chunks_are_those_rewritten_and_those_appended(
     hashes = b"".join(bytes(HASH_BYTES) if at in rewritten else base.chunk_hash(at) for at in range(new))
     expected = [at for at in range(new) if at in rewritten or at >= old]
     assert changed_chunks(hashes, base.hashes[: old * HASH_BYTES]) == expected
+
+
+@given(st.sets(st.integers(0, 1100 * HASH_BYTES - 1), max_size=40))
+def test_hashes_that_differ_in_any_single_byte_are_changed(places: set[int]) -> None:
+    base = bytes(1100 * HASH_BYTES)
+    hashes = bytearray(base)
+    for place in places:
+        hashes[place] = 1
+    assert changed_chunks(bytes(hashes), base) == sorted({place // HASH_BYTES for place in places})

@@ -3,6 +3,7 @@
 import contextlib
 import os
 import socket
+import sys
 import threading
 from typing import Any
 
@@ -27,8 +28,10 @@ from ringgossip.net.bulk_connection import (
 )
 from ringgossip.net.chunk_bodies import Outbox
 from ringgossip.net.compressed_chunks import CompressedChunks
+from ringgossip.net.sockets import wait_for_bytes
+from ringgossip.net.thread_pools import TurnLock
 from ringgossip.protocol.core import LINK, Send, SendChunk
-from ringgossip.wire.messages import GetChunks
+from ringgossip.wire.messages import GetChunks, Interest
 
 KEY = bytes(range(32))
 MEGABYTE = 1 << 20
@@ -93,8 +96,75 @@ async def link_with_bulk(monkeypatch, alice: Node, bob: Node) -> None:
 
 
 @pytest.mark.trio
-async def test_a_fast_link_gets_a_bulk_connection_and_bodies_go_both_ways(nodes, monkeypatch) -> None:
+@pytest.mark.skipif(not hasattr(socket, "TCP_INFO"), reason="the kernel does not tell round trips")
+@pytest.mark.parametrize("dialler_pulls", [True, False])
+@pytest.mark.parametrize("near", [True, False])
+async def test_only_a_near_peer_gets_a_bulk_connection_before_the_first_body(
+    nodes, monkeypatch, dialler_pulls, near
+) -> None:
+    if not near:
+        monkeypatch.setattr("ringgossip.net.tls._NEAR_MICROSECONDS", 1)
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
+        await alice.link(bob)
+        puller, holder = (alice, bob) if dialler_pulls else (bob, alice)
+        puller.perform([Send(holder.peer_id, Interest(bytes(32), True), LINK)])
+        with trio.move_on_after(10 if near else 0.3):
+            while not bob.links.all()[0]._bulk:
+                await trio.sleep(0.01)
+        assert bool(bob.links.all()[0]._bulk) == near
+
+
+@pytest.mark.trio
+async def test_a_lagging_peer_does_not_wait_for_the_network_during_a_turn(nodes, monkeypatch) -> None:
+    async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
+        await link_with_bulk(monkeypatch, alice, bob)
+        alice.core.lag.slack, before = 1.0, len(bob.core.told("chunk_stored"))
+        turn, in_turn, go_on = alice.links._bulk.sending._lock, [], threading.Event()
+        read, borrow = alice.chunks.read_chunk, bob.links._inbox.borrow
+        monkeypatch.setattr(alice.chunks, "read_chunk", lambda *a: in_turn.append(turn.locked()) or read(*a))
+        monkeypatch.setattr(bob.links._inbox, "borrow", lambda *a: go_on.wait(20) and borrow(*a))
+        body = os.urandom(16 * MEGABYTE)  # more than the kernel takes
+        alice.perform([alice.give(bob, 2, 1000, body)])
+        with trio.fail_after(4):
+            while not in_turn or turn.locked():
+                await trio.sleep(0.01)
+        go_on.set()
+        await bob.core.until("chunk_stored", before + 1)
+        assert in_turn == [True] and bob.chunks.written[1000] == body
+
+
+def test_waiting_for_a_whole_body_takes_nothing_and_leaves_the_socket_as_it_was() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        far, near = socket.create_connection(server.getsockname()), server.accept()[0]
+    with far, near:
+        far.sendall(b"half")
+        assert not wait_for_bytes(near, 8, 0.05)
+        near.settimeout(5)
+        assert near.recv(1) == b"h"
+        rest = threading.Timer(0.05, far.sendall, [b"-more"])
+        rest.start()
+        assert wait_for_bytes(near, 8, 5) or sys.platform != "linux"
+        rest.join()
+
+
+def test_turns_follow_each_other_but_nobody_waits_for_one_that_hangs() -> None:
+    def work(lock):
+        with lock.turn():
+            done.set()
+
+    for patience, passes in ((60.0, False), (0.05, True)):
+        lock, done = TurnLock(patience), threading.Event()
+        with lock.turn():
+            threading.Thread(target=work, args=(lock,)).start()
+            assert done.wait(5 if passes else 0.2) == passes
+        assert done.wait(5)
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("slack", [0.0, 1.0])
+async def test_a_fast_link_gets_a_bulk_connection_and_bodies_go_both_ways(nodes, monkeypatch, slack) -> None:
+    async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
+        alice.core.lag.slack = bob.core.lag.slack = slack
         await link_with_bulk(monkeypatch, alice, bob)
         before = len(bob.core.told("chunk_stored"))
         bodies = {1000 + number: os.urandom(700_000) for number in range(8)}

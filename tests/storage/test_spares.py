@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from stores import MIB, content, fill, manifest_of, read_all, receive, record_of
 
+from ringgossip.content.compression import compress
 from ringgossip.content.record import Record
 from ringgossip.storage import disk
 from ringgossip.storage.store import Store
@@ -95,6 +96,38 @@ def test_from_the_third_version_on_only_blocks_that_differ_are_written(
     written.clear()
     assert receiver.receive(THIRD).stat().st_ino == inode
     assert sum(written) == 3 * 4096
+
+
+def flip(path: Path, place: int) -> None:
+    with path.open("r+b") as file:
+        os.pwrite(file.fileno(), changed(os.pread(file.fileno(), 1, place), 0), place)
+
+
+def begin_third(receiver: Receiver) -> Record:
+    record = record_of(manifest_of(THIRD, CHUNK), "games.bin", 3)
+    receiver.store.reserve(record)
+    receiver.store.begin_partial(record, manifest_of(THIRD, CHUNK), receiver.held[-1].root)
+    return record
+
+
+@linux
+@pytest.mark.parametrize("rotten", ["spare", "replica"])
+def test_a_patch_is_opened_with_the_spare_or_else_with_the_replica(receiver: Receiver, rotten: str) -> None:
+    store, replica = receiver.store, receiver.receive(SECOND)
+    record, index = begin_third(receiver), 6 * MIB // CHUNK
+    list(store.copy_local(record.root))
+    flip(replica if rotten == "replica" else receiver.spares[0], 6 * MIB + 30_000)
+    old, new = (memoryview(data)[6 * MIB :][:CHUNK] for data in (SECOND, THIRD))
+    assert store.verify_and_write(record.root, index, memoryview(compress(old, old)), None) is False
+    assert store.verify_and_write(record.root, index, memoryview(compress(new, old)), None) is True
+    assert store.finalise(record).read_bytes() == THIRD
+
+
+@linux
+def test_a_rotten_chunk_of_the_replica_is_not_taken_into_the_spare(receiver: Receiver) -> None:
+    flip(receiver.receive(SECOND), 3 * MIB + 9)
+    copied, failed = zip(*receiver.store.copy_local(begin_third(receiver).root), strict=True)
+    assert (sum(copied), sum(failed)) == (1, 1 << 3 * MIB // CHUNK)
 
 
 def test_a_version_may_be_longer_or_shorter_than_the_file_it_is_written_into(receiver: Receiver) -> None:
