@@ -48,6 +48,7 @@ from ringgossip.storage.spares import Basis, IdleFile
 
 SYNC_BYTES: Final = 32 * 2**20  # Written bytes after which a file is synced in the background...
 SYNC_SECONDS: Final = 2.0  # ... and how long a written chunk waits at most.
+_WRITE_BEHIND_BYTES: Final = 2**20  # from which on the disk is given work between two syncs
 TIDY_SECONDS: Final = 20.0
 _UPDATED: Final = 8  # Of a chunk that is brought up to date about one block in so many is written.
 
@@ -317,6 +318,11 @@ class Partial:
         """Return how many bytes `count` chunks from `first` on have."""
         return (count - 1) * self.record.chunk_size + self.length(first + count - 1)
 
+    @property
+    def unsynced(self) -> int:
+        """About how many bytes were written since the last sync."""
+        return self._dirty
+
     def due(self, now: float) -> bool:
         """Tell whether it is time to sync."""
         if self._failed:
@@ -410,13 +416,15 @@ class Keeper:
             now = monotonic()
             # Syncing all the while they are filled makes the last sync short.
             for partial in self._partials():
-                if partial.due(now):
-                    try:
+                try:
+                    if partial.due(now):
                         partial.sync(self._index)
-                    except ChunkMissing:
-                        continue  # Finished or given up meanwhile.
-                    except StoreError as problem:
-                        self._on_trouble(str(problem))
+                    elif partial.unsynced >= _WRITE_BEHIND_BYTES:
+                        partial.begin_flush()
+                except ChunkMissing:
+                    continue  # Finished or given up meanwhile.
+                except StoreError as problem:
+                    self._on_trouble(str(problem))
             if now >= tidied + TIDY_SECONDS:
                 tidied = now
                 try:
