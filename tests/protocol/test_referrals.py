@@ -2,13 +2,17 @@
 
 from random import Random
 
+import pytest
 from artifacts import Origin, manifest_of, peer
 
 from ringgossip.content.manifest import Manifest
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import LinkId, Out, Send, SendChunk
+from ringgossip.protocol.download.pull import Pull
+from ringgossip.protocol.download.sources import HolderSearch
+from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.replicas.inventory import Inventory
-from ringgossip.protocol.settings import UploadSettings
+from ringgossip.protocol.settings import DownloadSettings, UploadSettings
 from ringgossip.protocol.upload.serving import Serving
 from ringgossip.simulation import PeerSpec, World
 from ringgossip.wire.messages import GetChunks, Interest, NoChunks
@@ -122,6 +126,22 @@ def test_a_fast_first_one_gives_two_copies_and_each_talks_with_a_few(monkeypatch
     assert seconds < 3.0
     assert world.nodes[0].core.counters["chunk_bytes_sent"] <= 2 * 40_000_000
     assert sum(type(message) is Interest and message.wanted for message in told) < 29 * 10
+
+
+@pytest.mark.parametrize(
+    ("came", "goes_back"), [([0], True), ([2], False), ([2, 2], True), ([2, 30, 2], False)]
+)
+def test_a_puller_goes_back_when_nothing_comes_or_too_little_twice_in_a_row(came, goes_back):
+    search = HolderSearch(DownloadSettings(), OLD, Random(1), lambda _: (), lambda _: (), {}, Lag())
+    pull = Pull(Origin().record(manifest_of(100), "m.pth", "models"), 0, 0.0)
+    pull.begin(0, 0, 0.0)
+    search.ask_others(pull, PEERS[0], PEERS[1:3], 0.0)
+    referral = pull.referrals[PEERS[0]]
+    for count in came:
+        for _ in range(count):
+            pull.stored(len(pull.have), 1, referral.until)
+        search.look(pull, referral.until)
+    assert referral.in_vain == goes_back
 
 
 def test_nobody_waits_for_minutes_because_the_two_copies_lie_behind_thin_uplinks():

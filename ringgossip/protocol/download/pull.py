@@ -40,6 +40,7 @@ class Referral:
     others: Sequence[PeerId] = ()
     until: float = NEVER  # when to judge what they have brought; `NEVER`: we went back
     had: int = 0  # chunks that were here when that time began
+    slow: bool = False  # too little came in the time before
     in_vain: int = 0  # how often we went back
 
 

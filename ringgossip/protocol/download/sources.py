@@ -266,14 +266,17 @@ class HolderSearch:
         pull.look_at = min(pull.look_at, referral.until)
 
     def _judge_referrals(self, pull: Pull, now: float) -> Out:
-        """Go back to holders whose others bring too little."""
+        """Go back to holders whose others bring nothing, or too little twice in a row."""
         out: Out = []
         for giver, referral in pull.referrals.items():
             if now < referral.until:
                 pull.look_at = min(pull.look_at, referral.until)
                 if self._is_starved(pull, now):
                     out += self._tell_new(pull, referral.others)
-            elif (len(pull.have) - referral.had) * _REFERRED_ROUNDS >= pull.count - len(pull.have):
+                continue
+            came, slow_before = len(pull.have) - referral.had, referral.slow
+            referral.slow = came * _REFERRED_ROUNDS < pull.count - len(pull.have)
+            if not referral.slow or (came and not slow_before):
                 self._wait_for_others(pull, referral, now)
             else:
                 referral.until, referral.in_vain = NEVER, min(2, referral.in_vain + 1)
