@@ -49,6 +49,11 @@ def test_every_room_is_on_the_map() -> None:
     assert missing_rooms(MAP.read_text(encoding="utf-8"), PACKAGE) == []
 
 
+def test_every_module_is_on_the_map() -> None:
+    modules = {path.relative_to(PACKAGE).as_posix() for path in PACKAGE.rglob("[!_]*.py")}
+    assert sorted(modules - paths_of(MAP.read_text(encoding="utf-8"))) == []
+
+
 def test_a_path_that_leads_nowhere_is_seen() -> None:
     assert wrong_paths("see `protocol/core.py`, `protocol/gone.py` and `tests/attic/`") == [
         "protocol/gone.py",

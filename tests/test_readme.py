@@ -33,7 +33,7 @@ import pytest
 from games import add_games, create_games_db
 from manual import REPOSITORY, TEXTS, table_rows
 
-from ringgossip.simulation.story_schema import read_story
+from ringgossip.simulation.stories.schema import read_story
 
 ROOTS = ("/etc/ringgossip", "/data/ringgossip", "/srv/")
 MARKS = {"on", "file", "needs", "output", "checked by"}

@@ -180,7 +180,7 @@ class DiskEffects:
     def remember(self, effect: Remember) -> None:
         """Keep what a user decided; nothing comes back."""
         self._pools.index.submit(
-            lambda: self._store.remember(effect.key, effect.mark, effect.sequence), _nothing, self._failed
+            lambda: self._store.remember(effect.key, effect.flag, effect.sequence), _nothing, self._failed
         )
 
     def persist_spent(self, effect: PersistSpent) -> None:

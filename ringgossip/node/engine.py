@@ -76,7 +76,7 @@ from ringgossip.protocol.core import (
     VerifyRecords,
 )
 from ringgossip.protocol.membership.abilities import https_port
-from ringgossip.protocol.membership.cards import MemberFacts
+from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.requests.answers import DrainReport, SyncReport
 from ringgossip.protocol.settings import ProtocolSettings, rules_of, settings_of

@@ -297,10 +297,10 @@ class PublishRefused:
 
 @frozen
 class Remember:
-    """Write down what a user decided about an artifact (see `marks`); sequence 0 forgets it."""
+    """Write down what a user decided about an artifact (a persisted flag); sequence 0 forgets it."""
 
     key: ArtifactKey
-    mark: str
+    flag: str
     sequence: int
 
 
@@ -641,7 +641,7 @@ class Restored:
     certificates: tuple[bytes, ...]
     holdings: tuple[Record, ...]
     paths: Mapping[tuple[str, str, str, int], str]
-    marks: tuple[tuple[ArtifactKey, str, int], ...] = ()
+    flags: tuple[tuple[ArtifactKey, str, int], ...] = ()
     spent: Spent = Spent()  # what has left of the byte budgets
     keys: tuple[bytes, KeyStep] = (
         b"",

@@ -108,11 +108,11 @@ from ringgossip.protocol.membership.abilities import (
     TOKENS,
     kinds_of,
 )
-from ringgossip.protocol.membership.cards import MemberFacts
 from ringgossip.protocol.membership.membership import Membership
+from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.membership.rollout import Rollout
 from ringgossip.protocol.policy.eligibility import DiskUse
-from ringgossip.protocol.policy.marks import TRIES, Marks
+from ringgossip.protocol.policy.persisted_flags import TRIES, PersistedFlags
 from ringgossip.protocol.policy.rules import DISK_STOPPED, OUR_DISK, Rules
 from ringgossip.protocol.rate_limits import LimitsHit, Strangers, Troubles
 from ringgossip.protocol.reachability import Reachability
@@ -231,7 +231,7 @@ class PeerCore:
         # What exists, what is here, and what users decided about it.
         self.catalog = catalog = Catalog(cluster, kinds=kinds_of(facts.abilities))
         self.inventory = inventory = Inventory()
-        self.marks = marks = Marks(restored.marks)
+        self.flags = flags = PersistedFlags(restored.flags)
 
         # Who is there, and who gets what. These ask each other, so some questions go through `self`.
         self.rules = rules = Rules(
@@ -242,14 +242,14 @@ class PeerCore:
             name,
             rng,
             catalog,
-            marks,
+            flags,
             lambda peer: self.membership.member(peer),
             lambda: self.membership.alive(),
             lambda key: self.placement.held_sequence(key),
             lambda record, asked: self.shared_storage.is_unreadable(record, asked),
             now,
             restored.disk,
-            (OUR_DISK, DISK_STOPPED, 1) in restored.marks,
+            (OUR_DISK, DISK_STOPPED, 1) in restored.flags,
         )
         self.membership = membership = Membership(
             cluster,
@@ -312,7 +312,7 @@ class PeerCore:
             membership.name_of,
             membership.suspected,
             now,
-            {key: number for key, mark, number in restored.marks if mark == TRIES},
+            {key: number for key, flag, number in restored.flags if flag == TRIES},
             self.lag,
         )
 
@@ -375,8 +375,8 @@ class PeerCore:
         )
 
         # What users and other nodes ask for.
-        self.fetching = fetching = Fetching(membership, rules, marks, placement, transfer, shared_storage)
-        self.pending_offers = pending_offers = PendingOffers(restored.marks)
+        self.fetching = fetching = Fetching(membership, rules, flags, placement, transfer, shared_storage)
+        self.pending_offers = pending_offers = PendingOffers(restored.flags)
         self.offers = Offers(
             name,
             catalog,
@@ -384,7 +384,7 @@ class PeerCore:
             membership,
             authorship,
             rules,
-            marks,
+            flags,
             placement,
             transfer,
             fetching,
@@ -443,7 +443,7 @@ class PeerCore:
             notary, restored.keys, dialing.peers, self._hears_keys, self._deaf_to_keys, now
         )
 
-        self._showing = Rollout(SHOWS_ITSELF, catalog, membership.members, restored.marks)
+        self._showing = Rollout(SHOWS_ITSELF, catalog, membership.members, restored.flags)
 
         # In the order in which they are woken, after membership.
         self._timed: tuple[Machine, ...] = (
@@ -474,7 +474,7 @@ class PeerCore:
         self.versions.restore(restored.holdings)
         self.replica_map.restore()
         self.membership.catalog_changed(lambda: self.catalog.root)
-        for key, sequence, priority in self.marks.asked():
+        for key, sequence, priority in self.flags.asked():
             self.rules.ask(key, sequence, priority)
 
     # --- what machines ask ------------------------------------------------------------------------
@@ -818,7 +818,7 @@ class PeerCore:
         self.shared_storage.forget(key)
         self.rules.forget(key)
         self.repair.gone(key)
-        out = self.marks.forget(key)
+        out = self.flags.forget(key)
         out += self.transfer.unwant(key, now)
         return out + self.requests.ended(key.hash, self.catalog.unlisted(record), now)
 
@@ -904,7 +904,7 @@ class PeerCore:
         out: Out = []
         if newest:
             self.rules.forget(record.key)
-            out += self.marks.evict(record)
+            out += self.flags.evict(record)
         out += self._no_longer_held(record, now)
         told = ArtifactEvicted(record.key.text, record.sequence, leaving.reason, names)
         return [*out, Evict(record), Tell(told)]
@@ -1063,7 +1063,7 @@ class PeerCore:
     ) -> list[Effect]:
         """Somebody here asks for what is not published yet: it is pulled when it is, also after a restart."""
         key = ArtifactKey(kind, origin or "", name)
-        return self._settle(self.marks.expect(key, (newer_than or 0) + 1), now)
+        return self._settle(self.flags.expect(key, (newer_than or 0) + 1), now)
 
     def look(self, now: float) -> list[Effect]:
         """Somebody looks at the whole cluster: ask the others how they are doing."""

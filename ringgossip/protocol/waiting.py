@@ -1,7 +1,8 @@
 """What is wanted here and does not come, why, and when is it tried next?
 
 Nothing of this needs to be written down: after a restart it follows again from the catalog, from what
-users asked for, and from how often our disk refused (`policy/marks.py`). So it is bounded as those are.
+users asked for, and from how often our disk refused (`policy/persisted_flags.py`).
+So it is bounded as those are.
 """
 
 from collections.abc import Iterator

@@ -15,26 +15,26 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from ringgossip.simulation.checked_world import World
-    from ringgossip.simulation.fault_schedule import Fault
-    from ringgossip.simulation.hooks import Hooks
-    from ringgossip.simulation.network import Weather
+    from ringgossip.simulation.faults.plans import fault_plans
+    from ringgossip.simulation.faults.schedule import Fault
+    from ringgossip.simulation.net.network import Weather
     from ringgossip.simulation.peer_spec import PeerSpec
-    from ringgossip.simulation.plans import fault_plans
-    from ringgossip.simulation.running import Run, run_story
-    from ringgossip.simulation.story_schema import read_story
+    from ringgossip.simulation.stories.hooks import Hooks
+    from ringgossip.simulation.stories.running import Run, run_story
+    from ringgossip.simulation.stories.schema import read_story
 
 __all__ = ["Fault", "Hooks", "PeerSpec", "Run", "Weather", "World", "fault_plans", "read_story", "run_story"]
 
 _FROM = {
-    "Fault": "fault_schedule",
-    "Hooks": "hooks",
+    "Fault": "faults.schedule",
+    "Hooks": "stories.hooks",
     "PeerSpec": "peer_spec",
-    "Run": "running",
-    "Weather": "network",
+    "Run": "stories.running",
+    "Weather": "net.network",
     "World": "checked_world",
-    "fault_plans": "plans",
-    "read_story": "story_schema",
-    "run_story": "running",
+    "fault_plans": "faults.plans",
+    "read_story": "stories.schema",
+    "run_story": "stories.running",
 }
 
 

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from ringgossip.simulation import world
+from ringgossip.simulation.checks.periodic import BoundChecks, MemberChecks, RuleChecks
 from ringgossip.simulation.peer_spec import PeerSpec
-from ringgossip.simulation.periodic_checks import BoundChecks, MemberChecks, RuleChecks
 
 _LOOK_EVERY = 0.5  # virtual seconds; a look at many takes longer, so that it is rarer
 

@@ -62,7 +62,7 @@ class Disk:
     certificates: dict[bytes, None] = field(default_factory=dict)
     spent: Spent = field(default_factory=Spent)
     keys: tuple[bytes, KeyStep] = (b"", KeyStep.END)  # the last change of the gossip key
-    marks: dict[tuple[ArtifactKey, str], int] = field(default_factory=dict)
+    flags: dict[tuple[ArtifactKey, str], int] = field(default_factory=dict)
     manifests: dict[bytes, Manifest] = field(default_factory=dict)
     holdings: dict[tuple[ArtifactKey, int], Holding] = field(default_factory=dict)
     partials: dict[bytes, Partial] = field(default_factory=dict)
@@ -101,7 +101,7 @@ class Disk:
             tuple(self.certificates),
             tuple(holding.record for holding in held),
             paths,
-            tuple((key, mark, sequence) for (key, mark), sequence in self.marks.items()),
+            tuple((key, flag, sequence) for (key, flag), sequence in self.flags.items()),
             self.spent,
             keys=self.keys,
         )
@@ -151,7 +151,7 @@ class Disk:
     def wipe(self) -> None:
         """Empty the store; the user's own files stay."""
         self.lost.update(dict.fromkeys(self.holdings))
-        index = (self.records, self.certificates, self.marks)
+        index = (self.records, self.certificates, self.flags)
         for table in (*index, self.manifests, self.holdings, self.partials):
             table.clear()
         for more in (self.reserved, self._staged, self._places, self.damaged, self._by_root, self._by_key):
@@ -197,17 +197,17 @@ class Disk:
             self.certificates[der] = None
             self._journal.append(lambda: self.certificates.pop(der, None))
 
-    def put_mark(self, key: ArtifactKey, mark: str, sequence: int) -> None:
+    def put_flag(self, key: ArtifactKey, flag: str, sequence: int) -> None:
         """Keep what was decided about an artifact; sequence 0 forgets it."""
-        before = self.marks.get((key, mark), 0)
-        self._journal.append(lambda: self._set_mark(key, mark, before))
-        self._set_mark(key, mark, sequence)
+        before = self.flags.get((key, flag), 0)
+        self._journal.append(lambda: self._set_flag(key, flag, before))
+        self._set_flag(key, flag, sequence)
 
-    def _set_mark(self, key: ArtifactKey, mark: str, sequence: int) -> None:
+    def _set_flag(self, key: ArtifactKey, flag: str, sequence: int) -> None:
         if sequence:
-            self.marks[key, mark] = sequence
+            self.flags[key, flag] = sequence
         else:
-            self.marks.pop((key, mark), None)
+            self.flags.pop((key, flag), None)
 
     # --- space -----------------------------------------------------------------------------
 

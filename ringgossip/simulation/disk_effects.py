@@ -35,7 +35,7 @@ from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.upload.compression import answers_to
 from ringgossip.simulation.disk import Disk
 from ringgossip.simulation.kernel import DISK, Kernel
-from ringgossip.simulation.links import Body, End, Links
+from ringgossip.simulation.net.links import Body, End, Links
 from ringgossip.simulation.notary import FakeNotary
 from ringgossip.simulation.publication import are_alike
 from ringgossip.wire.messages import NoChunks, Placed
@@ -134,7 +134,7 @@ class DiskEffects:
         self.disk.spent = effect.spent
 
     def _remember(self, effect: Remember) -> None:
-        self.disk.put_mark(effect.key, effect.mark, effect.sequence)
+        self.disk.put_flag(effect.key, effect.flag, effect.sequence)
         self.sync_soon()
 
     # --- files in progress ------------------------------------------------------------------

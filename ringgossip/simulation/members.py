@@ -33,8 +33,8 @@ from ringgossip.protocol.core import (
     Send,
     Tell,
 )
-from ringgossip.protocol.membership.cards import MemberFacts
 from ringgossip.protocol.membership.membership import Member, Membership
+from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.settings import ProtocolSettings
 from ringgossip.simulation.node import Node
 from ringgossip.simulation.peer_spec import PeerSpec

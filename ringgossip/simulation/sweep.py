@@ -21,8 +21,8 @@ from typing import Any
 
 from ringgossip.errors import UsageError
 from ringgossip.simulation.kernel import derive
-from ringgossip.simulation.running import Progress, Run, run_story
-from ringgossip.simulation.story import Story
+from ringgossip.simulation.stories.running import Progress, Run, run_story
+from ringgossip.simulation.stories.story import Story
 
 _ONE_IN = 20
 _BREATH = 0.5  # seconds between two looks at workers that have no results

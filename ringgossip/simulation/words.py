@@ -10,7 +10,7 @@ from ringgossip.content.record import ArtifactKey, Record, unpack_record
 from ringgossip.identity import Address
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.protocol.membership.member_table import STATE_NAMES
-from ringgossip.simulation.fault_schedule import Fault, fault_text
+from ringgossip.simulation.faults.schedule import Fault, fault_text
 
 _UPDATE = Struct(">8s8sIB4s")  # a statement about a member: `wire/messages.py` says what is in it
 

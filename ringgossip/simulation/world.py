@@ -26,23 +26,23 @@ from ringgossip.identity import PEER_ID_BYTES, Address
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import Draft, Published, PublishRefused
 from ringgossip.protocol.membership.abilities import COMPRESSION, our_abilities
-from ringgossip.protocol.membership.cards import MemberFacts, read_card
+from ringgossip.protocol.membership.node_metadata import MemberFacts, read_card
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.settings import ProtocolSettings, RuleSettings
-from ringgossip.simulation.bandwidth import Pieces, carrier_of
-from ringgossip.simulation.checks import Checks
-from ringgossip.simulation.convergence import Changes, data_problems, problems, view_problems
+from ringgossip.simulation.checks.convergence import Changes, data_problems, problems, view_problems
+from ringgossip.simulation.checks.invariants import Checks
 from ringgossip.simulation.disk import Disk
-from ringgossip.simulation.fault_schedule import Fault, FaultSchedule
+from ringgossip.simulation.faults.schedule import Fault, FaultSchedule
 from ringgossip.simulation.kernel import EPOCH, VERB, Kernel, TraceLine, garbage_seldom_collected
-from ringgossip.simulation.links import Links, Presence
-from ringgossip.simulation.network import Network, Weather
+from ringgossip.simulation.net.bandwidth import Pieces, carrier_of
+from ringgossip.simulation.net.links import Links, Presence
+from ringgossip.simulation.net.network import Network, Weather
+from ringgossip.simulation.net.wire import DIALECTS, Wire
 from ringgossip.simulation.node import Node, Shared
 from ringgossip.simulation.notary import Authority, FakeNotary
 from ringgossip.simulation.peer_spec import PeerSpec
 from ringgossip.simulation.publication import Publication, changed_content, new_content
-from ringgossip.simulation.wire import DIALECTS, Wire
 from ringgossip.simulation.words import Words
 
 Partners = Callable[[str, Sequence[str], int, Random], Sequence[str]]

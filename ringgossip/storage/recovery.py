@@ -60,7 +60,7 @@ def restore(holdings: Holdings, receiving: Receiving) -> Restored:
             for record, place in versions.items()
             if place.own is None
         },
-        marks=ask(tables.marks),
+        flags=ask(tables.flags),
         spent=ask(tables.spent),
     )
 

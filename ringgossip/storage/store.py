@@ -201,9 +201,9 @@ class Store:
 
         self._index.ask(work)
 
-    def remember(self, key: ArtifactKey, mark: str, sequence: int) -> None:
+    def remember(self, key: ArtifactKey, flag: str, sequence: int) -> None:
         """Keep what a user decided about an artifact; sequence 0 forgets it."""
-        self._index.ask(lambda database: tables.put_mark(database, key, mark, sequence))
+        self._index.ask(lambda database: tables.put_flag(database, key, flag, sequence))
 
     def persist_spent(self, spent: Spent) -> None:
         """Keep what has left of the byte budgets."""

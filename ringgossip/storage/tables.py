@@ -171,13 +171,13 @@ def certificates(database: sqlite3.Connection) -> tuple[bytes, ...]:
 # --- what users decided about single artifacts ----------------------------------------------
 
 
-def put_mark(database: sqlite3.Connection, key: ArtifactKey, mark: str, sequence: int) -> None:
-    """Keep a mark; sequence 0 forgets it."""
+def put_flag(database: sqlite3.Connection, key: ArtifactKey, flag: str, sequence: int) -> None:
+    """Keep a persisted flag; sequence 0 forgets it. Their table has its name from format 1."""
     if sequence:
-        database.execute("INSERT OR REPLACE INTO marks VALUES(?, ?, ?, ?, ?)", (*key, mark, sequence))
+        database.execute("INSERT OR REPLACE INTO marks VALUES(?, ?, ?, ?, ?)", (*key, flag, sequence))
     else:
         database.execute(
-            "DELETE FROM marks WHERE kind = ? AND origin = ? AND name = ? AND mark = ?", (*key, mark)
+            "DELETE FROM marks WHERE kind = ? AND origin = ? AND name = ? AND mark = ?", (*key, flag)
         )
 
 
@@ -193,8 +193,8 @@ def spent(database: sqlite3.Connection) -> Spent:
     return Spent() if row is None else Spent(*json.loads(row[0]))
 
 
-def marks(database: sqlite3.Connection) -> tuple[tuple[ArtifactKey, str, int], ...]:
-    """Return every mark."""
+def flags(database: sqlite3.Connection) -> tuple[tuple[ArtifactKey, str, int], ...]:
+    """Return every persisted flag."""
     query = "SELECT kind, origin, name, mark, sequence FROM marks ORDER BY kind, origin, name, mark"
     return tuple((ArtifactKey(*row[:3]), row[3], row[4]) for row in database.execute(query))
 

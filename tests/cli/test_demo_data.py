@@ -4,7 +4,7 @@ from pathlib import Path
 
 import numpy as np
 
-from ringgossip.cli.demo_data import write_npz
+from ringgossip.cli.demo.data import write_npz
 
 
 def test_the_npz_of_the_demo_is_what_numpy_writes(tmp_path: Path) -> None:

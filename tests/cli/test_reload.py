@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from peers import PeerProcess, make_cluster, until
 
-from ringgossip.cli.demo_data import write_npz
+from ringgossip.cli.demo.data import write_npz
 from ringgossip.kinds import FIRST_KINDS, KINDS
 
 HOSTS = """\

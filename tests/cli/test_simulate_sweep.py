@@ -8,11 +8,12 @@ from typing import Any
 
 import pytest
 
-from ringgossip.cli import main, simulate_sweep
-from ringgossip.cli.simulate_sweep import spread
-from ringgossip.simulation.promises import MEASURES
-from ringgossip.simulation.running import run_story
-from ringgossip.simulation.story_schema import read_story
+from ringgossip.cli import main
+from ringgossip.cli.simulate import sweep as simulate_sweep
+from ringgossip.cli.simulate.sweep import spread
+from ringgossip.simulation.stories.promises import MEASURES
+from ringgossip.simulation.stories.running import run_story
+from ringgossip.simulation.stories.schema import read_story
 from ringgossip.simulation.sweep import Batch, Outcome, seconds_left, sweep_stories
 
 Captured = pytest.CaptureFixture[str]

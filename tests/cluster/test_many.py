@@ -9,7 +9,7 @@ import pytest
 from cluster import Cluster, Node, each, everywhere
 from games import add_games, create_games_db
 
-from ringgossip.cli.demo_data import write_npz
+from ringgossip.cli.demo.data import write_npz
 
 FILES = 1000
 

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from cluster import Cluster, Node, until
 
-from ringgossip.cli.demo_data import add_games, create_games_db, write_checkpoint, write_npz
+from ringgossip.cli.demo.data import add_games, create_games_db, write_checkpoint, write_npz
 from ringgossip.client import Artifact
 from ringgossip.content.record import ArtifactKey
 from ringgossip.identity import PeerId

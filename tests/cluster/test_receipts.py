@@ -8,7 +8,7 @@ import pytest
 from cluster import Cluster, Node, each, everywhere
 from remains import read_index
 
-from ringgossip.cli.demo_data import write_checkpoint, write_npz
+from ringgossip.cli.demo.data import write_checkpoint, write_npz
 
 
 @pytest.fixture(scope="module")

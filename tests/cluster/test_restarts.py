@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from cluster import Cluster, Node, each, everywhere, free_port, until
 
-from ringgossip.cli.demo_data import write_checkpoint
+from ringgossip.cli.demo.data import write_checkpoint
 
 
 @pytest.fixture(scope="module")

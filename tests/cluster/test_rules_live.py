@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from cluster import Cluster, Node, everywhere, until
 
-from ringgossip.cli.demo_data import add_games, create_games_db, write_npz
+from ringgossip.cli.demo.data import add_games, create_games_db, write_npz
 from ringgossip.client import Artifact
 
 MB = 1_000_000

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from cluster import Cluster, Node, until
 
-from ringgossip.cli.demo_data import write_checkpoint
+from ringgossip.cli.demo.data import write_checkpoint
 
 MB = 1_000_000
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 from cluster import Cluster, Node, Program, each, until
 
-from ringgossip.cli.demo_data import write_npz
+from ringgossip.cli.demo.data import write_npz
 from ringgossip.identity.authority import enroll
 from ringgossip.identity.certificate import AuthorityCertificate
 from ringgossip.identity.credentials import ALPN

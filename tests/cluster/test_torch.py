@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from cluster import Cluster
 
-from ringgossip.cli.demo_data import write_checkpoint
+from ringgossip.cli.demo.data import write_checkpoint
 from ringgossip.content.kinds import models
 from ringgossip.errors import ArtifactRefused
 

@@ -8,9 +8,9 @@ from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import Draw
-from ringgossip.protocol.membership.cards import MemberFacts
+from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.peer import PeerCore
-from ringgossip.protocol.policy.marks import Marks
+from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.requests.answers import DrainReport, SyncReport, SyncRequest
 from ringgossip.protocol.settings import ReplicaSettings, RuleSettings
@@ -43,7 +43,7 @@ def rules_of(
     known = members or {}
     return Rules(
         settings or RuleSettings(), timing or ReplicaSettings(), MemberFacts(()),
-        me, "p0", rng, catalog or Catalog("c"), Marks(),
+        me, "p0", rng, catalog or Catalog("c"), PersistedFlags(),
         known.get, lambda: tuple(known), lambda key: 0, lambda record, asked: False, 0.0,
     )  # fmt: skip
 

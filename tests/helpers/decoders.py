@@ -48,7 +48,7 @@ def decoders(folder: Path) -> dict[str, Decoder]:
     from ringgossip.identity.rights import pack_rights, unpack_rights
     from ringgossip.identity.server_name import is_known, server_name
     from ringgossip.identity.tokens import make_token, read_token
-    from ringgossip.protocol.membership.cards import read_card
+    from ringgossip.protocol.membership.node_metadata import read_card
     from ringgossip.wire.codec import decode
     from ringgossip.wire.control import pack, unpack, unpack_error
     from ringgossip.wire.frames import FrameReader, pack_frame

@@ -8,7 +8,7 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-from ringgossip.cli.demo_data import (
+from ringgossip.cli.demo.data import (
     add_games,
     count_committed,
     create_games_db,
@@ -34,7 +34,7 @@ def start_writer(
     """Start the writer program on `path` and return when its first commit is in `log`."""
     writer = subprocess.Popen(
         [
-            *(sys.executable, "-m", "ringgossip.cli.demo_data", str(path), "--log", str(log)),
+            *(sys.executable, "-m", "ringgossip.cli.demo.data", str(path), "--log", str(log)),
             *("--journal-mode", journal_mode, "--seconds", str(seconds)),
             *("--pause", str(pause), "--moves", str(moves)),
         ],

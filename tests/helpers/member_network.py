@@ -31,10 +31,10 @@ from ringgossip.protocol.core import (
     Stop,
     Tell,
 )
-from ringgossip.protocol.membership.cards import Card, MemberFacts, make_card, read_card
 from ringgossip.protocol.membership.gossip import PULSE
 from ringgossip.protocol.membership.member_table import Standing
 from ringgossip.protocol.membership.membership import Membership
+from ringgossip.protocol.membership.node_metadata import Card, MemberFacts, make_card, read_card
 from ringgossip.protocol.settings import ProtocolSettings
 from ringgossip.wire.codec import decode, encode
 from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT, Gossip, Hello, Message

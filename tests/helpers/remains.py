@@ -53,7 +53,7 @@ def read_index(data: Path) -> Remains:
 def was_committed(count: tuple[int, int], logged: list[tuple[int, int]]) -> bool:
     """Tell whether a writer committed this count; its log says so only after the commit."""
     total, completed = logged[-1]
-    # What `cli.demo_data` may commit next: two completed games, one unfinished, or the unfinished finish.
+    # What `cli.demo.data` may commit next: two completed games, one unfinished, or the unfinished finish.
     return count in (*logged, (total + 2, completed + 2), (total + 1, completed), (total, total))
 
 

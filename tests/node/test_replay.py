@@ -17,7 +17,7 @@ from ringgossip.config.settings import DiskRules
 from ringgossip.identity import Address
 from ringgossip.kinds import KINDS
 from ringgossip.node.opening import open_runtime_peer
-from ringgossip.simulation.faults import BadWeather
+from ringgossip.simulation.faults.builtin import BadWeather
 from ringgossip.simulation.world import World
 
 SEEN = {

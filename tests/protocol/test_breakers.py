@@ -26,7 +26,7 @@ from ringgossip.protocol.core import (
     Tell,
 )
 from ringgossip.protocol.settings import BreakerSettings, LinkSettings, RuleSettings
-from ringgossip.simulation.faults import Partition
+from ringgossip.simulation.faults.builtin import Partition
 from ringgossip.simulation.world import PeerSpec, World
 
 BOB, CAROL = peer(1), peer(2)

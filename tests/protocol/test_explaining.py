@@ -16,7 +16,7 @@ from ringgossip.errors import OperationFailed
 from ringgossip.events import BudgetSpent
 from ringgossip.protocol.explaining import Explanation
 from ringgossip.protocol.settings import RuleSettings
-from ringgossip.simulation import workload
+from ringgossip.simulation.stories import workload
 from ringgossip.simulation.world import PeerSpec, World
 
 GB = 10**9

@@ -3,7 +3,7 @@
 from cores import core, world_of
 
 from ringgossip.events import PeerLost
-from ringgossip.simulation.faults import Partition
+from ringgossip.simulation.faults.builtin import Partition
 from ringgossip.simulation.world import PeerSpec, World
 
 

@@ -12,7 +12,7 @@ from ringgossip.errors import PeerMisbehaved, UsageError
 from ringgossip.events import PeerProtocolError
 from ringgossip.identity import Address
 from ringgossip.protocol.core import NeedCertificate, Tell
-from ringgossip.protocol.membership.cards import MAX_BOOT, MemberFacts, fault_of, make_card, read_card
+from ringgossip.protocol.membership.node_metadata import MAX_BOOT, MemberFacts, fault_of, make_card, read_card
 from ringgossip.wire.messages import Gossip
 
 NOTARY = FreeNotary(certificate("carol"))

@@ -32,7 +32,6 @@ from ringgossip.protocol.core import (
     Stop,
     Tell,
 )
-from ringgossip.protocol.membership.cards import MemberFacts, read_card
 from ringgossip.protocol.membership.gossip import PULSE
 from ringgossip.protocol.membership.member_table import (
     ALIVE,
@@ -42,6 +41,7 @@ from ringgossip.protocol.membership.member_table import (
     SUSPECT,
     read_updates,
 )
+from ringgossip.protocol.membership.node_metadata import MemberFacts, read_card
 from ringgossip.protocol.membership.push_pull import pages
 from ringgossip.protocol.settings import GossipSettings, MembershipSettings, ProtocolSettings
 from ringgossip.wire.messages import (

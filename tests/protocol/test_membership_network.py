@@ -21,8 +21,8 @@ from ringgossip.events import (
     PeerSuspected,
 )
 from ringgossip.identity import PeerId
-from ringgossip.protocol.membership.cards import MemberFacts, read_card
 from ringgossip.protocol.membership.member_table import DEAD, LEFT, MAX_INCARNATION, STATE_NAMES
+from ringgossip.protocol.membership.node_metadata import MemberFacts, read_card
 from ringgossip.wire.messages import Gossip
 
 Belief = tuple[int, int, int]

@@ -11,10 +11,10 @@ from member_network import card_of
 
 from ringgossip.identity import Address
 from ringgossip.protocol.core import NEVER
-from ringgossip.protocol.membership.cards import MAX_CARD_BYTES
 from ringgossip.protocol.membership.failure_detector import LocalHealth
 from ringgossip.protocol.membership.gossip import Broadcaster, BroadcastQueue
 from ringgossip.protocol.membership.member_table import ALIVE, DEAD, SUSPECT, MemberTable, standing_of
+from ringgossip.protocol.membership.node_metadata import MAX_CARD_BYTES
 from ringgossip.protocol.membership.push_pull import DATAGRAM_ROOM, compare, pack_cards, pages
 from ringgossip.protocol.timers import Deadlines
 from ringgossip.wire.codec import encode
@@ -132,7 +132,7 @@ def test_ring_digest_and_count_follow_the_table(changes: list[tuple[int, int]]) 
         assert member_table.live == len(live)
         digest = 0
         for key in live:
-            digest ^= member_table.by_key[key].card.mark
+            digest ^= member_table.by_key[key].card.fingerprint
         assert member_table.digest == digest
         assert set(member_table.fallen) == set(member_table.by_key) - set(live)
 

@@ -4,7 +4,7 @@ from cores import KB, told, world_of
 
 from ringgossip.events import DataSyncCompleted, DataSyncFailed, DataSyncStarted
 from ringgossip.protocol.settings import RuleSettings
-from ringgossip.simulation.faults import DiskTrouble
+from ringgossip.simulation.faults.builtin import DiskTrouble
 from ringgossip.simulation.world import PeerSpec
 
 

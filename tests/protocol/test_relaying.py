@@ -11,7 +11,7 @@ from artifacts import CLUSTER, Origin, manifest_of
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import Effect, LimitHit, Notice, Send
-from ringgossip.protocol.membership.cards import MemberFacts
+from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.replicas import relaying
 from ringgossip.protocol.replicas.relaying import PASS_BURST, PASS_RATE, Relaying
 from ringgossip.protocol.replicas.replica_map import entry_of

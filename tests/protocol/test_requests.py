@@ -258,8 +258,8 @@ def test_what_an_absent_target_should_have_is_offered_when_it_is_back_even_if_we
     world.run(10.0)
     key = ArtifactKey("games", "n0", "games.db")
     assert world.nodes[1].disk.holds(key, 1)
-    assert not world.nodes[2].disk.marks, "the target answered, and remembers it itself"
-    assert world.nodes[1].disk.marks[key, "asked"] == 1
+    assert not world.nodes[2].disk.flags, "the target answered, and remembers it itself"
+    assert world.nodes[1].disk.flags[key, "asked"] == 1
     assert core(world, 1).rules.asked()[key] == (1, "high")
 
 
@@ -298,13 +298,13 @@ def test_what_was_asked_for_before_anybody_published_it_comes_after_a_restart_to
     world.publish(0, "games", "next.db", size=100 * KB, changed=1.0)
     world.run(5.0)
     assert {key.name for key, _ in world.nodes[1].disk.holdings} == {"games.db", "next.db"}
-    assert not core(world, 1).marks.table("expected")
+    assert not core(world, 1).flags.table("expected")
 
 
 def test_a_full_table_of_questions_forgets_the_oldest_and_not_the_new_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("ringgossip.protocol.policy.marks._MOST", 2)
+    monkeypatch.setattr("ringgossip.protocol.policy.persisted_flags._MOST", 2)
     monkeypatch.setattr("ringgossip.protocol.policy.rules._MOST_ASKED", 2)
     world = world_of(*quiet(2))
     for name in ("a", "b", "c"):
@@ -312,7 +312,7 @@ def test_a_full_table_of_questions_forgets_the_oldest_and_not_the_new_one(
         world.run(3.0)
         sync(world, 1, data_type="games", targets=("n1",))
     assert [key.name for key in core(world, 1).rules.asked()] == ["b", "c"]
-    assert [key.name for key, _, _ in core(world, 1).marks.asked()] == ["b", "c"]
+    assert [key.name for key, _, _ in core(world, 1).flags.asked()] == ["b", "c"]
 
 
 def test_how_urgent_a_question_was_is_known_after_a_restart() -> None:
@@ -350,4 +350,4 @@ def test_the_back_off_of_what_our_disk_refuses_goes_on_after_a_restart() -> None
     took = world.run_until(lambda: world.nodes[1].disk.holds(key, 1), 120.0)
     step = 5.0 * 2 ** (tries - 1)
     assert took is not None and 0.5 * step <= took <= step + 2.0, (took, tries, at)
-    assert world.nodes[1].disk.marks == {(key, "asked"): 1}, "it is here: nothing is put off any more"
+    assert world.nodes[1].disk.flags == {(key, "asked"): 1}, "it is here: nothing is put off any more"

@@ -11,7 +11,7 @@ from ringgossip.content.record import ArtifactKey
 from ringgossip.events import ArtifactEvicted
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import Send
-from ringgossip.protocol.policy.marks import Marks
+from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.replicas.replica_map import entry_of
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
@@ -217,12 +217,12 @@ def test_a_pledge_of_somebody_who_was_not_asked_counts_for_nothing() -> None:
 
 
 def test_more_evictions_are_remembered_than_one_origin_may_have_artifacts(monkeypatch: MonkeyPatch) -> None:
-    monkeypatch.setattr("ringgossip.protocol.policy.marks._MOST", 2)
-    monkeypatch.setattr("ringgossip.protocol.policy.marks._MOST_EVICTED", 3)
-    marks, origin = Marks(), Origin()
+    monkeypatch.setattr("ringgossip.protocol.policy.persisted_flags._MOST", 2)
+    monkeypatch.setattr("ringgossip.protocol.policy.persisted_flags._MOST_EVICTED", 3)
+    flags, origin = PersistedFlags(), Origin()
     gone = [origin.record(manifest_of(1), f"{number}.db") for number in range(4)]
     for record in gone[:3]:
-        marks.evict(record)
-    assert all(map(marks.is_evicted, gone[:3]))
-    marks.evict(gone[3])
-    assert [marks.is_evicted(record) for record in gone] == [False, True, True, True]
+        flags.evict(record)
+    assert all(map(flags.is_evicted, gone[:3]))
+    flags.evict(gone[3])
+    assert [flags.is_evicted(record) for record in gone] == [False, True, True, True]

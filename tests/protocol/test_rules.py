@@ -10,7 +10,7 @@ from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey
 from ringgossip.events import ReceivingChanged
 from ringgossip.protocol.core import NEVER, WantChanged
-from ringgossip.protocol.membership.cards import MemberFacts
+from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.policy.weights import rank_of

@@ -13,7 +13,7 @@ import pytest
 import trio
 
 import ringgossip
-from ringgossip.cli.demo_data import write_npz
+from ringgossip.cli.demo.data import write_npz
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import Bandwidth
 from ringgossip.errors import OperationFailed, PeerGone, StoreError

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from ringgossip.simulation.bandwidth import PIECE, Carrier, Fluid, Pieces, Unlimited
 from ringgossip.simulation.kernel import Kernel
-from ringgossip.simulation.network import Constant, Weather
+from ringgossip.simulation.net.bandwidth import PIECE, Carrier, Fluid, Pieces, Unlimited
+from ringgossip.simulation.net.network import Constant, Weather
 from ringgossip.simulation.peer_spec import PeerSpec
 from ringgossip.simulation.world import World
 

@@ -12,7 +12,7 @@ from ringgossip.content.record import Record, make_record
 from ringgossip.events import ArtifactAnnounced, ArtifactCompleted, CopyConfirmed
 from ringgossip.protocol.core import LINK, Effect, Persist, Published, Reserve, Send, SendChunk, Tell
 from ringgossip.protocol.settings import RuleSettings
-from ringgossip.simulation.checks import Checks, PromiseBroken
+from ringgossip.simulation.checks.invariants import Checks, PromiseBroken
 from ringgossip.simulation.disk import Disk, DiskTimes
 from ringgossip.simulation.kernel import Kernel
 from ringgossip.simulation.notary import Authority, FakeNotary

@@ -8,11 +8,11 @@ import pytest
 from ringgossip.events import ArtifactAnnounced, PeerLost, PeerRecovered, PeerSuspected, StrangerRefused
 from ringgossip.protocol.catalog.anti_entropy import _Walking
 from ringgossip.protocol.core import SendChunk
-from ringgossip.simulation.checks import PromiseBroken
-from ringgossip.simulation.convergence import Quiet
-from ringgossip.simulation.faults import Partition
+from ringgossip.simulation.checks.convergence import Quiet
+from ringgossip.simulation.checks.invariants import PromiseBroken
+from ringgossip.simulation.checks.periodic import MOST, BoundChecks, MemberChecks, Tables, find_tables
+from ringgossip.simulation.faults.builtin import Partition
 from ringgossip.simulation.peer_spec import PeerSpec
-from ringgossip.simulation.periodic_checks import MOST, BoundChecks, MemberChecks, Tables, find_tables
 from ringgossip.simulation.world import World
 
 
@@ -171,5 +171,5 @@ def test_s5_a_table_in_the_entries_of_another_may_not_grow_without_reason_either
     one.interests |= dict.fromkeys((bytes([number]) for number in range(100)), None)
     broken("S5", lambda: checks.look_inside(node, node.core, 64))
     checks.look_inside(node, node.core, 128)
-    node.core.marks._tables["asked"] |= dict.fromkeys(range(1000), 1)  # type: ignore[arg-type]
+    node.core.flags._tables["asked"] |= dict.fromkeys(range(1000), 1)  # type: ignore[arg-type]
     broken("S5", lambda: checks.look_inside(node, node.core, 128))

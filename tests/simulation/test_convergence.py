@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 
 from ringgossip.events import ArtifactCompleted
-from ringgossip.simulation.convergence import Quiet, copy_problems, data_problems, view_problems
-from ringgossip.simulation.faults import Partition
-from ringgossip.simulation.running import run_story
-from ringgossip.simulation.story_schema import read_story
+from ringgossip.simulation.checks.convergence import Quiet, copy_problems, data_problems, view_problems
+from ringgossip.simulation.faults.builtin import Partition
+from ringgossip.simulation.stories.running import run_story
+from ringgossip.simulation.stories.schema import read_story
 from ringgossip.simulation.world import World
 from ringgossip.wire.messages import CatalogRoot
 

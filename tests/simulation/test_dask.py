@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from ringgossip.cli import main
-from ringgossip.simulation.story_schema import read_story
+from ringgossip.simulation.stories.schema import read_story
 from ringgossip.simulation.sweep import Here, engine, sweep
 
 pytest.importorskip("distributed")

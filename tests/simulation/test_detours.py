@@ -3,8 +3,8 @@
 import pytest
 
 from ringgossip.protocol.settings import RuleSettings
+from ringgossip.simulation.faults.plans import build
 from ringgossip.simulation.peer_spec import PeerSpec
-from ringgossip.simulation.plans import build
 from ringgossip.simulation.world import World
 
 NAMES = ["giver", "taker", "third"]

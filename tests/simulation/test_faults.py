@@ -18,14 +18,14 @@ from ringgossip.events import (
     PeerLost,
     PeerProtocolError,
 )
-from ringgossip.simulation.byzantine import LIES
 from ringgossip.simulation.disk import Disk, DiskTimes
-from ringgossip.simulation.fault_schedule import Fault
-from ringgossip.simulation.faults import Swizzle
-from ringgossip.simulation.links import Presence, ends_of
-from ringgossip.simulation.network import Constant, Weather
+from ringgossip.simulation.faults.builtin import Swizzle
+from ringgossip.simulation.faults.byzantine import LIES
+from ringgossip.simulation.faults.plans import FAULTS, build
+from ringgossip.simulation.faults.schedule import Fault
+from ringgossip.simulation.net.links import Presence, ends_of
+from ringgossip.simulation.net.network import Constant, Weather
 from ringgossip.simulation.node import Node
-from ringgossip.simulation.plans import FAULTS, build
 from ringgossip.simulation.world import EPOCH, PeerSpec, World
 from ringgossip.wire.messages import TAGS, Gossip
 

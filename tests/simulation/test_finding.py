@@ -9,13 +9,13 @@ import pytest
 import yaml
 
 from ringgossip.simulation import sweep as sweeping
-from ringgossip.simulation.faults import Crash, Fault, Partition, Pause
+from ringgossip.simulation.debugging.shrinking import Budget, shrink, story_text
+from ringgossip.simulation.debugging.trace_diff import first_difference, load_trace, save_trace
+from ringgossip.simulation.faults.builtin import Crash, Fault, Partition, Pause
 from ringgossip.simulation.kernel import TraceLine
-from ringgossip.simulation.running import Progress, run_story
-from ringgossip.simulation.shrinking import Budget, shrink, story_text
-from ringgossip.simulation.story_schema import read_story
+from ringgossip.simulation.stories.running import Progress, run_story
+from ringgossip.simulation.stories.schema import read_story
 from ringgossip.simulation.sweep import Here, engine, is_run_twice, sweep
-from ringgossip.simulation.trace_diff import first_difference, load_trace, save_trace
 
 SMALL = """
 story: small

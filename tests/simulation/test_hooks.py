@@ -13,7 +13,7 @@ import pytest
 
 from ringgossip.errors import UsageError
 from ringgossip.simulation import World, read_story, run_story
-from ringgossip.simulation.story import Story
+from ringgossip.simulation.stories.story import Story
 from ringgossip.simulation.sweep import sweep
 from ringgossip.wire.messages import News
 

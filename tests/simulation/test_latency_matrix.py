@@ -6,10 +6,10 @@ from random import Random
 import pytest
 
 from ringgossip.errors import ConfigError
-from ringgossip.simulation.latency_matrix import read_matrix
+from ringgossip.simulation.net.latency_matrix import read_matrix
 from ringgossip.simulation.peer_spec import PeerSpec
-from ringgossip.simulation.running import run_story
-from ringgossip.simulation.story_schema import read_story
+from ringgossip.simulation.stories.running import run_story
+from ringgossip.simulation.stories.schema import read_story
 
 STORY = """
 peers: [{name: a}, {count: 2, name: b, region: eu}, {name: c, provider: us}]

@@ -15,12 +15,12 @@ from ringgossip.protocol.policy.eligibility import YES
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.simulation import PeerSpec, World, fault_plans, read_story, run_story
 from ringgossip.simulation import world as plain
-from ringgossip.simulation.checks import PromiseBroken
-from ringgossip.simulation.fault_schedule import FAULTS, Fault
-from ringgossip.simulation.faults import Crash
-from ringgossip.simulation.periodic_checks import BoundChecks, MemberChecks, RuleChecks
-from ringgossip.simulation.shrinking import story_text
-from ringgossip.simulation.story_schema import suppose
+from ringgossip.simulation.checks.invariants import PromiseBroken
+from ringgossip.simulation.checks.periodic import BoundChecks, MemberChecks, RuleChecks
+from ringgossip.simulation.debugging.shrinking import story_text
+from ringgossip.simulation.faults.builtin import Crash
+from ringgossip.simulation.faults.schedule import FAULTS, Fault
+from ringgossip.simulation.stories.schema import suppose
 
 
 def running(**more: bool) -> World:

@@ -5,10 +5,10 @@ from typing import Any
 import pytest
 
 from ringgossip.identity import Address
-from ringgossip.simulation.bandwidth import Pieces, Unlimited
 from ringgossip.simulation.kernel import Kernel
-from ringgossip.simulation.links import Body, End, Links, Presence
-from ringgossip.simulation.network import Constant, Network, Uniform, Wall, Weather
+from ringgossip.simulation.net.bandwidth import Pieces, Unlimited
+from ringgossip.simulation.net.links import Body, End, Links, Presence
+from ringgossip.simulation.net.network import Constant, Network, Uniform, Wall, Weather
 
 
 class Speaker:

@@ -11,15 +11,15 @@ import ringgossip
 from ringgossip.events import PeerLost, PeerSuspected, TrainingStarted
 from ringgossip.protocol.core import AcceptBody, Tell
 from ringgossip.protocol.requests.answers import SyncReport, SyncRequest
+from ringgossip.simulation.checks.periodic import MemberChecks
 from ringgossip.simulation.kernel import ANY_BOOT, NOBODY, Kernel
-from ringgossip.simulation.measures import Copy, History, Recorder, measure, percentile
-from ringgossip.simulation.network import Wall
+from ringgossip.simulation.net.network import Wall
 from ringgossip.simulation.peer_spec import PeerSpec
-from ringgossip.simulation.periodic_checks import MemberChecks
-from ringgossip.simulation.promises import MEASURES
-from ringgossip.simulation.running import Run, run_story
-from ringgossip.simulation.story_schema import read_story
-from ringgossip.simulation.workload import Requests
+from ringgossip.simulation.stories.measures import Copy, History, Recorder, measure, percentile
+from ringgossip.simulation.stories.promises import MEASURES
+from ringgossip.simulation.stories.running import Run, run_story
+from ringgossip.simulation.stories.schema import read_story
+from ringgossip.simulation.stories.workload import Requests
 from ringgossip.simulation.world import World
 
 MB = 1_000_000

@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from ringgossip.identity import Address
-from ringgossip.simulation.bandwidth import Unlimited
 from ringgossip.simulation.kernel import Kernel
-from ringgossip.simulation.network import (
+from ringgossip.simulation.net.bandwidth import Unlimited
+from ringgossip.simulation.net.network import (
     BurstLoss,
     Constant,
     Lognormal,

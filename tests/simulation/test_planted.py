@@ -31,10 +31,10 @@ from ringgossip.protocol.replicas.replica_map import ReplicaMap
 from ringgossip.protocol.upload.serving import Serving
 from ringgossip.simulation.disk import Disk
 from ringgossip.simulation.disk_effects import Bodies
-from ringgossip.simulation.links import Links
-from ringgossip.simulation.running import run_story
-from ringgossip.simulation.story import Story
-from ringgossip.simulation.story_schema import read_story
+from ringgossip.simulation.net.links import Links
+from ringgossip.simulation.stories.running import run_story
+from ringgossip.simulation.stories.schema import read_story
+from ringgossip.simulation.stories.story import Story
 
 PLAIN = """
 story: planted

@@ -6,8 +6,8 @@ import pytest
 
 from ringgossip.protocol.settings import LinkSettings, ProtocolSettings
 from ringgossip.simulation.kernel import OTHER
-from ringgossip.simulation.links import ends_of
 from ringgossip.simulation.members import MembersWorld
+from ringgossip.simulation.net.links import ends_of
 from ringgossip.simulation.node import Node
 from ringgossip.simulation.world import World
 

@@ -16,9 +16,9 @@ from browser import Browser, browsing
 from ringgossip.events import PeerSuspected
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.settings import RuleSettings
-from ringgossip.simulation.faults import Crash, Partition, Pause
+from ringgossip.simulation.checks.periodic import MemberChecks
+from ringgossip.simulation.faults.builtin import Crash, Partition, Pause
 from ringgossip.simulation.peer_spec import PeerSpec
-from ringgossip.simulation.periodic_checks import MemberChecks
 from ringgossip.simulation.report import RunReport, Samples, collect, render
 from ringgossip.simulation.report.charts import lanes, matrix, number_text, short, ticks
 from ringgossip.simulation.report.page import use_of_lines

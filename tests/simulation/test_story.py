@@ -7,13 +7,13 @@ import pytest
 import yaml
 
 from ringgossip.errors import ConfigError
-from ringgossip.simulation.fault_schedule import Fault
+from ringgossip.simulation.faults.plans import FAULTS, MAKERS, PlanError, as_data, build, draw_plan, plan_text
+from ringgossip.simulation.faults.schedule import Fault
 from ringgossip.simulation.kernel import Kernel
-from ringgossip.simulation.network import BurstLoss, Constant, Weather
-from ringgossip.simulation.plans import FAULTS, MAKERS, PlanError, as_data, build, draw_plan, plan_text
-from ringgossip.simulation.running import run_story
-from ringgossip.simulation.story import Publish
-from ringgossip.simulation.story_schema import read_story
+from ringgossip.simulation.net.network import BurstLoss, Constant, Weather
+from ringgossip.simulation.stories.running import run_story
+from ringgossip.simulation.stories.schema import read_story
+from ringgossip.simulation.stories.story import Publish
 from ringgossip.simulation.world import World
 
 STORIES = sorted((Path(__file__).parents[2] / "simulations").glob("*.yaml"))

@@ -8,13 +8,13 @@ import pytest
 
 from ringgossip.cli import main
 from ringgossip.errors import UsageError
-from ringgossip.simulation.explaining import explain
-from ringgossip.simulation.faults import Crash, Partition
+from ringgossip.simulation.debugging.explaining import explain
+from ringgossip.simulation.debugging.trace import Selection
+from ringgossip.simulation.faults.builtin import Crash, Partition
 from ringgossip.simulation.kernel import KIND_NAMES, Trace, TraceLine
-from ringgossip.simulation.running import run_story
-from ringgossip.simulation.story import Promises, Story
-from ringgossip.simulation.story_schema import read_story
-from ringgossip.simulation.trace import Selection
+from ringgossip.simulation.stories.running import run_story
+from ringgossip.simulation.stories.schema import read_story
+from ringgossip.simulation.stories.story import Promises, Story
 
 Captured = pytest.CaptureFixture[str]
 

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from ringgossip.errors import ConfigError
-from ringgossip.simulation.running import run_story
-from ringgossip.simulation.story_schema import read_story
+from ringgossip.simulation.stories.running import run_story
+from ringgossip.simulation.stories.schema import read_story
 
 STORY = """\
 story: asking

@@ -4,13 +4,13 @@ from pathlib import Path
 
 import pytest
 
-from ringgossip.cli.simulate_one import run_text
+from ringgossip.cli.simulate.one_seed import run_text
 from ringgossip.errors import ConfigError
-from ringgossip.simulation.plans import as_data
-from ringgossip.simulation.running import run_story
-from ringgossip.simulation.shrinking import story_text
-from ringgossip.simulation.story import Publish, Terminate
-from ringgossip.simulation.story_schema import read_story, suppose
+from ringgossip.simulation.debugging.shrinking import story_text
+from ringgossip.simulation.faults.plans import as_data
+from ringgossip.simulation.stories.running import run_story
+from ringgossip.simulation.stories.schema import read_story, suppose
+from ringgossip.simulation.stories.story import Publish, Terminate
 
 HOSTS = """
 sync_routing: {replication_target: 1}

@@ -28,7 +28,7 @@ PROJECT = Path(__file__).parents[3]
 HANGING_WRITER = """
     import random, sys, time
     from pathlib import Path
-    from ringgossip.cli.demo_data import add_games, create_games_db
+    from ringgossip.cli.demo.data import add_games, create_games_db
     database = create_games_db(Path(sys.argv[1]), sys.argv[2])
     database.execute("PRAGMA cache_size=5")
     add_games(database, 20, random.Random(1))

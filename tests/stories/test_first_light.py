@@ -9,9 +9,9 @@ import pytest
 from ringgossip.content.record import ArtifactKey
 from ringgossip.events import ArtifactCompleted, PeerLost, TransferStarted
 from ringgossip.simulation import World
-from ringgossip.simulation.faults import BadWeather, BitRot, Crash, DiskTrouble, Partition, Pause
-from ringgossip.simulation.network import Weather
-from ringgossip.simulation.plans import between, draw_plan, whole
+from ringgossip.simulation.faults.builtin import BadWeather, BitRot, Crash, DiskTrouble, Partition, Pause
+from ringgossip.simulation.faults.plans import between, draw_plan, whole
+from ringgossip.simulation.net.network import Weather
 
 MB = 1_000_000
 

@@ -15,8 +15,8 @@ from ringgossip.simulation import World, read_story
 from ringgossip.simulation.kernel import VERB
 from ringgossip.simulation.node import Node
 from ringgossip.simulation.peer_spec import PeerSpec
-from ringgossip.simulation.story import Publish, Story
-from ringgossip.simulation.workload import Requests, schedule
+from ringgossip.simulation.stories.story import Publish, Story
+from ringgossip.simulation.stories.workload import Requests, schedule
 
 FOLDER = Path(__file__).parents[2] / "simulations"
 UPLINK = 1e6  # bytes a second, of the holder

@@ -10,7 +10,7 @@ there once, and only what moved it in the order makes work: who asks again and
 again must not make the heap grow.
 
 `RetryBackoff` holds what our own disk refuses for now, each version until its next
-try. How often it was refused is on disk (the mark `tries`): after a restart the
+try. How often it was refused is on disk (the flag `tries`): after a restart the
 back-off goes on where it was, instead of everything being tried at once again.
 
 Source: exponential races (see `policy/partners.py`), here on one clock: because
@@ -23,7 +23,7 @@ from math import log
 
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.protocol.core import NEVER, Draw, Effect, Notice, Remember
-from ringgossip.protocol.policy.marks import TRIES
+from ringgossip.protocol.policy.persisted_flags import TRIES
 
 # Rank, known holders, when its race ends, serial, weight: the smallest first.
 Entry = tuple[int, int, float, int, float, Record]

@@ -15,7 +15,6 @@ from struct import Struct
 from typing import Generic, TypeVar
 
 from ringgossip.protocol.core import NEVER, Choose, Draw, Out
-from ringgossip.protocol.membership.cards import Card
 from ringgossip.protocol.membership.member_table import (
     ALIVE,
     DEAD,
@@ -24,6 +23,7 @@ from ringgossip.protocol.membership.member_table import (
     MemberTable,
     Standing,
 )
+from ringgossip.protocol.membership.node_metadata import Card
 from ringgossip.protocol.membership.routes import Routes
 from ringgossip.protocol.settings import GossipSettings
 from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT, Ack, Gossip, Ping

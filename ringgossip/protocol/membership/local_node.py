@@ -16,7 +16,6 @@ from collections.abc import Callable
 from ringgossip.events import ClonedIdentity
 from ringgossip.identity import Address
 from ringgossip.protocol.core import DATAGRAM, Notary, Out, Send, Stop, Tell
-from ringgossip.protocol.membership.cards import MAX_BOOT, Card, MemberFacts, fault_of, make_card
 from ringgossip.protocol.membership.failure_detector import LocalHealth
 from ringgossip.protocol.membership.gossip import Broadcaster
 from ringgossip.protocol.membership.member_table import (
@@ -28,6 +27,7 @@ from ringgossip.protocol.membership.member_table import (
     Standing,
     standing_of,
 )
+from ringgossip.protocol.membership.node_metadata import MAX_BOOT, Card, MemberFacts, fault_of, make_card
 from ringgossip.protocol.timers import Deadlines
 from ringgossip.wire.messages import Ping
 

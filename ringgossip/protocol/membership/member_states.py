@@ -39,7 +39,6 @@ from ringgossip.protocol.core import (
     Tell,
 )
 from ringgossip.protocol.guests import TOO_MANY
-from ringgossip.protocol.membership.cards import Card, fault_of
 from ringgossip.protocol.membership.failure_detector import Suspicion, suspicion_span
 from ringgossip.protocol.membership.gossip import Broadcaster
 from ringgossip.protocol.membership.member_table import (
@@ -52,6 +51,7 @@ from ringgossip.protocol.membership.member_table import (
     Standing,
     standing_of,
 )
+from ringgossip.protocol.membership.node_metadata import Card, fault_of
 from ringgossip.protocol.membership.routes import Routes
 from ringgossip.protocol.settings import MembershipSettings
 from ringgossip.protocol.timers import Deadlines

@@ -21,7 +21,7 @@ from struct import Struct
 from typing import Final
 
 from ringgossip.protocol.core import Draw
-from ringgossip.protocol.membership.cards import Card
+from ringgossip.protocol.membership.node_metadata import Card
 from ringgossip.results import Member
 
 ALIVE: Final = 0
@@ -96,7 +96,7 @@ def _crowd(cards: tuple[Card, ...]) -> tuple[dict[bytes, Standing], dict[str, by
     """Return the table, the names and the digest of all of them, alive; once for a whole made world."""
     table = {card.key: standing_of(card, 0, ALIVE) for card in cards}
     names = {card.name: card.key for card in cards}
-    return table, names, reduce(lambda digest, card: digest ^ card.mark, cards, 0)
+    return table, names, reduce(lambda digest, card: digest ^ card.fingerprint, cards, 0)
 
 
 class MemberTable:
@@ -124,8 +124,8 @@ class MemberTable:
         self.names: dict[str, bytes] = {me.name: me.key}  # changed only after `_names_of_our_own`
         self._lent = False  # these names are a crowd's, shared until somebody's change
         self.fallen: dict[bytes, float] = {}  # dead or left -> since when, in that order
-        self.digest = me.mark  # exclusive or of the marks of all who are alive or suspect
-        self._enrolled = 0 if me.joined else me.mark  # the same without those who joined by a token
+        self.digest = me.fingerprint  # exclusive or of the fingerprints of all who are alive or suspect
+        self._enrolled = 0 if me.joined else me.fingerprint  # the same without those who joined by a token
         self.live = 1  # how many these are
         self.muted: dict[bytes, None] = {}  # whoever is in the table, and still no member to us
         # These without ourselves; up to `_next` those probed in this round, after it those still to come.
@@ -159,9 +159,9 @@ class MemberTable:
 
     def _mark(self, card: Card) -> None:
         """Put a card into the digests, or take it out."""
-        self.digest ^= card.mark
+        self.digest ^= card.fingerprint
         if not card.joined:
-            self._enrolled ^= card.mark
+            self._enrolled ^= card.fingerprint
 
     def digest_with(self, other: Card | None) -> int:
         """Return the digest that this member compares with; of a stranger it is not known what it hears."""
@@ -185,7 +185,7 @@ class MemberTable:
             self.names, self._lent = names, True
         else:
             self._names_of_our_own().update(names)
-        self.digest ^= 0 if self.me in table else mine.card.mark
+        self.digest ^= 0 if self.me in table else mine.card.fingerprint
         self._enrolled = self.digest
         self._ring = list(self.by_key)
         for key in (self.me, *self.muted):

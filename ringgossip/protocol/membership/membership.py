@@ -33,7 +33,6 @@ from ringgossip.protocol.core import (
     Tell,
 )
 from ringgossip.protocol.lag import Lag
-from ringgossip.protocol.membership.cards import Card, MemberFacts, make_card, read_card
 from ringgossip.protocol.membership.failure_detector import LocalHealth, Prober
 from ringgossip.protocol.membership.gossip import NO_ROOT, PULSE, Broadcaster, Gossiper
 from ringgossip.protocol.membership.joining import Reconnecting, Seeds
@@ -49,6 +48,7 @@ from ringgossip.protocol.membership.member_table import (
     Standing,
     standing_of,
 )
+from ringgossip.protocol.membership.node_metadata import Card, MemberFacts, make_card, read_card
 from ringgossip.protocol.membership.push_pull import PushPull, answer
 from ringgossip.protocol.membership.routes import Routes
 from ringgossip.protocol.settings import GossipSettings, MembershipSettings

@@ -20,7 +20,6 @@ from dataclasses import dataclass, field
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.core import DATAGRAM, LINK, NEVER, Dial, LinkId, NeedLink, Out, Send
-from ringgossip.protocol.membership.cards import Card, read_card
 from ringgossip.protocol.membership.gossip import Broadcaster
 from ringgossip.protocol.membership.local_node import LocalNode
 from ringgossip.protocol.membership.member_states import MemberStates, Origin, Statement
@@ -34,6 +33,7 @@ from ringgossip.protocol.membership.member_table import (
     Update,
     read_updates,
 )
+from ringgossip.protocol.membership.node_metadata import Card, read_card
 from ringgossip.protocol.membership.routes import Routes
 from ringgossip.protocol.settings import MembershipSettings
 from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT, Cards, CardsWanted, Gossip, MembersPage, Message

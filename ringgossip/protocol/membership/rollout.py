@@ -23,15 +23,15 @@ class Rollout:
         ability: str,
         catalog: Catalog,
         members: Callable[[], Iterable[Member]],
-        marks: Iterable[tuple[ArtifactKey, str, int]],
+        flags: Iterable[tuple[ArtifactKey, str, int]],
     ) -> None:
-        """`marks` are those that `look` had remembered."""
+        """`flags` are those that `look` had remembered."""
         self.complete = False
         self._ability = ability
-        self._mark = f"can {ability}"
+        self._flag = f"can {ability}"
         self._catalog = catalog
         self._members = members
-        self._able = {PeerId(bytes.fromhex(key.origin)): None for key, mark, _ in marks if mark == self._mark}
+        self._able = {PeerId(bytes.fromhex(key.origin)): None for key, flag, _ in flags if flag == self._flag}
 
     def look(self, wall: float) -> Out:
         """Look who can by now; `wall` is in Unix seconds."""
@@ -62,4 +62,4 @@ class Rollout:
             self._able[peer] = None
         else:
             del self._able[peer]
-        return [Remember(ArtifactKey("", peer.hex(), ""), self._mark, int(able))]
+        return [Remember(ArtifactKey("", peer.hex(), ""), self._flag, int(able))]

@@ -32,7 +32,7 @@ from ringgossip.protocol.membership.abilities import (
     kinds_of,
     unknown_kinds,
 )
-from ringgossip.protocol.membership.cards import MemberFacts
+from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.policy.eligibility import (
     CODES,
     Candidate,
@@ -45,8 +45,8 @@ from ringgossip.protocol.policy.eligibility import (
     refusals,
     taken,
 )
-from ringgossip.protocol.policy.marks import Marks
 from ringgossip.protocol.policy.partners import Turns, is_pushed, plan_for, push_targets
+from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.wanting import Census, Wanted, row_of
 from ringgossip.protocol.policy.weights import Weighing, rank_of
 from ringgossip.protocol.settings import ReplicaSettings, RuleSettings
@@ -75,7 +75,7 @@ class Rules:
         name: str,
         rng: Draw,
         catalog: Catalog,
-        marks: Marks,
+        flags: PersistedFlags,
         member: Callable[[PeerId], Member | None],
         alive: Callable[[], Sequence[PeerId]],
         held_sequence: Callable[[ArtifactKey], int],
@@ -93,7 +93,7 @@ class Rules:
         self._name = name
         self._rng = rng
         self.catalog = catalog
-        self._marks = marks
+        self._flags = flags
         self._member = member
         self._alive = alive
         self._held_sequence = held_sequence
@@ -343,7 +343,7 @@ class Rules:
     def wanting(self, record: Record) -> Wanted | Verdict:
         """Return why we want a version, or why not."""
         asked = self.is_asked(record)
-        if not asked and self._marks.is_evicted(record):
+        if not asked and self._flags.is_evicted(record):
             return No("evicted", f"{self._name}: {CODES['evicted']}")
         verdict = self.wanting_of(self.me, record, asked)
         if isinstance(verdict, No) and verdict.code == "storage_group" and self._is_unreadable(record, asked):

@@ -25,7 +25,7 @@ from ringgossip.protocol.core import LINK, Out, Remember, Send
 from ringgossip.protocol.download.transfer import Transfer
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.eligibility import No
-from ringgossip.protocol.policy.marks import Marks
+from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.rate_limits import TokenBucket
 from ringgossip.protocol.replicas.inventory import Inventory
@@ -35,7 +35,7 @@ from ringgossip.protocol.replicas.shared_storage import SharedStorage
 from ringgossip.wire.messages import Offer, OfferAnswered, RecordsWanted, SyncDone, SyncWanted
 
 _MARK = "for "
-_PRIORITIES = 8  # the priority shares the number of the mark with the sequence
+_PRIORITIES = 8  # the priority shares the number of the flag with the sequence
 _MOST = 10_000
 
 _MOST_EARLY = 10_000  # offers whose record has not come yet
@@ -58,9 +58,9 @@ class PendingOffers:
         # Node -> artifact -> sequence and priority.
         self._offers: dict[str, dict[ArtifactKey, tuple[int, int]]] = {}
         self._count = 0
-        for key, mark, number in restored:
-            if mark.startswith(_MARK):
-                self._put(mark.removeprefix(_MARK), key, number // _PRIORITIES, number % _PRIORITIES)
+        for key, flag, number in restored:
+            if flag.startswith(_MARK):
+                self._put(flag.removeprefix(_MARK), key, number // _PRIORITIES, number % _PRIORITIES)
 
     def __len__(self) -> int:
         return self._count
@@ -112,7 +112,7 @@ class Fetching:
         self,
         membership: Membership,
         rules: Rules,
-        marks: Marks,
+        flags: PersistedFlags,
         placement: Placement,
         transfer: Transfer,
         shared_storage: SharedStorage,
@@ -120,7 +120,7 @@ class Fetching:
         self._me = membership.me
         self._membership = membership
         self._rules = rules
-        self._marks = marks
+        self._flags = flags
         self._placement = placement
         self._transfer = transfer
         self._shared_storage = shared_storage
@@ -159,7 +159,7 @@ class Fetching:
         if code:
             return code, []
         self._rules.ask(record.key, record.sequence, PRIORITIES[priority])
-        out = self._marks.ask(record, PRIORITIES[priority])
+        out = self._flags.ask(record, PRIORITIES[priority])
         self._transfer.limit(record.key, limit)
         return "", out + self._transfer.want(record, now, insist=True)
 
@@ -175,7 +175,7 @@ class Offers:
         membership: Membership,
         authorship: Authorship,
         rules: Rules,
-        marks: Marks,
+        flags: PersistedFlags,
         placement: Placement,
         transfer: Transfer,
         fetching: Fetching,
@@ -187,7 +187,7 @@ class Offers:
         self._membership = membership
         self._authorship = authorship
         self._rules = rules
-        self._marks = marks
+        self._flags = flags
         self._placement = placement
         self._transfer = transfer
         self._fetching = fetching
@@ -241,7 +241,7 @@ class Offers:
             code, out = "present", []
         else:
             # An offer that no user made says that copies fall short: an eviction counts no more.
-            freed = self._marks.forget_eviction(record.key)
+            freed = self._flags.forget_eviction(record.key)
             verdict = self._rules.wanting(record)
             code = verdict.code if isinstance(verdict, No) else ""
             out = freed if code else [*freed, *self._transfer.want(record, now)]
@@ -260,7 +260,7 @@ class Offers:
             entry, offerer, offer, limit = early
             code, effects = self._take(record, offer, limit, entry, offerer, now)
             out += [Send(offerer, OfferAnswered(entry, code), LINK), *effects]
-        expected, forgotten = self._marks.met(record)
+        expected, forgotten = self._flags.met(record)
         out += forgotten
         if expected and record.origin != self._name:
             out += self._fetching.fetch(record, PRIORITIES.index("normal"), None, now)[1]

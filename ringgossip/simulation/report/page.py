@@ -4,10 +4,10 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 from ringgossip.printable import printable_html as escape
-from ringgossip.simulation.measures import percentile
-from ringgossip.simulation.promises import MEASURES
 from ringgossip.simulation.report.charts import Point, bars, columns, heat, lanes, lines, matrix, number_text
 from ringgossip.simulation.report.timeline import RunReport, Timeline, Use, uses
+from ringgossip.simulation.stories.measures import percentile
+from ringgossip.simulation.stories.promises import MEASURES
 
 STEPS = 120
 MOST_PEERS = 60  # rows of a map that a person can read

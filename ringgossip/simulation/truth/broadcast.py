@@ -38,8 +38,8 @@ from ringgossip.protocol.core import (
     SendChunk,
 )
 from ringgossip.protocol.download.transfer import Transfer
-from ringgossip.protocol.membership.cards import MemberFacts
-from ringgossip.protocol.policy.marks import Marks
+from ringgossip.protocol.membership.node_metadata import MemberFacts
+from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.settings import (
@@ -50,8 +50,8 @@ from ringgossip.protocol.settings import (
     UploadSettings,
 )
 from ringgossip.protocol.upload.serving import Serving
-from ringgossip.simulation.measures import fluid_bound
 from ringgossip.simulation.notary import Authority
+from ringgossip.simulation.stories.measures import fluid_bound
 from ringgossip.wire.messages import Busy, Have, HaveMore, Message, NoChunks
 
 Sample = float | list[float]
@@ -88,7 +88,7 @@ class _Peer:
             "",
             rng,
             Catalog("truth"),
-            Marks(),
+            PersistedFlags(),
             lambda peer: None,
             tuple,
             lambda key: 0,

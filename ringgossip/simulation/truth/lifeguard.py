@@ -20,7 +20,7 @@ from ringgossip.events import PeerLost
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.settings import GossipSettings, MembershipSettings, ProtocolSettings
 from ringgossip.simulation.members import MembersWorld
-from ringgossip.simulation.network import Wall
+from ringgossip.simulation.net.network import Wall
 from ringgossip.simulation.truth.running import Sample
 from ringgossip.simulation.truth.swim import world_of
 

@@ -16,7 +16,7 @@ from textwrap import wrap
 from typing import Any
 
 from ringgossip.errors import ConfigError
-from ringgossip.simulation.promises import MEASURES
+from ringgossip.simulation.stories.promises import MEASURES
 from ringgossip.simulation.sweep import Here
 from ringgossip.simulation.truth.studies import Case, Quantity, Study
 

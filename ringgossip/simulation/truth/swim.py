@@ -19,13 +19,13 @@ from typing import Any
 from ringgossip.events import PeerSuspected
 from ringgossip.identity import Address
 from ringgossip.protocol.core import NEVER, Effect, Notice, Send
-from ringgossip.protocol.membership.cards import MemberFacts, read_card
 from ringgossip.protocol.membership.member_table import SUSPECT, standing_of
 from ringgossip.protocol.membership.membership import Membership
+from ringgossip.protocol.membership.node_metadata import MemberFacts, read_card
 from ringgossip.protocol.settings import GossipSettings, MembershipSettings, ProtocolSettings
 from ringgossip.simulation.kernel import derive
 from ringgossip.simulation.members import MembersWorld
-from ringgossip.simulation.network import Constant, Weather
+from ringgossip.simulation.net.network import Constant, Weather
 from ringgossip.simulation.notary import Authority
 from ringgossip.simulation.truth.running import Sample
 from ringgossip.wire.messages import Gossip, Ping

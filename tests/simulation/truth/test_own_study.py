@@ -7,8 +7,8 @@ import pytest
 
 from ringgossip.cli import main
 from ringgossip.errors import ConfigError
-from ringgossip.simulation.running import run_story
-from ringgossip.simulation.story_schema import read_story
+from ringgossip.simulation.stories.running import run_story
+from ringgossip.simulation.stories.schema import read_story
 from ringgossip.simulation.truth.running import is_within
 from ringgossip.simulation.truth.stories import read_own
 

@@ -1,0 +1,307 @@
+"""The steps of the demo in their order, and what each of them proves.
+
+A writer fills a game database the whole time. One peer publishes it again and
+again; others publish a checkpoint and an npz. One peer is killed while it
+pulls the checkpoint, and started again. Then everybody must hold the same.
+`checks.py` looks at that from outside.
+"""
+
+import random
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from ringgossip.cli.demo.checks import (
+    Check,
+    all_games_once,
+    catalogs,
+    same_bytes,
+    same_records,
+    settled,
+    whole_databases,
+)
+from ringgossip.cli.demo.cluster import Cluster, Node, wait_until
+from ringgossip.cli.demo.data import add_games, create_games_db, read_committed, write_checkpoint, write_npz
+from ringgossip.client import Receipt
+from ringgossip.errors import OperationFailed, RinggossipError, SnapshotPostponed
+
+CHECKPOINT = "canonical_hex8_2p.pth"
+ARRAYS = "hex8_2p.npz"
+GAMES = "selfplay.db"
+CHECKPOINT_BYTES = 40_000_000
+_NPZ_ROWS = 4000
+_GAMES_BEFORE = 2000
+_MOST_KILLS = 4
+_GAMES_SHARED = 50
+_GAMES_OF_EACH = 100
+_COLLECTED_SECONDS = 30.0
+_LEAST_PUBLICATIONS = 3  # of the live database, each with a copy on everybody
+# Seconds for one of them: a tenth of it is enough on a quiet machine; on a busy one a version that
+# is replaced before it arrived would be told as a failure of the peers.
+_GAMES_PATIENCE = 12.0
+_KILLED = "a peer is killed while it pulls, and comes back"
+
+
+class Story:
+    """One run. `tell` does everything and returns the verdict."""
+
+    def __init__(
+        self, cluster: Cluster, seconds: float, say: Callable[[str], None], *, stays: bool = False
+    ) -> None:
+        """`stays`: the peers run on after the verdict, until `go_on` is interrupted."""
+        self._stays = stays
+        self._cluster, self._nodes = cluster, cluster.nodes
+        self._seconds = seconds
+        self._say = say
+        self._folder = cluster.folder / "matter"
+        self._log = self._folder / "committed.log"
+        self._stop = threading.Event()
+        self._failures: list[str] = []
+        self._publications = 0  # of the live database
+        self._copied: dict[str, list[float]] = {}  # kind -> seconds until everybody had a version
+        self._received_before_kill = 0
+        self._checkpoint_seconds = 0.0  # from publish to the last copy
+        self._restart_seconds = 0.0
+
+    def tell(self) -> dict[str, Any]:
+        """Play all steps. Raises `OperationFailed` when one cannot even begin."""
+        began = time.monotonic()
+        self._start()
+        writer = self._begin_to_write()
+        publishing = threading.Thread(target=self._publish_games, name="publish games", daemon=True)
+        publishing.start()
+        try:
+            shared = self._share("a checkpoint of 40 MB reaches everybody", 1, "models", CHECKPOINT)
+            checks = [shared, self._kill_while_pulling()]
+            checks.append(self._share("an npz reaches everybody", 2, "npz", ARRAYS))
+            # The live database goes on changing and being published until the time is up.
+            self._stop.wait(max(0.0, self._seconds - (time.monotonic() - began)))
+            wait_until(lambda: len(self._copied.get("games", ())) >= _LEAST_PUBLICATIONS, 90.0)
+        finally:
+            self._stop.set()
+            publishing.join(60.0)
+        self._say(f"published {GAMES} {self._publications} times while it was written to")
+        self._say("comparing every copy, byte for byte")
+        checks += self._judge()
+        checks.append(self._collect())
+        ended = writer.poll()
+        said = f"{len(read_committed(self._log))} commits, and it goes on"
+        said = said if ended is None else f"it ended with exit code {ended}"
+        checks.append(Check("the writer was never stopped", ended is None, said))
+        moved = self._received_before_kill + sum(node.received() for node in self._nodes)
+        if not self._stays:
+            checks.append(self._goodbye())
+        rate = (len(self._nodes) - 1) * CHECKPOINT_BYTES / self._checkpoint_seconds / 1e6
+        return {
+            "passed": all(check.passed for check in checks),
+            "peers": len(self._nodes),
+            "page": self._cluster.page,
+            "artifacts": 3,
+            "bytes_moved": moved,
+            "seconds": 0.0,  # when all has ended
+            "checks": [{"name": one.name, "passed": one.passed, "detail": one.detail} for one in checks],
+            "publications": self._publications,
+            "checkpoint_seconds": round(self._checkpoint_seconds, 3),
+            "checkpoint_megabytes_per_second": round(rate, 1),
+            "restart_seconds": round(self._restart_seconds, 3),
+            "publish_to_last_copy_seconds": {
+                kind: [round(seconds, 3) for seconds in times] for kind, times in self._copied.items()
+            },
+        }
+
+    def go_on(self) -> None:
+        """Publish the live database now and then, so that there is something to see, until interrupted."""
+        self._stop.clear()
+        publishing = threading.Thread(target=self._publish_games, args=(5.0,), daemon=True)
+        publishing.start()
+        try:
+            publishing.join()
+        finally:
+            self._stop.set()
+
+    # --- the steps -----------------------------------------------------------------------
+
+    def _start(self) -> None:
+        began = time.monotonic()
+        self._say(f"starting {len(self._nodes)} peers on this machine, each a process of its own")
+        self._folder.mkdir()
+        self._cluster.enroll()
+        self._cluster.start(lambda node: self._say(f"{node.name} listens at {node.address}"))
+        if not wait_until(self._cluster.know_each_other, 20.0):
+            raise OperationFailed("the peers do not find each other: see the logs with --keep DIR")
+        self._say(f"{len(self._nodes)} peers run and know each other after {time.monotonic() - began:.1f} s")
+        self._say(f"watch them in a browser: {self._cluster.page}")
+
+    def _begin_to_write(self) -> Any:
+        self._say(f"a program begins to play: {_GAMES_BEFORE} games in {GAMES}, and more all the time")
+        path = self._folder / GAMES
+        database = create_games_db(path)
+        add_games(database, _GAMES_BEFORE, random.Random(7))
+        database.close()
+        writer = self._cluster.run("ringgossip.cli.demo.data", path, "--log", self._log, "--seconds", 600)
+        if not wait_until(lambda: bool(read_committed(self._log)), 20.0):
+            raise OperationFailed("the writer of the demo does not write")
+        self._say(f"a program keeps writing to {GAMES} ({path.stat().st_size / 1e6:.0f} MB)")
+        return writer
+
+    def _publish_games(self, pause: float = 0.3) -> None:
+        """Publish the live database again and again, until the story says stop."""
+        about = {"board_type": "hex8", "num_players": 2}
+        while not self._stop.is_set():
+            try:
+                self._publish(self._nodes[0], "games", GAMES, _GAMES_PATIENCE, **about)
+                self._publications += 1
+            except SnapshotPostponed:
+                pass  # Rather later than in the writer's way; that is what it is for.
+            except RinggossipError as error:
+                self._failures.append(f"publishing {GAMES}: {error}")
+            self._stop.wait(pause)
+
+    def _publish(self, node: Node, kind: str, name: str, timeout: float, **about: Any) -> Receipt:
+        """Publish a file, and note how long it took until everybody had it."""
+        began = time.monotonic()
+        copies = len(self._nodes) - 1
+        receipt = node.client.publish(kind, self._folder / name, copies=copies, timeout=timeout, **about)
+        if receipt.copies >= copies:
+            self._copied.setdefault(kind, []).append(time.monotonic() - began)
+        return receipt
+
+    def _share(self, check: str, author: int, kind: str, name: str) -> Check:
+        """Write a file, and let a peer publish it."""
+        if kind == "npz":
+            write_npz(self._folder / name, _NPZ_ROWS)
+        else:
+            write_checkpoint(self._folder / name, CHECKPOINT_BYTES)
+        size = (self._folder / name).stat().st_size / 1e6
+        self._say(f"{self._nodes[author].name} publishes {name} ({size:.0f} MB)")
+        began = time.monotonic()
+        receipt = self._publish(self._nodes[author], kind, name, timeout=30.0)
+        seconds = time.monotonic() - began
+        if kind == "models":
+            self._checkpoint_seconds = seconds
+        rate = receipt.copies * receipt.artifact.size / seconds / 1e6
+        self._say(f"{name}: {receipt.copies} verified copies after {seconds:.2f} s, {rate:.0f} MB/s")
+        return _received(check, receipt, seconds)
+
+    def _kill_while_pulling(self) -> Check:
+        """Kill the last peer with SIGKILL in the middle of a new checkpoint, and start it again."""
+        victim = self._nodes[-1]
+        answer: list[Receipt] = []
+
+        def publish() -> None:
+            # Only after this one is on everybody: the killed peer's return included.
+            copies, path = len(self._nodes) - 1, self._folder / CHECKPOINT
+            try:
+                answer.append(self._nodes[1].client.publish("models", path, copies=copies, timeout=40.0))
+            except RinggossipError as error:
+                self._failures.append(f"publishing {CHECKPOINT}: {error}")
+
+        self._say(f"a new {CHECKPOINT}: {victim.name} will be killed while it receives it")
+        for _ in range(_MOST_KILLS):
+            write_checkpoint(self._folder / CHECKPOINT, CHECKPOINT_BYTES)
+            before, began = victim.received(), time.monotonic()
+            answer.clear()
+            publishing = threading.Thread(target=publish, daemon=True)
+            publishing.start()
+            seen = _catch_in_the_middle(victim, publishing)
+            if seen is not None:
+                break
+            publishing.join(45.0)
+        else:
+            return Check(_KILLED, False, "never caught it pulling")
+        victim.kill()
+        with (victim.folder / "node.yaml").open("a") as config:
+            config.write("collect: {min_free_bytes: 0}\n")
+        self._received_before_kill = before + seen[0]
+        at = f"{seen[0] / 1e6:.0f} of {seen[1] / 1e6:.0f} MB"
+        self._say(f"{victim.name} killed with SIGKILL when it had {at} of {CHECKPOINT}")
+        started = time.monotonic()
+        victim.start()
+        victim.wait_ready()
+        self._restart_seconds = time.monotonic() - started
+        self._say(f"{victim.name} runs again after {self._restart_seconds:.1f} s")
+        publishing.join(45.0)
+        if not answer:
+            return Check(_KILLED, False, (self._failures or ["no receipt came"])[-1])
+        check = _received(_KILLED, answer[0], time.monotonic() - began)
+        return Check(check.name, check.passed, f"SIGKILL at {at}; then {check.detail}")
+
+    # --- the end -------------------------------------------------------------------------
+
+    def _judge(self) -> list[Check]:
+        began = time.monotonic()
+        wait_until(lambda: settled(self._nodes, artifacts=3), 30.0)
+        self._say(f"all transfers ended after {time.monotonic() - began:.1f} s; reading every copy again")
+        views = catalogs(self._nodes)
+        sources: dict[str, Path] = {
+            f"models/{self._nodes[1].name}/{CHECKPOINT}": self._folder / CHECKPOINT,
+            f"npz/{self._nodes[2].name}/{ARRAYS}": self._folder / ARRAYS,
+        }
+        known = wait_until(self._cluster.know_each_other, 20.0)
+        times = sorted(self._copied.get("games", []))
+        middle = f", the middle one {times[len(times) // 2]:.2f} s from publish to last copy" if times else ""
+        often = f"{self._publications} versions, {len(times)} of them on everybody at once{middle}"
+        return [
+            Check("everybody sees everybody", known, f"{len(self._nodes)} peers, each alive to all"),
+            same_records(views),
+            *same_bytes(views, sources),
+            whole_databases(views, f"games/{self._nodes[0].name}/{GAMES}", lambda: read_committed(self._log)),
+            Check(
+                "the live database is published again and again",
+                len(times) >= _LEAST_PUBLICATIONS and not self._failures,
+                "; ".join(self._failures[:3]) or often,
+            ),
+        ]
+
+    def _collect(self) -> Check:
+        """Let the others play too, some of the same games, and see them all in one database."""
+        published: dict[str, list[str]] = {}
+        for number, node in enumerate(self._nodes[1:], 1):
+            path = self._folder / f"selfplay-{number}.db"
+            database = create_games_db(path)
+            # Imported games: the same ones at every node.
+            add_games(database, _GAMES_SHARED, random.Random(0))
+            add_games(database, _GAMES_OF_EACH, random.Random(number))
+            published[node.name] = [row[0] for row in database.execute("SELECT game_id FROM games")]
+            database.close()
+            node.client.publish("games", path, board_type="hex8", num_players=2)
+        collector = self._nodes[-1]
+        games = collector.client.collected("hex8", 2)
+
+        def look() -> Check:
+            return all_games_once(games.path, catalogs([collector]), collector.name, published)
+
+        wait_until(lambda: look().passed, _COLLECTED_SECONDS, 0.25)
+        check = look()
+        self._say(f"{collector.name} collects: {check.detail}")
+        return check
+
+    def _goodbye(self) -> Check:
+        began = time.monotonic()
+        for node in self._nodes:
+            node.leave()
+        codes = {node.name: node.ended(max(0.1, 10.0 - (time.monotonic() - began))) for node in self._nodes}
+        wrong = [f"{name}: exit {code}" for name, code in codes.items() if code]
+        wrong += [f"{name}: still running" for name, code in codes.items() if code is None]
+        seconds = time.monotonic() - began
+        said = "; ".join(wrong) or f"exit 0 after {seconds:.1f} s"
+        return Check("every peer leaves at SIGTERM", not wrong, said)
+
+
+def _catch_in_the_middle(victim: Node, publishing: threading.Thread) -> tuple[int, int] | None:
+    """Return (done, total) once the victim has a part of the checkpoint; None if it was too quick."""
+    end = time.monotonic() + 30.0
+    while publishing.is_alive() and time.monotonic() < end:
+        pulled = victim.pulled(CHECKPOINT)
+        if pulled is not None and pulled[1] / 4 <= pulled[0] < pulled[1]:
+            return pulled
+        time.sleep(0.001)
+    return None
+
+
+def _received(name: str, receipt: Receipt, seconds: float) -> Check:
+    missing = f"; missing on {', '.join(receipt.missing)}" if receipt.missing else ""
+    detail = f"{receipt.copies} of {receipt.wanted} copies {seconds:.2f} s after publish{missing}"
+    return Check(name, receipt.copies >= receipt.wanted, detail)

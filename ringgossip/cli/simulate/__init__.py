@@ -1,0 +1,234 @@
+"""`ringgossip simulate`: run a story with simulated peers, and judge its promises.
+
+One seed, many, the smallest plan that fails, or two runs compared; with
+`--truth`, published experiments.
+"""
+
+import os
+from pathlib import Path
+from shlex import quote
+from typing import TYPE_CHECKING, Any
+
+import click
+from click.core import ParameterSource
+
+from ringgossip.cli.options import json_option, unused_data_option
+from ringgossip.errors import UsageError
+
+if TYPE_CHECKING:
+    from ringgossip.simulation.stories.story import Story
+
+
+def _seed_range(_: click.Context, __: click.Parameter, value: str | None) -> range | None:
+    if value is None:
+        return None
+    first, dots, last = value.partition("..")
+    try:
+        low = int(first)
+        high = int(last) if dots else low
+    except ValueError:
+        raise click.BadParameter(f"{value!r} is not a range of seeds: write for example 0..999") from None
+    if not 0 <= low <= high < 2**63 or high - low >= 10_000_000:
+        raise click.BadParameter(f"{value!r} is not a range of seeds: write for example 0..999")
+    return range(low, high + 1)
+
+
+# What says something about a story only.
+_OF_STORIES = (
+    "story_path", "seed", "seeds", "nodes", "supposed", "shrink", "diff", "explain", "trace", "only",
+    "report", "sweep", "csv", "plot", "measures",
+)  # fmt: skip
+
+
+# What says nothing beside an option that asks for something else.
+_NOT_WITH = {
+    "diff": ("seed", "seeds", "shrink", "trace", "report"),
+    "sweep": ("shrink", "diff", "trace", "report"),
+    "csv": ("shrink", "diff", "trace", "report"),
+    "seeds": ("seed", "shrink", "trace"),
+    "shrink": ("trace", "report", "explain"),
+    "explain": ("diff", "seeds", "sweep", "csv", "trace", "report"),
+}
+
+
+def _refuse_together(context: click.Context) -> None:
+    """Raise `UsageError` for options of which one would be overheard."""
+    source = context.get_parameter_source
+    given = {name for name in context.params if source(name) is not ParameterSource.DEFAULT}
+    for name, others in _NOT_WITH.items():
+        for other in others:
+            if name in given and other in given:
+                raise UsageError(f"--{name} and --{other} ask for two different things: leave out one")
+    for name in ("jobs", "engine", "scheduler"):
+        if name in given and not given & {"seeds", "sweep"}:
+            raise UsageError(f"--{name} is about many runs: give --seeds A..B too, or leave it out")
+    if "only" in given and "trace" not in given:
+        raise UsageError("--only is about --trace: give that too")
+    if "measures" in given and "sweep" not in given:
+        raise UsageError("--measure is about --sweep: give that too; a single run shows every measure")
+    _refuse_scheduler_alone(context)
+
+
+def _refuse_scheduler_alone(context: click.Context) -> None:
+    if context.params["scheduler"] is not None and context.params["engine"] != "dask":
+        raise UsageError("--scheduler is Dask's: give --engine dask too")
+
+
+def _writable(name: str, path: Path | None) -> None:
+    """Raise `UsageError` if this file cannot be written: better now than after an hour of runs."""
+    if path is None:
+        return
+    if path.is_dir():
+        raise UsageError(f"--{name} {path}: is a directory; name a file")
+    if not path.parent.is_dir():
+        raise UsageError(f"--{name} {path}: there is no directory {path.parent}")
+    if not os.access(path if path.exists() else path.parent, os.W_OK):
+        raise UsageError(f"--{name} {path}: may not be written")
+
+
+def _refuse_with_truth(context: click.Context) -> None:
+    for name in _OF_STORIES:
+        if context.get_parameter_source(name) is not ParameterSource.DEFAULT:
+            said = {"story_path": "STORY.yaml", "supposed": "--if", "measures": "--measure"}.get(
+                name, f"--{name}"
+            )
+            raise UsageError(f"--truth runs the experiments of the literature, not a story: leave out {said}")
+
+
+@click.command("simulate")
+@click.argument("story_path", metavar="[STORY]", required=False,
+                type=click.Path(path_type=Path, dir_okay=False))  # fmt: skip
+@click.option("--list", "listed", is_flag=True, help="List the installed stories.")
+@click.option("--settings", "show_settings", is_flag=True,
+              help="List the settings of the protocol that a story may change.")  # fmt: skip
+@click.option("--seed", type=click.IntRange(0), default=0, show_default=True, help="Run this seed.")
+@click.option("--seeds", callback=_seed_range, metavar="A..B", help="Run all of these seeds.")
+@click.option("--jobs", type=click.IntRange(1, 256), default=1, show_default=True,
+              help="Processes for --seeds and --truth.")  # fmt: skip
+@click.option("--engine", type=click.Choice(["processes", "dask"]), default="processes", show_default=True,
+              help="What runs --seeds and --truth.")  # fmt: skip
+@click.option("--scheduler", metavar="ADDRESS", help="A running Dask scheduler; otherwise one is started.")
+@click.option("--nodes", type=click.IntRange(1, 10_000), help="Number of peers, instead of the story's.")
+@click.option("--if", "supposed", multiple=True, metavar="WHAT",
+              help="What if? One more fault or task: 'crash: {peer: gpu-1}'; may be repeated.")  # fmt: skip
+@click.option("--sweep", multiple=True, metavar="KEY=A,B,...",
+              help="Run with each value: peers=50,200, network.loss=0,0.1; may be repeated.")  # fmt: skip
+@click.option("--csv", type=click.Path(path_type=Path),
+              help="Write a row for each run to this file, and go on where it ends.")  # fmt: skip
+@click.option("--plot", type=click.Path(path_type=Path), help="Draw medians over the values of --sweep.")
+@click.option("--measure", "measures", multiple=True, metavar="NAME",
+              help="Show this measure of --sweep; may be repeated.")  # fmt: skip
+@click.option("--shrink", is_flag=True, help="If the seed fails: find the fewest faults that still break it.")
+@click.option(
+    "--diff", nargs=2, metavar="A B", help="Show the first event in which two seeds or traces differ."
+)
+@click.option("--explain", metavar="PROMISE", help="Show the last events that concern a promise.")
+@click.option("--trace", type=click.Path(path_type=Path), help="Write every event of the run to this file.")
+@click.option("--only", multiple=True, metavar="KEY=VALUE",
+              help="With --trace: only events of this peer=NAME, kind=WORD or time=A..B.")  # fmt: skip
+@click.option("--report", type=click.Path(path_type=Path), help="Write a report as one HTML file.")
+@click.option("--truth", is_flag=True, help="Repeat published experiments, and compare the figures.")
+@click.option("--study", "studies", multiple=True, metavar="NAME",
+              help="With --truth: only this one, or a file of your own; may be repeated.")  # fmt: skip
+@click.option("--quick", is_flag=True, help="With --truth: fewer runs, and nothing that takes long.")
+@json_option
+@unused_data_option
+@click.pass_context
+def command(
+    context: click.Context,
+    story_path: Path | None,
+    listed: bool,
+    show_settings: bool,
+    seed: int,
+    seeds: range | None,
+    jobs: int,
+    engine: str,
+    scheduler: str | None,
+    nodes: int | None,
+    supposed: tuple[str, ...],
+    sweep: tuple[str, ...],
+    csv: Path | None,
+    plot: Path | None,
+    measures: tuple[str, ...],
+    shrink: bool,
+    diff: tuple[str, str] | None,
+    explain: str | None,
+    trace: Path | None,
+    only: tuple[str, ...],
+    report: Path | None,
+    truth: bool,
+    studies: tuple[str, ...],
+    quick: bool,
+    as_json: bool,
+) -> int:
+    """Run a simulated cluster, and say whether everything that was promised held.
+
+    STORY is the name of an installed story (see --list), a story file of your
+    own, or your distributed_hosts.yaml: an ordinary day of its hosts.
+
+    The peers run the protocol code of production; time, network and disks are
+    simulated. The same seed gives the same run. Exit code 1 if a promise broke.
+
+    With --truth there is no story: published experiments are repeated. Exit code
+    1 if a figure differs from the published one.
+    """
+    if listed:
+        from ringgossip.cli.simulate.stories import show_list
+
+        return show_list(as_json)
+    if show_settings:
+        from ringgossip.cli.simulate import stories
+
+        return stories.show_settings(as_json)
+    if truth:
+        _refuse_with_truth(context)
+        _refuse_scheduler_alone(context)
+        from ringgossip.cli.simulate.truth import run as run_truth
+
+        return run_truth(
+            studies, quick=quick, jobs=jobs, engine_name=engine, scheduler=scheduler, as_json=as_json
+        )
+    if studies or quick:
+        raise UsageError(f"{'--study' if studies else '--quick'} is about --truth: give that too")
+    if story_path is None:
+        raise UsageError("which story? Name one, such as flash_crowd, or a file; --list names what there is")
+    from ringgossip.cli.simulate import many_seeds, one_seed
+    from ringgossip.cli.simulate.stories import story_file
+    from ringgossip.simulation.stories.schema import read_story, suppose
+
+    _refuse_together(context)
+    _writable("report", report)
+    _writable("trace", trace)
+    _writable("csv", csv)
+    _writable("plot", plot)
+    file = story_file(story_path)
+    if sweep or csv is not None or plot is not None:
+        from ringgossip.cli.simulate.sweep import USUAL
+        from ringgossip.cli.simulate.sweep import run as run_sweep
+
+        return run_sweep(
+            sweep, seeds if seeds is not None else [seed], path=file, nodes=nodes, supposed=supposed,
+            measures=measures or USUAL, as_json=as_json, jobs=jobs, engine_name=engine,
+            scheduler=scheduler, csv_path=csv, plot_path=plot,
+        )  # fmt: skip
+    story: Story = read_story(file)
+    if nodes is not None:
+        story = story.scaled(nodes)
+    for each in supposed:
+        story = suppose(story, each)
+    # What replays a seed, as a person would type it.
+    again = f"ringgossip simulate {quote(str(story_path))}"
+    again += f" --nodes {nodes}" if nodes is not None else ""
+    again += "".join(f" --if {quote(each)}" for each in supposed)
+    common: dict[str, Any] = {"story": story, "again": again, "as_json": as_json}
+    if diff is not None:
+        return one_seed.diff(*diff, **common)
+    if seeds is not None:
+        return many_seeds.run(
+            seeds, jobs=jobs, engine_name=engine, scheduler=scheduler, report=report, **common
+        )
+    if shrink:
+        return one_seed.shrink_seed(seed, path=file, **common)
+    if explain is not None:
+        return one_seed.explain_promise(seed, explain, **common)
+    return one_seed.run(seed, trace=trace, only=only, report=report, **common)

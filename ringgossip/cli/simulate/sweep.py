@@ -1,0 +1,355 @@
+"""Run a story with many values of some of its keys, for many seeds: a table, a CSV file and a plot."""
+
+import csv
+import hashlib
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from importlib.util import find_spec
+from itertools import product
+from math import inf, prod
+from pathlib import Path
+from typing import IO, Any
+
+import ringgossip
+from ringgossip.cli.output import emit, note, table
+from ringgossip.cli.simulate.many_seeds import INTERRUPTED, Teller
+from ringgossip.config.checks import did_you_mean
+from ringgossip.config.yaml_nodes import read_text
+from ringgossip.errors import ConfigError, UsageError
+from ringgossip.simulation.stories.measures import percentile
+from ringgossip.simulation.stories.promises import MEASURES
+from ringgossip.simulation.stories.schema import files_of, read_story, suppose
+from ringgossip.simulation.stories.story import Story
+from ringgossip.simulation.sweep import Batch, Outcome, engine, sweep_stories
+
+# What is shown if nobody chooses: how fast news, files and the whole cluster are, and what that costs.
+USUAL = ("record_seconds_99", "copy_seconds_last", "settle_seconds", "datagrams_per_peer_second")
+_MOST_CASES = 10_000
+_ABOUT_RUN = ("setup", "seed", "passed", "failure", "hash")
+
+Row = dict[str, str]  # of the CSV file
+
+
+@dataclass(frozen=True, slots=True)
+class Case:
+    """A story with one value for each key that is varied."""
+
+    values: tuple[Any, ...]
+    story: Story
+
+
+def read_settings(settings: Sequence[str]) -> dict[str, list[Any]]:
+    """Return what `KEY=VALUE,VALUE` means, by key; raises `UsageError`."""
+    found: dict[str, list[Any]] = {}
+    for said in settings:
+        key, equals, listed = said.partition("=")
+        if not equals or not key.strip() or not listed.strip():
+            raise UsageError(f"--sweep {said}: write for example --sweep network.loss=0,0.1,0.3")
+        if key in found:
+            raise UsageError(f"--sweep {key} stands there twice: give all its values in one")
+        try:
+            document = read_text(f"[{listed}]", f"--sweep {key}")
+        except ConfigError as error:
+            raise UsageError(str(error)) from None
+        if document.problems:
+            raise UsageError(document.problems[0].line(f"--sweep {key}"))
+        # Somebody who says a value twice wants it once.
+        found[key] = list({str(value): value for value in document.value}.values())
+    if prod(map(len, found.values())) > _MOST_CASES:
+        raise UsageError(f"--sweep: these are more than {_MOST_CASES} combinations")
+    return found
+
+
+def read_cases(
+    path: Path, varied: Mapping[str, list[Any]], nodes: int | None, supposed: Sequence[str]
+) -> list[Case]:
+    """Return the story with every combination of values; raises `ConfigError` if one of them is wrong."""
+    cases = []
+    for values in product(*varied.values()):
+        changes = dict(zip(varied, values))
+        peers = changes.pop("peers", nodes)
+        if peers is not None and (type(peers) is not int or not 1 <= peers <= 10_000):
+            raise UsageError(f"--sweep peers={peers}: must be numbers from 1 to 10000")
+        story = read_story(path, changes)
+        if peers is not None:
+            story = story.scaled(peers)
+        for each in supposed:
+            story = suppose(story, each)
+        cases.append(Case(values, story))
+    return cases
+
+
+def column_of(key: str) -> str:
+    """Return the column of a key of the story; `copies` is a measure too."""
+    return f"story.{key}" if key in MEASURES or key in _ABOUT_RUN else key
+
+
+class Results:
+    """The rows of all runs; in a CSV file as soon as they are there, if there is to be one."""
+
+    def __init__(self, path: Path | None, varied: Sequence[str], setup: str) -> None:
+        """Take what is in the file already. Raises `UsageError` if that is something else."""
+        self._rows: dict[tuple[str, ...], list[Row]] = {}  # by the values of what is varied
+        self._path, self._setup = path, setup
+        self._varied = [column_of(key) for key in varied]
+        self._columns = [*self._varied, *_ABOUT_RUN, *MEASURES]
+        self._file: IO[str] | None = None
+        if path is None:
+            return
+        if path.exists() and path.stat().st_size:
+            with path.open(encoding="utf-8", newline="") as file:
+                reader = csv.DictReader(file)
+                same = reader.fieldnames == self._columns
+                # Of what was being written when the machine died, a part is missing.
+                rows = [row for row in reader if None not in row.values()]
+            if not same or any(row["setup"] != setup for row in rows):
+                raise UsageError(f"--csv {path}: holds the runs of something else; name a new file")
+            for row in rows:
+                self._keep(row)
+        self._write(path)
+
+    def _keep(self, row: Row) -> None:
+        self._rows.setdefault(tuple(row[key] for key in self._varied), []).append(row)
+
+    def _write(self, path: Path) -> None:
+        """Write all rows in order, and go on behind them."""
+        rows = [row for values in sorted(self._rows, key=_order) for row in self.of(values)]
+        beside = path.with_name(f"{path.name}.part")
+        with beside.open("w", encoding="utf-8", newline="") as file:
+            writer = csv.DictWriter(file, self._columns)
+            writer.writeheader()
+            writer.writerows(rows)
+        beside.replace(path)
+        self._file = path.open("a", encoding="utf-8", newline="")
+
+    def add(self, values: Sequence[Any], outcome: Outcome) -> None:
+        """Take one run."""
+        told = (self._setup, outcome.seed, outcome.passed, outcome.failure, outcome.hash)
+        row = dict(zip(self._varied, map(str, values))) | dict(zip(_ABOUT_RUN, map(str, told)))
+        row |= {name: str(outcome.measures.get(name, "")) for name in MEASURES}
+        self._keep(row)
+        if self._file is not None:
+            csv.DictWriter(self._file, self._columns).writerow(row)
+            self._file.flush()
+
+    def close(self) -> None:
+        """Put the rows of the file in order: they came as they were finished."""
+        if self._path is not None and self._file is not None:
+            self._file.close()
+            self._write(self._path)
+            self._file.close()
+
+    def of(self, values: Sequence[Any]) -> list[Row]:
+        """Return the runs with these values, by their seeds."""
+        rows = self._rows.get(tuple(map(str, values)), [])
+        rows.sort(key=lambda row: int(row["seed"]))
+        return rows
+
+
+def _order(values: tuple[str, ...]) -> list[tuple[float, str]]:
+    """Put numbers in the order of their size, and words behind them."""
+
+    def size(text: str) -> float:
+        try:
+            return float(text)
+        except ValueError:
+            return inf
+
+    return [(size(text), text) for text in values]
+
+
+def spread(rows: Sequence[Row], measure: str) -> tuple[float, float, float] | None:
+    """Return the values that 10, 50 and 90 % of the runs do not exceed; None if none has this measure."""
+    values = sorted(float(row[measure]) for row in rows if row[measure])
+    if not values:
+        return None
+    low, middle, high = (percentile(values, share) for share in (0.1, 0.5, 0.9))
+    return low, middle, high
+
+
+@contextmanager
+def _closed(results: Results) -> Iterator[Results]:
+    try:
+        yield results
+    finally:
+        results.close()
+
+
+def run(
+    settings: Sequence[str],
+    seeds: Sequence[int],
+    *,
+    path: Path,
+    nodes: int | None,
+    supposed: Sequence[str],
+    measures: Sequence[str],
+    as_json: bool,
+    jobs: int,
+    engine_name: str,
+    scheduler: str | None,
+    csv_path: Path | None,
+    plot_path: Path | None,
+) -> int:
+    """Run every combination with every seed."""
+    varied = read_settings(settings)
+    for name in measures:
+        if name not in MEASURES:
+            raise UsageError(
+                f"--measure {name}: is none{did_you_mean(name, MEASURES) or '; a run shows all'}"
+            )
+    if plot_path is not None:
+        check(plot_path, varied)
+    cases = read_cases(path, varied, nodes, supposed)
+    # With other data, these are the runs of something else too.
+    files = {
+        str(file): hashlib.blake2b(file.read_bytes(), digest_size=8).hexdigest()
+        for case in cases
+        for _, _, file in files_of(case.story.said, path)
+    }
+    words = [ringgossip.__version__, read_story(path).said, nodes, list(supposed), *sorted(files.items())]
+    setup = hashlib.blake2b(json.dumps(words, default=str).encode(), digest_size=4).hexdigest()
+    with _closed(Results(csv_path, list(varied), setup)) as results:
+        finished = {
+            (number, int(row["seed"])) for number, case in enumerate(cases) for row in results.of(case.values)
+        }
+        finished &= set(product(range(len(cases)), seeds))
+        if finished:
+            note(f"{len(finished)} of {len(cases) * len(seeds)} runs are in {csv_path} already")
+        teller = Teller(len(cases) * len(seeds) - len(finished), "", "runs")
+
+        def heard(batch: Batch, outcome: Outcome) -> None:
+            results.add(cases[batch.number].values, outcome)
+            teller.heard(batch, outcome)
+
+        with engine(engine_name, jobs, scheduler) as executor:
+            batches = sweep_stories(
+                [case.story for case in cases], seeds, executor,
+                jobs=jobs, done=finished, heard=heard, waiting=lambda known: teller.waiting(*known),
+                progress=teller,
+            )  # fmt: skip
+        teller.over()
+    wanted = set(product(range(len(cases)), seeds))
+    # The file may hold more seeds than these.
+    rows = [
+        row
+        for number, case in enumerate(cases)
+        for row in results.of(case.values)
+        if (number, int(row["seed"])) in wanted
+    ]
+    said = {
+        "story": cases[0].story.name,
+        "runs": [_plain(row, varied) for row in rows],
+        "failed": sum(row["passed"] != "True" for row in rows),
+        "differing": [
+            dict(zip(varied, cases[batch.number].values)) | {"seed": seed}
+            for batch in batches
+            for seed in batch.differing
+        ],
+    }
+    emit(said, as_json, lambda: _text(results, cases, list(varied), measures))
+    stopped = next((batch for batch in batches if batch.interrupted or batch.broken), None)
+    if stopped is not None:
+        why = (
+            f"a worker was killed (too little memory for {jobs} at a time?)" if stopped.broken else "stopped"
+        )
+        more = "the same command goes on" if csv_path is not None else "with --csv FILE it could go on"
+        note(f"{why}; {len(rows)} of {len(wanted)} runs are finished: {more}")
+    if plot_path is not None and rows:
+        panels = {name: _curves(results, cases, list(varied), name) for name in measures}
+        draw(plot_path, panels, next(iter(varied)), f"{cases[0].story.name}, {len(seeds)} seeds")
+        note(f"plot: {plot_path}")
+    if stopped is not None:
+        return INTERRUPTED if stopped.interrupted else 1
+    return 1 if said["failed"] or said["differing"] else 0
+
+
+def _curves(
+    results: Results, cases: Sequence[Case], varied: Sequence[str], measure: str
+) -> dict[str, list[tuple[Any, float, float, float]]]:
+    """Return a curve over the first key for each combination of the others: its points with their bands."""
+    curves: dict[str, list[tuple[Any, float, float, float]]] = {}
+    for case in cases:
+        first, *others = case.values
+        found = spread(results.of(case.values), measure)
+        if found is not None:
+            name = ", ".join(f"{key} {value}" for key, value in zip(varied[1:], others))
+            curves.setdefault(name, []).append((first, *found))
+    return curves
+
+
+def _plain(row: Row, varied: Mapping[str, list[Any]]) -> dict[str, Any]:
+    """Return a run for `--json`."""
+    values = {
+        key: next(value for value in known if str(value) == row[column_of(key)])
+        for key, known in varied.items()
+    }
+    measures = {name: float(row[name]) for name in MEASURES if row[name]}
+    return {
+        "values": values, "seed": int(row["seed"]), "passed": row["passed"] == "True",
+        "failure": row["failure"], "hash": row["hash"], "measures": measures,
+    }  # fmt: skip
+
+
+def _text(results: Results, cases: Sequence[Case], varied: Sequence[str], measures: Sequence[str]) -> str:
+    """Return the median of each measure, and between which values most seeds lie."""
+    lines = []
+    for case in cases:
+        rows = results.of(case.values)
+        cells: list[object] = [*case.values, len(rows), sum(row["passed"] != "True" for row in rows)]
+        for name in measures:
+            found = spread(rows, name)
+            cells.append("" if found is None else "{1:.4g} ({0:.4g} to {2:.4g})".format(*found))
+        lines.append(cells)
+    head = table((*varied, "runs", "failed", *measures), lines, right={"runs", "failed"})
+    return f"{head}\n\nMedians over the seeds, and the values of 10 % and 90 %."
+
+
+# --- the plot -------------------------------------------------------------------------------------
+
+Curve = Sequence[tuple[Any, float, float, float]]  # x, and the values of 10, 50 and 90 % of the seeds
+
+_ENDINGS = (".svg", ".png", ".pdf")
+
+
+def check(path: Path, varied: Mapping[str, list[Any]]) -> None:
+    """Raise `UsageError` if this could not be drawn in the end."""
+    if find_spec("matplotlib") is None:
+        raise UsageError("--plot needs matplotlib: pip install 'ringgossip[sim]'")
+    if path.suffix.lower() not in _ENDINGS:
+        raise UsageError(f"--plot {path}: must end in {', '.join(_ENDINGS)}")
+    if not varied:
+        raise UsageError("--plot needs something that varies: give --sweep KEY=VALUE,VALUE too")
+
+
+def draw(path: Path, panels: Mapping[str, Mapping[str, Curve]], key: str, title: str) -> None:
+    """Draw a panel for each measure, with its curves by name over the values of `key`."""
+    # Without pyplot: that keeps figures in memory, and may look for a display.
+    from matplotlib import rc_context
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(6.4, 3.2 * len(panels)), layout="constrained")
+    figure.suptitle(title)
+    for axes, (measure, curves) in zip(figure.subplots(len(panels), squeeze=False)[:, 0], panels.items()):
+        values = [point[0] for curve in curves.values() for point in curve]
+        numbers = all(isinstance(value, int | float) and not isinstance(value, bool) for value in values)
+        for name, curve in curves.items():
+            at = [point[0] if numbers else str(point[0]) for point in curve]
+            low, middle, high = ([point[place] for point in curve] for place in (1, 2, 3))
+            [line] = axes.plot(at, middle, marker="o", label=name or "median")
+            axes.fill_between(at, low, high, color=line.get_color(), alpha=0.2, linewidth=0)
+        if numbers and values and min(values) > 0 and max(values) >= 10 * min(values):
+            axes.set_xscale("log")
+            axes.set_xticks(sorted(set(values)), [f"{value:g}" for value in sorted(set(values))])
+            axes.minorticks_off()
+        axes.set_ylim(bottom=0)
+        axes.set_xlabel(key)
+        axes.set_ylabel(measure.replace("_", " "))
+        axes.set_title(MEASURES[measure], fontsize="small")
+        axes.grid(alpha=0.3)
+        if len(curves) > 1:
+            axes.legend(fontsize="small")
+    # The same figures give the same file.
+    with rc_context({"svg.hashsalt": "ringgossip"}):
+        figure.savefig(path, metadata={"Date": None} if path.suffix.lower() == ".svg" else None)

@@ -1,0 +1,193 @@
+"""Node metadata: what a member says of itself, on a signed *card* that relays cannot change.
+
+A packed card is a signature (64 bytes, Ed25519) and a body, the msgpack array
+
+    [format, name, peer id, boot, nonce, version, addresses, role, ephemeral,
+     provider, storage group, disk used, training, patience, software,
+     state, refuses, wants, disk free, abilities]
+
+`refuses` are codes of `policy/eligibility.py`, one for each kind in the order of
+`FIRST_KINDS`, empty for what it takes, then `kind:code` for each other kind that is
+refused; `wants` names kinds. An older card ends before `state`: it is ready, refuses
+nothing and wants what its role's row says. Who has no `abilities` leaves them out.
+
+Fields that newer peers add at the end are ignored here, and stay under the
+signature. Cards of one member are ordered by boot, nonce and version.
+
+A boot number is believed from a card only, never from hearsay: nobody but the
+holder of a key can move its boot, to 2^63 or anywhere else.
+"""
+
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Any
+
+import msgpack
+
+from ringgossip.config.settings import LONGEST_PATIENCE
+from ringgossip.content.hashing import hash_tagged
+from ringgossip.errors import PeerMisbehaved, UsageError
+from ringgossip.identity import PEER_ID_BYTES, Address, PeerId
+from ringgossip.identity.certificate import SIGNATURE_BYTES, NodeCertificate
+from ringgossip.kinds import FIRST_KINDS, KINDS
+from ringgossip.protocol.core import Notary
+from ringgossip.protocol.membership.abilities import JOINED, TOKENS
+from ringgossip.results import MemberFacts as MemberFacts
+
+MAX_CARD_BYTES = 1200
+MAX_BOOT = 2**63 - 1
+MAX_VERSION = 2**32 - 1
+KEY_BYTES = 8
+NONCE_BYTES = 8
+
+_FORMAT = 1
+_FIELDS = 19
+_OLD_FIELDS = 15
+_MAX_ADDRESSES = 8
+_MAX_TEXT = 128
+_MAX_WORDS = 16
+_DOMAIN = b"ringgossip card 1\0"
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Card:
+    """One packed card and what is in it. `read_card` makes them; trust only after `fault_of`."""
+
+    packed: bytes
+    name: str
+    peer: PeerId
+    boot: int
+    nonce: bytes
+    version: int
+    facts: MemberFacts
+    key: bytes  # first half of the peer id
+    fingerprint: int  # 64 bits of the hash of the packed card, for the digest of a member list
+    joined: bool  # it is a member by a token
+    hears_of_joined: bool  # such members may be spoken of to it
+
+    @property
+    def age(self) -> tuple[int, bytes, int]:
+        """What orders the cards of one member; the largest is the newest."""
+        return (self.boot, self.nonce, self.version)
+
+
+def make_card(
+    notary: Notary, cluster: str, facts: MemberFacts, boot: int, nonce: bytes, version: int
+) -> Card:
+    """Sign a card of our own. Raises `UsageError` if it would be too long or is not sayable."""
+    ours = notary.certificate
+    if not 0 <= boot <= MAX_BOOT or not 0 <= version <= MAX_VERSION or len(nonce) != NONCE_BYTES:
+        raise UsageError(f"no card can be made for boot {boot}, version {version}")
+    addresses = [[address.host, address.port] for address in facts.addresses]
+    disk = None if facts.disk_used is None else float(facts.disk_used)
+    codes = dict(facts.refuses)
+    refuses = [codes.pop(kind, "") for kind in FIRST_KINDS]
+    refuses += [f"{kind}:{code}" for kind, code in codes.items()]
+    more: list[object] = [sorted(facts.abilities)] if facts.abilities or facts.host else []
+    more += [facts.host] if facts.host else []
+    body = msgpack.packb(
+        [_FORMAT, ours.name, ours.peer_id, boot, nonce, version, addresses, facts.role, facts.ephemeral,
+         facts.provider, facts.storage_group, disk, facts.training, float(facts.patience), facts.software,
+         facts.state, refuses, facts.wants, facts.disk_free, *more]
+    )  # fmt: skip
+    packed = notary.sign(_signed(cluster, body)) + body
+    if len(packed) > MAX_CARD_BYTES:
+        raise UsageError(
+            f"what this node says of itself is {len(packed)} bytes, at most {MAX_CARD_BYTES} are "
+            "allowed: use fewer or shorter addresses"
+        )
+    try:
+        return read_card(packed)
+    except PeerMisbehaved as error:
+        raise UsageError(f"other members would refuse what this node says of itself: {error}") from None
+
+
+@lru_cache(maxsize=4096)
+def read_card(packed: bytes) -> Card:
+    """Read a card; nothing is trusted yet. Raises `PeerMisbehaved` with the reason."""
+    if not SIGNATURE_BYTES < len(packed) <= MAX_CARD_BYTES:
+        raise PeerMisbehaved(f"its card has {len(packed)} bytes, at most {MAX_CARD_BYTES} are allowed")
+    try:
+        fields = msgpack.unpackb(
+            memoryview(packed)[SIGNATURE_BYTES:],
+            use_list=False, raw=False, max_array_len=64, max_map_len=0, max_ext_len=0,
+        )  # fmt: skip
+    except (ValueError, msgpack.UnpackException) as error:
+        raise PeerMisbehaved(f"its card is damaged: {error!s:.80}") from None
+    if type(fields) is not tuple or len(fields) < _OLD_FIELDS or fields[0] != _FORMAT:
+        raise PeerMisbehaved("its card is written in a way that is not known here")
+    older = ("ready", (), None, None)[max(0, len(fields) - _OLD_FIELDS) :]
+    (name, peer, boot, nonce, version, addresses, role, ephemeral, provider, group, disk, training,
+     patience, software, state, refuses, wants, free) = (fields + older)[1:_FIELDS]  # fmt: skip
+    abilities = fields[_FIELDS] if len(fields) > _FIELDS else ()
+    host = fields[_FIELDS + 1] if len(fields) > _FIELDS + 1 else ""
+    if not (
+        _is_text(name) and name
+        and type(peer) is bytes and len(peer) == PEER_ID_BYTES
+        and type(boot) is int and 0 <= boot <= MAX_BOOT
+        and type(nonce) is bytes and len(nonce) == NONCE_BYTES
+        and type(version) is int and 0 <= version <= MAX_VERSION
+        and type(addresses) is tuple and len(addresses) <= _MAX_ADDRESSES
+        and _is_text(role) and _is_text(software)
+        and type(ephemeral) is bool and type(training) is bool
+        and (provider is None or _is_text(provider))
+        and (group is None or _is_text(group))
+        and (disk is None or (type(disk) is float and 0 <= disk <= 1))
+        and type(patience) is float and 0 <= patience < float("inf")
+        and _is_text(state) and _are_words(refuses) and (wants is None or _are_words(wants))
+        and (free is None or (type(free) is int and 0 <= free < 2**63))
+        and type(abilities) is tuple and all(_is_text(word) for word in abilities)
+        and _is_text(host)
+    ):  # fmt: skip
+        raise PeerMisbehaved("its card says something impossible")
+    facts = MemberFacts(
+        tuple(_read_address(address) for address in addresses), role, ephemeral, provider, group, disk,
+        training, min(patience, LONGEST_PATIENCE), software, state,
+        _read_refusals(refuses), None if wants is None else tuple(kind for kind in KINDS if kind in wants),
+        free, frozenset(abilities), host,
+    )  # fmt: skip
+    fingerprint = int.from_bytes(hash_tagged("ringgossip 1 member list", packed)[:8], "big")
+    joined, hears = JOINED in facts.abilities, TOKENS in facts.abilities
+    return Card(
+        packed, name, PeerId(peer), boot, nonce, version, facts, peer[:KEY_BYTES], fingerprint, joined, hears
+    )
+
+
+def fault_of(card: Card, certificate: NodeCertificate, notary: Notary, cluster: str) -> str | None:
+    """Return why `card` is not what the holder of `certificate` says; None: it is. About 100 us."""
+    if certificate.peer_id != card.peer or certificate.name != card.name:
+        return f"the card of {card.name!r} does not fit its certificate"
+    if card.joined != (certificate.grant is not None):
+        return f"the card of {card.name!r} is wrong about how it became a member"
+    signature, body = card.packed[:SIGNATURE_BYTES], card.packed[SIGNATURE_BYTES:]
+    if not notary.verify(certificate, signature, _signed(cluster, body)):
+        return f"the card of {card.name!r} is signed by somebody else"
+    return None
+
+
+def _signed(cluster: str, body: bytes) -> bytes:
+    return _DOMAIN + cluster.encode() + b"\0" + body
+
+
+def _is_text(value: Any) -> bool:
+    return type(value) is str and len(value) <= _MAX_TEXT and value.isprintable()
+
+
+def _are_words(value: Any) -> bool:
+    return type(value) is tuple and len(value) <= _MAX_WORDS and all(_is_text(word) for word in value)
+
+
+def _read_refusals(words: tuple[str, ...]) -> tuple[tuple[str, str], ...]:
+    count = len(FIRST_KINDS)
+    first = [(kind, code) for kind, code in zip(FIRST_KINDS, words, strict=False) if code]
+    return (*first, *((kind, code) for kind, _, code in (word.partition(":") for word in words[count:])))
+
+
+def _read_address(value: Any) -> Address:
+    if (
+        type(value) is tuple and len(value) == 2
+        and type(value[0]) is str and 0 < len(value[0]) <= 255 and value[0].isprintable()
+        and type(value[1]) is int and 0 <= value[1] <= 65535
+    ):  # fmt: skip
+        return Address(value[0], value[1])
+    raise PeerMisbehaved("its card has an impossible address")

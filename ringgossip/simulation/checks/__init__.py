@@ -1,0 +1,1 @@
+"""What must hold in a simulated cluster: after every step, now and then, and at the end."""

@@ -1,0 +1,608 @@
+"""Everything that can go wrong with processes, clocks, disks and the network, but for members that lie.
+
+What is random draws from a generator of its own, named by its time in the plan, so that
+the others stay as they are when one is removed.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from random import Random
+
+from ringgossip.simulation.faults.schedule import End, Fault
+from ringgossip.simulation.net.links import ends_of
+from ringgossip.simulation.net.network import BurstLoss, Wall
+from ringgossip.simulation.net.network import Detour as Way
+from ringgossip.simulation.world import World
+
+
+def below(generator: Random, bound: int) -> int:
+    """Return a whole number from 0 to bound - 1; only `random()` is alike on every Python."""
+    return int(generator.random() * bound)
+
+
+@dataclass(frozen=True, slots=True)
+class Churn(Fault):
+    """Peers come and go: one goes about every `every` seconds, and comes back after about `away`."""
+
+    every: float = 5.0
+    away: float = 10.0
+    share_leaving: float = 0.5  # Others die without a word.
+    seconds: float | None = 60.0
+
+    def begin(self, world: World) -> End:
+        generator = world.kernel.generator("churn", self.at)
+        over = False
+        gone: list[int] = []
+
+        def go() -> None:
+            if over:
+                return
+            running = [node.index for node in world.nodes if node.running and not node.stranger]
+            # The last two stay, so that a cluster is left.
+            if len(running) > 2:
+                index = running[below(generator, len(running))]
+                if generator.random() < self.share_leaving:
+                    world.leave(index)
+                else:
+                    world.crash(index, machine=generator.random() < 0.5)
+                gone.append(index)
+                world.kernel.after(self.away * (0.5 + generator.random()), come, index)
+            world.kernel.after(self.every * (0.5 + generator.random()), go)
+
+        def come(index: int) -> None:
+            if index in gone:
+                gone.remove(index)
+                world.restart(index)
+
+        def end() -> None:
+            nonlocal over
+            over = True
+            for index in list(gone):
+                come(index)
+
+        world.kernel.after(self.every * generator.random(), go)
+        return end
+
+
+@dataclass(frozen=True, slots=True)
+class PowerCut(Fault):
+    """Machines lose power together and boot together."""
+
+    peers: tuple[int, ...] = ()  # Empty: all.
+    seconds: float | None = 10.0
+    within: float = 1.0  # They start again within so many seconds of each other.
+
+    def begin(self, world: World) -> End:
+        generator = world.kernel.generator("power", self.at)
+        named = self.peers or tuple(node.index for node in world.nodes if not node.stranger)
+        dark = [index for index in named if world.nodes[index].running]
+        for index in dark:
+            world.crash(index, machine=True)
+
+        def end() -> None:
+            for index in dark:
+                world.kernel.after(self.within * generator.random(), world.restart, index)
+
+        return end
+
+
+@dataclass(frozen=True, slots=True)
+class ClockDrift(Fault):
+    """A clock runs too fast by a share (negative: too slow); what it gained stays."""
+
+    peer: int
+    share: float = 0.05
+    seconds: float | None = 60.0
+
+    def begin(self, world: World) -> End:
+        node = world.nodes[self.peer]
+
+        def put(shares: list[float]) -> None:
+            node.clock.set_drift(shares[-1] if shares else 0.0)
+            node.clock_changed()
+
+        return world.faults.overlap("drift", self.peer, max(-0.5, min(1.0, self.share)), put)
+
+
+@dataclass(frozen=True, slots=True)
+class WallClockStep(Fault):
+    """The wall clock is set `by` seconds forward or back; only the next boot looks at it."""
+
+    word = "wall_clock"
+    peer: int
+    by: float = -86400.0
+
+    def begin(self, world: World) -> End:
+        world.nodes[self.peer].clock.wall_offset += self.by
+        return None
+
+
+@dataclass(frozen=True, slots=True)
+class Crash(Fault):
+    """A process dies without a word, or the whole machine; it is started again after `seconds`."""
+
+    peer: int
+    seconds: float | None = 5.0
+    machine: bool = False  # Nothing resets its links, and what was not synced may be lost.
+    wipe: bool = False  # The disk is empty afterwards.
+
+    def begin(self, world: World) -> End:
+        if not world.nodes[self.peer].running:
+            return None
+        world.crash(self.peer, machine=self.machine)
+        if self.wipe:
+            world.wipe(self.peer)
+        return lambda: world.restart(self.peer)
+
+
+@dataclass(frozen=True, slots=True)
+class Pause(Fault):
+    """A process stands still, as under a debugger, a swapping host, or a greedy GIL."""
+
+    peer: int
+    seconds: float | None = 5.0
+
+    def begin(self, world: World) -> End:
+        node = world.nodes[self.peer]
+        return world.faults.overlap(
+            "pause", self.peer, self, lambda all_: node.pause() if all_ else node.resume()
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Slow(Fault):
+    """Every input takes `service` seconds."""
+
+    peer: int
+    service: float = 0.01
+    seconds: float | None = 10.0
+
+    def begin(self, world: World) -> End:
+        node = world.nodes[self.peer]
+
+        def put(services: list[float]) -> None:
+            node.service = max(services, default=0.0)
+
+        return world.faults.overlap("slow", self.peer, self.service, put)
+
+
+@dataclass(frozen=True, slots=True)
+class ClockJump(Fault):
+    """A clock is put forward; it stays so."""
+
+    peer: int
+    by: float = 3600.0
+
+    def begin(self, world: World) -> End:
+        node = world.nodes[self.peer]
+        node.clock.offset += max(0.0, self.by)
+        node.clock_changed()
+        return None
+
+
+@dataclass(frozen=True, slots=True)
+class Partition(Fault):
+    """Nothing passes between two groups; with `one_way` only from the first to the second."""
+
+    group: tuple[int, ...]
+    others: tuple[int, ...] = ()  # Empty: everybody else.
+    seconds: float | None = 20.0
+    one_way: bool = False
+    hold: bool = False  # Kept and delivered afterwards, rather than lost.
+
+    def begin(self, world: World) -> End:
+        name = world.new_name("partition")
+        here = frozenset(self.group)
+        there = frozenset(self.others or [i for i in range(len(world.nodes)) if i not in here])
+        world.network.raise_wall(Wall(name, here, there, self.hold))
+        if not self.one_way:
+            world.network.raise_wall(Wall(name, there, here, self.hold))
+        return lambda: world.network.drop_wall(name)
+
+
+@dataclass(frozen=True, slots=True)
+class Flap(Fault):
+    """A peer's network comes and goes, `up` and `down` seconds long."""
+
+    peer: int
+    up: float = 1.0
+    down: float = 1.0
+    seconds: float | None = 20.0
+
+    def begin(self, world: World) -> End:
+        over = False
+        heal: list[Callable[[], None]] = []
+
+        def fall() -> None:
+            if not over:
+                ending = Partition(0.0, (self.peer,)).begin(world)
+                assert ending is not None
+                heal.append(ending)
+                world.kernel.after(self.down, rise)
+
+        def rise() -> None:
+            while heal:
+                heal.pop()()
+            if not over:
+                world.kernel.after(self.up, fall)
+
+        def end() -> None:
+            nonlocal over
+            over = True
+            rise()
+
+        fall()
+        return end
+
+
+@dataclass(frozen=True, slots=True)
+class ResetLinks(Fault):
+    """A box between two peers forgets their connections."""
+
+    one: int
+    other: int
+
+    def begin(self, world: World) -> End:
+        for end in ends_of(world.links, self.one, self.other):
+            world.links.reset(end)
+        return None
+
+
+@dataclass(frozen=True, slots=True)
+class BadWeather(Fault):
+    """The whole network gets worse for a while."""
+
+    loss: float = 0.0
+    duplication: float = 0.0
+    reordering: float = 0.0
+    corruption: float = 0.0
+    burst: bool = False
+    seconds: float | None = 20.0
+
+    def begin(self, world: World) -> End:
+        fair = world.fair_weather
+
+        def put(bad: "list[BadWeather]") -> None:
+            world.network.weather = replace(
+                fair,
+                loss=max([fair.loss, *(each.loss for each in bad)]),
+                duplication=max([fair.duplication, *(each.duplication for each in bad)]),
+                reordering=max([fair.reordering, *(each.reordering for each in bad)]),
+                corruption=max([fair.corruption, *(each.corruption for each in bad)]),
+                burst=BurstLoss() if any(each.burst for each in bad) else fair.burst,
+            )
+
+        return world.faults.overlap("weather", -1, self, put)
+
+
+@dataclass(frozen=True, slots=True)
+class BlockUdp(Fault):
+    """A firewall drops a peer's datagrams, both ways."""
+
+    peer: int
+    seconds: float | None = None
+
+    def begin(self, world: World) -> End:
+        blocked, usual = world.network.udp_blocked, world.specs[self.peer].udp_blocked
+        return world.faults.overlap(
+            "udp", self.peer, True, lambda all_: blocked.__setitem__(self.peer, usual or bool(all_))
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class DiskTrouble(Fault):
+    """Every write fails, as on a full or broken disk; with `reads` nothing can be read either."""
+
+    peer: int
+    reason: str = "no space left on the disk"
+    seconds: float | None = 20.0
+    reads: bool = False
+
+    def begin(self, world: World) -> End:
+        disk = world.nodes[self.peer].disk
+
+        def put(troubles: "list[DiskTrouble]") -> None:
+            disk.trouble = troubles[-1].reason if troubles else None
+            disk.unreadable = any(each.reads for each in troubles)
+
+        return world.faults.overlap("trouble", self.peer, self, put)
+
+
+@dataclass(frozen=True, slots=True)
+class BitRot(Fault):
+    """One stored chunk of one copy is no longer what it was; `chance` (0 to 1) says which."""
+
+    peer: int
+    chance: float = 0.0
+
+    def begin(self, world: World) -> End:
+        disk = world.nodes[self.peer].disk
+        roots = sorted({holding.record.root for holding in disk.holdings.values()})
+        places = [(root, index) for root in roots for index in range(disk.manifests[root].chunk_count)]
+        if places:
+            disk.damaged[places[int(self.chance * len(places)) % len(places)]] = b"rot".ljust(32, b"\0")
+        return None
+
+
+@dataclass(frozen=True, slots=True)
+class Leave(Fault):
+    """A peer says goodbye and stops; started again after `seconds`."""
+
+    peer: int
+    seconds: float | None = 10.0
+
+    def begin(self, world: World) -> End:
+        if not world.nodes[self.peer].running:
+            return None
+        world.leave(self.peer)
+        return lambda: world.restart(self.peer)
+
+
+@dataclass(frozen=True, slots=True)
+class Move(Fault):
+    """A peer's machine gets another address; its process is started again there, or goes on and is not told.
+
+    Who goes on loses its links; their other ends do not know that until they say something.
+    """
+
+    peer: int
+    restart: bool = True
+
+    def begin(self, world: World) -> End:
+        world.move(self.peer, restart=self.restart)
+        if not self.restart:
+            for end in list(world.links.ends[self.peer].values()):
+                world.links.break_end(end, "the address is gone")
+        return None
+
+
+# --- disks ----------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class TornWrites(Fault):
+    """The power goes while chunks are being written: some are there in part, and the index counts them.
+
+    What is found after a crash must be hashed again before it counts.
+    """
+
+    peer: int
+    seconds: float | None = 5.0  # Until the machine starts again.
+
+    def begin(self, world: World) -> End:
+        if not world.nodes[self.peer].running:
+            return None
+        world.nodes[self.peer].disk.tearing = True
+        world.crash(self.peer, machine=True)
+        world.nodes[self.peer].disk.tearing = False
+        return lambda: world.restart(self.peer)
+
+
+@dataclass(frozen=True, slots=True)
+class LostWrites(Fault):
+    """A disk says that everything is synced and keeps it in its own memory; then the power goes.
+
+    No software can see this coming: numbers may be given out twice, and copies
+    that were confirmed are gone. Everybody must agree all the same.
+    """
+
+    peer: int
+    lying: float = 10.0  # seconds before the power goes
+    seconds: float | None = 20.0  # Until the machine starts again.
+
+    def begin(self, world: World) -> End:
+        node = world.nodes[self.peer]
+        node.disk.lying = True
+        # Such an origin may sign two records with one sequence and not know it.
+        world.checks.forgetful[node.name] = None
+
+        def cut() -> None:
+            if node.running and node.disk.lying:
+                world.crash(self.peer, machine=True)
+            node.disk.lying = False
+
+        def end() -> None:
+            cut()
+            world.restart(self.peer)
+
+        world.kernel.after(min(self.lying, self.seconds or self.lying), cut)
+        return end
+
+
+@dataclass(frozen=True, slots=True)
+class SlowDisk(Fault):
+    """Every sync takes `sync` seconds, as on a disk that is worn or shared."""
+
+    peer: int
+    sync: float = 0.5
+    seconds: float | None = 20.0
+
+    def begin(self, world: World) -> End:
+        disk = world.nodes[self.peer].disk
+        usual = world.specs[self.peer].disk
+
+        def put(syncs: list[float]) -> None:
+            disk.times = replace(disk.times, sync=max(syncs, default=usual.sync))
+
+        return world.faults.overlap("slow disk", self.peer, self.sync, put)
+
+
+# --- the network ----------------------------------------------------------------------------------
+
+
+def _both_ways(world: World, name: str, here: frozenset[int], there: frozenset[int], hold: bool) -> None:
+    world.network.raise_wall(Wall(name, here, there, hold))
+    world.network.raise_wall(Wall(name, there, here, hold))
+
+
+def _others(world: World, index: int) -> frozenset[int]:
+    return frozenset(i for i in range(len(world.nodes)) if i != index)
+
+
+@dataclass(frozen=True, slots=True)
+class Clog(Fault):
+    """What one peer sends to another is held, and arrives when the clog is over."""
+
+    one: int
+    other: int
+    seconds: float | None = 10.0
+
+    def begin(self, world: World) -> End:
+        name = world.new_name("clog")
+        world.network.raise_wall(Wall(name, frozenset((self.one,)), frozenset((self.other,)), hold=True))
+        return lambda: world.network.drop_wall(name)
+
+
+@dataclass(frozen=True, slots=True)
+class Swizzle(Fault):
+    """Peers are clogged one by one in a random order, then freed one by one in another.
+
+    Source: FoundationDB's swizzle-clogging (Wilson, Strange Loop 2014).
+    """
+
+    peers: tuple[int, ...] = ()  # Empty: about half of all, drawn.
+    step: float = 1.0
+    seconds: float | None = 20.0
+
+    def begin(self, world: World) -> End:
+        generator = world.kernel.generator("swizzle", self.at)
+        chosen = list(self.peers) or [i for i in range(len(world.nodes)) if generator.random() < 0.5]
+        clogged: dict[int, str] = {}
+        over = False
+
+        def clog(index: int) -> None:
+            if not over:
+                clogged[index] = name = world.new_name("swizzle")
+                _both_ways(world, name, frozenset((index,)), _others(world, index), hold=True)
+
+        def free(index: int) -> None:
+            name = clogged.pop(index, None)
+            if name is not None:
+                world.network.drop_wall(name)
+
+        def shuffled() -> list[int]:
+            order = list(chosen)
+            for place in range(len(order) - 1, 0, -1):
+                other = below(generator, place + 1)
+                order[place], order[other] = order[other], order[place]
+            return order
+
+        def end() -> None:
+            nonlocal over
+            over = True
+            for number, index in enumerate(shuffled()):
+                world.kernel.after(self.step * number, free, index)
+
+        for number, index in enumerate(shuffled()):
+            world.kernel.after(self.step * number, clog, index)
+        return end
+
+
+@dataclass(frozen=True, slots=True)
+class HalfOpen(Fault):
+    """One end of the links between two peers is gone, and the other end does not know."""
+
+    one: int  # Loses its ends.
+    other: int  # Believes that they are open, until it says something.
+
+    def begin(self, world: World) -> End:
+        for end in ends_of(world.links, self.one, self.other):
+            world.links.break_end(end, "connection reset")
+        return None
+
+
+@dataclass(frozen=True, slots=True)
+class RingCut(Fault):
+    """Everybody reaches only so many neighbours on either side in a ring, as if routes were missing.
+
+    With `one_way` everybody reaches only those before it, and is reached by those behind it.
+    """
+
+    reach: int = 2
+    seconds: float | None = 20.0
+    one_way: bool = False
+
+    def begin(self, world: World) -> End:
+        name, count = world.new_name("ring"), len(world.nodes)
+        for index in range(count):
+            first = 0 if self.one_way else -self.reach
+            near = {(index + step) % count for step in range(first, self.reach + 1)}
+            far = frozenset(range(count)) - near
+            if far:
+                world.network.raise_wall(Wall(name, frozenset((index,)), far))
+        return lambda: world.network.drop_wall(name)
+
+
+@dataclass(frozen=True, slots=True)
+class Bridge(Fault):
+    """Two halves reach each other only through one peer; `one_way`: only the first cannot reach the other."""
+
+    peer: int
+    seconds: float | None = 20.0
+    one_way: bool = False
+
+    def begin(self, world: World) -> End:
+        name, count = world.new_name("bridge"), len(world.nodes)
+        half = count // 2
+        left = frozenset(range(half)) - {self.peer}
+        right = frozenset(range(half, count)) - {self.peer}
+        world.network.raise_wall(Wall(name, left, right))
+        if not self.one_way:
+            world.network.raise_wall(Wall(name, right, left))
+        return lambda: world.network.drop_wall(name)
+
+
+@dataclass(frozen=True, slots=True)
+class ThinLine(Fault):
+    """A peer's line gets slow, in bytes a second; needs the carrier `pieces`."""
+
+    peer: int
+    up: float = 125_000.0
+    down: float = 1_250_000.0
+    seconds: float | None = 30.0
+
+    def begin(self, world: World) -> End:
+        spec = world.specs[self.peer]
+
+        def put(thin: "list[ThinLine]") -> None:
+            up, down = (thin[-1].up, thin[-1].down) if thin else (spec.up, spec.down)
+            world.limit(self.peer, up, down)
+
+        return world.faults.overlap("line", self.peer, self, put)
+
+
+@dataclass(frozen=True, slots=True)
+class CloseDoor(Fault):
+    """Nobody can open a connection to a peer for a while; those that are open stay."""
+
+    peer: int
+    seconds: float | None = 30.0
+
+    def begin(self, world: World) -> End:
+        accepts, usual = world.network.accepts, world.specs[self.peer].accepts
+        return world.faults.overlap(
+            "door", self.peer, True, lambda all_: accepts.__setitem__(self.peer, usual and not all_)
+        )
+
+
+# --- other ways between peers: by HTTPS, by ssh, through a third member ---------------------------
+#
+# A partition closes the plain way; a detour leads streams around it while it lasts, more slowly, and no
+# datagrams. So a story can cut one way after the other, as `net/routes/` meets them.
+
+
+@dataclass(frozen=True, slots=True)
+class Detour(Fault):
+    """Links between two groups, whatever stops them, have a way around for a while."""
+
+    group: tuple[int, ...]
+    others: tuple[int, ...] = ()  # Empty: everybody else.
+    delay: float = 0.02  # More than on the plain way, in each direction.
+    seconds: float | None = 30.0
+
+    def begin(self, world: World) -> End:
+        here = frozenset(self.group)
+        there = frozenset(self.others or [i for i in range(len(world.nodes)) if i not in here])
+        way = Way(world.new_name("detour"), here, there, self.delay)
+        world.network.open_detour(way)
+        return lambda: world.network.close_detour(way)

@@ -1,0 +1,307 @@
+"""Plans of faults: read from a story and written as one, drawn from a seed, or drawn by hypothesis.
+
+The keys of each fault are the fields of its class, so a plan can name a new fault as soon as it has
+a class. Seeds draw those that have a line in `MAKERS`. Peers are named by number or by name.
+"""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import MISSING, fields
+from math import fsum
+from random import Random
+from typing import TYPE_CHECKING, Any, get_type_hints
+
+from ringgossip.config.checks import did_you_mean, unquoted
+from ringgossip.simulation.faults.builtin import (
+    BadWeather,
+    BitRot,
+    BlockUdp,
+    Bridge,
+    Churn,
+    ClockDrift,
+    ClockJump,
+    Clog,
+    CloseDoor,
+    Crash,
+    DiskTrouble,
+    Flap,
+    HalfOpen,
+    Leave,
+    LostWrites,
+    Move,
+    Partition,
+    Pause,
+    PowerCut,
+    ResetLinks,
+    RingCut,
+    Slow,
+    SlowDisk,
+    Swizzle,
+    TornWrites,
+    WallClockStep,
+)
+from ringgossip.simulation.faults.builtin import Detour as Detour
+from ringgossip.simulation.faults.byzantine import LIES, Knocking, Liar
+from ringgossip.simulation.faults.schedule import FAULTS as FAULTS
+from ringgossip.simulation.faults.schedule import ONE_PEER, Fault
+from ringgossip.simulation.faults.schedule import SOME_PEERS as SOME_PEERS
+
+if TYPE_CHECKING:
+    from random import Random
+
+    from hypothesis.strategies import SearchStrategy
+
+
+class PlanError(ValueError):
+    """A fault says something wrong; `key` is where, empty for the fault itself."""
+
+    def __init__(self, key: str, text: str) -> None:
+        super().__init__(text)
+        self.key = key
+
+
+def peer_number(value: Any, names: Sequence[str]) -> int:
+    """Return the number of the peer that `value`, a number or a name, means; raises `ValueError`."""
+    if isinstance(value, str):
+        if value in names:
+            return names.index(value)
+        raise ValueError(f"there is no peer {value!r}{did_you_mean(value, names)}")
+    if not isinstance(value, int) or isinstance(value, bool):
+        raise ValueError(f"must be the number or name of a peer, not {value!r}")
+    if not 0 <= value < len(names):
+        raise ValueError(f"there is no peer {value}: they are numbered 0 to {len(names) - 1}")
+    return value
+
+
+def build(word: str, given: Mapping[str, Any], names: Sequence[str]) -> Fault:
+    """Return the fault that a story means; raises `PlanError` with the key that is wrong."""
+    known = {field.name: field for field in fields(FAULTS[word])}
+    types = get_type_hints(FAULTS[word])
+    made: dict[str, Any] = {}
+    for key, value in given.items():
+        if key not in known:
+            raise PlanError(key, f"is not a key of {word}{did_you_mean(key, known)}")
+        try:
+            made[key] = _value(key, types[key], value, names)
+        except ValueError as error:
+            raise PlanError(key, str(error)) from None
+    for key, field in known.items():
+        if key not in made and field.default is MISSING and field.default_factory is MISSING:
+            raise PlanError("", f"{word} needs {key!r}")
+    return FAULTS[word](**made)
+
+
+def _value(key: str, kind: Any, value: Any, names: Sequence[str]) -> Any:
+    if key in ONE_PEER:
+        return peer_number(value, names)
+    if key in SOME_PEERS:
+        if not isinstance(value, list):
+            raise ValueError(f"must be a list of peers, not {value!r}")
+        return tuple(peer_number(each, names) for each in value)
+    if key == "ways":
+        for way in value if isinstance(value, list) else [value]:
+            if way not in LIES:
+                raise ValueError(
+                    f"{way!r} is no way of lying: use {', '.join(LIES)}{did_you_mean(way, LIES)}"
+                )
+        return tuple(value) if isinstance(value, list) else (value,)
+    if kind is str:
+        return str(value)
+    value = unquoted(value)
+    if kind is bool:
+        if not isinstance(value, bool):
+            raise ValueError(f"must be true or false, not {value!r}")
+        return value
+    if value is None and kind == float | None:
+        return None
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        raise ValueError(f"must be a number, not {value!r}")
+    if value < 0 and key not in ("by", "share"):
+        raise ValueError(f"must not be negative, but is {value}")
+    return int(value) if kind is int else float(value)
+
+
+def as_data(fault: Fault) -> dict[str, dict[str, Any]]:
+    """Return a fault as a story says it: `{word: {key: value}}`, defaults left out."""
+    said: dict[str, Any] = {}
+    for field in fields(fault):
+        value = getattr(fault, field.name)
+        if field.default is MISSING or value != field.default:
+            said[field.name] = list(value) if isinstance(value, tuple) else value
+    return {fault.word: said}
+
+
+def as_text(fault: Fault) -> str:
+    """Return a fault on one line, as a story says it."""
+    [(word, said)] = as_data(fault).items()
+    inner = ", ".join(f"{key}: {_yaml(value)}" for key, value in said.items())
+    return f"{word}: {{{inner}}}"
+
+
+def plan_text(plan: Iterable[Fault]) -> str:
+    """Return a plan as the `faults:` block of a story."""
+    lines = [f"  - {as_text(fault)}" for fault in plan]
+    return "\n".join(["faults:", *lines]) if lines else "faults: []"
+
+
+def _yaml(value: Any) -> str:
+    if value is None:
+        return "null"
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    if isinstance(value, list):
+        return "[" + ", ".join(_yaml(each) for each in value) + "]"
+    return f'"{value}"' if isinstance(value, str) else repr(value)
+
+
+# --- drawn from a seed ----------------------------------------------------------------------------
+#
+# First which kinds occur at all, then how often, then each one: if every kind always occurred, all runs
+# would look alike, and some bugs need the absence of a fault. The same goes for their rates: sometimes a
+# peer crashes once, sometimes again and again. Source: swarm testing (Groce et al. 2012).
+
+Maker = Callable[[Random, float, int], Fault]  # generator, when, how many peers
+
+
+def whole(generator: Random, below: int) -> int:
+    """Return a whole number from 0 to below - 1."""
+    return int(generator.random() * below)
+
+
+def between(generator: Random, low: float, high: float) -> float:
+    """Return a number between two bounds, rounded so that a plan can be read."""
+    return round(low + (high - low) * generator.random(), 3)
+
+
+def _group(generator: Random, peers: int) -> tuple[int, ...]:
+    members = [i for i in range(peers) if generator.random() < 0.5]
+    return tuple(members) if 0 < len(members) < peers else (whole(generator, peers),)
+
+
+def _pair(generator: Random, peers: int) -> tuple[int, int]:
+    one = whole(generator, peers)
+    return one, (one + 1 + whole(generator, max(1, peers - 1))) % peers
+
+
+def _bad_weather(generator: Random, at: float, peers: int) -> Fault:
+    return BadWeather(
+        at,
+        loss=between(generator, 0.0, 0.4),
+        duplication=between(generator, 0.0, 0.3),
+        reordering=between(generator, 0.0, 0.5),
+        corruption=between(generator, 0.0, 0.05),
+        burst=generator.random() < 0.3,
+        seconds=between(generator, 1.0, 30.0),
+    )
+
+
+# What seeds may draw, by the words of the faults. `power` and `wipe` are crashes too.
+MAKERS: dict[str, Maker] = {
+    "crash": lambda g, at, n: Crash(at, whole(g, n), between(g, 0.5, 20.0)),
+    "power": lambda g, at, n: Crash(at, whole(g, n), between(g, 0.5, 40.0), machine=True),
+    "wipe": lambda g, at, n: Crash(at, whole(g, n), between(g, 0.5, 20.0), wipe=True),
+    "leave": lambda g, at, n: Leave(at, whole(g, n), between(g, 1.0, 20.0)),
+    "pause": lambda g, at, n: Pause(at, whole(g, n), between(g, 0.1, 20.0)),
+    "slow": lambda g, at, n: Slow(at, whole(g, n), between(g, 0.001, 0.02), between(g, 1.0, 20.0)),
+    "clock_jump": lambda g, at, n: ClockJump(at, whole(g, n), between(g, 0.1, 5.0)),
+    "partition": lambda g, at, n: Partition(
+        at, _group(g, n), (), between(g, 0.5, 40.0), g.random() < 0.3, g.random() < 0.2
+    ),
+    "flap": lambda g, at, n: Flap(
+        at, whole(g, n), between(g, 0.2, 5.0), between(g, 0.2, 5.0), between(g, 5.0, 30.0)
+    ),
+    "reset_links": lambda g, at, n: ResetLinks(at, whole(g, n), whole(g, n)),
+    "bad_weather": _bad_weather,
+    "block_udp": lambda g, at, n: BlockUdp(at, whole(g, n), between(g, 1.0, 40.0)),
+    "disk_trouble": lambda g, at, n: DiskTrouble(
+        at, whole(g, n), "input/output error", between(g, 1.0, 30.0)
+    ),
+    "bit_rot": lambda g, at, n: BitRot(at, whole(g, n), g.random()),
+    # Seeds keep their addresses: that is what makes them seeds. They are the first two.
+    "move": lambda g, at, n: Move(at, min(2, n - 1) + whole(g, max(1, n - 2)), g.random() < 0.5),
+    "churn": lambda g, at, n: Churn(
+        at, between(g, 1.0, 8.0), between(g, 2.0, 10.0), seconds=between(g, 5.0, 30.0)
+    ),
+    "power_cut": lambda g, at, n: PowerCut(at, _group(g, n), between(g, 1.0, 15.0), between(g, 0.1, 3.0)),
+    "clock_drift": lambda g, at, n: ClockDrift(at, whole(g, n), between(g, -0.2, 0.2), between(g, 5.0, 40.0)),
+    "wall_clock": lambda g, at, n: WallClockStep(at, whole(g, n), between(g, -1e6, 1e6)),
+    "clog": lambda g, at, n: Clog(at, *_pair(g, n), between(g, 0.5, 20.0)),
+    "swizzle": lambda g, at, n: Swizzle(at, (), between(g, 0.1, 2.0), between(g, 3.0, 20.0)),
+    "half_open": lambda g, at, n: HalfOpen(at, *_pair(g, n)),
+    "ring_cut": lambda g, at, n: RingCut(at, 1 + whole(g, 2), between(g, 1.0, 30.0)),
+    "bridge": lambda g, at, n: Bridge(at, whole(g, n), between(g, 1.0, 30.0)),
+    "close_door": lambda g, at, n: CloseDoor(at, whole(g, n), between(g, 1.0, 30.0)),
+    "torn_writes": lambda g, at, n: TornWrites(at, whole(g, n), between(g, 1.0, 20.0)),
+    "lost_writes": lambda g, at, n: LostWrites(at, whole(g, n), between(g, 0.5, 8.0), between(g, 8.0, 20.0)),
+    "slow_disk": lambda g, at, n: SlowDisk(at, whole(g, n), between(g, 0.01, 0.5), between(g, 1.0, 20.0)),
+    "liar": lambda g, at, n: Liar(
+        at, whole(g, n), (LIES[whole(g, len(LIES))],), between(g, 1.0, 10.0), between(g, 1.0, 15.0)
+    ),
+    "knocking": lambda g, at, n: Knocking(at, whole(g, n), between(g, 1.0, 50.0), between(g, 1.0, 10.0)),
+}
+
+SHORT_WORDS = {
+    "clock": "clock_jump", "reset": "reset_links", "weather": "bad_weather", "udp": "block_udp",
+    "disk": "disk_trouble", "rot": "bit_rot",
+}  # fmt: skip
+"""Other words that `kinds` may use."""
+
+
+def _maker(kind: str) -> Maker:
+    return MAKERS[SHORT_WORDS.get(kind, kind)]
+
+
+def _drawn(generator: Random, kinds: Sequence[str], rates: Sequence[float]) -> str:
+    left = generator.random() * fsum(rates)
+    for kind, rate in zip(kinds, rates, strict=True):
+        left -= rate
+        if left < 0.0:
+            return kind
+    return kinds[-1]
+
+
+def draw_plan(
+    generator: Random,
+    peers: int,
+    start: float,
+    end: float,
+    kinds: Sequence[str] = tuple(MAKERS),
+    most: int = 20,
+) -> list[Fault]:
+    """Return the faults of one seed, in the order of their times, between `start` and `end`."""
+    existing = [kind for kind in kinds if generator.random() < 0.4]
+    if not existing:
+        return []
+    rates = [generator.random() for _ in existing]
+    plan = [
+        _maker(_drawn(generator, existing, rates))(generator, between(generator, start, end), peers)
+        for _ in range(1 + whole(generator, most))
+    ]
+    return sorted(plan, key=lambda fault: fault.at)
+
+
+# --- drawn by hypothesis, for users' own tests ----------------------------------------------------
+#
+# The length is drawn first, then the list: lists drawn at once come out short. Only tests need hypothesis:
+# `pip install 'ringgossip[test]'`.
+
+
+def fault_plans(
+    peers: int = 5,
+    *,
+    start: float = 2.0,
+    end: float = 30.0,
+    most: int = 20,
+    kinds: Sequence[str] = tuple(MAKERS),
+) -> "SearchStrategy[list[Fault]]":
+    """Return a strategy of plans of 1 to `most` faults, in the order of their times."""
+    from hypothesis import strategies as st
+
+    times = st.integers(0, 1000).map(lambda part: round(start + (end - start) * part / 1000, 3))
+    generators = st.randoms(use_true_random=False)
+
+    def make(kind: str, at: float, generator: "Random") -> Fault:
+        return _maker(kind)(generator, at, peers)
+
+    one = st.builds(make, st.sampled_from(list(kinds)), times, generators)
+    plans = st.integers(1, most).flatmap(lambda length: st.lists(one, min_size=length, max_size=length))
+    return plans.map(lambda plan: sorted(plan, key=lambda fault: fault.at))

@@ -1,0 +1,1 @@
+"""The simulated network: latency, loss, partitions, lines with a rate, and connections."""

@@ -1,0 +1,410 @@
+"""Record a run, measure it, and say in names what is left at its end.
+
+Recording changes nothing: it draws no random numbers and queues no events. What a
+report shows beside this is collected by `report.timeline`.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from math import ceil, fsum
+from typing import Any
+
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.events import (
+    ArtifactCompleted,
+    Event,
+    TransferStarted,
+)
+from ringgossip.protocol.core import AcceptBody, Persist, Published, Tell
+from ringgossip.simulation.checks.periodic import MemberChecks, refusal_of
+from ringgossip.simulation.node import Node
+from ringgossip.simulation.publication import Publication
+from ringgossip.simulation.stories.workload import Requests
+from ringgossip.simulation.world import World
+
+_LEAST_BOUND = 0.5  # seconds
+
+
+@dataclass(frozen=True, slots=True)
+class Copy:
+    """A whole copy became visible, or a record known, at a peer; the origin's own is among them."""
+
+    at: float
+    peer: int
+    artifact: str
+    sequence: int
+    size: int
+
+
+@dataclass(slots=True)
+class History:
+    """What a run leaves behind. `flows` are chunk bytes from one peer to another, over the whole run."""
+
+    copies: list[Copy] = field(default_factory=list)
+    records: list[Copy] = field(default_factory=list)  # who came to know a record, and when
+    flows: dict[tuple[int, int], int] = field(default_factory=dict)
+    # What each peer (its number) received of a content (its root), every chunk once.
+    parts: dict[tuple[int, bytes], int] = field(default_factory=dict)
+    seen: dict[str, int] = field(default_factory=dict)  # events, faults, and what `SEEN` names -> how often
+
+
+class Recorder:
+    """Writes the history of a world."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._index = {node.certificate.peer_id: node.index for node in world.nodes}
+        self._came: dict[tuple[int, bytes], int] = {}  # which chunks of a content came, as bits
+        self.history = History()
+        world.checks.watch(Persist, self._persists)
+        world.checks.watch(Tell, self._told)
+        world.checks.watch(AcceptBody, self._accepted)
+        world.checks.watch(Published, self._published)
+
+    def _count(self, what: str) -> None:
+        self.history.seen[what] = self.history.seen.get(what, 0) + 1
+
+    def _persists(self, node: Node, effect: Persist) -> None:
+        record, now = effect.record, self._world.now
+        self.history.records.append(Copy(now, node.index, record.key.text, record.sequence, record.size))
+
+    def _told(self, node: Node, effect: Tell) -> None:
+        event: Event = effect.event
+        self._count(type(event).__name__)
+        if isinstance(event, ArtifactCompleted):
+            copy = Copy(self._world.now, node.index, event.artifact, event.sequence, event.size)
+            self.history.copies.append(copy)
+        elif isinstance(event, TransferStarted) and self._resumes(node, event):
+            self._count("resumed_transfer")
+
+    def _resumes(self, node: Node, event: TransferStarted) -> bool:
+        key = ArtifactKey.parse(event.artifact)
+        for partial in node.disk.partials.values():
+            record = partial.record
+            if (record.key, record.sequence) == (key, event.sequence):
+                return partial.synced.bit_count() > 0
+        return False
+
+    def _accepted(self, node: Node, effect: AcceptBody) -> None:
+        source = self._index.get(effect.peer)
+        if source is None:
+            return
+        flows, flow = self.history.flows, (source, node.index)
+        flows[flow] = flows.get(flow, 0) + effect.length
+        part, bit = (node.index, effect.root), 1 << effect.index
+        came = self._came.get(part, 0)
+        if not came & bit:
+            self._came[part] = came | bit
+            self.history.parts[part] = self.history.parts.get(part, 0) + effect.length
+        core = node.core
+        pulled = core.inventory.available(effect.root) if core is not None else None
+        if pulled is not None and pulled[0].origin != self._world.nodes[source].name:
+            self._count("copied_from_third")
+
+    def _published(self, node: Node, effect: Published) -> None:
+        record = effect.record
+        copy = Copy(self._world.now, node.index, record.key.text, record.sequence, record.size)
+        self.history.copies.append(copy)
+
+    def finish(self) -> History:
+        """Return the history of the whole run."""
+        world, seen = self._world, self.history.seen
+        for span in world.faults.log:
+            self._count(span.fault.word)
+        for what, counter in (
+            ("chunk_refused", "bad_chunks"),
+            ("packet_refused", "strangers_refused"),
+            ("rule_broken", "protocol_errors"),
+        ):
+            if world.counter(counter):
+                seen[what] = world.counter(counter)
+        return self.history
+
+
+# --- times to copy, traffic, and the bound that no system can beat --------------------------------
+
+
+def fluid_bound(
+    size: float, source: float | None, ups: Sequence[float | None], downs: Sequence[float | None]
+) -> float:
+    """Return the least time in which `size` bytes can reach all of some peers; infinite rates are None.
+
+    `ups` are the uplinks of the receivers, `source` the uplink of who has the file.
+    Source: Kumar and Ross 2006, "Peer-assisted file distribution: the minimum distribution time".
+    """
+    if not downs:
+        return 0.0
+    least = 0.0 if source is None else size / source
+    slowest = [down for down in downs if down is not None]
+    if slowest:
+        least = max(least, size / min(slowest))
+    if source is not None and all(up is not None for up in ups):
+        together = source + fsum(up for up in ups if up is not None)
+        least = max(least, len(downs) * size / together)
+    return least
+
+
+def percentile(values: Sequence[float], share: float) -> float:
+    """Return the least of sorted `values` that a share of them does not exceed (the nearest rank)."""
+    return values[rank(len(values), share)]
+
+
+def rank(count: int, share: float) -> int:
+    """Return the place, from 0, of the value with which a share of `count` sorted values is complete."""
+    return max(0, ceil(round(share * count, 9)) - 1)
+
+
+def copy_times(world: World, copies: Iterable[Copy]) -> dict[int, list[tuple[int, float]]]:
+    """Return for each publication (its ticket) who had a copy of it or a later one after how many seconds.
+
+    Given `History.records` instead of `copies`, who knew its record. A machine that came later
+    counts from when it came.
+    """
+    found: dict[int, list[tuple[int, float]]] = {}
+    by_artifact: dict[str, list[tuple[float, int, int]]] = {}
+    for copy in copies:
+        by_artifact.setdefault(copy.artifact, []).append((copy.at, copy.peer, copy.sequence))
+    for ticket, publication in world.publications.items():
+        if publication.record is None:
+            continue
+        first: dict[int, float] = {}
+        for at, peer, sequence in by_artifact.get(publication.key.text, ()):
+            if sequence >= publication.record.sequence and peer != publication.peer:
+                came = max((start for start, _ in world.specs[peer].there if start <= at), default=0.0)
+                first.setdefault(peer, at - max(publication.asked_at, came))
+        found[ticket] = list(first.items())
+    return found
+
+
+def _record_seconds(world: World, history: History) -> dict[str, float]:
+    """Return when half, 99 % and all of the members knew a new record; what they never knew has no time."""
+    there = {node.index for node in world.nodes if node.running and not node.stranger}
+    known, wanted = [], 0
+    for ticket, heard in copy_times(world, history.records).items():
+        wanted += len(there - {world.publications[ticket].peer})
+        known += [seconds for peer, seconds in heard if peer in there]
+    known.sort()
+    shares = (("half", 0.5), ("99", 0.99), ("all", 1.0))
+    places = {f"record_seconds_{name}": rank(wanted, share) for name, share in shares if wanted}
+    return {name: known[place] for name, place in places.items() if place < len(known)}
+
+
+def measure(
+    world: World, history: History, members: MemberChecks, requests: Requests, took: dict[str, float]
+) -> dict[str, float]:
+    """Return everything `promises.MEASURES` names that this run has."""
+    times = copy_times(world, history.copies)
+    seconds = sorted(taken for copies in times.values() for _, taken in copies)
+    chunk_bytes = sum(history.flows.values())
+    roots = {(each.key.text, each.sequence): each.root for each in _records(world)}
+    whole = {(copy.peer, roots.get((copy.artifact, copy.sequence))) for copy in history.copies}
+    useful = sum(size for part, size in history.parts.items() if part in whole)
+    packets, ran = sum(world.network.packets_sent), fsum(node.seconds_run for node in world.nodes)
+    found: dict[str, float] = {
+        "events": world.kernel.events,
+        "virtual_seconds": world.now,
+        "chunk_bytes": chunk_bytes,
+        "useful_bytes": useful,
+        "datagram_bytes": sum(world.network.bytes_sent),
+        "datagrams_per_peer_second": packets / ran if ran else 0.0,
+        "message_bytes": world.links.message_bytes,
+        "suspicions": members.suspicions,
+        "false_suspicions": members.false_suspicions,
+        "false_deaths": members.false_deaths,
+        "deaths_across_walls": members.deaths_across_walls,
+        "copies": len(seconds),
+        "copies_lost_with_machines": _lost_with_machines(world),
+        **requests.measures(times),
+        **_record_seconds(world, history),
+    }
+    if "L1" in took and "L2" in took:
+        found["settle_seconds"] = max(took["L1"], took["L2"])
+    if useful:
+        found["overhead"] = max(0.0, chunk_bytes / useful - 1.0)
+    # Copies that never came have no time: half of all may then be there, and 90 % not.
+    wanted = len(seconds) + _still_wanted(world, times) if seconds else 0
+    for name, share in (("median", 0.5), ("90", 0.9), ("last", 1.0)):
+        if wanted and (place := rank(wanted, share)) < len(seconds):
+            found[f"copy_seconds_{name}"] = seconds[place]
+    ratios = [
+        ratio
+        for ticket, copies in times.items()
+        if (ratio := _ratio(world, world.publications[ticket], copies)) is not None
+    ]
+    if ratios:
+        found["bound_ratio"] = max(ratios)
+    return {name: round(value, 6) for name, value in found.items()}
+
+
+def _records(world: World) -> Iterator[Record]:
+    return (each.record for each in world.publications.values() if each.record is not None)
+
+
+def _still_wanted(world: World, times: Mapping[int, Sequence[tuple[int, float]]]) -> int:
+    """Return how many members want a copy of a publication, and have neither it nor a later version."""
+    newest = {record.key: record for record in sorted(_records(world), key=lambda record: record.sequence)}
+    lacking: dict[ArtifactKey, list[int]] = {}
+    for key, record in newest.items():
+        there = [node for node in world.nodes if not node.stranger and not node.retired]
+        lacking[key] = [
+            node.index
+            for node in there
+            if node.core is not None
+            if not node.core.catalog.is_over(key) and node.name != record.origin
+            if not node.disk.holds(key, record.sequence) and node.core.rules.wanting(record)
+        ]
+    return sum(
+        len(set(lacking[publication.key]) - {peer for peer, _ in times.get(ticket, ())})
+        for ticket, publication in world.publications.items()
+        if publication.record is not None
+    )
+
+
+def _ratio(world: World, publication: Publication, copies: list[tuple[int, float]]) -> float | None:
+    earlier = (each for each in world.publications.values() if each.asked_at < publication.asked_at)
+    if not copies or any(
+        each.key == publication.key or each.manifest.root == publication.manifest.root for each in earlier
+    ):
+        return None  # of what is known already, less has to travel than the bound says
+    specs = world.specs
+    bound = fluid_bound(
+        publication.manifest.size,
+        specs[publication.peer].up,
+        [specs[peer].up for peer, _ in copies],
+        [specs[peer].down for peer, _ in copies],
+    )
+    # Of small files it would say how long news takes.
+    return max(taken for _, taken in copies) / bound if bound >= _LEAST_BOUND else None
+
+
+def _lost_with_machines(world: World) -> int:
+    """Return how many publications are gone with the machines that held them: newest versions only."""
+    newest: dict[str, int] = {}
+    for publication in world.publications.values():
+        if publication.record is not None:
+            text = publication.key.text
+            newest[text] = max(newest.get(text, 0), publication.record.sequence)
+    there = [node for node in world.nodes if node.index not in world.gone]
+    return sum(
+        not any(node.disk.holds(publication.key, newest[publication.key.text]) for node in there)
+        for publication in world.publications.values()
+        if publication.record is not None and publication.record.sequence == newest[publication.key.text]
+        if not any(node.core is not None and node.core.catalog.is_over(publication.key) for node in there)
+    )
+
+
+# --- who is gone, what is lost, and what has too few copies ---------------------------------------
+#
+# For whoever asks "what happens to my cluster if ...?": promises say that something broke, this says what.
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """What is left at the end. `lost` and `short` map an artifact to an explanation."""
+
+    gone: tuple[str, ...]  # members that do not run
+    lost: dict[str, str]  # its newest version is nowhere among those that run
+    short: dict[str, str]  # fewer copies than are wanted
+    whole: int  # artifacts with all the copies that are wanted
+    full: tuple[str, ...] = ()  # members that take less than they would, because their disk is too full
+    slowest: str = ""  # the copy that took longest
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return it as plain data."""
+        said: dict[str, Any] = {"gone": list(self.gone), "lost": self.lost, "short": self.short}
+        return said | {"whole": self.whole, "full": list(self.full), "slowest": self.slowest}
+
+
+def outcome(world: World, history: History) -> Outcome:
+    """Look at everything that was published, newest versions only."""
+    members = {node.name: node for node in world.nodes if not node.stranger}
+    there = [node for node in members.values() if node.running]
+    newest: dict[str, Record] = {}
+    for publication in world.publications.values():
+        record = publication.record
+        if record is not None and record.origin in members:
+            before = newest.get(record.key.text)
+            if before is None or before.sequence < record.sequence:
+                newest[record.key.text] = record
+    lost: dict[str, str] = {}
+    short: dict[str, str] = {}
+    withdrawn = {
+        record.key.text
+        for node in there
+        if node.core is not None
+        for record in node.core.catalog.records()
+        if record.withdrawn
+    }
+    for name, record in newest.items():
+        if name in withdrawn:
+            continue
+        holders = _holders(there, record)
+        if not holders:
+            lost[name] = _lost(there, record)
+            continue
+        wanted, have = _copies(world, there, members[record.origin], record, holders)
+        if have < wanted:
+            names = _some([node.name for node in holders])
+            short[name] = f"version {record.sequence} has {have} of {wanted} copies; it is at {names}"
+    gone = tuple(node.name for node in members.values() if not node.running)
+    whole = len(newest) - len(lost) - len(short) - len(withdrawn & set(newest))
+    full = tuple(node.name for node in there if _is_full(node, list(newest.values())))
+    return Outcome(gone, lost, short, whole, full, _slowest(world, history))
+
+
+def _is_full(node: Node, records: list[Record]) -> bool:
+    core = node.core
+    return core is not None and any(
+        getattr(core.rules.wanting(record), "code", "") == "disk" for record in records
+    )
+
+
+def _slowest(world: World, history: History) -> str:
+    took = [
+        (seconds, ticket, peer)
+        for ticket, copies in copy_times(world, history.copies).items()
+        for peer, seconds in copies
+    ]
+    if not took:
+        return ""
+    seconds, ticket, peer = max(took)
+    publication = world.publications[ticket]
+    name, at = publication.key.text, publication.asked_at
+    return f"{name}, published at {at:.0f} s, reached {world.nodes[peer].name} after {seconds:.1f} s"
+
+
+def _holders(there: list[Node], record: Record) -> list[Node]:
+    return [
+        node
+        for node in there
+        if any(key == record.key and number >= record.sequence for key, number in node.disk.holdings)
+    ]
+
+
+def _lost(there: list[Node], record: Record) -> str:
+    older = [number for node in there for key, number in node.disk.holdings if key == record.key]
+    text = f"version {record.sequence} of {record.origin} is gone with who had it"
+    if older:
+        holders = [node.name for node in there if node.disk.holds(record.key, max(older))]
+        text += f"; version {max(older)} is at {_some(holders)}"
+    return text
+
+
+def _copies(
+    world: World, there: list[Node], origin: Node, record: Record, holders: list[Node]
+) -> tuple[int, int]:
+    """Return how many copies beside the origin's can be wanted, and are there; a shared disk has one."""
+    specs = world.specs
+
+    def place(node: Node) -> object:
+        group = specs[node.index].storage_group
+        return node.index if group is None else group
+
+    here = place(origin)
+    may = {place(node) for node in there if not refusal_of(specs[node.index], record.kind)} - {here}
+    have = {place(node) for node in holders} - {here}
+    return min(specs[origin.index].rules.copies_of(record.kind), len(may | have)), len(have)
+
+
+def _some(names: list[str]) -> str:
+    return ", ".join(names[:4]) + (f" and {len(names) - 4} more" if len(names) > 4 else "")

@@ -1,0 +1,692 @@
+"""Read stories from YAML; every problem is one line with file, line and column.
+
+A user's own `distributed_hosts.yaml` is a story too: an ordinary day of its
+hosts. `suppose` adds a task or a fault to a story, to answer "what if ...?"
+
+Pydantic checks each block by itself. What depends on several values (a fault that
+names a missing peer, a promise that cannot be kept) is checked last.
+"""
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import fields, replace
+from pathlib import Path
+from typing import Annotated, Any, TypeVar
+
+from pydantic import AfterValidator, Field, PlainValidator, ValidationError
+
+from ringgossip.config.checks import did_you_mean, unquoted
+from ringgossip.config.hosts_file import ClusterRules, is_hosts_file, read_hosts_file
+from ringgossip.config.loading import host_config
+from ringgossip.config.schema import (
+    Block,
+    Exclusions,
+    Kinds,
+    Number,
+    Role,
+    State,
+    Strategy,
+    Switch,
+    Text,
+    Whole,
+    sentence,
+)
+from ringgossip.config.settings import Keep
+from ringgossip.config.yaml_nodes import (
+    Document,
+    KeyPath,
+    Place,
+    Problem,
+    dotted,
+    read_document,
+    read_text,
+    refusal,
+)
+from ringgossip.errors import ConfigError, UsageError
+from ringgossip.identity.names import check_node_name
+from ringgossip.identity.rights import read_rights
+from ringgossip.kinds import KINDS
+from ringgossip.protocol.settings import ProtocolSettings, RuleSettings, rules_of
+from ringgossip.simulation.disk import DiskTimes
+from ringgossip.simulation.faults.plans import FAULTS
+from ringgossip.simulation.net.network import Weather
+from ringgossip.simulation.net.wire import DIALECTS
+from ringgossip.simulation.peer_spec import PeerSpec
+from ringgossip.simulation.stories.arrivals import read_arrivals
+from ringgossip.simulation.stories.story import (
+    Change,
+    Day,
+    Enroll,
+    Fill,
+    Group,
+    Liveness,
+    Planned,
+    Promises,
+    Publish,
+    Retire,
+    Signal,
+    Story,
+    SwarmRange,
+    Sync,
+    Task,
+    Terminate,
+    Train,
+    Withdraw,
+)
+from ringgossip.simulation.stories.value_types import (
+    Burst,
+    DataFile,
+    LatencyModel,
+    Rate,
+    Share,
+    Size,
+    Who,
+    word_of,
+)
+
+# --- the blocks of a story that are not parts of a `Story` as they stand ----------------------------
+
+_Minute = Annotated[Number, Field(ge=0, le=60)]
+
+
+class PeerBlock(Block):
+    """A group of peers that are alike."""
+
+    name: Annotated[Text, AfterValidator(check_node_name)] | None = None
+    arrivals: DataFile | None = None
+    speed: Annotated[Number, Field(ge=1, le=1e6)] = 1.0
+    notice: Annotated[Number, Field(ge=0, le=3600)] | None = None
+    count: Annotated[Whole, Field(ge=1, le=10_000)] = 1
+    role: Role = "selfplay"
+    ephemeral: Switch = False
+    provider: Text = ""
+    storage_group: Text | None = None
+    accepts: Switch = True
+    udp_blocked: Switch = False
+    up: Rate = None
+    down: Rate = None
+    want: Kinds | None = None
+    receive: Kinds | None = None
+    region: Text = ""
+    max_concurrent: Annotated[Whole, Field(ge=1, le=1000)] | None = None
+    version: Annotated[str, PlainValidator(word_of(DIALECTS))] = "current"
+    may: Annotated[list[Text], AfterValidator(read_rights)] | None = None
+    joined: Switch = False
+    stranger: Switch = False
+    certified: Switch = False
+    state: State | None = None
+    strategy: Strategy | None = None
+    keep_newest: Annotated[Whole, Field(ge=0, le=10**6)] | None = None
+    send_limit: Rate = None
+    receive_limit: Rate = None
+    day_budget: Size | None = None
+    disk_capacity: Size | None = None
+    disk_sync: _Minute | None = None
+    disk_rate: Rate = None
+
+
+class ClusterFileBlock(Block):
+    """The hosts of a cluster file."""
+
+    cluster_file: Text
+    alive: Annotated[Whole, Field(ge=1, le=10_000)] | None = None
+
+
+class NetworkBlock(Block):
+    """How the network behaves: the fields of `Weather`, and what carries the bytes."""
+
+    latency: LatencyModel | None = None
+    loss: Share = 0.0
+    burst: Burst = None
+    duplication: Share = 0.0
+    reordering: Share = 0.0
+    reorder_delay: _Minute = 0.0
+    corruption: Share = 0.0
+    mtu: Annotated[Whole, Field(ge=576, le=65535)] = 0
+    mapping_seconds: Annotated[Number, Field(ge=1, le=3600)] = 0.0
+    carrier: Annotated[str, PlainValidator(word_of(("unlimited", "pieces", "fluid")))] | None = None
+    wire: Annotated[str, PlainValidator(word_of(("sized", "real")))] = "sized"
+
+
+class StoryFile(Block):
+    """A whole story as it may be written."""
+
+    story: Text | None = None
+    about: Text = ""
+    peers: Any = 5
+    seeds: Who | None = None
+    network: NetworkBlock = NetworkBlock()
+    copies: Annotated[Whole, Field(ge=0, le=100)] = 3
+    shuffle: Switch = False
+    acquainted: Switch = False
+    starting: Annotated[Number, Field(ge=0, le=3600)] = 0.0
+    settings: Any = None
+    workload: Any = None
+    faults: Any = None
+    swarm: SwarmRange | None = None
+    safety: Annotated[Number, Field(ge=0.1, le=86400)] = 60.0
+    liveness: Liveness = Liveness()
+    promises: Promises = Promises()
+    quick: Annotated[Whole, Field(ge=1, le=200)] | None = None
+    exclude: Exclusions | None = None
+
+
+BLOCKS: dict[str, type[Block]] = {
+    "network": NetworkBlock, "swarm": SwarmRange, "liveness": Liveness, "promises": Promises,
+}  # fmt: skip
+TASKS: dict[str, type[Block]] = {
+    "publish": Publish, "train": Train, "terminate": Terminate, "withdraw": Withdraw, "retire": Retire,
+    "enroll": Enroll,
+    "fill": Fill, "change": Change, "day": Day, "sync": Sync, "signal": Signal,
+}  # fmt: skip
+# The keys behind which tasks name peers; `peers` alone for all others.
+_NAMES: dict[type[Block], tuple[str, ...]] = {
+    Publish: ("by",),
+    Withdraw: ("by",),
+    Sync: ("peers", "targets", "source"),
+    Signal: ("peers", "node"),
+}
+# What a `Story` has as its file says it.
+_AS_SAID = (
+    "about", "shuffle", "acquainted", "copies", "starting", "swarm", "safety", "liveness", "quick",
+)  # fmt: skip
+SUPPOSED = "--if"  # where `suppose` says that something is wrong
+
+
+def read_story(path: Path, changes: Mapping[str, Any] | None = None) -> Story:
+    """Read a story, or a cluster file; raises `ConfigError` with one line for each thing that is wrong.
+
+    `changes` says what shall stand there instead, by key: `{"network.loss": 0.1}`. In a list, an entry
+    has its number or its word: `workload.publish.size` is that of every file that is published.
+    """
+    document = read_document(path)
+    if is_hosts_file(document.value):
+        rules = read_hosts_file(path, document)
+        ready = [host for host in rules.hosts.values() if host.state == "ready"]
+        if not any(host.reachable for host in ready):
+            why = "that is ready can be dialled" if ready else "is ready"
+            place = document.place_of(("hosts",))
+            where = f"{path}:{place.line}:{place.column}"
+            raise ConfigError(f"{where}: hosts: none {why}: there is no day to tell")
+        document = read_text(ordinary_day(path, rules), str(path))
+    for key, value in (changes or {}).items():
+        if not _put(document.value, key.split("."), value):
+            raise ConfigError(f"{path}: {key}: there is no such place in this story")
+    return _Reader(path, document).story()
+
+
+def read_varied(path: Path, changes: Mapping[str, Any]) -> Story:
+    """Read a story with other values, as `read_story` does; `peers` may be how many there are."""
+    peers = changes.get("peers")
+    if type(peers) is not int:
+        return read_story(path, changes)
+    return read_story(path, {key: value for key, value in changes.items() if key != "peers"}).scaled(peers)
+
+
+def _put(block: Any, steps: Sequence[str], value: Any) -> int:
+    """Put a value behind a key, below blocks that are made if they are missing; return at how many places."""
+    step, *rest = steps
+    if isinstance(block, list) and not step.isdecimal():
+        return sum(_put(each, steps, value) for each in block if isinstance(each, dict) and step in each)
+    if isinstance(block, list):
+        number = int(step)
+        if number < len(block) and rest:
+            return _put(block[number], rest, value)
+        block[number : number + 1] = [value] if number < len(block) else []
+        return int(number < len(block))
+    if not isinstance(block, dict):
+        return 0
+    if rest and block.get(step) is None:
+        block[step] = {}
+    if rest:
+        return _put(block[step], rest, value)
+    block[step] = value
+    return 1
+
+
+def suppose(story: Story, text: str) -> Story:
+    """Return the story with one more task or fault, said as `crash: {peer: 3}`; raises `ConfigError`."""
+    given = read_text(text, SUPPOSED)
+    block = "workload"
+    if isinstance(given.value, dict) and len(given.value) == 1:
+        [(word, inner)] = given.value.items()
+        if word not in TASKS and word not in FAULTS:
+            close = did_you_mean(word, (*FAULTS, *TASKS))
+            raise ConfigError(f"{SUPPOSED}:1:1: {word}: is not a fault or task{close}")
+        block = "faults" if word in FAULTS else "workload"
+        known = TASKS[word].model_fields if word in TASKS else [field.name for field in fields(FAULTS[word])]
+        if isinstance(inner, dict) and "at" in known:
+            # When all is well, and some time is left.
+            inner.setdefault("at", round(story.safety / 3))
+    moved = Document(
+        {block: [given.value]},
+        {(block, 0, *path): place for path, place in given.keys.items()},
+        {(block, 0, *path): place for path, place in given.values.items()},
+        given.problems,
+    )
+    asked = _Reader(Path(SUPPOSED), moved).more(story)
+    return replace(asked, about=f"{story.about} What if {text.strip()}?".strip())
+
+
+_B = TypeVar("_B", bound=Block)
+
+
+class _Reader:
+    """Goes through one document and collects what is wrong."""
+
+    def __init__(self, path: Path, document: Document) -> None:
+        self._path = path
+        self._document = document
+        self._problems = list(document.problems)
+
+    def story(self) -> Story:
+        top = self._document.value
+        if not isinstance(top, dict):
+            raise ConfigError(f"{self._path}:1:1: must be keys and values, for example `story: my_story`")
+        # A block with nothing in it says nothing.
+        given: dict[str, Any] = {
+            key: {} if value is None and key in BLOCKS else value for key, value in top.items()
+        }
+        said = self._read(StoryFile, given, ()) or StoryFile()
+        values, settings = self._settings(said.settings)
+        if "copies" not in said.model_fields_set and "rules.copies" in values:
+            said = said.model_copy(update={"copies": settings.rules.copies})
+        common = replace(settings.rules, copies=said.copies)
+        rules = {name: value for name, value in values.items() if name.startswith("rules.")}
+        groups = self._groups(said.peers, common, rules, said.exclude, said.safety)
+        tasks, planned = self._tasks(), self._faults()
+        self._raise()
+        promises = said.promises
+        if not promises.eventually:
+            usual = dict.fromkeys(("L1", "L2"), min(120.0, said.liveness.within))
+            promises = promises.model_copy(update={"eventually": usual})
+        network, carrier = said.network, said.network.carrier
+        if carrier is None:
+            # Lines that have a limit are queues, unless the story wants something cheaper.
+            limited = any(group.spec.up or group.spec.down for group in groups)
+            thin = any(each.word == "thin_line" for each in planned)
+            carrier = "pieces" if limited or thin else "unlimited"
+        weather = {key: getattr(network, key) for key in network.model_fields_set - {"carrier", "wire"}}
+        story = Story(
+            name=said.story or self._path.stem,
+            file=str(self._path),
+            groups=groups,
+            weather=Weather(**weather),
+            carrier=carrier,
+            wire=network.wire,
+            settings=settings,
+            tasks=tuple(task for _, task in tasks),
+            planned=planned,
+            promises=promises,
+            said=top,
+            **{key: getattr(said, key) for key in _AS_SAID},
+        )
+        story = self._seeds(story, said.seeds)
+        self._fits(story, tasks)
+        self._possible(story)
+        self._raise()
+        return story
+
+    def more(self, story: Story) -> Story:
+        """Return the story with the tasks and faults of this document besides its own."""
+        tasks, planned = self._tasks(), self._faults()
+        self._raise()
+        if story.carrier == "unlimited" and any(each.word == "thin_line" for each in planned):
+            story = replace(story, carrier="pieces")
+        self._fits(replace(story, planned=planned), tasks)
+        self._raise()
+        said = dict(story.said)
+        for block, entries in self._document.value.items():
+            said[block] = [*(said.get(block) or ()), *entries]
+        more = tuple(task for _, task in tasks)
+        return replace(story, tasks=story.tasks + more, planned=story.planned + planned, said=said)
+
+    # --- blocks -----------------------------------------------------------------------------
+
+    def _read(self, kind: type[_B], value: Any, path: KeyPath) -> _B | None:
+        """Return the block that stands at `path`; None if something is wrong in it."""
+        try:
+            return kind.model_validate(value, context={"folder": self._path.parent})
+        except ValidationError as error:
+            for each in error.errors():
+                # What is wrong with a key of a table has that key twice.
+                inner: KeyPath = tuple(step for step in each["loc"] if step != "[key]")
+                block = BLOCKS.get(str(inner[0]), kind) if len(inner) > 1 and not path else kind
+                unknown = each["type"] == "extra_forbidden"
+                self._problem((*path, *inner), sentence(each, block.model_fields), at_key=unknown)
+        return None
+
+    def _entries(self, key: str) -> list[tuple[KeyPath, str, Any]]:
+        """Return the entries of a list of `{word: {...}}`."""
+        top = self._document.value
+        value = top.get(key) if isinstance(top, dict) else None
+        if value is None:
+            return []
+        if not isinstance(value, list):
+            self._problem((key,), "must be a list of entries like `- {pause: {at: 5, peer: 1}}`")
+            return []
+        found = []
+        known: Mapping[str, Any]
+        known, what = (FAULTS, "fault") if key == "faults" else (TASKS, "task")
+        for number, entry in enumerate(value):
+            path: KeyPath = (key, number)
+            if not isinstance(entry, dict) or len(entry) != 1:
+                self._problem(path, "must be one word and its keys, for example `{pause: {at: 5, peer: 1}}`")
+                continue
+            [(word, inner)] = entry.items()
+            if word not in known:
+                self._problem((*path, word), f"is no {what}{did_you_mean(word, known)}", at_key=True)
+            elif not isinstance(inner, dict):
+                self._problem((*path, word), "must be a block of keys and values")
+            else:
+                found.append(((*path, word), word, inner))
+        return found
+
+    # --- sections -----------------------------------------------------------------------------
+
+    def _settings(self, value: Any) -> tuple[dict[str, Any], ProtocolSettings]:
+        """Return what a story says of the protocol, by the full names of settings, and all settings."""
+        values: dict[str, Any] = {}
+        paths: dict[str, KeyPath] = {}
+
+        def walk(block: Any, path: KeyPath) -> None:
+            if isinstance(block, dict):
+                for key, entry in block.items():
+                    walk(entry, (*path, key))
+            else:
+                name = ".".join(map(str, path[1:]))
+                values[name], paths[name] = block, path
+
+        settings = ProtocolSettings()
+        if value is not None and not isinstance(value, dict):
+            self._problem(
+                ("settings",), "must be a block of keys and values, for example `gossip: {fanout: 5}`"
+            )
+            return {}, settings
+        walk(value or {}, ("settings",))
+        try:
+            return values, settings.with_values(values)
+        except UsageError as error:
+            for line in str(error).splitlines():
+                name, _, text = line.partition(": ")
+                path = paths.get(name, ("settings",))
+                self._problem(path, text, at_key="is not a setting" in text)
+            return {}, settings
+
+    def _groups(
+        self,
+        value: Any,
+        common: RuleSettings,
+        rules: Mapping[str, Any],
+        exclude: tuple[tuple[str, tuple[str, ...]], ...] | None,
+        safety: float,
+    ) -> tuple[Group, ...]:
+        path: KeyPath = ("peers",)
+        value = unquoted(value)
+        if isinstance(value, int) and not isinstance(value, bool):
+            if not 1 <= value <= 10_000:
+                self._problem(path, f"must be from 1 to 10000, not {value}")
+                return ()
+            value = [{"count": value}]
+        if isinstance(value, dict) and "cluster_file" in value:
+            hosts = self._read(ClusterFileBlock, value, path)
+            try:
+                groups = (
+                    []
+                    if hosts is None
+                    else cluster_groups(self._path.parent / hosts.cluster_file, hosts.alive)
+                )
+                for number, group in enumerate(groups if rules else ()):
+                    own = ProtocolSettings(rules=group.spec.rules).with_values(rules).rules
+                    groups[number] = replace(group, spec=replace(group.spec, rules=own))
+            except ConfigError as error:
+                self._problem((*path, "cluster_file"), str(error))
+                return ()
+        elif isinstance(value, list) and value:
+            blocks = [self._read(PeerBlock, entry, (*path, number)) for number, entry in enumerate(value)]
+            groups = []
+            for number, block in enumerate(blocks):
+                if block is not None and block.arrivals is not None:
+                    groups += self._arriving(block, group_of(block, common), (*path, number), safety)
+                elif block is not None:
+                    groups.append(group_of(block, common))
+                    for key in ("speed", "notice"):
+                        if key in block.model_fields_set:
+                            self._problem((*path, number, key), "is about `arrivals: FILE`: give that too")
+        else:
+            self._problem(path, "must be a number, a list of groups, or {cluster_file: ...}")
+            return ()
+        names = [group.spec.name for group in groups]
+        for number, name in enumerate(names):
+            if name in names[:number]:
+                self._problem((*path, number), f"another one is called {name!r} too: give it a name")
+        if exclude:
+            groups = [
+                replace(group, spec=replace(group.spec, rules=replace(group.spec.rules, exclude=exclude)))
+                for group in groups
+            ]
+        return tuple(groups)
+
+    def _arriving(self, block: PeerBlock, alike: Group, path: KeyPath, safety: float) -> list[Group]:
+        """Return the machines of a file that says when each comes and goes."""
+        for key in ("name", "count"):
+            if key in block.model_fields_set:
+                self._problem((*path, key), "the file of `arrivals` names these peers: leave this out")
+        assert block.arrivals is not None
+        try:
+            stays = read_arrivals(block.arrivals, safety, block.speed)
+        except ConfigError as error:
+            self._problem((*path, "arrivals"), str(error))
+            return []
+        return [
+            Group(1, replace(alike.spec, name=name, there=there), named=True) for name, there in stays.items()
+        ]
+
+    def _tasks(self) -> list[tuple[KeyPath, Task]]:
+        found = []
+        for path, word, inner in self._entries("workload"):
+            task: Any = self._read(TASKS[word], inner, path)
+            if task is not None:
+                found.append((path, task))
+        return found
+
+    def _faults(self) -> tuple[Planned, ...]:
+        found = []
+        for path, word, inner in self._entries("faults"):
+            places = {key: self._where(self._document.keys.get((*path, key))) for key in inner}
+            found.append(
+                Planned(word, inner, self._where(self._document.keys.get(path)), FAULTS[word], places)
+            )
+        return tuple(found)
+
+    def _seeds(self, story: Story, value: Any) -> Story:
+        if value is None:
+            return story if len(story.names) > 1 else replace(story, found_at=(0,))
+        story = replace(story, found_at=value)
+        try:
+            if not story.seeds:
+                raise ValueError("names nobody: without a seed no peer finds another")
+        except ValueError as error:
+            self._problem(("seeds",), str(error))
+        return story
+
+    # --- what fits together ---------------------------------------------------------------------
+
+    def _fits(self, story: Story, tasks: list[tuple[KeyPath, Task]]) -> None:
+        late = f"after the safety phase of {story.safety:g} s"
+        for path, task in tasks:
+            for key in _NAMES.get(type(task), ("peers",)):
+                try:
+                    who = getattr(task, key)
+                    if who is not None and not story.peers_of(who):
+                        self._problem((*path, key), story.nobody(who))
+                except ValueError as error:
+                    self._problem((*path, key), str(error))
+            if task.at >= story.safety:
+                self._problem((*path, "at"), f"{task.at:g} s is {late}")
+        for number, planned in enumerate(story.planned):
+            path = ("faults", number, planned.word)
+            try:
+                fault, *_ = planned.build(story)
+            except ConfigError as error:
+                self._problems.append(_ready(str(error), self._path))
+                continue
+            if fault.at >= story.safety:
+                self._problem((*path, "at"), f"{fault.at:g} s is {late}")
+            if planned.word == "thin_line" and story.carrier != "pieces":
+                self._problem(path, "needs `network: {carrier: pieces}`", at_key=True)
+        if story.swarm is not None and not story.swarm.start < story.swarm.end <= story.safety:
+            self._problem(("swarm",), "start, end and safety must follow each other")
+
+        try:
+            story.weather_there()
+        except ConfigError as error:
+            self._problem(("network", "latency"), str(error))
+
+    def _possible(self, story: Story) -> None:
+        """Look for promises that cannot be kept."""
+        promises = story.promises
+        for word, seconds in promises.eventually.items():
+            if seconds > story.liveness.within:
+                self._problem(
+                    ("promises", "eventually", word),
+                    f"cannot be seen: the liveness phase ends after {story.liveness.within:g} s",
+                )
+        peers = sum(not spec.stranger for spec in story.specs)
+        if peers == 1 and promises.sometimes:
+            self._problem(("promises", "sometimes"), "cannot come true: there is one peer")
+        if not any(isinstance(task, Publish) for task in story.tasks):
+            about_data = ("chunk_refused", "resumed_transfer", "copied_from_third", "ArtifactCompleted")
+            for word in promises.sometimes:
+                if word in about_data:
+                    self._problem(("promises", "sometimes"), f"{word} cannot come true: nothing is published")
+        if "L3" in promises.eventually and story.copies > peers - 1:
+            self._problem(
+                ("promises", "eventually", "L3"),
+                f"cannot be kept: {story.copies} copies beside the origin's are wanted of {peers} peers",
+            )
+        rates = any(spec.up or spec.down for spec in story.specs)
+        if "bound_ratio" in promises.limits and not rates:
+            self._problem(("promises", "limits", "bound_ratio"), "cannot be measured: no line has a limit")
+        if rates and story.carrier == "unlimited":
+            self._problem(("peers",), "have limits: say `network: {carrier: pieces}`, or fluid")
+
+    # --- telling ------------------------------------------------------------------------------------
+
+    def _problem(self, path: KeyPath, text: str, *, at_key: bool = False) -> None:
+        place = self._document.keys.get(path) if at_key else None
+        self._problems.append(Problem(place or self._document.place_of(path), dotted(path), text))
+
+    def _where(self, place: Place | None) -> str:
+        place = place or Place(1, 1)
+        return f"{self._path}:{place.line}:{place.column}"
+
+    def _raise(self) -> None:
+        if self._problems:
+            raise refusal(str(self._path), self._problems)
+
+
+def _ready(line: str, path: Path) -> Problem:
+    """Take a finished line apart again, so that all lines come in the order of the file."""
+    row, column, rest = line.removeprefix(f"{path}:").split(":", 2)
+    key, _, text = rest.strip().partition(": ")
+    return Problem(Place(int(row), int(column)), key, text)
+
+
+def files_of(said: Mapping[str, Any], path: Path) -> list[tuple[dict[str, Any], str, Path]]:
+    """Return what else is read for a story: the block that names each file, its key there, and the file."""
+    found = []
+    network, peers = said.get("network"), said.get("peers")
+    latency = network.get("latency") if isinstance(network, dict) else None
+    for block in (latency, *(peers if isinstance(peers, list) else [peers])):
+        for key in ("matrix", "cluster_file", "arrivals"):
+            if isinstance(block, dict) and key in block:
+                found.append((block, key, path.parent / str(block[key])))
+    return found
+
+
+# --- the peers of a story ---------------------------------------------------------------------------
+
+
+def group_of(said: PeerBlock, common: RuleSettings) -> Group:
+    """Return the group that a block means; what it does not say of its rules is as all have it."""
+    # Nothing behind `disk_rate:` is no limit; behind other keys it says nothing.
+    asked = said.model_fields_set
+    given = {key: value for key, value in said if key in asked and (value is not None or key == "disk_rate")}
+
+    def some(keys: Mapping[str, str]) -> dict[str, Any]:
+        """Return what was said of some keys, under the names that these have elsewhere."""
+        return {theirs: given[ours] for ours, theirs in keys.items() if ours in given}
+
+    rules = some({key: key for key in ("want", "receive", "state", "strategy")})
+    rules |= {key: tuple(rules[key]) for key in ("want", "receive") if key in rules}
+    if said.keep_newest is not None:
+        rules["keep"] = tuple(Keep(kind=kind, newest=said.keep_newest) for kind in KINDS)
+    limits = {"send_limit": "send_bytes_per_second", "receive_limit": "receive_bytes_per_second"}
+    rules["bandwidth"] = replace(common.bandwidth, **some(limits))
+    rules["budget"] = replace(common.budget, **some({"day_budget": "send_bytes_per_day"}))
+    disk = {"disk_capacity": "capacity", "disk_sync": "sync", "disk_rate": "bytes_per_second"}
+    alike = some({field.name: field.name for field in fields(PeerSpec)})
+    name = alike.pop("name", "stranger" if said.stranger else given.get("role", "peer"))
+    spec = PeerSpec(name, disk=DiskTimes(**some(disk)), rules=replace(common, **rules), **alike)
+    return Group(said.count, spec, named="name" in given and "count" not in given)
+
+
+# What hosts of a cluster file do all day, if nobody says more: a story around the file.
+# The loss is a guess for lines between data centres. More would make every connection slow: with 0.005 one to
+# another region gets 200 KB/s, as TCP does.
+_DAY = """
+story: ordinary_day
+about: An ordinary day of a cluster, in minutes.
+peers: {{cluster_file: {file}}}
+seeds: {{accepts: true}}
+copies: {copies}
+network: {{latency: {{regions: {{near: 0.01, far: 0.06, jitter: 0.5}}}}, loss: 0.0001}}
+starting: 5
+safety: 180
+liveness: {{within: 180}}
+promises: {{eventually: {{L1: 120, L2: 90, L3: 170, quiet: 180}}}}
+workload:
+"""
+_WORK = {
+    "selfplay": "  - publish: {by: {role: selfplay}, kind: games, name: selfplay.db, size: 300 KB, at: 10, "
+    "every: 60, until: 170, changed: 0.3, spread: 30}\n",
+    "training": "  - publish: {by: {role: training}, kind: models, name: best.pth, size: 2 MB, at: 20, "
+    "every: 80, until: 170, spread: 20}\n",
+}
+
+
+def ordinary_day(path: Path, rules: ClusterRules) -> str:
+    """Return a story for a cluster file, as YAML."""
+    roles = [host.role for host in rules.hosts.values() if host.state == "ready"]
+    copies = max(0, min(rules.replication_target, len(roles) - 1))
+    work = [lines for role, lines in _WORK.items() if role in roles]
+    return _DAY.format(file=json.dumps(path.name), copies=copies) + ("".join(work) or "  []\n")
+
+
+def cluster_groups(path: Path, alive: int | None = None) -> list[Group]:
+    """Return the ready hosts of a `distributed_hosts.yaml`, at most `alive`, each with what the file says.
+
+    Raises `ConfigError`.
+    """
+    document = read_document(path)
+    groups = []
+    for host in read_hosts_file(path, document).hosts.values():
+        if host.state != "ready":
+            continue
+        # The very settings with which `peer --config` runs there.
+        config = host_config(path, document, host.name)
+        spec = PeerSpec(
+            host.name,
+            role=config.role,
+            ephemeral=config.ephemeral,
+            provider=host.provider,
+            storage_group=config.storage_group,
+            accepts=host.reachable,
+            up=host.bandwidth,
+            down=host.bandwidth,
+            max_concurrent=config.max_concurrent_syncs,
+            rules=rules_of(config),
+        )
+        groups.append(Group(1, spec, named=True))
+    return groups[:alive]

@@ -1,0 +1,318 @@
+"""What the users of a simulated cluster do: publish, train, sync, send signals, and lose machines."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+from random import Random
+from statistics import median
+
+from ringgossip.config.settings import PRIORITIES
+from ringgossip.content.record import ArtifactKey
+from ringgossip.events import TrainingCompleted, TrainingStarted, signal
+from ringgossip.protocol.core import Reserve
+from ringgossip.protocol.policy.eligibility import DiskUse
+from ringgossip.protocol.requests.answers import SyncReport, SyncRequest
+from ringgossip.simulation.kernel import VERB
+from ringgossip.simulation.node import Node
+from ringgossip.simulation.stories.story import (
+    Change,
+    Day,
+    Enroll,
+    Fill,
+    Publish,
+    Retire,
+    Signal,
+    Story,
+    Sync,
+    Terminate,
+    Train,
+    Withdraw,
+)
+from ringgossip.simulation.world import World
+
+# --- what users ask, and what came of it ----------------------------------------------------------
+
+_URGENT = PRIORITIES[PRIORITIES.index("high") :]
+_FIRST_TICKET = 10_000_000  # other numbers are given to publications
+
+
+class Requests:
+    """What users asked in a world, and what was seen of it."""
+
+    def __init__(self, world: World) -> None:
+        self.syncs: list[tuple[int, int, SyncRequest, float]] = []  # peer, ticket, request, and when
+        self.most_pulls = 0  # under way at one peer at a time
+        self._world = world
+        world.checks.watch(Reserve, self._begins)
+
+    def _begins(self, node: Node, effect: Reserve) -> None:
+        if node.core is not None:
+            moving = sum(not pull.stall_told for pull in node.core.transfer.pulls())
+            self.most_pulls = max(self.most_pulls, moving)
+
+    def schedule(self, story: Story, task: Sync | Signal) -> None:
+        """Let a task happen at its time."""
+        names, kernel = story.names, self._world.kernel
+        for index in story.peers_of(task.peers):
+            if isinstance(task, Signal):
+                for about in story.peers_of(task.node):
+                    kernel.after(task.at, self._signal, index, task.word, names[about])
+                continue
+            targets = None if task.targets == "all" else tuple(names[i] for i in story.peers_of(task.targets))
+            request = SyncRequest(
+                data_type=task.data_type,
+                targets=targets,
+                priority=task.priority,
+                timeout=task.timeout,
+                source_node=None if task.source is None else names[story.peers_of(task.source)[0]],
+                reason=task.reason,
+            )
+            kernel.after(task.at, self._sync, index, request)
+
+    def _sync(self, index: int, request: SyncRequest) -> None:
+        node = self._world.nodes[index]
+        if node.core is not None:
+            ticket = _FIRST_TICKET + len(self.syncs)
+            self.syncs.append((index, ticket, request, self._world.now))
+            node.give(VERB, ticket, node.core.sync, ticket, request)
+
+    def _signal(self, index: int, word: str, about: str) -> None:
+        node = self._world.nodes[index]
+        if node.core is not None:
+            node.give(VERB, 0, node.core.signal, signal(word, {"node_id": about}))
+
+    def measures(self, times: Mapping[int, list[tuple[int, float]]]) -> dict[str, float]:
+        """Return what is measured of all this; `times` are `measures.copy_times`."""
+        world = self._world
+        found: dict[str, float] = {"pulls_at_a_time": self.most_pulls}
+        found["errands_left"] = sum(
+            len(node.core.pending_offers) for node in world.nodes if node.core is not None
+        )
+        reports = [(asked, world.nodes[index].answers.get(ticket)) for index, ticket, asked, _ in self.syncs]
+        if reports:
+            found["asked_missing"] = len(_missing(world, self.syncs))
+            # A peer that was killed meanwhile has no answer, and nobody waits for it.
+            answered = [(asked, report) for asked, report in reports if isinstance(report, SyncReport)]
+            found["syncs_failed"] = sum(not report.success for _, report in answered)
+            urgent = [report.duration for asked, report in answered if asked.priority in _URGENT]
+            if urgent:
+                found["sync_seconds_urgent"] = max(urgent)
+        for name, ratio in (
+            ("training_ratio", _training_ratio(world, times)),
+            ("drain_ratio", _drain_ratio(world, times)),
+        ):
+            if ratio is not None:
+                found[name] = ratio
+        return found
+
+
+def _missing(world: World, syncs: list[tuple[int, int, SyncRequest, float]]) -> list[tuple[str, str]]:
+    """Return what a sync asked for by name, and its target, which runs, does not hold."""
+    by_name = {node.name: node for node in world.nodes}
+    found = []
+    for index, _, asked, at in syncs:
+        targets = (world.nodes[index].name,) if asked.source_node else asked.targets or ()
+        for publication in world.publications.values():
+            record = publication.record
+            if record is None or (publication.answered_at or at) > at:
+                continue
+            if asked.data_type not in ("all", record.kind) or asked.source_node not in (None, record.origin):
+                continue
+            for name in targets:
+                node = by_name[name]
+                held = any(
+                    key == record.key and number >= record.sequence for key, number in node.disk.holdings
+                )
+                if node.running and not held:
+                    found.append((record.key.text, name))
+    return found
+
+
+def _training_ratio(world: World, times: Mapping[int, list[tuple[int, float]]]) -> float | None:
+    """Return the time to a copy at peers that train, over that of the others, of the same publications."""
+    trains: dict[int, list[tuple[float, bool]]] = {}
+    for node in world.nodes:
+        for at, event in node.told:
+            if isinstance(event, TrainingStarted | TrainingCompleted) and event.node_id == node.name:
+                trains.setdefault(node.index, []).append((at, isinstance(event, TrainingStarted)))
+    here: list[float] = []
+    there: list[float] = []
+    for ticket, copies in times.items():
+        published = world.publications[ticket].asked_at
+        for peer, seconds in copies:
+            so_far = [training for at, training in trains.get(peer, ()) if at <= published]
+            (here if so_far and so_far[-1] else there).append(seconds)
+    return _ratio(here, there)
+
+
+def _drain_ratio(world: World, times: Mapping[int, list[tuple[int, float]]]) -> float | None:
+    """Return the time to a copy of what ephemeral nodes published, over that of what the others did."""
+    spot = {spec.name for spec in world.specs if spec.ephemeral}
+    here: list[float] = []
+    there: list[float] = []
+    for ticket, copies in times.items():
+        record = world.publications[ticket].record
+        if record is not None:
+            (here if record.origin in spot else there).extend(seconds for _, seconds in copies)
+    return _ratio(here, there)
+
+
+def _ratio(here: list[float], there: list[float]) -> float | None:
+    return median(here) / median(there) if here and there and median(there) > 0 else None
+
+
+# --- the tasks of a story -------------------------------------------------------------------------
+
+
+def schedule(story: Story, world: World, requests: Requests) -> None:
+    """Let every task of the story happen; `requests` keeps what users ask."""
+    for number, task in enumerate(story.tasks):
+        generator = world.kernel.generator("task", number)
+        match task:
+            case Publish():
+                for index in story.peers_of(task.by):
+                    _publish(world, task, index, task.at + task.spread * generator.random())
+            case Train():
+                for index in story.peers_of(task.peers):
+                    _train(world, task, index)
+            case Sync() | Signal():
+                requests.schedule(story, task)
+            case Terminate():
+                for index in story.peers_of(task.peers):
+                    _terminate(world, task, index, generator)
+            case Withdraw():
+                for index in story.peers_of(task.by):
+                    when = task.at + task.spread * generator.random()
+                    world.kernel.after(when, _withdraw, world, task, index)
+            case Retire():
+                [by, *_] = story.peers_of(task.by)
+                for index in story.peers_of(task.peers):
+                    world.kernel.after(task.at, world.retire, story.names[index], by)
+            case Enroll():
+                for index in story.peers_of(task.peers):
+                    world.kernel.after(task.at, world.enroll, index)
+            case Fill():
+                for index in story.peers_of(task.peers):
+                    world.kernel.after(task.at, fill, world, index, task.used, task.free)
+            case Change():
+                for index in story.peers_of(task.peers):
+                    world.kernel.after(task.at, change, world, index, task)
+            case Day():
+                days = sum(isinstance(other, Day) and other.at <= task.at for other in story.tasks)
+                world.kernel.after(task.at, new_day, world, days)
+
+
+def _publish(world: World, task: Publish, index: int, when: float) -> None:
+    def publish() -> None:
+        node = world.nodes[index]
+        # A peer that is down when its file is ready publishes the next one.
+        if node.running and not node.paused:
+            world.publish(
+                index,
+                task.kind,
+                task.name,
+                size=task.size,
+                chunk_size=task.chunk_size,
+                changed=task.changed,
+                metadata=task.metadata,
+                same_as=task.same_as,
+            )
+        if task.every is not None and (task.until is None or world.now + task.every <= task.until):
+            world.kernel.after(task.every, publish)
+
+    world.kernel.after(max(0.0, when - world.now), publish)
+
+
+def _withdraw(world: World, task: Withdraw, index: int) -> None:
+    core = world.nodes[index].core
+    key = ArtifactKey(task.kind, world.nodes[index].name, task.name)
+    if core is not None and core.catalog.get(key) is not None:
+        world.withdraw(index, task.kind, task.name)
+
+
+def _train(world: World, task: Train, index: int) -> None:
+    world.kernel.after(task.at, world.train, index, True)
+    world.kernel.after(task.at + task.seconds, world.train, index, False)
+
+
+def _terminate(world: World, task: Terminate, index: int, generator: Random) -> None:
+    when = task.at + task.spread * generator.random()
+    if task.notice is None:
+        world.kernel.after(when, _dark, world, index)
+    else:
+        world.kernel.after(when, _noticed, world, index, task.notice)
+        world.kernel.after(when + task.notice, _leaves, world, index)
+
+
+def _dark(world: World, index: int) -> None:
+    world.gone[index] = None
+    if world.nodes[index].running:
+        world.crash(index, machine=True)
+
+
+def _noticed(world: World, index: int, seconds: float) -> None:
+    node = world.nodes[index]
+    if node.core is not None and seconds > 0:
+        node.give(VERB, 0, node.core.drain, 0, seconds)
+
+
+def _leaves(world: World, index: int) -> None:
+    world.gone[index] = None
+    if world.nodes[index].running:
+        world.leave(index)
+
+
+def come_and_go(world: World) -> None:
+    """Let the machines that are not always there come and go as `PeerSpec.there` says."""
+
+    def comes(index: int) -> None:
+        world.gone.pop(index, None)
+        world.restart(index)
+
+    for index, spec in enumerate(world.specs):
+        if spec.there and spec.there[0][0] > 0:
+            world.gone[index] = None
+        for start, end in spec.there:
+            if start > 0:
+                world.kernel.after(start, comes, index)
+            if end is not None and spec.notice is None:
+                world.kernel.after(end, _dark, world, index)
+            elif end is not None and spec.notice is not None:
+                told = max(start, end - spec.notice)
+                world.kernel.after(told, _noticed, world, index, end - told)
+                world.kernel.after(end, _leaves, world, index)
+
+
+def fill(world: World, index: int, share: float, free: int) -> None:
+    """Let a peer see that this share of its disk is used, and so many bytes are free."""
+    node = world.nodes[index]
+    use = world.disk_uses[index] = DiskUse(round(free * share / (1 - share)), free)
+    world.kernel.note(index, VERB, 0, "fill")
+    if node.core is not None:
+        node.give(VERB, 0, node.core.disk_changed, use)
+
+
+def change(world: World, index: int, task: Change) -> None:
+    """Let a peer read its configuration again, with the changes of this task."""
+    spec, node = world.specs[index], world.nodes[index]
+    rules = spec.rules if task.state is None else replace(spec.rules, state=task.state)
+    if task.send_limit is not None:
+        rules = replace(rules, bandwidth=replace(rules.bandwidth, send_bytes_per_second=task.send_limit))
+    world.specs[index] = replace(
+        spec,
+        rules=rules,
+        role=spec.role if task.role is None else task.role,
+        ephemeral=spec.ephemeral if task.ephemeral is None else task.ephemeral,
+    )
+    world.kernel.note(index, VERB, 0, "change")
+    if node.core is not None:
+        node.give(VERB, 0, node.core.change_facts, world.facts_of(index))
+        node.give(VERB, 0, node.core.change_rules, rules)
+
+
+def new_day(world: World, day: int) -> None:
+    """Let everybody see another day: byte budgets begin anew."""
+    world.day = day
+    for node in world.nodes:
+        world.kernel.note(node.index, VERB, day, "day")
+        if node.core is not None:
+            node.give(VERB, 0, node.core.day_changed, day)
