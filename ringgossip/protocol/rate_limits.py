@@ -87,7 +87,7 @@ class TokenBucket:
         return now - self._level / self._rate + _SLACK
 
 
-class Allowance:
+class PeerQuota:
     """A share of our time for each member, in units of about 10 us: one hash or one entry looked at.
 
     One member's walks cost its partner far more than they cost itself: a kilobyte

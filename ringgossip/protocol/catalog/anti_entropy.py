@@ -21,7 +21,7 @@ from ringgossip.content.walk import HASHES, Payload, Step, Walk, answer
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.core import LINK, NEVER, Draw, LimitHit, LinkId, NeedLink, Out, Send
-from ringgossip.protocol.rate_limits import Allowance
+from ringgossip.protocol.rate_limits import PeerQuota
 from ringgossip.protocol.settings import AntiEntropySettings
 from ringgossip.wire.messages import (
     CatalogRoot,
@@ -77,7 +77,7 @@ class AntiEntropy:
         self._next_round = now + settings.interval * rng.random()
         self._number = rng.getrandbits(31)
         self._credit_at = NEVER
-        self._allowance = Allowance(settings.units_each_second, settings.units_at_once)
+        self._quota = PeerQuota(settings.units_each_second, settings.units_at_once)
         self.walks = 0
         self.exchanges = 0  # comparisons that came to their end, agreement at sight included
 
@@ -270,10 +270,10 @@ class AntiEntropy:
         step = Step()
         # Beyond its share a member hears that there is nothing more: it ends its walk, and walks again.
         # So it does of a set that there is not here.
-        if self._catalog.has_set(message.set) and self._allowance.has(sender, now):
+        if self._catalog.has_set(message.set) and self._quota.has(sender, now):
             asked = _payload(message)
             step = answer(self._catalog.digest(message.set), asked)
-            self._allowance.spend(sender, sum(map(_units, (asked, *step.replies))), now)
+            self._quota.spend(sender, sum(map(_units, (asked, *step.replies))), now)
         replies = step.replies or [Payload(3, message.salt, 0, 0, b"", b"", b"")]
         out: Out = [
             Send(
@@ -283,7 +283,7 @@ class AntiEntropy:
             )
             for number, reply in enumerate(replies)
         ]
-        if self._allowance.is_spent(sender):
+        if self._quota.is_spent(sender):
             out.append(LimitHit(sender, _LIMIT))
         return out + self._ask_for(message.set, [key for key, _ in step.theirs], sender)
 
@@ -319,9 +319,9 @@ class AntiEntropy:
         ]
 
     def _send_records(self, message: RecordsWanted, sender: PeerId, now: float) -> Out:
-        if not self._allowance.has(sender, now):
+        if not self._quota.has(sender, now):
             return [LimitHit(sender, _LIMIT)]  # its next walk finds them
-        self._allowance.spend(sender, len(message.keys) / 32, now)
+        self._quota.spend(sender, len(message.keys) / 32, now)
         keys = [message.keys[start : start + 32] for start in range(0, len(message.keys), 32)]
         if message.set in (CERTIFICATES, JOINED[CERTIFICATES]):
             found = [self._catalog.certificate_by_hash(key) for key in keys]
@@ -341,9 +341,9 @@ class AntiEntropy:
         ]
 
     def _send_certificates(self, message: CertificatesWanted, sender: PeerId, now: float) -> Out:
-        if not self._allowance.has(sender, now):
+        if not self._quota.has(sender, now):
             return [LimitHit(sender, _LIMIT)]
-        self._allowance.spend(sender, len(message.peers) / 16, now)
+        self._quota.spend(sender, len(message.peers) / 16, now)
         ders = []
         for start in range(0, len(message.peers), 16):
             certificate = self._catalog.certificate(PeerId(message.peers[start : start + 16]))
@@ -353,7 +353,7 @@ class AntiEntropy:
 
 
 def _units(payload: Payload) -> float:
-    """Return what it costs to look at a payload, or to make it; see `Allowance`."""
+    """Return what it costs to look at a payload, or to make it; see `PeerQuota`."""
     return 1 + len(payload.body) / (4 if payload.stage == HASHES else 64)
 
 
