@@ -267,8 +267,6 @@ def _prepare(connection: sqlite3.Connection, path: Path, store: bytes) -> bool:
     # A version of a large file replaces megabytes of its manifest: Debian's SQLite would wipe them.
     connection.execute("PRAGMA secure_delete=OFF")
     connection.execute("PRAGMA cache_size=-8192")
-    # 16 MiB: with the usual 4 each manifest of 10 GB would be copied into the database at once.
-    connection.execute("PRAGMA wal_autocheckpoint=4096")
     connection.execute("PRAGMA journal_size_limit=67108864")
     if newborn:
         connection.execute("BEGIN IMMEDIATE")
