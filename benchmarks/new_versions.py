@@ -15,6 +15,7 @@ the receiver's disk, which root can give it (`--disk`): /proc/PID/io counts up t
 
 import argparse
 import contextlib
+import itertools
 import os
 import random
 import sqlite3
@@ -22,7 +23,7 @@ import subprocess
 import sys
 import time
 import uuid
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -89,13 +90,12 @@ def received(peer: RunningPeer) -> int:
     return int(peer.client.status()["counters"].get("chunk_bytes_received", 0))
 
 
-def grow(folder: Path, size: int, rounds: int, disk: Path | None) -> list[float]:
-    """Return medians: seconds, CPU seconds at the author, at the receiver, bytes written, bytes sent."""
-    samples = []
+def grow(folder: Path, size: int, disk: Path | None) -> Generator[tuple[float, ...], None, None]:
+    """Yield for each version: seconds, CPU seconds at the author and the receiver, bytes written and sent."""
     source = folder / "games.db"
     with cluster(folder, 2) as peers, contextlib.closing(make_database(source, size)):
         author, receiver = peers
-        for number in range(2 + rounds):
+        for number in itertools.count():
             play(source, 100)
             already, sent = written(disk), received(receiver)
             start, cpu = time.monotonic(), [peer.cpu() for peer in peers]
@@ -112,9 +112,7 @@ def grow(folder: Path, size: int, rounds: int, disk: Path | None) -> list[float]
                 f"CPU {cpu[0]:.2f} + {cpu[1]:.2f} s, {amount / 1e6:.1f} MB written, {sent / 1e6:.1f} sent",
                 file=sys.stderr,
             )
-            if number >= 2:
-                samples.append((wall, *cpu, amount, sent))
-    return [median(column) for column in zip(*samples, strict=True)]
+            yield wall, *cpu, amount, sent
 
 
 def kill(folder: Path, size: int, kills: int) -> float:
@@ -167,13 +165,16 @@ def main() -> int:
         return 0
     sizes = options.mb or ([64, 16] if options.quick else [1074, 250])
     rounds = options.rounds or (1 if options.quick else 3)
-    found = []
-    for size in sizes:
-        with scratch(options.folder) as folder, contextlib.ExitStack() as held:
-            disk = None
+    with contextlib.ExitStack() as held:
+        databases = []
+        for size in sizes:
+            folder, disk = held.enter_context(scratch(options.folder)), None
             if options.disk:
                 disk = held.enter_context(own_disk(folder / "node-1", 3 * size * 10**6 + 2**32))
-            found.append(grow(folder, size * 10**6, rounds, disk))
+            databases.append(held.enter_context(contextlib.closing(grow(folder, size * 10**6, disk))))
+        # The sizes take turns, since the speed of a shared host changes within minutes.
+        turns = [[next(versions) for versions in databases] for _ in range(2 + rounds)][2:]
+    found = [[median(column) for column in zip(*one, strict=True)] for one in zip(*turns, strict=True)]
     rows = [
         [f"{size} MB", *(f"{value:.2f}" for value in one[:3]), *(f"{value / 1e6:.1f}" for value in one[3:])]
         for size, one in zip(sizes, found, strict=True)
