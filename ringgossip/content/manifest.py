@@ -164,7 +164,9 @@ def changed_chunks(hashes: bytes, base: bytes) -> list[int]:
     count, common = len(hashes) // HASH_BYTES, min(len(hashes), len(base)) // HASH_BYTES
     found: list[int] = []
     for first in range(0, common, HASHES_PER_PAGE):
-        _find_changes(hashes, base, first, min(common, first + HASHES_PER_PAGE), 0, found)
+        start, end = first * HASH_BYTES, min(common, first + HASHES_PER_PAGE) * HASH_BYTES
+        if not hashes.startswith(base[start:end], start):
+            _find_changes(hashes, base, first, end // HASH_BYTES, 0, found)
     return [*found, *range(common, count)]
 
 
@@ -173,13 +175,11 @@ def _find_changes(ours: bytes, theirs: bytes, first: int, last: int, byte: int, 
 
     One byte of each hash finds 255 of 256 in one pass. What lies between these is compared whole.
     """
-    start, end = first * HASH_BYTES, last * HASH_BYTES
-    if ours.startswith(theirs[start:end], start):
-        return
-    column = slice(start + byte, end, HASH_BYTES)
+    column, view = slice(first * HASH_BYTES + byte, last * HASH_BYTES, HASH_BYTES), memoryview(theirs)
     differing = (int.from_bytes(ours[column]) ^ int.from_bytes(theirs[column])).to_bytes(last - first)
     for equal in differing.translate(_NOT_ZERO).split(b"\1"):
-        if equal:
+        start = first * HASH_BYTES
+        if equal and not ours.startswith(view[start : start + len(equal) * HASH_BYTES], start):
             _find_changes(ours, theirs, first, first + len(equal), byte + 1, found)
         first += len(equal) + 1
         if first <= last:

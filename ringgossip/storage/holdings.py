@@ -314,8 +314,8 @@ class ManifestCache:
         """Write a manifest to the index; what is asked of the index later finds it there."""
         self.put(manifest)
         index = self._index
-        if manifest.chunk_count <= _AT_ONCE:
-            index.call(lambda database: _store_small(database, manifest))
+        if not _AT_ONCE < manifest.chunk_count < manifests.SPARSE_FROM:
+            index.call(lambda database: _store_at_once(database, manifest))
             return
         # A page at a time: others wait for the index too.
         for page in index.ask(lambda database: manifests.put(database, manifest)):
@@ -324,7 +324,7 @@ class ManifestCache:
     def ensure(self, database: sqlite3.Connection, root: bytes) -> None:
         """In the index: write a manifest again whose `store`, for which nobody waits, met a full disk."""
         if not manifests.has(database, root) and (manifest := self.cached(root)) is not None:
-            _store_small(database, manifest)
+            _store_at_once(database, manifest)
 
 
 def _is_lost(place: Place, problem: OSError) -> bool:
@@ -343,7 +343,7 @@ def _remembered(place: Place) -> Signature:
     return place.signature._replace(ctime=0, inode=0) if place.unsure else place.signature
 
 
-def _store_small(database: sqlite3.Connection, manifest: Manifest) -> None:
+def _store_at_once(database: sqlite3.Connection, manifest: Manifest) -> None:
     for page in manifests.put(database, manifest):
         if not manifest.is_tiny:  # which is found by its root
             manifests.put_chunks(database, page)

@@ -6,24 +6,31 @@ to the pages that name it, so any version that has such a page can give the chun
 Versions differ in few hashes, so pages that are nearly alike are a family, and what
 they have in common is noted once: a new version costs as much as it has new chunks.
 
+A large manifest gets a sparse index instead, `sampled_chunks`: one hash in 64 leads to its page, and
+the others are found there. A run of 200 chunks is found 96 times in 100, a single one seldom.
+Source: Lillibridge et al. 2009, "Sparse indexing".
+
 All functions are run by `Index`, and take its connection.
 """
 
 import sqlite3
 from collections.abc import Iterable, Iterator
+from struct import Struct
 from typing import Final
 
 from ringgossip.content.hashing import HASH_BYTES
 from ringgossip.content.manifest import HASHES_PER_PAGE, Manifest, changed_chunks, level_lengths
 
-PREFIX_BYTES: Final = 8
+_PREFIX: Final = Struct(">q")
 # How many of a content's hashes are looked up to see whether looking for all is worth it.
 _SAMPLE: Final = 256
 _SEARCHED: Final = 64  # For so many hashes a page is searched; for more it is quicker to take it apart.
+SPARSE_FROM: Final = 32768  # chunks: a database of 2 GiB
+_SAMPLED_BELOW: Final = 4  # the first byte of the hashes in the sparse index; stored rows depend on it
 
 
 def put(database: sqlite3.Connection, manifest: Manifest) -> list[int]:
-    """Keep a manifest; return the ids of pages that were new, whose chunks `put_chunks` makes findable."""
+    """Keep a manifest; return the ids of new pages whose chunks `put_chunks` has yet to make findable."""
     root = manifest.root
     if has(database, root):
         return []
@@ -37,13 +44,25 @@ def put(database: sqlite3.Connection, manifest: Manifest) -> list[int]:
                 data = manifest.page(level, place)
                 cursor = database.execute("INSERT INTO pages(hash, data) VALUES(?, ?)", (hash_, data))
                 page = int(cursor.lastrowid or 0)
-                if level == 0:
+                if level == 0 and manifest.chunk_count >= SPARSE_FROM and (rows := _sample_rows(page, data)):
+                    database.executemany("INSERT OR IGNORE INTO sampled_chunks VALUES(?, ?)", rows)
+                elif level == 0:
                     fresh.append(page)
             else:
                 page = row[0]
             database.execute("INSERT INTO content_pages VALUES(?, ?, ?, ?)", (root, level, place, page))
     database.execute("INSERT INTO contents VALUES(?, ?, ?)", (root, manifest.size, manifest.chunk_size))
     return fresh
+
+
+def _sample_rows(page: int, data: bytes) -> list[tuple[int, int]]:
+    """Return the rows of a page in the sparse index."""
+    find, rows = data[::HASH_BYTES].find, []
+    for first in range(_SAMPLED_BELOW):
+        place = -1
+        while (place := find(first, place + 1)) >= 0:
+            rows.append((_PREFIX.unpack_from(data, place * HASH_BYTES)[0], page))
+    return rows
 
 
 def put_chunks(database: sqlite3.Connection, page: int) -> None:
@@ -83,10 +102,13 @@ def _members(database: sqlite3.Connection, family: int) -> Iterator[tuple[int, b
 def _drop_page(database: sqlite3.Connection, page: int) -> None:
     """Forget a page of chunk hashes, and of these what no relative has."""
     data = database.execute("SELECT data FROM pages WHERE id = ?", (page,)).fetchone()[0]
+    database.execute("DELETE FROM pages WHERE id = ?", (page,))
+    query = "DELETE FROM sampled_chunks WHERE prefix = ? AND page = ?"
+    if database.executemany(query, _sample_rows(page, data)).rowcount > 0:
+        return
     row = database.execute("SELECT family FROM page_families WHERE page = ?", (page,)).fetchone()
     family = page if row is None else row[0]
     database.execute("DELETE FROM page_families WHERE page = ?", (page,))
-    database.execute("DELETE FROM pages WHERE id = ?", (page,))
     relatives = [known for _, known in _members(database, family)]
     gone = _hashes_at(data, changed_chunks(data, relatives[-1] if relatives else b""))
     for known in relatives:
@@ -169,34 +191,38 @@ def drop_unused(database: sqlite3.Connection) -> None:
         drop(database, root)
 
 
+def sample_of(hashes: list[bytes], count: int) -> list[bytes]:
+    """Return about `count` of these hashes from all over, and as many that a sparse index would have."""
+    sparse = [hash_ for hash_ in hashes if hash_[0] < _SAMPLED_BELOW]
+    return hashes[:: max(1, len(hashes) // count)] + sparse[:: max(1, len(sparse) // count)]
+
+
 def worth_searching(database: sqlite3.Connection, hashes: list[bytes]) -> bool:
     """Tell from a sample whether any of these chunks lie in our store.
 
     A large file of which we have nothing would otherwise cost a search per chunk.
     """
-    step = max(1, len(hashes) // _SAMPLE)
-    query = "SELECT 1 FROM chunk_pages WHERE prefix = ?"
-    return any(database.execute(query, (prefix,)).fetchone() for prefix in map(_prefix, hashes[::step]))
+    query = (
+        "SELECT 1 FROM chunk_pages WHERE prefix = ? UNION ALL SELECT 1 FROM sampled_chunks WHERE prefix = ?"
+    )
+    prefixes = map(_prefix, sample_of(hashes, _SAMPLE))
+    return any(database.execute(query, (prefix, prefix)).fetchone() for prefix in prefixes)
 
 
 def find_chunks(
     database: sqlite3.Connection, hashes: list[bytes], but: bytes
 ) -> dict[bytes, list[tuple[bytes, int]]]:
-    """Return up to 8 places (root, index) for each of these chunks, leaving out the content `but`."""
+    """Return some places (root, index) for each of these chunks, leaving out the content `but`."""
     members: dict[int, list[tuple[bytes, list[tuple[bytes, int]]]]] = {}  # of a family: hashes, and where
-    found: dict[bytes, list[tuple[bytes, int]]] = {}
+    found = _find_by_samples(database, hashes, but)
     for hash_ in hashes:
         query = "SELECT page FROM chunk_pages WHERE prefix = ? LIMIT 8"
         for (family,) in database.execute(query, (_prefix(hash_),)).fetchall():
             if family not in members:
                 if len(members) > 64:  # some MiB of pages
                     members.clear()
-                query = (
-                    "SELECT root, place FROM content_pages WHERE page = ? AND level = 0 AND root <> ? LIMIT 8"
-                )
                 members[family] = [
-                    (data, database.execute(query, (page, but)).fetchall())
-                    for page, data in _members(database, family)
+                    (data, _uses(database, page, but)) for page, data in _members(database, family)
                 ]
             for data, places in members[family]:
                 offset = _offset(data, hash_) if places else -1
@@ -205,6 +231,32 @@ def find_chunks(
                         (root, place * HASHES_PER_PAGE + offset) for root, place in places
                     )
     return found
+
+
+def _find_by_samples(
+    database: sqlite3.Connection, hashes: list[bytes], but: bytes
+) -> dict[bytes, list[tuple[bytes, int]]]:
+    """Look for all of these chunks in the pages that the sparse index names for any of them."""
+    query = "SELECT id FROM sampled_chunks JOIN pages ON id = page WHERE prefix = ? LIMIT 8"
+    prefixes = (_prefix(hash_) for hash_ in hashes if hash_[0] < _SAMPLED_BELOW)
+    pages = {page for prefix in prefixes for (page,) in database.execute(query, (prefix,))}
+    wanted = set(hashes)
+    found: dict[bytes, list[tuple[bytes, int]]] = {}
+    for page in sorted(pages, reverse=True):
+        if not (uses := _uses(database, page, but)):
+            continue
+        data = database.execute("SELECT data FROM pages WHERE id = ?", (page,)).fetchone()[0]
+        offsets = {hash_: at for at, hash_ in enumerate(_hashes_at(data, range(len(data) // HASH_BYTES)))}
+        for hash_, offset in offsets.items():
+            if hash_ in wanted:
+                found.setdefault(hash_, []).extend((root, at * HASHES_PER_PAGE + offset) for root, at in uses)
+    return found
+
+
+def _uses(database: sqlite3.Connection, page: int, but: bytes) -> list[tuple[bytes, int]]:
+    """Return some contents other than `but` that have a page of chunk hashes, and its place in each."""
+    query = "SELECT root, place FROM content_pages WHERE page = ? AND level = 0 AND root <> ? LIMIT 8"
+    return database.execute(query, (page, but)).fetchall()
 
 
 def _offset(page: bytes, hash_: bytes, firsts: bytes = b"") -> int:
@@ -217,7 +269,7 @@ def _offset(page: bytes, hash_: bytes, firsts: bytes = b"") -> int:
 
 
 def _prefix(hash_: bytes) -> int:
-    return int.from_bytes(hash_[:PREFIX_BYTES], "big", signed=True)
+    return int(_PREFIX.unpack_from(hash_)[0])
 
 
 def _hashes_at(page: bytes, places: Iterable[int]) -> list[bytes]:

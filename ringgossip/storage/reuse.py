@@ -177,7 +177,7 @@ class Reuse:
         if not read(lambda database: manifests.worth_searching(database, hashes), stale=True):
             return
         if self._partial.is_update:  # Its own manifest is written then, and has all of them.
-            sample = hashes[:: max(1, len(hashes) // _SAMPLE)]
+            sample = manifests.sample_of(hashes, _SAMPLE)
             if not read(bound(manifests.find_chunks, hashes=sample, but=root), stale=True):
                 return
         for start in range(0, len(hashes), _SLICE):

@@ -49,6 +49,9 @@ LATER: Final = (
     # Pages of manifests that have most hashes in common; a page without a row is the first of its family.
     "CREATE TABLE IF NOT EXISTS page_families(page INTEGER PRIMARY KEY, family INTEGER)",
     "CREATE INDEX IF NOT EXISTS pages_by_family ON page_families(family)",
+    # As `chunk_pages`, for the pages of large manifests: only a sample of their hashes.
+    """CREATE TABLE IF NOT EXISTS sampled_chunks(
+    prefix INTEGER, page INTEGER, PRIMARY KEY(prefix, page)) WITHOUT ROWID""",
     # What the files of a content are that is a folder; and, where a user has it, when each was seen last.
     "CREATE TABLE IF NOT EXISTS folders(root BLOB PRIMARY KEY, listing BLOB, looks BLOB)",
 )

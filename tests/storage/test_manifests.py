@@ -138,3 +138,51 @@ def test_a_small_manifest_of_an_earlier_process_is_read_once_for_all_its_chunks(
         assert cache.has_chunk(BASE.root, 1, BASE.chunk_hash(1))
         assert cache.cached(BASE.root) == BASE
         assert not cache.has_chunk(OTHER.root, 1, OTHER.chunk_hash(1))
+
+
+def test_runs_of_a_large_content_are_found_by_a_sample_of_its_hashes(tmp_path) -> None:
+    rng, count = random.Random(2), manifests.SPARSE_FROM + 1
+    hashes = [*(rng.randbytes(32) for _ in range(count - 1)), b"\xff" * 32]  # a last page without a sample
+    first = Manifest(count * 4096, 4096, b"".join(hashes))
+    for place in rng.sample(range(count - 1), 300):
+        hashes[place] = rng.randbytes(32)
+    second = Manifest(count * 4096, 4096, b"".join(hashes))
+
+    def rows(database) -> int:
+        names = ("chunk_pages", "sampled_chunks")
+        return sum(database.execute(f"SELECT count(*) FROM {name}").fetchone()[0] for name in names)
+
+    def work(database) -> None:
+        manifests.drop(database, first.root)
+        assert rows(database) < count / 50
+        places = [*range(5000, 9000), count - 1]
+        run = [hashes[place] for place in places]
+        unknown = [rng.randbytes(32) for _ in range(100_000)]
+        assert manifests.worth_searching(database, run[:1000] + unknown)
+        assert not manifests.worth_searching(database, unknown)
+        assert manifests.find_chunks(database, run, b"") == {hashes[at]: [(second.root, at)] for at in places}
+        assert manifests.find_chunks(database, run, second.root) == {}
+        manifests.drop(database, second.root)
+        assert rows(database) == 0
+
+    with Store.open(tmp_path) as store:
+        store._holdings.manifests.store(first)
+        store._holdings.manifests.store(second)
+        store._index.ask(work)
+
+
+def test_a_large_content_that_an_older_version_indexed_whole_is_found_and_goes(tmp_path, monkeypatch) -> None:
+    old = Manifest(3000 * 4096, 4096, random.Random(3).randbytes(32 * 3000))
+
+    def work(database) -> None:
+        for page in manifests.put(database, old):
+            manifests.put_chunks(database, page)
+        monkeypatch.setattr(manifests, "SPARSE_FROM", 1000)
+        assert manifests.find_chunks(database, [old.chunk_hash(7)], b"") == {
+            old.chunk_hash(7): [(old.root, 7)]
+        }
+        manifests.drop(database, old.root)
+        assert database.execute("SELECT count(*) FROM chunk_pages").fetchone() == (0,)
+
+    with Store.open(tmp_path) as store:
+        store._index.ask(work)
