@@ -211,7 +211,8 @@ class DiskEffects:
 
         def read() -> list[Page]:
             pages = self._store.pages(root, effect.pages)
-            older = self._store.find_pages([(0, 0, hash_) for hash_ in effect.bases]) if effect.bases else {}
+            bases = [(*place, hash_) for place, hash_ in zip(effect.pages, effect.bases, strict=False)]
+            older = self._store.find_pages(bases, root) if bases else {}
             return answers_to(effect, pages, older)
 
         def found(pages: list[Page]) -> None:

@@ -310,12 +310,16 @@ class ManifestCache:
                 self._in_use[root] = oldest
                 self._bytes -= len(oldest.hashes) + _MANIFEST_BYTES
 
-    def store(self, manifest: Manifest) -> None:
-        """Write a manifest to the index; what is asked of the index later finds it there."""
+    def store(self, manifest: Manifest, like: bytes = b"") -> None:
+        """Write a manifest to the index; what is asked of the index later finds it there.
+
+        `like` is the root of a version before it.
+        """
+        older = self.cached(like)
         self.put(manifest)
         index = self._index
         if not _AT_ONCE < manifest.chunk_count < manifests.SPARSE_FROM:
-            index.call(lambda database: _store_at_once(database, manifest))
+            index.call(lambda database: _store_at_once(database, manifest, older))
             return
         # A page at a time: others wait for the index too.
         for page in index.ask(lambda database: manifests.put(database, manifest)):
@@ -343,8 +347,8 @@ def _remembered(place: Place) -> Signature:
     return place.signature._replace(ctime=0, inode=0) if place.unsure else place.signature
 
 
-def _store_at_once(database: sqlite3.Connection, manifest: Manifest) -> None:
-    for page in manifests.put(database, manifest):
+def _store_at_once(database: sqlite3.Connection, manifest: Manifest, older: Manifest | None = None) -> None:
+    for page in manifests.put(database, manifest, older):
         if not manifest.is_tiny:  # which is found by its root
             manifests.put_chunks(database, page)
 

@@ -24,6 +24,8 @@ from ringgossip.storage.tables import LATER, SCHEMA
 T = TypeVar("T")
 
 FORMAT: Final = 1
+# An index gets it with its first page that is stored as a delta, which older programs would take for damage.
+FORMAT_WITH_DELTAS: Final = 2
 _APPLICATION: Final = 0x52474F53  # in the file's header: an index of ours, and nobody's own database
 _QUEUE: Final = 4096
 _LATER_SECONDS: Final = 0.05  # after which what nobody waits for is committed
@@ -279,9 +281,10 @@ def _prepare(connection: sqlite3.Connection, path: Path, store: bytes) -> bool:
     row = connection.execute("SELECT value FROM meta WHERE key = 'format'").fetchone()
     if row is None:
         raise IndexDamaged("it does not say its format")
-    if row[0] != FORMAT:
+    if row[0] not in (FORMAT, FORMAT_WITH_DELTAS):
         raise StoreError(
-            f"{path} has format {row[0]}, this program reads {FORMAT}: use the program that wrote it"
+            f"{path} has format {row[0]}, this program reads {FORMAT} and {FORMAT_WITH_DELTAS}: "
+            "use the program that wrote it"
         )
     for statement in LATER:
         connection.execute(statement)

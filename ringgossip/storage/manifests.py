@@ -10,6 +10,9 @@ A large manifest gets a sparse index instead, `sampled_chunks`: one hash in 64 l
 the others are found there. A run of 200 chunks is found 96 times in 100, a single one seldom.
 Source: Lillibridge et al. 2009, "Sparse indexing".
 
+Scattered rows change nearly every page of a large database's manifest a little. Such a page is stored as a
+delta of the one before it, in a short chain that begins with a whole page; only that one is sampled.
+
 All functions are run by `Index`, and take its connection.
 """
 
@@ -19,7 +22,15 @@ from struct import Struct
 from typing import Final
 
 from ringgossip.content.hashing import HASH_BYTES
-from ringgossip.content.manifest import HASHES_PER_PAGE, Manifest, changed_chunks, level_lengths
+from ringgossip.content.manifest import (
+    HASHES_PER_PAGE,
+    Manifest,
+    changed_chunks,
+    changed_page,
+    level_lengths,
+    page_changes,
+)
+from ringgossip.storage.index import FORMAT_WITH_DELTAS
 
 _PREFIX: Final = Struct(">q")
 # How many of a content's hashes are looked up to see whether looking for all is worth it.
@@ -27,10 +38,15 @@ _SAMPLE: Final = 256
 _SEARCHED: Final = 64  # For so many hashes a page is searched; for more it is quicker to take it apart.
 SPARSE_FROM: Final = 32768  # chunks: a database of 2 GiB
 _SAMPLED_BELOW: Final = 4  # the first byte of the hashes in the sparse index; stored rows depend on it
+_CHAIN: Final = 8  # deltas in a row, or up to twice as many, so that not all chains end with one version
+_DELTA_BYTES: Final = 2048  # at most: a page that changed more is stored whole
 
 
-def put(database: sqlite3.Connection, manifest: Manifest) -> list[int]:
-    """Keep a manifest; return the ids of new pages whose chunks `put_chunks` has yet to make findable."""
+def put(database: sqlite3.Connection, manifest: Manifest, older: Manifest | None = None) -> list[int]:
+    """Keep a manifest; return the ids of new pages whose chunks `put_chunks` has yet to make findable.
+
+    `older` is a version that it is likely to resemble.
+    """
     root = manifest.root
     if has(database, root):
         return []
@@ -40,19 +56,56 @@ def put(database: sqlite3.Connection, manifest: Manifest) -> list[int]:
         for place in range(pages):
             hash_ = manifest.identity(level, place) or root  # the page of an empty file has none
             row = database.execute("SELECT id FROM pages WHERE hash = ?", (hash_,)).fetchone()
-            if row is None:
-                data = manifest.page(level, place)
-                cursor = database.execute("INSERT INTO pages(hash, data) VALUES(?, ?)", (hash_, data))
-                page = int(cursor.lastrowid or 0)
-                if level == 0 and manifest.chunk_count >= SPARSE_FROM and (rows := _sample_rows(page, data)):
-                    database.executemany("INSERT OR IGNORE INTO sampled_chunks VALUES(?, ?)", rows)
-                elif level == 0:
-                    fresh.append(page)
-            else:
+            if row is not None:
                 page = row[0]
+            elif level == 0 and manifest.chunk_count >= SPARSE_FROM:
+                page = _put_chained(database, hash_, manifest.page(0, place), place, older)
+            else:
+                page = _insert(database, hash_, manifest.page(level, place))
+                if level == 0:
+                    fresh.append(page)
             database.execute("INSERT INTO content_pages VALUES(?, ?, ?, ?)", (root, level, place, page))
     database.execute("INSERT INTO contents VALUES(?, ?, ?)", (root, manifest.size, manifest.chunk_size))
     return fresh
+
+
+def _insert(database: sqlite3.Connection, hash_: bytes, data: bytes) -> int:
+    return database.execute("INSERT INTO pages(hash, data) VALUES(?, ?)", (hash_, data)).lastrowid or 0
+
+
+def _put_chained(
+    database: sqlite3.Connection, hash_: bytes, data: bytes, place: int, older: Manifest | None
+) -> int:
+    """Store a page of a large manifest, as a delta if that is short and its chain has room; return its id."""
+    if older is not None:
+        query = "SELECT id, base, room FROM pages JOIN page_chains ON page = id WHERE hash = ? AND room > 0"
+        row = database.execute(query, (older.identity(0, place),)).fetchone()
+        if row is not None and len(delta := page_changes(older.page(0, place), data)) <= _DELTA_BYTES:
+            base, base_of_base, room = row
+            if base_of_base is None:
+                database.execute("UPDATE meta SET value = ? WHERE key = 'format'", (FORMAT_WITH_DELTAS,))
+            page = _insert(database, hash_, delta)
+            database.execute("INSERT OR REPLACE INTO page_chains VALUES(?, ?, ?)", (page, base, room - 1))
+            return page
+    page = _insert(database, hash_, data)
+    database.execute("INSERT OR REPLACE INTO page_chains VALUES(?, NULL, ?)", (page, _CHAIN + place % _CHAIN))
+    database.executemany("INSERT OR IGNORE INTO sampled_chunks VALUES(?, ?)", _sample_rows(page, data))
+    return page
+
+
+def _read(database: sqlite3.Connection, page: int) -> bytes:
+    """Return what a page says; nothing if its chain is damaged."""
+    query = "SELECT data, base FROM pages LEFT JOIN page_chains ON page = id WHERE id = ?"
+    deltas: list[bytes] = []
+    while len(deltas) <= 2 * _CHAIN and (row := database.execute(query, (page,)).fetchone()) is not None:
+        data, base = row
+        if base is None:
+            for delta in reversed(deltas):
+                data = changed_page(data, delta) or b""
+            return bytes(data)
+        deltas.append(data)
+        page = base
+    return b""
 
 
 def _sample_rows(page: int, data: bytes) -> list[tuple[int, int]]:
@@ -99,13 +152,26 @@ def _members(database: sqlite3.Connection, family: int) -> Iterator[tuple[int, b
         yield page, database.execute("SELECT data FROM pages WHERE id = ?", (page,)).fetchone()[0]
 
 
-def _drop_page(database: sqlite3.Connection, page: int) -> None:
-    """Forget a page of chunk hashes, and of these what no relative has."""
-    data = database.execute("SELECT data FROM pages WHERE id = ?", (page,)).fetchone()[0]
-    database.execute("DELETE FROM pages WHERE id = ?", (page,))
-    query = "DELETE FROM sampled_chunks WHERE prefix = ? AND page = ?"
-    if database.executemany(query, _sample_rows(page, data)).rowcount > 0:
-        return
+def _release(database: sqlite3.Connection, page: int | None, level: int) -> None:
+    """Forget a page that no content has and no delta needs, and then its base likewise."""
+    used = "SELECT 1 FROM content_pages WHERE page = ? UNION ALL SELECT 1 FROM page_chains WHERE base = ?"
+    query = "SELECT data, room, base FROM pages LEFT JOIN page_chains ON page = id WHERE id = ?"
+    while page is not None and database.execute(used, (page, page)).fetchone() is None:
+        if (row := database.execute(query, (page,)).fetchone()) is None:
+            return  # It was at several places.
+        data, room, base = row
+        database.execute("DELETE FROM pages WHERE id = ?", (page,))
+        if room is not None:
+            database.execute("DELETE FROM page_chains WHERE page = ?", (page,))
+            rows = _sample_rows(page, data) if base is None else []
+            database.executemany("DELETE FROM sampled_chunks WHERE prefix = ? AND page = ?", rows)
+        elif level == 0:
+            _drop_chunks(database, page, data)
+        page = base
+
+
+def _drop_chunks(database: sqlite3.Connection, page: int, data: bytes) -> None:
+    """A page is gone: forget those of its hashes that no relative has."""
     row = database.execute("SELECT family FROM page_families WHERE page = ?", (page,)).fetchone()
     family = page if row is None else row[0]
     database.execute("DELETE FROM page_families WHERE page = ?", (page,))
@@ -137,27 +203,27 @@ def get(database: sqlite3.Connection, root: bytes) -> Manifest | None:
     row = database.execute("SELECT size, chunk_size FROM contents WHERE root = ?", (root,)).fetchone()
     if row is None:
         return None
-    query = """SELECT data FROM content_pages JOIN pages ON id = page
-               WHERE root = ? AND level = 0 ORDER BY place"""
-    return Manifest(row[0], row[1], b"".join(page[0] for page in database.execute(query, (root,))))
+    query = "SELECT page FROM content_pages WHERE root = ? AND level = 0 ORDER BY place"
+    hashes = b"".join(_read(database, page) for (page,) in database.execute(query, (root,)))
+    # Damage shows as another root, which callers look for.
+    whole = level_lengths(*row)[0] * HASH_BYTES
+    return Manifest(row[0], row[1], hashes[:whole].ljust(whole, b"\0"))
 
 
 def page_of(database: sqlite3.Connection, root: bytes, level: int, place: int) -> bytes | None:
     """Return one page of a content."""
-    query = (
-        "SELECT data FROM content_pages JOIN pages ON id = page WHERE root = ? AND level = ? AND place = ?"
-    )
+    query = "SELECT page FROM content_pages WHERE root = ? AND level = ? AND place = ?"
     row = database.execute(query, (root, level, place)).fetchone()
-    return None if row is None else bytes(row[0])
+    return None if row is None else _read(database, row[0])
 
 
 def find_pages(database: sqlite3.Connection, hashes: Iterable[bytes]) -> dict[bytes, bytes]:
     """Return those of the pages that are here, whichever content brought them."""
     found = {}
     for hash_ in hashes:
-        row = database.execute("SELECT data FROM pages WHERE hash = ?", (hash_,)).fetchone()
+        row = database.execute("SELECT id FROM pages WHERE hash = ?", (hash_,)).fetchone()
         if row is not None:
-            found[hash_] = bytes(row[0])
+            found[hash_] = _read(database, row[0])
     return found
 
 
@@ -175,12 +241,7 @@ def drop(database: sqlite3.Connection, root: bytes) -> None:
     database.execute("DELETE FROM contents WHERE root = ?", (root,))
     database.execute("DELETE FROM folders WHERE root = ?", (root,))
     for page, level in pages:
-        if database.execute("SELECT 1 FROM content_pages WHERE page = ?", (page,)).fetchone() is not None:
-            continue
-        if level == 0:
-            _drop_page(database, page)
-        else:
-            database.execute("DELETE FROM pages WHERE id = ?", (page,))
+        _release(database, page, level)
 
 
 def drop_unused(database: sqlite3.Connection) -> None:
@@ -237,7 +298,10 @@ def _find_by_samples(
     database: sqlite3.Connection, hashes: list[bytes], but: bytes
 ) -> dict[bytes, list[tuple[bytes, int]]]:
     """Look for all of these chunks in the pages that the sparse index names for any of them."""
-    query = "SELECT id FROM sampled_chunks JOIN pages ON id = page WHERE prefix = ? LIMIT 8"
+    query = """WITH RECURSIVE chain(id) AS (
+                   SELECT * FROM (SELECT page FROM sampled_chunks WHERE prefix = ? LIMIT 8)
+                   UNION SELECT page FROM page_chains JOIN chain ON base = id)
+               SELECT id FROM chain"""
     prefixes = (_prefix(hash_) for hash_ in hashes if hash_[0] < _SAMPLED_BELOW)
     pages = {page for prefix in prefixes for (page,) in database.execute(query, (prefix,))}
     wanted = set(hashes)
@@ -245,7 +309,7 @@ def _find_by_samples(
     for page in sorted(pages, reverse=True):
         if not (uses := _uses(database, page, but)):
             continue
-        data = database.execute("SELECT data FROM pages WHERE id = ?", (page,)).fetchone()[0]
+        data = _read(database, page)
         offsets = {hash_: at for at, hash_ in enumerate(_hashes_at(data, range(len(data) // HASH_BYTES)))}
         for hash_, offset in offsets.items():
             if hash_ in wanted:

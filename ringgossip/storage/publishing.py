@@ -515,7 +515,7 @@ class Publishing:
         else:
             place = self.live.keep(snapshot)
             try:
-                self.holdings.manifests.store(manifest)
+                self.holdings.manifests.store(manifest, b"" if before is None else before.root)
             except BaseException:
                 # It took the room that the disk may lack now.
                 self.live.settled(place)

@@ -115,7 +115,7 @@ class Receiving:
         root = record.root
         if manifest.root != root:
             raise StoreError(f"the manifest of {record.key.text} is another one")
-        self._holdings.manifests.store(manifest)
+        self._holdings.manifests.store(manifest, base)
         with self._lock:
             if root in self._open:
                 raise StoreError(f"{record.key.text} is being received already")

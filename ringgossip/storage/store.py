@@ -315,10 +315,21 @@ class Store:
         pages = [page for page in found if page is not None]
         return pages if len(pages) == len(found) else None
 
-    def find_pages(self, pages: Iterable[tuple[int, int, bytes]]) -> dict[bytes, bytes]:
-        """Return those of the pages `(level, index, hash)` that any version brought here, by hash."""
-        hashes = [hash_ for _, _, hash_ in pages]
-        return self._index.read(lambda database: manifests.find_pages(database, hashes))
+    def find_pages(self, pages: Iterable[tuple[int, int, bytes]], root: bytes = b"") -> dict[bytes, bytes]:
+        """Return those of the pages `(level, index, hash)` that any version brought here, by hash.
+
+        One is found sooner if it is at that place of another version of the content `root`.
+        """
+        found, hashes = {}, []
+        versions = [self._holdings.manifests.cached(other) for other in self._holdings.other_versions(root)]
+        for level, index, hash_ in pages:
+            for manifest in versions:
+                if manifest is not None and manifest.identity(level, index) == hash_:
+                    found[hash_] = manifest.page(level, index)
+                    break
+            else:
+                hashes.append(hash_)
+        return found | self._index.read(lambda database: manifests.find_pages(database, hashes))
 
     # --- receiving --------------------------------------------------------------------------------
 

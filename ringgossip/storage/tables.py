@@ -52,6 +52,9 @@ LATER: Final = (
     # As `chunk_pages`, for the pages of large manifests: only a sample of their hashes.
     """CREATE TABLE IF NOT EXISTS sampled_chunks(
     prefix INTEGER, page INTEGER, PRIMARY KEY(prefix, page)) WITHOUT ROWID""",
+    # The pages of large manifests. One with a `base` is stored as what changed since that page, which stays.
+    "CREATE TABLE IF NOT EXISTS page_chains(page INTEGER PRIMARY KEY, base INTEGER, room INTEGER)",
+    "CREATE INDEX IF NOT EXISTS pages_by_base ON page_chains(base)",
     # What the files of a content are that is a folder; and, where a user has it, when each was seen last.
     "CREATE TABLE IF NOT EXISTS folders(root BLOB PRIMARY KEY, listing BLOB, looks BLOB)",
 )

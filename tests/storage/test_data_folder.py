@@ -96,5 +96,5 @@ def test_an_index_of_a_later_program_is_left_as_it_is(tmp_path: Path) -> None:
     with contextlib.closing(sqlite3.connect(tmp_path / "index.db")) as index:
         index.execute("UPDATE meta SET value = 99 WHERE key = 'format'")
         index.commit()
-    assert "has format 99, this program reads 1: use the program that wrote it" in refusal(tmp_path)
+    assert "has format 99, this program reads 1 and 2: use the program that wrote it" in refusal(tmp_path)
     assert "has format 99" in refusal(tmp_path)

@@ -142,7 +142,7 @@ def test_a_small_manifest_of_an_earlier_process_is_read_once_for_all_its_chunks(
 
 def test_runs_of_a_large_content_are_found_by_a_sample_of_its_hashes(tmp_path) -> None:
     rng, count = random.Random(2), manifests.SPARSE_FROM + 1
-    hashes = [*(rng.randbytes(32) for _ in range(count - 1)), b"\xff" * 32]  # a last page without a sample
+    hashes = [rng.randbytes(32) for _ in range(count)]
     first = Manifest(count * 4096, 4096, b"".join(hashes))
     for place in rng.sample(range(count - 1), 300):
         hashes[place] = rng.randbytes(32)
@@ -155,7 +155,7 @@ def test_runs_of_a_large_content_are_found_by_a_sample_of_its_hashes(tmp_path) -
     def work(database) -> None:
         manifests.drop(database, first.root)
         assert rows(database) < count / 50
-        places = [*range(5000, 9000), count - 1]
+        places = range(4500, 9000)
         run = [hashes[place] for place in places]
         unknown = [rng.randbytes(32) for _ in range(100_000)]
         assert manifests.worth_searching(database, run[:1000] + unknown)
@@ -167,7 +167,7 @@ def test_runs_of_a_large_content_are_found_by_a_sample_of_its_hashes(tmp_path) -
 
     with Store.open(tmp_path) as store:
         store._holdings.manifests.store(first)
-        store._holdings.manifests.store(second)
+        store._holdings.manifests.store(second, first.root)
         store._index.ask(work)
 
 
@@ -186,3 +186,65 @@ def test_a_large_content_that_an_older_version_indexed_whole_is_found_and_goes(t
 
     with Store.open(tmp_path) as store:
         store._index.ask(work)
+
+
+def test_a_manifest_with_the_same_page_twice_can_be_dropped(tmp_path) -> None:
+    zeros = Manifest(2048 * 4096, 4096, hash_bytes(bytes(4096)) * 2048)
+    with Store.open(tmp_path) as store:
+        store._holdings.manifests.store(zeros)
+        store._index.ask(partial(manifests.drop, root=zeros.root))
+        assert not store._index.ask(partial(manifests.has, root=zeros.root))
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_chains_of_deltas_give_every_version_whatever_comes_and_goes(tmp_path, monkeypatch, seed) -> None:
+    monkeypatch.setattr(manifests, "SPARSE_FROM", 3000)
+    rng = random.Random(seed)
+
+    def work(database) -> None:
+        held = [Manifest(3100 * 4096, 4096, rng.randbytes(32 * 3100))]
+        manifests.put(database, held[0])
+        for _ in range(80):
+            older = held[-1] if rng.random() < 0.8 else rng.choice(held)
+            count = older.chunk_count + rng.choice((0, 1, 20, -20, -50, 50))
+            hashes = bytearray((older.hashes + rng.randbytes(32 * 50))[: 32 * count])
+            for place in rng.sample(range(count), rng.choice((1, 9, 9, 40) * 8 + (900,))):
+                hashes[32 * place : 32 * place + 32] = rng.randbytes(32)
+            held.append(Manifest(count * 4096, 4096, hashes))
+            for page in manifests.put(database, held[-1], older):
+                manifests.put_chunks(database, page)
+            while len(held) > rng.choice((1, 3, 4)):
+                manifests.drop(database, held.pop(rng.randrange(len(held))).root)
+            for one in held:
+                assert manifests.get(database, one.root) == one
+                assert manifests.page_of(database, one.root, 0, 1) == one.page(0, 1)
+                assert [*manifests.find_pages(database, [one.identity(0, 0)]).values()] == [one.page(0, 0)]
+        for one in held:
+            manifests.drop(database, one.root)
+        for table in ("pages", "page_chains", "sampled_chunks", "chunk_pages", "page_families"):
+            assert database.execute(f"SELECT count(*) FROM {table}").fetchone() == (0,)
+
+    with Store.open(tmp_path) as store:
+        store._index.ask(work)
+
+
+def test_a_large_version_takes_the_room_of_its_changes_and_makes_the_format_2(tmp_path) -> None:
+    count = manifests.SPARSE_FROM
+    hashes = bytearray(random.Random(4).randbytes(32 * count))
+    first = Manifest(count * 4096, 4096, hashes)
+    hashes[::8192] = bytes(len(hashes) // 8192)
+    second = Manifest(count * 4096, 4096, hashes)
+
+    def ask(query):
+        return store._index.ask(lambda database: database.execute(query).fetchall())
+
+    with Store.open(tmp_path) as store:
+        store._holdings.manifests.store(first)
+        assert ask("SELECT value FROM meta WHERE key = 'format'") == [(1,)]
+        store._holdings.manifests.store(second, first.root)
+        assert ask("SELECT value FROM meta WHERE key = 'format'") == [(2,)]
+        assert ask("SELECT sum(length(data)) FROM pages")[0][0] < 1.02 * len(hashes)
+        ask("UPDATE page_chains SET base = page WHERE base = 1")
+        assert store._index.ask(partial(manifests.get, root=second.root)).root != second.root
+    with Store.open(tmp_path) as store:
+        assert not store._index.born
