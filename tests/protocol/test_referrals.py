@@ -152,3 +152,10 @@ def test_nobody_waits_for_minutes_because_the_two_copies_lie_behind_thin_uplinks
 def test_who_reaches_nobody_but_the_first_gets_it_from_there():
     specs = [PeerSpec(f"peer-{i}", up=100e6, accepts=not i) for i in range(6)]
     assert spread(specs, 40_000_000)[1] < 4.0
+
+
+def test_where_all_lag_the_first_still_sends_two_copies(monkeypatch):
+    monkeypatch.setattr(Lag, "woken", lambda lag, *_: setattr(lag, "slack", 1.0))
+    world, seconds = spread([PeerSpec(f"peer-{i}", up=20e6) for i in range(30)], 60_000_000)
+    assert seconds is not None
+    assert world.nodes[0].core.counters["chunk_bytes_sent"] <= 2 * 60_000_000

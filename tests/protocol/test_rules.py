@@ -252,3 +252,16 @@ def test_members_that_change_all_the_time_keep_no_record_from_being_looked_at() 
         looked |= {change.record.name: None for change in rules.wake(now) if isinstance(change, WantChanged)}
         rules.members_changed(now)
     assert len(looked) == 30
+
+
+def test_a_peer_that_lags_puts_off_small_news_of_its_disk_but_no_refusal() -> None:
+    world = together(PeerSpec("train-1", role="training"), PeerSpec("train-2", role="training"))
+    one = core(world, "train-2")
+
+    def said(used: int, slack: float) -> float | None:
+        one.lag.slack = slack
+        one.disk_changed(DiskUse(used * GB, (100 - used) * GB), world.now)
+        return one.rules.facts().disk_used
+
+    assert [said(20, 0), said(30, 1), said(30, 0), said(60, 1), said(75, 1)] == [0.2, 0.2, 0.3, 0.6, 0.75]
+    assert one.rules.facts().refuses

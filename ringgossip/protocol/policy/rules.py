@@ -58,6 +58,8 @@ OUR_DISK = ArtifactKey("", "", "")
 DISK_STOPPED = "stopped"  # the hysteresis of `disk_stops`
 
 _DISK_STEP = 0.05  # a card that changed at every write would be news all day
+# A new card costs every member, and disks that take the same file all fill at once. Refusals never wait.
+_LAGGING_DISK_STEP = 0.2
 _POOL = 64  # partners are drawn by weight among so many
 _MOST_CANDIDATES = 64
 _MOST_ASKED = 100_000
@@ -177,7 +179,7 @@ class Rules:
         self.members_changed(now)
         return self._told(before)
 
-    def disk_changed(self, disk: DiskUse | None, now: float) -> Out:
+    def disk_changed(self, disk: DiskUse | None, now: float, lagging: bool = False) -> Out:
         """Our disk was looked at; events say what it stopped or freed."""
         before = self.facts()
         self.disk = disk
@@ -185,7 +187,7 @@ class Rules:
         share, said = None if disk is None else disk.share, self._facts.disk_used
         moved = (share is None) != (said is None)
         if share is not None and said is not None:
-            moved = abs(share - said) >= _DISK_STEP
+            moved = abs(share - said) >= (_LAGGING_DISK_STEP if lagging else _DISK_STEP)
         if moved or self.facts().refuses != before.refuses:
             self._facts = _with_disk(self._facts, disk)
         return self._told(before)
