@@ -118,6 +118,6 @@ def _number(name: str, value: Any) -> str:
         return value or "-"
     if "bytes" in name:
         return bytes_text(value)
-    if name.endswith("seconds"):
+    if name.endswith(("seconds", "seconds_ago")):
         return seconds_text(value)
     return f"{value:.1f}" if isinstance(value, float) else str(value)

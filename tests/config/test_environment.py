@@ -75,6 +75,7 @@ def test_the_manual_lists_a_variable_for_every_key_with_an_example_that_works() 
     around = {f"RINGGOSSIP_{key}": text for key, text in required.items()}
     for key in keys:
         variable = f"RINGGOSSIP_{key.upper()}"
+        assert variable in examples, "add its row to the table of variables in docs/configuration.md"
         config = load_config(None, around | {variable: examples[variable]})
         origins = {origin for each, origin in config.origins.items() if each.partition(".")[0] == key}
         assert origins == {f"environment {variable}"}

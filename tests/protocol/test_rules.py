@@ -9,6 +9,7 @@ from cores import rules_of
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey
 from ringgossip.events import ReceivingChanged
+from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import NEVER, WantChanged
 from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.peer import PeerCore
@@ -131,7 +132,9 @@ def test_a_full_disk_stops_games_but_not_models_and_goes_on_when_it_is_free_agai
     node.give(3, 0, core(world, "train-2").disk_changed, full)
     world.run(2.0)
     told = [event for _, event in node.told if isinstance(event, ReceivingChanged)]
-    assert [(event.kind, event.code) for event in told] == [("games", "disk"), ("npz", "disk")]
+    assert [(event.kind, event.code) for event in told] == [
+        (kind, "disk") for kind in KINDS if kind != "models"
+    ]
     games, model = published(world, 0, "games"), published(world, 0, "models")
     assert (placed(world, games), placed(world, model)) == (["train-1"], ["train-1", "train-2"])
     verdict = core(world, "train-1").explainer.wanting_of(games, "train-2")
