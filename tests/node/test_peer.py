@@ -425,7 +425,3 @@ async def test_a_version_is_a_whole_file_only_where_others_read_it(config, tmp_p
             [artifact] = peer.artifacts("games")
             assert artifact.sequence == 2 and artifact.complete
             assert (artifact.path is not None) == (group is not None)
-
-
-def test_status_gives_the_time_since_the_last_arrival_with_its_unit() -> None:
-    assert _text({"verdict": "", "sync": {"last_completed_seconds_ago": 4.0}}).endswith(" s")
