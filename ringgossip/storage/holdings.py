@@ -318,17 +318,17 @@ class ManifestCache:
         older = self.cached(like)
         self.put(manifest)
         index = self._index
-        if not _AT_ONCE < manifest.chunk_count < manifests.SPARSE_FROM:
-            index.call(lambda database: _store_at_once(database, manifest, older))
+        if manifest.chunk_count <= _AT_ONCE:
+            index.call(lambda database: _store_small(database, manifest))
             return
         # A page at a time: others wait for the index too.
-        for page in index.ask(lambda database: manifests.put(database, manifest)):
+        for page in index.ask(lambda database: manifests.put(database, manifest, older)):
             index.call(partial(manifests.put_chunks, page=page))
 
     def ensure(self, database: sqlite3.Connection, root: bytes) -> None:
         """In the index: write a manifest again whose `store`, for which nobody waits, met a full disk."""
         if not manifests.has(database, root) and (manifest := self.cached(root)) is not None:
-            _store_at_once(database, manifest)
+            _store_small(database, manifest)
 
 
 def _is_lost(place: Place, problem: OSError) -> bool:
@@ -347,8 +347,8 @@ def _remembered(place: Place) -> Signature:
     return place.signature._replace(ctime=0, inode=0) if place.unsure else place.signature
 
 
-def _store_at_once(database: sqlite3.Connection, manifest: Manifest, older: Manifest | None = None) -> None:
-    for page in manifests.put(database, manifest, older):
+def _store_small(database: sqlite3.Connection, manifest: Manifest) -> None:
+    for page in manifests.put(database, manifest):
         if not manifest.is_tiny:  # which is found by its root
             manifests.put_chunks(database, page)
 

@@ -12,7 +12,7 @@ from artifacts import manifest_of
 from ringgossip.content.hashing import hash_bytes
 from ringgossip.content.manifest import Manifest
 from ringgossip.storage import manifests, tables
-from ringgossip.storage.disk import Signature
+from ringgossip.storage.disk import NoRoom, Signature
 from ringgossip.storage.store import Store
 from ringgossip.storage.tables import ChangesRow
 
@@ -248,3 +248,13 @@ def test_a_large_version_takes_the_room_of_its_changes_and_makes_the_format_2(tm
         assert store._index.ask(partial(manifests.get, root=second.root)).root != second.root
     with Store.open(tmp_path) as store:
         assert not store._index.born
+
+
+def test_who_stores_a_large_manifest_hears_that_the_disk_is_full(tmp_path) -> None:
+    count = manifests.SPARSE_FROM
+    with Store.open(tmp_path) as store:
+        store._index.ask(lambda database: database.execute("PRAGMA max_page_count=100").fetchall())
+        with pytest.raises(NoRoom):
+            store._holdings.manifests.store(
+                Manifest(count * 4096, 4096, random.Random(6).randbytes(32 * count))
+            )
