@@ -44,7 +44,7 @@ def __getattr__(name: str) -> Any:
     home = _HOMES.get(name)
     if home is None:
         raise AttributeError(f"module 'ringgossip' has no name {name!r}")
-    from ringgossip.quick_turns import quick_turns
+    from ringgossip.scheduling import quick_turns
 
     with quick_turns():
         module = import_module(home)

@@ -4,7 +4,6 @@ A child that is started by `python -m` may find another installation, or none: w
 to its `sys.path` counts only there.
 """
 
-import gc
 import os
 import sys
 from pathlib import Path
@@ -21,25 +20,6 @@ sys.modules["ringgossip"] = module_from_spec(spec)
 spec.loader.exec_module(sys.modules["ringgossip"])
 import_module(sys.argv[2]).main()
 """
-
-
-_SWITCH_SECONDS = 0.005  # Python's own
-_is_peer = False
-
-
-def tune_for_peer() -> None:
-    """Set up a process that does nothing but run a peer, once its modules are loaded."""
-    global _is_peer
-    _is_peer = True
-    # A peer makes many objects and hardly any cycles.
-    gc.freeze()
-    gc.set_threshold(10_000)
-
-
-def follow_lag(lag: float) -> None:
-    """In such a process, let threads ask less often for the interpreter while its holder has no processor."""
-    if _is_peer:
-        sys.setswitchinterval(max(_SWITCH_SECONDS, lag / 2))  # not all of it, or it would cause itself
 
 
 def command(module: str, python: str = sys.executable) -> list[str]:

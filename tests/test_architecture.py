@@ -19,9 +19,9 @@ PACKAGE = Path(ringgossip.__file__).parent
 
 # From the ground up. Within the words, errors speak of nothing, and config of identities.
 FLOORS = (
-    ("errors", "forking", "frozen", "own_process", "printable", "quick_turns", "units"),
+    ("errors", "forking", "frozen", "own_process", "printable", "units"),
     ("events", "log", "strategies"),
-    ("kinds",),
+    ("kinds", "scheduling"),
     ("identity",),
     ("config",),
     ("content",),

@@ -142,7 +142,7 @@ class _Life:
     async def _live(self) -> None:
         import trio
 
-        from ringgossip.own_process import tune_for_peer
+        from ringgossip.scheduling import tune_for_peer
         from ringgossip.service.host import open_peer
 
         tune_for_peer()

@@ -32,7 +32,7 @@ from ringgossip.embedded.quick_connection import QuickConnection
 from ringgossip.embedded.requests import Request
 from ringgossip.errors import OperationFailed, PeerGone, RinggossipError, StoreError
 from ringgossip.log import log
-from ringgossip.quick_turns import quick_turns
+from ringgossip.scheduling import quick_turns
 from ringgossip.wire.control import unpack_error
 
 T = TypeVar("T")

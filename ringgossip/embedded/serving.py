@@ -27,7 +27,7 @@ from ringgossip.config.loading import load_config_apart
 from ringgossip.errors import ConfigError, OperationFailed, PeerGone, RinggossipError
 from ringgossip.log import log
 from ringgossip.node.joining import Joining
-from ringgossip.own_process import tune_for_peer
+from ringgossip.scheduling import tune_for_peer
 from ringgossip.service.attachments import Attachments, LogRecords
 from ringgossip.service.host import open_peer
 from ringgossip.wire.control import pack, pack_error

@@ -45,7 +45,7 @@ from ringgossip.log import log
 from ringgossip.net.buffer_pool import BufferPool
 from ringgossip.net.chunk_bodies import Body, Head, Inbox, Outbox, Verdict
 from ringgossip.net.sockets import wait_for_bytes
-from ringgossip.net.thread_pools import TurnLock, wait_for_turns
+from ringgossip.net.thread_pools import TurnLock
 from ringgossip.net.tls import limit_unsent, tune
 from ringgossip.protocol.core import SendChunk
 from ringgossip.wire.frames import MAX_BODY_BYTES
@@ -301,7 +301,6 @@ class BulkConnection:
         self._chunks.put(None)
 
     def _run(self, work: Callable[[], str]) -> None:
-        wait_for_turns()
         try:
             ending: str | PeerMisbehaved | OSError = work()
         except (PeerMisbehaved, OSError) as error:

@@ -104,17 +104,6 @@ def _raise(what: str, error: Exception) -> None:
     raise error
 
 
-def wait_for_turns() -> None:
-    """Have Linux let this thread, when it wakes, wait for the end of another's turn.
-
-    Mostly it would only find the interpreter taken, or interrupt a self-play worker. Its share of the
-    processor stays the same. Source: sched(7), `SCHED_BATCH`.
-    """
-    with contextlib.suppress(AttributeError, OSError):
-        if os.sched_getscheduler(0) == os.SCHED_OTHER:
-            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
-
-
 class TurnLock:
     """Lets threads work one after the other. Nobody waits for one that hangs, say on a file server."""
 
@@ -230,7 +219,6 @@ class Workers:
         return True
 
     def _run(self) -> None:
-        wait_for_turns()
         while True:
             job = self._jobs.get()
             if job is None:

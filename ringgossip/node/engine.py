@@ -43,7 +43,6 @@ from ringgossip.node.faults import Faults
 from ringgossip.node.gossip_keys import change_keys, keep_keys, restore_keys
 from ringgossip.node.settings import facts_of, taken_over
 from ringgossip.node.shared_disk import SharedDisk
-from ringgossip.own_process import follow_lag
 from ringgossip.protocol.core import (
     DATAGRAM,
     Abandon,
@@ -80,6 +79,7 @@ from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.requests.answers import DrainReport, SyncReport
 from ringgossip.protocol.settings import ProtocolSettings, rules_of, settings_of
+from ringgossip.scheduling import follow_lag
 from ringgossip.storage.store import Store
 from ringgossip.wire.seal import Opener, Sealer
 

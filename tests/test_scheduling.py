@@ -1,0 +1,87 @@
+"""A peer's process runs in long turns; threads of a program switch more often only while it loads us."""
+
+import json
+import os
+import re
+import subprocess
+import sys
+import threading
+
+import pytest
+
+from ringgossip.scheduling import TIME_SLICE, quick_turns
+
+TUNED = """
+import json, logging, os, pathlib, threading
+from ringgossip import scheduling
+logging.basicConfig(level=logging.INFO)
+{before}
+scheduling.tune_for_peer()
+
+def tell():
+    told = pathlib.Path("/proc/thread-self/sched")
+    found = os.sched_getscheduler(0), os.getpriority(os.PRIO_PROCESS, 0)
+    print(json.dumps([*found, told.read_text() if told.exists() else ""]))
+
+threading.Thread(target=tell).start()
+"""
+
+
+def thread_of_a_peer(before: str = "") -> tuple[int, int, int | None, str]:
+    """Return policy, nice and time slice in ns of a thread that a tuned process starts, and its log."""
+    code = TUNED.format(before=before)
+    done = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60
+    )
+    policy, nice, told = json.loads(done.stdout)
+    found = re.search(r"^se\.slice\s*:\s*(\d+)", told, re.MULTILINE)
+    return policy, nice, found and int(found[1]), done.stderr
+
+
+@pytest.mark.linux
+def test_threads_of_a_peer_get_long_time_slices() -> None:
+    policy, _, length, log = thread_of_a_peer()
+    assert (policy, log) == (os.SCHED_BATCH, "")
+    if length is None or [int(part) for part in re.findall(r"\d+", os.uname().release)[:2]] < [6, 12]:
+        pytest.skip("this kernel does not let a thread choose its time slice, or does not show it")
+    assert length == round(TIME_SLICE * 1e9)
+
+
+@pytest.mark.linux
+def test_a_peer_stays_as_nice_as_it_was_started() -> None:
+    policy, nice, _, log = thread_of_a_peer("os.setpriority(os.PRIO_PROCESS, 0, 19)")
+    assert (policy, nice, log) == (os.SCHED_BATCH, 19, "")
+
+
+@pytest.mark.linux
+def test_a_policy_that_the_operator_chose_stays() -> None:
+    policy, *_ = thread_of_a_peer("os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))")
+    assert policy == os.SCHED_IDLE
+
+
+@pytest.mark.linux
+def test_a_kernel_without_the_call_costs_one_line_of_the_log() -> None:
+    policy, _, _, log = thread_of_a_peer("scheduling._SCHED_SETATTR = {os.uname().machine: -1}")
+    assert policy == os.SCHED_BATCH
+    [line] = log.splitlines()
+    assert "the kernel refuses long time slices" in line
+
+
+def test_the_programs_own_interval_comes_back_when_the_last_has_left() -> None:
+    before = sys.getswitchinterval()
+    entered, leave = threading.Event(), threading.Event()
+
+    def other() -> None:
+        with quick_turns():
+            entered.set()
+            leave.wait(10)
+
+    thread = threading.Thread(target=other)
+    with quick_turns():
+        assert sys.getswitchinterval() < before / 10
+        thread.start()
+        entered.wait(10)
+    assert sys.getswitchinterval() < before / 10
+    leave.set()
+    thread.join()
+    assert sys.getswitchinterval() == before
