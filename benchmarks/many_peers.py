@@ -3,12 +3,14 @@
 
 Every row is a cluster of its own: the time until all have a verified and synced copy, the CPU seconds of
 all peers for each GB that was received, and how many copies the first one sent. With more peers a byte
-should cost no more; the time then grows as their number over the cores. Beside it stand as many plain
-rsync clients of one daemon, all at once: neither encrypted nor verified nor synced, and all from the first.
+should cost no more; the least time is then their number over the cores, times what a copy costs in the first
+row. Beside it stand as many plain rsync clients of one daemon, all at once: neither encrypted nor verified
+nor synced, and all from the first.
 
-Every row receives as many bytes, so a small cluster has more rounds. In a virtual machine the first gigabyte
-of page cache can be five times cheaper than the rest, and only a small cluster would get by with that. The
-first round, in which connections are opened, is also shown by itself.
+Every row receives as many bytes, so a small cluster has more rounds, and shows their mean. In a virtual
+machine a round costs twice as much when the host must first supply the memory of its page cache. That hits
+rounds of every row, and a median would jump from one value to the other. The first round, in which
+connections are opened, is also shown by itself.
 
     python benchmarks/many_peers.py                       2, 9, 19 and 39 receivers of 100 MB and of 1 MB
     python benchmarks/many_peers.py --quick               3 receivers of 20 MB: a self-check
@@ -16,11 +18,13 @@ first round, in which connections are opened, is also shown by itself.
 """
 
 import argparse
+import os
 import shutil
 import sys
 import time
 from pathlib import Path
-from statistics import median
+from statistics import mean
+from typing import NamedTuple
 
 from _cluster import RunningPeer, cluster, random_file, scratch, table
 from swarm import rsync
@@ -29,17 +33,27 @@ _SMALL = 1_000_000  # bytes: one chunk
 _IDLE = 0.01  # of a core
 
 
-def publish(peers: list[RunningPeer], source: Path, name: str) -> tuple[float, float, float]:
-    """Return the seconds until all have a copy, all CPU seconds, and the copies that the first sent."""
-    first, size = peers[0], source.stat().st_size
+class Round(NamedTuple):
+    """What one file to all cost."""
+
+    seconds: float  # until all have a copy
+    cpu_a_gb: float  # CPU seconds of all peers, for each GB received
+    cpu_a_receiver: float  # their mean; it includes what each passes on
+    copies: float  # that the first sent
+
+
+def publish(peers: list[RunningPeer], source: Path) -> Round:
+    """Send a file from the first peer to all others."""
+    first, size, count = peers[0], source.stat().st_size, len(peers) - 1
     sent = first.client.status()["counters"]["chunk_bytes_sent"]
-    start, cpu = time.monotonic(), sum(peer.cpu() for peer in peers)
-    receipt = first.client.publish("models", source, name=name, copies=len(peers) - 1, timeout=600)
+    before, start = [peer.cpu() for peer in peers], time.monotonic()
+    receipt = first.client.publish("models", source, copies=count, timeout=600)
     seconds = time.monotonic() - start
-    if receipt.copies < len(peers) - 1:
-        raise SystemExit(f"only {receipt.copies} of {len(peers) - 1} have a copy")
-    cpu = sum(peer.cpu() for peer in peers) - cpu
-    return seconds, cpu, (first.client.status()["counters"]["chunk_bytes_sent"] - sent) / size
+    if receipt.copies < count:
+        raise SystemExit(f"only {receipt.copies} of {count} have a copy")
+    cpu = [peer.cpu() - was for peer, was in zip(peers, before, strict=True)]
+    sent = first.client.status()["counters"]["chunk_bytes_sent"] - sent
+    return Round(seconds, sum(cpu) / (count * size / 1e9), mean(cpu[1:]), sent / size)
 
 
 def wait_until_idle(peers: list[RunningPeer]) -> None:
@@ -64,40 +78,43 @@ def main() -> int:
     size = (options.mb or (20 if options.quick else 100)) * 1_000_000
     compare = not options.no_compare and shutil.which("rsync") is not None
     rounds = options.rounds or (1 if options.quick else 3)
-    rows, cheapest = [], 0.0
+    rows, fewest = [], 0.0
+    cores = len(os.sched_getaffinity(0))
     for count in counts:
         with scratch(options.folder) as folder:
             samples = []
             with cluster(folder, count + 1, settle=0.5 if options.quick else 3.0) as peers:
                 wait_until_idle(peers)
-                small = folder / "small.safetensors"
-                random_file(small, _SMALL)
-                small_seconds, _, small_copies = publish(peers, small, small.name)
+                random_file(folder / "small.safetensors", _SMALL)
+                small = publish(peers, folder / "small.safetensors")
                 for number in range(rounds * max(counts) // count):
                     source = folder / f"model-{number}.safetensors"
                     random_file(source, size)
-                    samples.append(publish(peers, source, source.name))
+                    samples.append(publish(peers, source))
                     print(f"  {count}: {samples[-1]}", file=sys.stderr)
-            seconds, cpu, copies = (median(values) for values in zip(*samples, strict=True))
-            a_gb = cpu / (count * size / 1e9)
-            cheapest = cheapest or a_gb
-            row = [str(count), f"{seconds:.1f}", f"{a_gb:.1f}", f"{a_gb / cheapest:.2f}", f"{copies:.1f}"]
-            row += [f"{samples[0][0]:.1f}", f"{samples[0][1] / (count * size / 1e9):.1f}"]
-            row += [f"{small_seconds:.1f}", f"{small_copies:.1f}"]
+            usual, first = Round(*map(mean, zip(*samples, strict=True))), samples[0]
+            fewest = fewest or usual.cpu_a_gb
+            least = count * size / 1e9 * fewest / cores  # if no byte cost more than in the first row
+            row = {
+                "receivers": str(count),
+                "last copy, s": f"{usual.seconds:.1f}",
+                "of least": f"{usual.seconds / least:.2f}",
+                "CPU s/GB": f"{usual.cpu_a_gb:.1f}",
+                f"of {counts[0]}'s": f"{usual.cpu_a_gb / fewest:.2f}",
+                "CPU s a receiver": f"{usual.cpu_a_receiver:.2f}",
+                "copies from first": f"{usual.copies:.1f}",
+                "first round, s": f"{first.seconds:.1f}",
+                "its CPU s/GB": f"{first.cpu_a_gb:.1f}",
+                "1 MB, s": f"{small.seconds:.1f}",
+                "its copies": f"{small.copies:.1f}",
+            }
             if compare:
                 seconds, cpu = rsync(folder / "rsync", count, size)
-                row += [f"{seconds:.1f}", f"{cpu / (count * size / 1e9):.1f}"]
+                row |= {"rsync, s": f"{seconds:.1f}", "rsync, CPU s/GB": f"{cpu / (count * size / 1e9):.1f}"}
             rows.append(row)
-    head = ["receivers", "last copy, s", "CPU s/GB", f"of {counts[0]}'s", "copies from first"]
-    head += [
-        "first round, s",
-        "CPU s/GB",
-        "1 MB, s",
-        "copies",
-        *(["rsync, s", "CPU s/GB"] if compare else []),
-    ]
-    print(f"One file of {size / 1e6:.0f} MB to all of a cluster, {rounds} round(s) at {max(counts)}, medians")
-    print(table(head, rows))
+    print(f"One file of {size / 1e6:.0f} MB to all of a cluster, {rounds} round(s) at {max(counts)}, means")
+    print(table(list(rows[0]), [list(row.values()) for row in rows]))
+    print("Targets at 39 receivers of 100 MB: both ratios 1.5, 0.5 CPU s a receiver, 2 copies from the first")
     return 0
 
 
