@@ -1,4 +1,4 @@
-"""What is the door of the library? Its public names, each loaded at first use.
+"""The public names of the library, each loaded at first use.
 
 `import ringgossip` costs a host program next to nothing: no trio, no
 cryptography, no yaml until a name that needs them is touched. To add a name,

@@ -1,4 +1,4 @@
-"""What does `python -m ringgossip` do? The same as the command `ringgossip`."""
+"""Run the command `ringgossip` as `python -m ringgossip`."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""Who must act when something goes wrong? Every exception, grouped by that.
+"""Every exception of the package, grouped by who must act.
 
     RinggossipError
       UsageError         the caller: a wrong argument, name or file        exit 2

@@ -1,4 +1,4 @@
-"""What may a peer tell its application? One frozen dataclass each.
+"""The events that a peer tells its application, one frozen dataclass each.
 
 `peer.listen()` yields them in order. Times are not in them; artifacts are named `kind/origin/name`.
 """

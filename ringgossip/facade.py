@@ -1,4 +1,4 @@
-"""What do programs of the reference call? The names they know, carried out by the local peer.
+"""The names that programs of the older sync daemon call, carried out by the local peer.
 
 
     await sync("models", targets=["all"])

@@ -1,4 +1,4 @@
-"""How is a frozen thing made fast? Messages, effects and records are made by the million.
+"""Frozen dataclasses that are quick to create: messages, effects and records are made by the million.
 
 `frozen` makes a dataclass like the standard library's frozen one with slots, the same to `fields`, `replace`,
 `asdict` and `match`, with two differences. It is frozen for mypy, which refuses whoever changes a field,

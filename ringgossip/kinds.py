@@ -1,4 +1,4 @@
-"""Which kinds of artifact are there? One row each: everything that depends on a kind is read from its row.
+"""The registry of kinds of artifact. Everything that depends on a kind is read from its row.
 
 A program adds a kind of its own before it starts or opens a peer:
 

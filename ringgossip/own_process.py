@@ -1,4 +1,4 @@
-"""How is a module of ours started as a process of its own? With the very package that we are.
+"""Start one of our modules as a process of its own, from the very package that is running.
 
 A child that is started by `python -m` may find another installation, or none: what a program did
 to its `sys.path` counts only there.

@@ -1,4 +1,4 @@
-"""How may a node spread what it publishes? The strategies that `strategy:` may name, one row of numbers each.
+"""The strategies that `strategy:` may name: how a node spreads what it publishes, a row of numbers each.
 
 Every strategy rests on the same gossip. Its row only says who is told at once, how
 many copies are urgent, and how often what has too few copies is offered again. `auto`

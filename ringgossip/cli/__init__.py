@@ -1,4 +1,4 @@
-"""How does a command start and end? Run it; whatever went wrong is one line and an exit code.
+"""Run one command, and turn whatever went wrong into one line and an exit code.
 
 0 done, 1 failed or not yet true, 2 wrong usage or configuration, 130 stopped
 by Ctrl-C. Errors go to standard error, `--json` or not, so that standard

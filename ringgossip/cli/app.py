@@ -1,4 +1,4 @@
-"""Which commands are there? One table; a command's module is loaded only when it runs.
+"""The table of commands. A command's module is loaded only when it runs.
 
 To add one: write `cli/<name>.py` with a click command called `command`, and
 add its line here. The sentence stands here too, so that `--help` loads none.

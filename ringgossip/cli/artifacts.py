@@ -1,4 +1,4 @@
-"""`ringgossip artifacts`: what exists, which of it is here, and who else holds it?"""
+"""`ringgossip artifacts`: list what exists, what of it is here, and who else holds it."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Any

@@ -1,4 +1,4 @@
-"""`ringgossip config`: what does this configuration mean, and who set each value?
+"""`ringgossip config`: show a configuration, and who set each value.
 
 A `distributed_hosts.yaml` is read too, as one of its hosts understands it;
 `import` prints the node.yaml that says the same.

@@ -1,4 +1,4 @@
-"""`ringgossip enroll DIR --node NAME`: how does a node become a member?"""
+"""`ringgossip enroll DIR --node NAME`: write the credentials of one node."""
 
 import shlex
 from pathlib import Path

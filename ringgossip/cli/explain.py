@@ -1,4 +1,4 @@
-"""`ringgossip explain ARTIFACT NODE`: why does that node have, lack or will get it?
+"""`ringgossip explain ARTIFACT NODE`: say why that node has, lacks or will get it.
 
 The first word is a reason code for scripts, then comes a paragraph for people:
 which rule, which weight, which holder, which limit.

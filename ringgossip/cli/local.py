@@ -1,4 +1,4 @@
-"""How does a command find the peer of this machine? By its data folder."""
+"""Find the peer of this machine by its data folder."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING

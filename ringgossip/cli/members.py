@@ -1,4 +1,4 @@
-"""`ringgossip members`: who is there?"""
+"""`ringgossip members`: list the nodes."""
 
 from pathlib import Path
 from typing import Any

@@ -1,4 +1,4 @@
-"""Which options do all commands share, and what do they mean?"""
+"""The options that commands share."""
 
 from collections.abc import Callable
 from pathlib import Path

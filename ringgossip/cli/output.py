@@ -1,4 +1,4 @@
-"""How does a command speak? One JSON object for scripts, or text for people.
+"""Print the result of a command: one JSON object for scripts, or text for people.
 
 Only this module and `cli/__init__` write to the terminal.
 """

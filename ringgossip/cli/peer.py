@@ -1,4 +1,4 @@
-"""`ringgossip peer --config node.yaml`: how does a standalone peer start, speak and end?
+"""`ringgossip peer --config node.yaml`: run a standalone peer until a signal ends it.
 
 It prints one line when it is ready, then log lines on standard error; with
 `--json` every event is one JSON object on standard output, the first one

@@ -1,4 +1,4 @@
-"""`ringgossip top`: how is the whole cluster, now? What the page of the status port shows, in a terminal."""
+"""`ringgossip top`: show the whole cluster in a terminal, as the page of the status port does."""
 
 import shutil
 import sys

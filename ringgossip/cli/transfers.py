@@ -1,4 +1,4 @@
-"""`ringgossip transfers`: what is this peer receiving and sending now?"""
+"""`ringgossip transfers`: show what this peer is receiving and sending."""
 
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""`ringgossip wait KIND NAME`: where is the file? For scripts, which go on when it is here."""
+"""`ringgossip wait KIND NAME`: wait until a file is here and print its path, for scripts."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""`ringgossip watch`: what happens at this peer, as it happens?"""
+"""`ringgossip watch`: print the events of this peer as they happen."""
 
 import time
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""How does a program talk to the peer that runs on its machine? Blocking calls; no trio, no threads.
+"""A client for the peer that runs on this machine. Blocking calls; no trio, no threads.
 
     client = ringgossip.connect("/data/ringgossip")
     client.publish("models", "model.pth", copies=2)

@@ -1,4 +1,4 @@
-"""How does one conversation with a running peer go? Over its control socket, never shared with a child."""
+"""One connection to the control socket of a running peer. It is never shared with a forked child."""
 
 import os
 import select

@@ -1,4 +1,4 @@
-"""Where do a peer's configuration and data lie if nobody says?"""
+"""The default places of a peer's configuration and data."""
 
 import os
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""By which public address is a port of a rented container reached? Vast and RunPod say so in variables.
+"""Find the public address of a rented container's port in the variables of Vast and RunPod.
 
 Both map each port that was asked for to another one of a public address that several machines
 may share. For port 7946 they set

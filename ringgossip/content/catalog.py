@@ -1,4 +1,4 @@
-"""What exists? Every record of the cluster, newest per artifact, and every certificate.
+"""The catalog: the newest record of every artifact in the cluster, and every certificate.
 
 **Admission depends on nothing but records and certificates**, never on the order
 in which they come: what a catalog holds is a function of the set of all that

@@ -1,4 +1,4 @@
-"""Where does a file fall into chunks, and what are their hashes?
+"""Cut a file into chunks and hash them.
 
 Chunks have a fixed size, a power of two; only the last one may be shorter.
 Fixed cuts, because databases change their pages in place, and zipped tensors

@@ -1,4 +1,4 @@
-"""Do two sets of (key hash, value hash) agree, and if not, below which prefixes?
+"""A Merkle digest of a set of (key hash, value hash): it shows below which prefixes two sets differ.
 
 A Merkle tree over the bits of the key hash, 16 children a node. What a subtree
 hashes to depends only on the entries below its prefix, never on the order in

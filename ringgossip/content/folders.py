@@ -1,4 +1,4 @@
-"""How is a whole folder one content, with one manifest, one root and one signature?
+"""Describe a whole folder as one content, with one manifest, one root and one signature.
 
 The bytes of its files follow each other, and at the end stands a listing of them:
 

@@ -1,4 +1,4 @@
-"""What is the hash of these bytes? BLAKE3, 32 bytes, everywhere.
+"""The one hash function: BLAKE3, 32 bytes.
 
 A chunk's hash is plain BLAKE3 of its bytes, so that any tool can check it. A
 hash over other hashes is BLAKE3 in its key-derivation mode with a context that

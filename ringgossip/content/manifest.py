@@ -1,4 +1,4 @@
-"""Which chunks make up this content, and how does a stranger prove it page by page?
+"""The manifest: a hash tree over the chunks of a content, which a receiver verifies page by page.
 
 The hashes of the chunks, 32 bytes each and joined, are cut into pages of 1024
 (32 KiB, level 0); the hashes of those pages into pages again (level 1), and so

@@ -1,4 +1,4 @@
-"""May this be the name of an artifact? The same answer when we publish and when we receive.
+"""Check the name of an artifact, by the same rules when it is published and when it is received.
 
 Names become paths below every member's store, so a name must stay inside its
 folder and mean the same file on every file system: relative, separated by '/',

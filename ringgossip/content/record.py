@@ -1,4 +1,4 @@
-"""What does an origin say of one artifact, and how do we know that it said so?
+"""The record: what an origin says of one version of an artifact, with its signature.
 
 A record is a body, packed once by its author, and the author's signature over
 it. Relays forward both unchanged, so what was signed is what everybody sees.

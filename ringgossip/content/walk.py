@@ -1,4 +1,4 @@
-"""Where do two digests differ? A walk down two trees, in a few round trips.
+"""Find where two digests differ, by a walk down both trees in a few round trips.
 
 Both sides alternate: one sends the hashes of the children of nodes known to
 differ, the other compares and sends, for those children that differ, the hashes

@@ -1,4 +1,4 @@
-"""How does a cluster come to be, and how does a node become a member of it?
+"""The authority: it creates a cluster and enrolls its nodes.
 
 `create_cluster` writes the authority's folder: its key (it never leaves), its
 certificate, the gossip keys and a ledger of every name that was given out.

@@ -1,4 +1,4 @@
-"""Who vouches for whom? One node's certificate, and the authority that signed it.
+"""Parse and verify the certificate of a node, and that of the authority that signed it.
 
 X.509 with Ed25519 keys, and nothing that is not needed (about 270 bytes),
 because certificates are replicated to every member: subject `O` is the

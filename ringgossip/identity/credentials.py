@@ -1,4 +1,4 @@
-"""What lets this node into its cluster, and how does it know the others?
+"""The credentials of this node: it proves with them that it is a member, and verifies others.
 
 Loads what `enroll` or a token wrote, once and completely, and says of everything that is
 wrong what to run. A link is TLS 1.3 with certificates on both sides; who the

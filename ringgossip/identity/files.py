@@ -1,4 +1,4 @@
-"""How do secrets reach the disk? Whole or not at all, and readable by their owner only."""
+"""Write secrets to disk: whole or not at all, and readable by their owner only."""
 
 import os
 import secrets

@@ -1,4 +1,4 @@
-"""Which gossip keys do we know, and which one do we seal with?
+"""The gossip keys that we know, and the one that we encrypt with.
 
 A cluster changes its gossip key in three steps, each done everywhere before
 the next: `add` the new key, `use` it, `end_others`. A key that was ended opens no

@@ -1,4 +1,4 @@
-"""What is a peer called, and where is it? Names and addresses, with no cryptography.
+"""Names, ids and addresses of peers, with no cryptography.
 
 A peer is identified by its certificate, never by its address: `PeerId` is the
 first half of the SHA-256 fingerprint of the certificate (openssl prints the

@@ -1,4 +1,4 @@
-"""How are keys and certificates written in files? PEM, never with a password.
+"""Keys and certificates in files: PEM, never with a password.
 
 One thing a file; only who joined by a token has behind its certificate the grant that let it sign that.
 """

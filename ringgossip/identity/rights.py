@@ -1,4 +1,4 @@
-"""What may a node publish? Kinds, and names of a kind, as its certificate says.
+"""The rights in a certificate: which kinds, and which names of a kind, a node may publish.
 
 As text: `games,npz` or `models:draft-*`, where an asterisk stands for any characters.
 Rights decide what is listed, never what a catalog takes in: members that know of no

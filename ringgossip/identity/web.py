@@ -1,4 +1,4 @@
-"""What does the HTTPS port show to browsers and curl, and what do they show to it?
+"""The certificate that the HTTPS port shows to browsers and curl, and the token that they show to it.
 
 Browsers do not take certificates like ours, and strangers shall not see them. So the port has one of its
 own for them, which they are told to trust, and a token that lets them read. Both are files in

@@ -1,4 +1,4 @@
-"""How is the store asked, and how does it answer the core? Every effect that touches the disk.
+"""Perform every effect that touches the disk: call the store in a thread, and give the core the result.
 
 All of it runs in threads; a failure of any kind becomes the input that says so,
 and, where there is none, a `StorageTrouble`.

@@ -1,4 +1,4 @@
-"""Which folders below a shared one are whole, so that each can be published as one version?
+"""Find the folders below a shared one that are whole, so that each can be published as one version.
 
 Every folder whose path matches is looked at with all its files. It is finished when it was renamed
 into place, when a mark of its framework says so, or after it lay still for the settle time. Marks are

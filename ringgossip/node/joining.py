@@ -1,4 +1,4 @@
-"""Where do a peer's settings come from, if a token may have made this machine a member?
+"""Load a peer's settings on a machine that may have become a member by a token.
 
 All of node.yaml and the environment holds as for any other peer. Of what they do not
 say, the token says whom to ask first and whether the machine may vanish, and the

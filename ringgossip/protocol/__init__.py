@@ -1,1 +1,1 @@
-"""WHEN: the state machines of the protocol, without I/O. See `core` for their shape."""
+"""The state machines of the protocol, without I/O. See `core` for their shape."""

@@ -1,4 +1,4 @@
-"""Which ways to a peer are not worth trying for a while? A breaker for each (peer, route).
+"""Circuit breakers: one for each (peer, route), so that a way that fails is left alone for a while.
 
 A route that failed five times in a row opens its breaker: nobody uses it for a
 minute, then two, at most ten. After that, or as soon as there is evidence that

@@ -1,4 +1,4 @@
-"""Connections: whom do we keep a link with, when is it dialled, and what waits for it?
+"""Decide with whom we keep a link and when it is dialled, and keep what waits for one.
 
 Machines say `NeedLink(peer)` and forget about it. Addresses are tried in the
 order membership ranks them; when none answers, the peer is asked by datagram to

@@ -1,4 +1,4 @@
-"""What does a machine look like, and what may it ask of the world?
+"""The interface of a protocol machine: the effects that it asks of the world, and its notices to others.
 
 A machine gets inputs (messages, results, verbs) together with `now` and
 returns a list of effects. It never waits, never raises for what a peer said,

@@ -1,4 +1,4 @@
-"""What may those cost who joined by a token? Whoever finds one can start as many nodes as he likes.
+"""Limit what nodes may cost that joined by a token: whoever finds one can start any number of nodes.
 
 Nodes that joined take at most half of the places for links and in the list of members, so
 that a node that was enrolled always finds one. Of those who join by one token, so many are

@@ -1,4 +1,4 @@
-"""What does the whole cluster look like from here? Every node and its transfers, and a verdict in words.
+"""An overview of the whole cluster: every node and its transfers, and a verdict in words.
 
 `verdict` is the one source of that sentence: the page of the status port and `ringgossip top` show it.
 It follows from what members said of themselves (`reports`), and from what membership believes of them.

@@ -174,7 +174,7 @@ class Troubles:
 
 
 class LimitsHit:
-    """Which member reached which limit, how often and when last? Users must see who costs them what."""
+    """Which member reached which limit, how often and when last: users must see who costs them what."""
 
     def __init__(self) -> None:
         self._hits: dict[tuple[PeerId | str, str], tuple[int, float]] = {}  # the latest last

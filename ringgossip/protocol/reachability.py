@@ -1,4 +1,4 @@
-"""Reachability: do others get through to us? Asked when a user wants to know, never by the protocol itself.
+"""Test whether others can connect to us. Only a user asks for that, never the protocol itself.
 
 Some members that we have links with are asked to connect to each address of our card. They show a token
 that only we know, so that another program at that address is not taken for us. Datagrams of two sizes are

@@ -1,4 +1,4 @@
-"""How is everybody doing? Members say what they hold and lack, and what moves, to who asks.
+"""Status reports: on request, members say what they hold and lack, and what they transfer.
 
 Nobody else knows: what a node was asked for, or let go, stands in its own books alone.
 So a page about the whole cluster asks all linked members, one short question and answer

@@ -1,4 +1,4 @@
-"""What can be tuned? Every setting of the protocol, with its default and the reason for it.
+"""Every setting of the protocol, with its default and the reason for it.
 
 `PeerCore` takes one `ProtocolSettings`. A node.yaml sets few of them (`settings_of`); a
 story of the simulator sets any by its name: `gossip.fanout`, `download.in_flight`. The
@@ -50,7 +50,7 @@ Kind = Annotated[str, Words(lambda: KINDS)]
 
 @dataclass(frozen=True, slots=True)
 class MembershipSettings:
-    """Who is there? Probes, suspicion, lists that are compared, and the dead that are tried again."""
+    """Probes, suspicion, push-pull sync, and reconnecting to dead members."""
 
     # Probes: SWIM, with the numbers that memberlist has for a LAN.
     probe_interval: Seconds = 1.0
@@ -110,7 +110,7 @@ class GossipSettings:
 
 @dataclass(frozen=True, slots=True)
 class LinkSettings:
-    """With whom do we have a link?"""
+    """How many links are kept, and when they are dialled."""
 
     most_links: Count = 512
     # Up to so many members all are linked: 63 idle TLS connections cost about 3 MB and 4 messages a second.
@@ -127,7 +127,7 @@ class LinkSettings:
 
 @dataclass(frozen=True, slots=True)
 class BreakerSettings:
-    """When is a way to a peer left alone? The numbers of the field notes."""
+    """When a way to a peer is left alone. The numbers are those of the field notes."""
 
     failures: Count = 5  # in a row
     first_open: Seconds = 60.0  # doubles while trials fail
@@ -163,7 +163,7 @@ class RumorSettings:
 
 @dataclass(frozen=True, slots=True)
 class AntiEntropySettings:
-    """When are catalogs compared?"""
+    """When catalogs are compared."""
 
     settle: Pause = 0.6  # a difference that rumors have not settled by then is walked
     interval: Seconds = 15.0  # a partner is compared with this often even if no probe told its root
@@ -179,7 +179,7 @@ class AntiEntropySettings:
 
 @dataclass(frozen=True, slots=True)
 class DownloadSettings:
-    """How does pulling behave?"""
+    """Windows, timeouts and sources of downloads."""
 
     in_flight: Bytes = 64 * 2**20  # asked for and not yet stored, in the whole process
     window_seconds: Seconds = 0.25  # of a link's rate; long enough to hide a round trip across an ocean
@@ -214,7 +214,7 @@ class DownloadSettings:
 
 @dataclass(frozen=True, slots=True)
 class UploadSettings:
-    """How does giving behave?"""
+    """Queues and pacing of uploads."""
 
     queue: Count = 512  # chunks one asker may have waiting; beyond it hears "busy"
     total_queue: Count = 8192
@@ -232,7 +232,7 @@ class UploadSettings:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaSettings:
-    """When do we look after copies, ours and those of others?"""
+    """When copies are counted, repaired and evicted."""
 
     compare_interval: Seconds = (
         30.0  # how often neighbours compare what they hold; less while nothing changes

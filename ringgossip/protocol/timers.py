@@ -1,4 +1,4 @@
-"""When is what due? Named deadlines.
+"""Named deadlines.
 
 Setting a name again moves its deadline. What was moved or cancelled stays in the
 heap and is passed over when its old time comes, so every operation is cheap.

@@ -1,4 +1,4 @@
-"""What may be seen of a peer from outside? Read-only questions; the answers are frozen copies."""
+"""Read-only views of a peer. The answers are frozen copies."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass

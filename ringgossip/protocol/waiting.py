@@ -1,4 +1,4 @@
-"""What is wanted here and does not come, why, and when is it tried next?
+"""List what is wanted here and does not come, with the reason and the time of the next try.
 
 Nothing of this needs to be written down: after a restart it follows again from the catalog, from what
 users asked for, and from how often our disk refused (`policy/persisted_flags.py`).

@@ -1,1 +1,1 @@
-"""How is a running peer seen and spoken to? `host` opens a peer with its control socket and its status."""
+"""The interfaces of a running peer. `host` opens a peer with its control socket and its status port."""

@@ -1,4 +1,4 @@
-"""Which calls may a program of this machine make on a peer? One table; every argument is checked here.
+"""The table of calls that a program of this machine may make on a peer. Every argument is checked here.
 
 To add one: write its function and its line in `CALLS`, and its method in `client`.
 """

@@ -1,4 +1,4 @@
-"""Which file does an HTTPS request ask for? `/KIND/ORIGIN/NAME`, whole or from a byte on.
+"""Answer an HTTPS request for a file: `/KIND/ORIGIN/NAME`, whole or from a byte on.
 
 The ETag of a file is the root of its content, the hash that its origin signed. What is sent was compared
 with it, so whoever goes on with a file after a break (`If-Range`) gets a whole one of one version.

@@ -1,4 +1,4 @@
-"""How do watchers see a peer over HTTP? GET and HEAD of a few pages, bounded in every direction.
+"""A small HTTP server: GET and HEAD, with limits on sizes, time and connections.
 
 A page is a function that answers from memory: nothing here waits for a disk or a
 lock, so a monitor gets its answer from a peer under full load. There is no password,

@@ -1,4 +1,4 @@
-"""Who gets files by HTTPS? Members by their certificate, everybody else by the token.
+"""Give files by HTTPS: to members by their certificate, to everybody else by the token.
 
 The token is the password of HTTP's Basic scheme, which browsers ask for, or a Bearer token (RFC 7617, 6750).
 """

@@ -1,4 +1,4 @@
-"""What may Prometheus read of a peer? Gathered when it asks, from a registry of this peer's own.
+"""Metrics for Prometheus, gathered when it asks, from a registry of this peer's own.
 
 The five `sync_*` names are those that dashboards of the reference already
 draw. `sync_bytes_transferred` is a gauge for that reason: promtool wants

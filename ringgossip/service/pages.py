@@ -1,4 +1,4 @@
-"""Which pages does the status port have? One line of a table each.
+"""The pages of the status port, one line of a table each.
 
 How they are served, and to whom, is the subject of `service/http.py`.
 """

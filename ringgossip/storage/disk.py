@@ -1,4 +1,4 @@
-"""How do we talk to files: whole reads and writes, clones, syncs, and one clear line when it fails?
+"""System calls on files: whole reads and writes, clones and syncs, and one clear line when they fail.
 
 Nothing is ever mapped into memory: a file that somebody cuts would kill the
 process with SIGBUS.

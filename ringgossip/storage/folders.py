@@ -1,4 +1,4 @@
-"""How do the files of a folder read and write like one file, so that nobody else need know of them?
+"""Read and write the files of a folder like one file, so that the rest of the store need not know of them.
 
 `content/folders.py` says how a folder is one content. Here its bytes lie where they belong: a
 chunk that arrives is written into its files at once, and one that is sent is read from them.

@@ -1,4 +1,4 @@
-"""Which versions do we have, where are their bytes, and are these still what was signed?
+"""Track which versions we hold and where their bytes lie, and verify chunks as they are read.
 
 Whatever leaves this room was hashed by this process: what it wrote or checked
 itself is trusted until it ends, a replica of an earlier process is hashed when

@@ -1,4 +1,4 @@
-"""Where in the data folder does everything lie, and how do names become paths that stay inside?
+"""The layout of the data folder. Names become paths that stay inside it.
 
     <data>/lock                 one process per store
     <data>/stopped              why the last peer here ended by itself; for people

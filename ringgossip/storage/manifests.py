@@ -1,4 +1,4 @@
-"""How are manifests kept, so that versions share what they share, and a chunk is found by its hash?
+"""Store manifests so that versions share equal pages, and find a chunk by its hash.
 
 Pages are blobs keyed by their hash and shared between contents; a content names
 its pages by place. `chunk_pages` leads from the first 8 bytes of a chunk's hash

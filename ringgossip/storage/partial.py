@@ -1,4 +1,4 @@
-"""One file in progress: which chunks are written, and which are surely on disk?
+"""One file in progress: which chunks are written, and which are surely on disk.
 
 Two sets: `written` is what we serve and finish by; `synced` is what the index
 says after a crash. A chunk enters the second only after fdatasync returned and

@@ -1,4 +1,4 @@
-"""How does a user's file become something to share, without a byte of it being changed or guessed?
+"""Prepare a user's file for publication: check it, hash it and hold it, without changing a byte.
 
 Immutable kinds (models, npz) are used where they lie, or cloned where the file
 system can; what is hashed must be the same file, unchanged, before and after.

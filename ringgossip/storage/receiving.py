@@ -1,4 +1,4 @@
-"""How does a version come in: space, partial file, chunks, and then visible at once or not at all?
+"""Receive a version: reserve space, fill a partial file, and make it visible at once or not at all.
 
 The order of finishing is the whole point:
 

@@ -1,4 +1,4 @@
-"""What is really still there when a store is opened again? Look at every file, hash none.
+"""Find out what is really still there when a store is opened again. Look at every file, hash none.
 
 A copy counts if its size, time and inode are what the index remembers. In a data
 folder that was moved or restored they are others: such a copy counts too, and is

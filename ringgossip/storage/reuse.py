@@ -1,4 +1,4 @@
-"""Which chunks of a new version do we have already, and how are they brought into it fast?
+"""Find the chunks of a new version that we have already, and copy them into it fast.
 
 First versions of the same artifact are compared by position,
 since databases change pages in place. Only what is left is

@@ -1,4 +1,4 @@
-"""Are the copies that lie on our disk still what they were? Read them again, slowly, one after the other.
+"""Scrubbing: read our copies again, slowly and one after the other, to find damage.
 
 Disks forget without telling. What fails is moved aside and told, so that it is
 pulled again from those who still have it. First come the files of a data folder

@@ -1,4 +1,4 @@
-"""Is there room for one more file? Free space, less what was promised and not yet written.
+"""Account for disk space: what is free, less what was promised and not yet written.
 
 `statvfs` counts what lies on the disk: replicas, snapshots, and of a partial
 file the blocks it has. What partial files will still grow by was promised to

@@ -1,1 +1,1 @@
-"""HOW it is said: the only room that touches bytes from strangers."""
+"""The wire format: the only package that reads bytes from strangers."""

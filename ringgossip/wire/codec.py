@@ -1,4 +1,4 @@
-"""How does a message become bytes, and how much of what comes back is believed?
+"""Turn messages into bytes and back, and check what arrives against its limits.
 
 A message is the msgpack array `[tag, field, ...]`. Its limits stand in the
 annotations of `messages`; from them one decoder is compiled per message, at first

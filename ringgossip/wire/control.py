@@ -1,4 +1,4 @@
-"""How do a peer and the programs of its own machine speak? One JSON object a line.
+"""The protocol between a peer and the programs of its own machine: one JSON object a line.
 
 A connection to the control socket carries one conversation at a time:
 

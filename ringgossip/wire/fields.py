@@ -1,4 +1,4 @@
-"""What may a field of a message be? Its limits, which are checked before memory is taken."""
+"""The types of a message's fields, with limits that are checked before memory is taken."""
 
 from typing import Annotated
 

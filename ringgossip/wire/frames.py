@@ -1,4 +1,4 @@
-"""How do messages and chunk bodies share one stream?
+"""Framing: messages and chunk bodies on one stream.
 
 A frame is 4 bytes of length, big endian, and that many bytes: one packed message
 of at most 1 MiB. After a frame whose message announces a body (`ChunkPiece`)

@@ -1,4 +1,4 @@
-"""What can be said? Every message, its tag and its limits, in one table.
+"""Every message, with its tag and its limits, in one table.
 
 A message is a frozen dataclass; on the wire it is the msgpack array
 `[tag, field, ...]`. Fields are plain: int, float, bool, str, bytes, tuples of
@@ -81,7 +81,7 @@ Updates = Annotated[bytes, Bytes(25 * 52, multiple=25)]
 
 @frozen
 class Ping(Message):
-    """Are you, `target`, there? Either lane."""
+    """Asks whether `target` is there. Either lane."""
 
     number: Request
     target: MemberKey
@@ -337,7 +337,7 @@ class SignalTold(Message):
 
 @frozen
 class PledgeWanted(Message):
-    """Will you keep these for ten minutes? The sender would let its own copies go.
+    """Asks to keep these for ten minutes: the sender would let its own copies go.
 
     `exact`: a later version does not stand for one of these.
     """
@@ -356,7 +356,7 @@ class Pledged(Message):
 
 @frozen
 class SyncWanted(Message):
-    """Which whole versions of this kind do you hold? Empty: of every kind. Answered by `SyncDone`."""
+    """Asks for the whole versions held of this kind; empty: of every kind. Answered by `SyncDone`."""
 
     request: Request
     kind: Annotated[str, Text(32)]
@@ -373,7 +373,7 @@ class SyncDone(Message):
 
 @frozen
 class PlaceWanted(Message):
-    """Where on the disk that we share does your copy of this very version lie? Answered by `Placed`."""
+    """Asks where a copy of this very version lies on the shared disk. Answered by `Placed`."""
 
     entry: Entry
 
@@ -403,7 +403,7 @@ Arriving = tuple[
 
 @frozen
 class ReportWanted(Message):
-    """What do you hold and lack, and what moves? Answered by `Report`.
+    """Asks what the receiver holds, lacks and transfers. Answered by `Report`.
 
     `others` are keys, joined, of members that the asker has no link with: what those say who
     are linked with the receiver is passed on.

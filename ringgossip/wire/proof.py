@@ -1,4 +1,4 @@
-"""Do the two ends of a link share a gossip key? Both prove it, before anything else is said.
+"""Both ends of a link prove that they share a gossip key, before anything else is said.
 
 A certificate says that the authority once let a node in; the gossip key says
 that it still belongs here: a cluster changes its key to leave a node outside.

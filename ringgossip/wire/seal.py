@@ -1,4 +1,4 @@
-"""Is this datagram whole, from a member, and not one we have already heard?
+"""Encrypt datagrams, and accept only those that are whole, from a member and not replayed.
 
 A packet:
 

@@ -1,4 +1,4 @@
-"""Do the demo's peers hold what was published? Looked at from outside: their answers and their files.
+"""Check from outside, by their answers and their files, that the demo's peers hold what was published.
 
 Nothing is taken from a peer's word that its files can tell: every replica is
 hashed again, every database opened and counted.

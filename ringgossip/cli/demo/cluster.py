@@ -1,4 +1,4 @@
-"""How do five real peers come to run on this machine, and how do they end?
+"""Start and stop five real peers on this machine.
 
 Each is its own process, started as a user would start it, on a port of
 127.0.0.1 that the kernel chooses; what it prints goes into files. Whatever

@@ -1,4 +1,4 @@
-"""What keeps this node and the others from each other? Asked of the peer that runs here, or of the seeds.
+"""Check the ways between this node and the others, by asking the local peer or the seeds.
 
 While a peer runs, it knows: who is there, which ways are closed, what is missing. Where none runs, each
 seed of the configuration is greeted as a peer would greet it. Nobody else is asked anything.
@@ -42,7 +42,7 @@ Members = Sequence[Mapping[str, Any]]
 
 
 def look_at_peer(status: Status) -> list[Finding]:
-    """Is the peer well? Its own verdict, which says what to do."""
+    """Report the peer's own verdict, which says what to do."""
     verdict = str(status["verdict"])
     if status["status"] == "healthy":
         found = [well("peer", verdict)]
@@ -54,7 +54,7 @@ def look_at_peer(status: Status) -> list[Finding]:
 
 
 def look_at_members(status: Status, members: Members) -> list[Finding]:
-    """Who is there, and in which versions?"""
+    """Report the members and their versions."""
     own = str(status["node"])
     alive = [member for member in members if member["state"] == "alive"]
     others = sorted(str(member["name"]) for member in alive if member["name"] != own)
@@ -70,7 +70,7 @@ def look_at_members(status: Status, members: Members) -> list[Finding]:
 
 
 def look_at_ways(status: Status) -> list[Finding]:
-    """Which ways to others are closed for now?"""
+    """Report the ways to others that are closed for now."""
     found: list[Finding] = []
     for breaker in status["breakers"]:
         if breaker["state"] == "closed":
@@ -86,7 +86,7 @@ def look_at_ways(status: Status) -> list[Finding]:
 
 
 def look_at_port(reach: Members | None, advertised: bool) -> list[Finding]:
-    """Do others get to this node's addresses? They were asked to connect back."""
+    """Report whether others could connect back to this node's addresses."""
     if not reach:
         why = "no other node is connected" if reach is not None else "the peer here is too old to ask others"
         return [unknown("port", f"{why}, so nobody can say whether it is open")]
@@ -110,7 +110,7 @@ def look_at_port(reach: Members | None, advertised: bool) -> list[Finding]:
 
 
 def look_at_datagrams(reach: Members | None) -> list[Finding]:
-    """Does UDP pass, and up to which size? Full datagrams were sent there and back."""
+    """Report whether UDP passes, and up to which size: full datagrams were sent there and back."""
     sizes = {str(member["member"]): member["datagram"] for member in reach or ()}
     sizes = {name: size for name, size in sizes.items() if size is not None}
     if reach and not sizes:
@@ -133,7 +133,7 @@ def look_at_datagrams(reach: Members | None) -> list[Finding]:
 
 
 def look_at_clock(reach: Members | None) -> list[Finding]:
-    """Does this machine's clock agree with others?"""
+    """Compare this machine's clock with those of others."""
     ahead = sorted(member["clock"] for member in reach or () if member["clock"] is not None)
     if not ahead:
         return [unknown("clock", "there is no node to compare it with")]
@@ -146,7 +146,7 @@ def look_at_clock(reach: Members | None) -> list[Finding]:
 
 
 def look_at_data_on_its_way(status: Status, members: Members) -> list[Finding]:
-    """Is anything wanted and not here, and does a rule keep this node from data?"""
+    """Report what is wanted and not here, and rules that keep this node from data."""
     sync, found = status["sync"], []
     own = next((member for member in members if member["name"] == status["node"]), None)
     refuses = {} if own is None else dict(own["refuses"])
@@ -169,7 +169,7 @@ def look_at_data_on_its_way(status: Status, members: Members) -> list[Finding]:
 
 
 def look_at_limits(config: PeerConfig) -> list[Finding]:
-    """Which limits of the configuration could make a sync slow?"""
+    """Report the limits of the configuration that could make a sync slow."""
     limits = config.bandwidth
     rates = [
         f"{name}: {rate / 1e6:g} MB/s"
@@ -191,7 +191,7 @@ def look_at_limits(config: PeerConfig) -> list[Finding]:
 
 
 def look_at_seeds(config: PeerConfig) -> list[Finding]:
-    """Does a member of our cluster answer at each seed? For a time when no peer runs here."""
+    """Check that a member of our cluster answers at each seed; used when no peer runs here."""
     seeds = [seed for seed in config.seeds if not _is_ours(seed, config)]
     if not seeds:
         return [well("seeds", "none to ask: this node waits for others to come")]

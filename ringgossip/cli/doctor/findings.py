@@ -1,4 +1,4 @@
-"""What did `ringgossip doctor` find? One line for each thing that it looked at."""
+"""The findings of `ringgossip doctor`: one line for each check."""
 
 from dataclasses import dataclass
 

@@ -1,4 +1,4 @@
-"""What of this machine could keep a peer from its work? Files, disk, ports and variables; nothing is sent.
+"""Check the files, disk, ports and variables of this machine. Nothing is sent.
 
 Each check returns a line that is ok, or says what to do. All are for somebody whose peer does not start
 as much as for one whose peer runs.
@@ -48,7 +48,7 @@ def look_at_variables(config: PeerConfig, environment: Mapping[str, str]) -> lis
 
 
 def look_at_credentials(config: PeerConfig) -> list[Finding]:
-    """Are certificate and keys whole, for this node, valid for a while, and their owner's alone?"""
+    """Check that certificate and keys are whole, this node's, valid for a while, and private."""
     folder = config.credentials
     try:
         credentials = Credentials.load(folder)
@@ -89,7 +89,7 @@ def look_at_credentials(config: PeerConfig) -> list[Finding]:
 
 
 def look_at_data(config: PeerConfig) -> list[Finding]:
-    """Can the data folder be written, and does it lie on a file system that keeps what it is given?"""
+    """Check that the data folder can be written, and that its file system is durable."""
     data = config.data
     above = next(folder for folder in (data, *data.absolute().parents) if folder.exists())
     if not above.is_dir():
@@ -130,7 +130,7 @@ def file_system_of(folder: Path, table: Path = Path("/proc/self/mountinfo")) -> 
 
 
 def look_at_disk(config: PeerConfig) -> list[Finding]:
-    """Is there room, as the `disk:` rules count it?"""
+    """Check that there is room, as the `disk:` rules count it."""
     above = next(folder for folder in (config.data, *config.data.absolute().parents) if folder.exists())
     use, rules = disk_use(above), config.disk
     if use is None:
@@ -144,7 +144,7 @@ def look_at_disk(config: PeerConfig) -> list[Finding]:
 
 
 def look_at_port(config: PeerConfig) -> list[Finding]:
-    """Could a peer listen where it should? For a time when none runs."""
+    """Check that a peer could listen where it should; used when none runs."""
     try:
         open_ports(config.listen).close()
     except OperationFailed as error:
@@ -162,7 +162,7 @@ def look_at_port(config: PeerConfig) -> list[Finding]:
 
 
 def look_at_mapping(config: PeerConfig, environment: Mapping[str, str]) -> list[Finding]:
-    """Do others hear the address to which Vast or RunPod mapped our port?"""
+    """Check that we advertise the address to which Vast or RunPod mapped our port."""
     provider, port = provider_here(environment), config.listen.port
     if provider is None:
         return []

@@ -1,4 +1,4 @@
-"""How are many seeds told? A line for each that fails, the command that replays it, and a verdict."""
+"""Print the result of many seeds: a line for each that fails, the command that replays it, and a verdict."""
 
 import sys
 from collections.abc import Sequence

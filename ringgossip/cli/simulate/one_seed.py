@@ -1,4 +1,4 @@
-"""How is one seed told, shrunk, or compared with another? What `ringgossip simulate` says of each."""
+"""Run one seed of a story and print the result; shrink it, or compare it with another."""
 
 import sys
 import time

@@ -1,4 +1,4 @@
-"""Where does the report of a simulation go? Into one HTML file, from the runs that were told."""
+"""Write the report of a simulation into one HTML file."""
 
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Do experiments come out as published, or as a user expects? Progress, and the table at the end."""
+"""Run experiments, and print a table of their results beside the published or expected ones."""
 
 import sys
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Is this folder whole? Each file by the checks of its kind, and no index names a shard that is missing.
+"""Check a folder: each file by the checks of its kind, and that no index names a missing shard.
 
 A checkpoint has other files too, settings and vocabularies: these are taken as they are.
 """

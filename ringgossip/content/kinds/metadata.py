@@ -1,4 +1,4 @@
-"""What may an author say about an artifact, and what is its config key?
+"""Check the metadata that an author gives to an artifact, and derive its config key.
 
 `board_type`, `num_players` and `quality` are told by the author; the config key
 `{board_type}_{num_players}p` is derived from the first two and never stored.

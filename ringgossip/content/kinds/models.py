@@ -1,4 +1,4 @@
-"""Is this checkpoint whole? What `torch.save` writes is a zip: its directory and CRCs tell.
+"""Check that a checkpoint is whole. What `torch.save` writes is a zip: its directory and CRCs tell.
 
 A `.safetensors` file must have the size that its header states. Other files,
 such as the `.pth` and `.pt` of old torch versions, are accepted unchecked, and

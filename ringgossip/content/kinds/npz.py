@@ -1,4 +1,4 @@
-"""Is this npz what it says? A whole zip whose members are whole numpy arrays.
+"""Check that an npz is a whole zip whose members are whole numpy arrays.
 
 Headers are read by hand with `ast.literal_eval` on at most 10,000 bytes, which
 is also numpy's default; numpy is not needed and nothing is unpickled.

@@ -1,4 +1,4 @@
-"""How do we read a file that somebody may still be writing? Steadily, or not at all.
+"""Read a file that somebody may still be writing, and refuse it if it changes meanwhile.
 
 A file is opened without waiting (a FIFO in a shared folder must not hang us),
 must be a regular one, and is compared with itself afterwards: whoever changed

@@ -1,4 +1,4 @@
-"""Is this zip archive whole? Its directory, its members' places and their checksums.
+"""Check that a zip archive is whole: its directory, its members' places and their checksums.
 
 npz files and what torch.save writes are zips. Nothing is unpickled, nothing is
 unpacked to disk, and every number an archive states is compared with a limit

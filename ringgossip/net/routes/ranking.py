@@ -1,4 +1,4 @@
-"""Which way to a peer is tried first? The cheapest of those that did not fail lately.
+"""Order the ways to a peer: first the cheapest of those that did not fail lately.
 
 Every way has a breaker for each place it leads to, and one for itself, for when a proxy is down. An
 open breaker lets the other ways go first, and a way is back in its turn when its time is over, or

@@ -1,4 +1,4 @@
-"""What must a way to a peer be able to do?
+"""The interface of a way to a peer.
 
 To add one, write a class like `DirectRoute` in a file of its own here, and its line in
 `node/engine.py`. Whatever it goes through, both sides verify each other on the socket

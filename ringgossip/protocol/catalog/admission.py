@@ -1,4 +1,4 @@
-"""Which records enter the catalog? Those that their origin signed, whoever brings them.
+"""Admit records to the catalog: those that their origin signed, whoever brings them.
 
 Records arrive by rumor and by comparison, from anybody. What is known is set
 aside at once; the rest waits, bounded, until the signer's certificate is here

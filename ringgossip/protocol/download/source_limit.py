@@ -1,4 +1,4 @@
-"""How many of those who pull the same does a pull ask at once? A few, and more while that brings more.
+"""Limit how many of those who pull the same are asked at once: a few, and more while that brings more.
 
 If everybody asks everybody, every queue is as long as there are peers. Then most chunks are asked of a
 second holder before the first begins, many come twice, and no link moves enough to become fast. A few

@@ -1,1 +1,1 @@
-"""Who is there? SWIM with Lifeguard: probes, suspicion, gossip, and lists that are compared."""
+"""Membership by SWIM with Lifeguard: probes, suspicion, gossip and push-pull sync."""

@@ -1,4 +1,4 @@
-"""What may be said to a member? Its signed card lists its abilities, short words.
+"""Abilities: short words on a member's signed card that say which newer messages it understands.
 
 A member that lists none, or whose card is not known, is taken for one of version
 0.1.0. Words that are not known here are kept and ignored: a later version may rely on

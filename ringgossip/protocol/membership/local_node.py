@@ -1,4 +1,4 @@
-"""Who are we, and is somebody else that too? Our card, our incarnation, and clones of us.
+"""The local node: our card, our incarnation, and the detection of clones of us.
 
 Only we raise our incarnation, when somebody says we are not alive. If the
 incarnations run out, because somebody lied up to the last one, the boot number

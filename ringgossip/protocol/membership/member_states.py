@@ -1,4 +1,4 @@
-"""What do we believe of each member, and what follows when that changes?
+"""Keep the state of each member, and act when it changes.
 
 Every change of belief goes through `_believe`: it moves the table, starts and
 ends suspicions, spreads the word, and says what the application and the other

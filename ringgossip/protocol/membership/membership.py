@@ -1,4 +1,4 @@
-"""Who is there? SWIM with Lifeguard, and the repairs that memberlist lacks.
+"""The membership machine: SWIM with Lifeguard, and the repairs that memberlist lacks.
 
 Members probe each other in turn and doubt before they condemn (`failure_detector`),
 and spread what they believe with probes and by gossip (`gossip`). Statements are

@@ -1,4 +1,4 @@
-"""Push-pull sync: what do others say of members, and what do they know that we do not?
+"""Push-pull sync: take in what others say of members, and compare member lists with them.
 
 News brings statements; cards that are missing are asked for. Whole lists are
 compared with whom we join, and with whoever shows another digest than ours for

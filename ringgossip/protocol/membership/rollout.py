@@ -1,4 +1,4 @@
-"""May everybody be asked for what only newer versions can do?
+"""Find out when all members have an ability, so that it can be demanded of everybody.
 
 Somebody who is away may come back with an old version, and must be let in. So it is asked
 of all only when every node with valid credentials was seen to have the ability. Who was is

@@ -1,4 +1,4 @@
-"""By which way is a member reached? Datagrams to the address that worked last, or its link.
+"""Choose the way to a member: datagrams to the address that worked last, or its link.
 
 Most members answer at their first address and cost nothing here. Only of the
 others something is remembered: where else they answered, that datagrams to them

@@ -1,4 +1,4 @@
-"""What do we hold, right now, and which version follows which here?
+"""The inventory: which versions this peer holds, and which of them replaces which.
 
 The one table that serving, transfer and the replica map share. Roots are content:
 several versions, names or origins may have the same one.

@@ -1,4 +1,4 @@
-"""Where do copies of a version lie, how many are wanted, and who can be offered another one?
+"""Count where copies of a version lie and how many are wanted, and choose who is offered another one.
 
 Copies count by place: peers of one storage group share a disk and are one place.
 Neither our own place nor the origin's counts (see `strategy.wanting`).

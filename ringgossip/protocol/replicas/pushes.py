@@ -1,4 +1,4 @@
-"""What did our own plans begin to spread, and has it arrived? The events that programs of the reference hear.
+"""Follow what our strategy began to spread until it has arrived, for the events of the older sync daemon.
 
 Whatever is published is told to some peers first. That is a synchronisation of
 its own: it begins with them, is complete when each has confirmed its copy of

@@ -1,4 +1,4 @@
-"""How does an origin hear who holds its artifacts when it has no link to the holder?
+"""Tell an origin who holds its artifacts through a third member, when it has no link to the holder.
 
 Two peers that both cannot accept connections never link. What a holder would
 say on the link (`replica_map`) it signs then and hands to a third member, which

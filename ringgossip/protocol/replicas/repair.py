@@ -1,4 +1,4 @@
-"""Is what we hold safe elsewhere, and whom do we ask to hold it if not?
+"""Replica repair: when what we hold has too few copies elsewhere, ask others to hold it.
 
 What is published is offered at once (`rules` says to whom); what still has too
 few copies is offered again each cycle of its plan, the most endangered first,

@@ -1,4 +1,4 @@
-"""Who has confirmed a verified copy of what?
+"""The replica map: who has confirmed a verified copy of what.
 
 Peers announce on their links what they hold and no longer hold: whom a copy
 concerns (its origin, who counts copies) at once, the others soon, with what else

@@ -1,4 +1,4 @@
-"""Which copies may leave this store? Those beyond what `keep` says, once enough others pledge to keep theirs.
+"""Evict copies beyond what `keep` says, once enough others pledge to keep theirs.
 
 A pledge is a holder's own word, on its link, that it keeps its verified copy
 for ten minutes. Holders that are evicting the same version themselves refuse,

@@ -1,4 +1,4 @@
-"""Which files that lie on a disk we share may be shown as if they were here?
+"""Show files that others put on a shared disk as if they were here.
 
 In a storage group one live member pulls. Who holds a copy says, on its link,
 where on the shared disk it lies; our world looks whether that can be read here

@@ -1,4 +1,4 @@
-"""What can be asked of a peer in so many words, and what does it answer? `sync` and `drain`.
+"""The requests `sync` and `drain`, and their reports, as data.
 
 Source: field notes, section 1 (sync request, sync response); incident 15.
 """

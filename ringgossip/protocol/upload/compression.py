@@ -1,4 +1,4 @@
-"""Which chunks are compressed for whom, and how many bytes will leave then?
+"""Decide which chunks are compressed for whom, and estimate how many bytes will leave.
 
 Compressing pays where the line is slower than the processor. So it is done for
 whoever can open it, until the line has shown that it is faster than that; and of

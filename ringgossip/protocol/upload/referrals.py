@@ -43,7 +43,7 @@ class Referrals:
     """What left us to whom, lately."""
 
     def __init__(self, understands: Callable[[PeerId], bool], linked: Callable[[PeerId], bool]) -> None:
-        """`understands`: may this peer be referred to others?"""
+        """`understands` tells whether a peer may be referred to others."""
         self._understands = understands
         self._linked = linked
         self._spreads: dict[bytes, _Spread] = {}

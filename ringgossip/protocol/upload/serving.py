@@ -75,7 +75,7 @@ class Serving:
         refers: Callable[[PeerId], bool] = lambda peer: False,
         lag: Lag | None = None,
     ) -> None:
-        """`rate` is how many bytes a second may leave in all; `refers`: may a peer be referred to others?"""
+        """`rate`: bytes a second that may leave in all; `refers` tells who may be referred to others."""
         self._settings = settings
         self._inventory = inventory
         self._limit_of = limit_of

@@ -1,4 +1,4 @@
-"""How many bytes a second does a peer get from us, pauses included? For people to look at."""
+"""Measure how many bytes a second a peer gets from us, pauses included, for people to look at."""
 
 from dataclasses import dataclass
 

@@ -270,7 +270,7 @@ def breaker_problems(world: Cluster) -> list[str]:
 
 
 class Quiet:
-    """Is traffic back to idle? Compares what was sent between two looks."""
+    """Tells whether traffic is back to idle, by what was sent between two looks."""
 
     def __init__(self, world: Cluster) -> None:
         self._world = world

@@ -1,4 +1,4 @@
-"""Why did a promise break, or when did it come true? The last events that concern whom and what it names.
+"""Show why a promise broke or when it came true: the last events of the peers and artifacts that it names.
 
 The seed is run twice: first to see what broke, then to keep what led there.
 """

@@ -413,7 +413,7 @@ def _table(head: Sequence[str], rows: Sequence[Sequence[str]], numbers: Collecti
 
 
 def published(timeline: Timeline) -> Iterator[tuple[str, ...]]:
-    """When was what published, and how long did it take to half of those who got it, and to the last?"""
+    """Show when each artifact was published, and its time to half of its receivers and to the last."""
     for one in timeline.publications:
         took = [at - one.at for at, _ in one.copies]
         half, last = (f"{took[place]:.2f} s" if took else "" for place in ((len(took) - 1) // 2, -1))
@@ -430,7 +430,7 @@ def _published(timeline: Timeline) -> str:
 
 
 def links(timeline: Timeline, flows: Mapping[tuple[int, int], int]) -> Iterator[tuple[str, ...]]:
-    """Which links carried most, and how much of what they could?"""
+    """Show the links that carried most, and how much of their capacity."""
     for source, target, amount, limit in busiest_links(timeline, flows):
         could = "no limit" if limit is None else f"{limit / 1e6:.3g} MB/s"
         share = "" if limit is None else f"{amount / limit / timeline.seconds:.1%}"

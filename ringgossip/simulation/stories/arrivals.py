@@ -1,4 +1,4 @@
-"""When does each machine come and go? A table that people export from their provider or scheduler."""
+"""Read when machines come and go from a table that people export from their provider or scheduler."""
 
 from collections.abc import Sequence
 from datetime import UTC, datetime

@@ -1,4 +1,4 @@
-"""Which pages of a live database changed since its last snapshot? Read from its WAL, without the database.
+"""Read from the WAL alone which pages of a live database changed since its last snapshot.
 
 Each commit appends the pages that it changed to the WAL as frames, so what is new are the frames behind
 those that were seen last. When all of them are in the database file, the next writer begins the WAL anew
