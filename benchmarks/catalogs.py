@@ -22,8 +22,7 @@ from statistics import median
 
 import msgpack
 
-from ringgossip.content.digest import Digest
-from ringgossip.content.walk import Payload, Walk, answer
+from ringgossip.content.digest import Digest, Payload, Walk, answer
 
 DIFFERENCES = (1, 100, 10_000)
 ENTRY_BYTES = 64

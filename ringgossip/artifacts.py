@@ -52,7 +52,7 @@ class Artifact(NamedTuple):
 
     def _value(self, key: str) -> object:
         if key == "config_key":
-            from ringgossip.content.kinds.metadata import config_key_of
+            from ringgossip.content.metadata import config_key_of
 
             return config_key_of(self.metadata)
         if key in ("origin", "name", "sequence", "complete"):

@@ -24,8 +24,7 @@ from typing import Any
 
 import ringgossip
 from ringgossip.config import load_config
-from ringgossip.config.environment import token_in_environment
-from ringgossip.config.places import local_data
+from ringgossip.config.environment import local_data, token_in_environment
 from ringgossip.content.kinds.games import (
     check_sqlite_integrity,
     is_database_safe_to_sync,

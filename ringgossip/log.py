@@ -3,7 +3,7 @@
 import logging
 from typing import Any
 
-from ringgossip.printable import printable, printable_lines
+from ringgossip.text import printable, printable_lines
 
 _formatter = logging.Formatter()
 

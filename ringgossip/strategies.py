@@ -2,7 +2,7 @@
 
 Every strategy rests on the same gossip. Its row only says who is told at once, how
 many copies are urgent, and how often what has too few copies is offered again. `auto`
-chooses a row by the kind of data and of node: see `protocol/policy/partners.py`.
+chooses a row by the kind of data and of node: see `protocol/policy/weights.py`.
 
 A program adds a strategy of its own before it starts or opens a peer:
 

@@ -19,7 +19,7 @@ PACKAGE = Path(ringgossip.__file__).parent
 
 # From the ground up. Within the words, errors speak of nothing, and config of identities.
 FLOORS = (
-    ("errors", "forking", "frozen", "own_process", "printable", "units"),
+    ("errors", "frozen", "processes", "text"),
     ("events", "log", "strategies"),
     ("kinds", "scheduling"),
     ("identity",),
@@ -229,7 +229,7 @@ def test_a_wrong_way_is_seen(name: str, text: str, complaint: str) -> None:
             "ringgossip.protocol.core",
             "from ringgossip.wire import messages\nimport ringgossip.content.record",
         ),
-        ("ringgossip.config.schema", "from ringgossip.identity.names import Address"),
+        ("ringgossip.config.schema", "from ringgossip.identity import Address"),
     ],
 )
 def test_a_right_way_is_let_through(name: str, text: str) -> None:
@@ -239,7 +239,7 @@ def test_a_right_way_is_let_through(name: str, text: str) -> None:
 def test_relative_imports_are_judged_from_where_they_stand() -> None:
     inside = module("ringgossip.wire", "from . import codec", is_package=True)
     assert list(imports(inside)) == [(1, "ringgossip.wire.codec")]
-    beside = module("ringgossip.wire.frames", "from .codec import pack")
+    beside = module("ringgossip.wire.codec", "from .codec import pack")
     assert list(imports(beside)) == [(1, "ringgossip.wire.codec.pack")]
 
 

@@ -8,7 +8,7 @@ import pickle
 import pytest
 
 from ringgossip import events
-from ringgossip.cli.speech import sentence
+from ringgossip.cli.event_text import sentence
 from ringgossip.events import signal
 
 ALL = [each for each in vars(events).values() if isinstance(each, type) and issubclass(each, events.Event)]

@@ -8,7 +8,7 @@ import pytest
 from ringgossip.content.kinds import check_arrival, inspect_source
 from ringgossip.errors import ArtifactRefused, UsageError
 from ringgossip.kinds import KINDS, MOST_KINDS, Kind, files_text, kinds_by_rank, normalise_kind, register_kind
-from ringgossip.protocol.policy.partners import plan_for
+from ringgossip.protocol.policy.weights import plan_for
 from ringgossip.strategies import PLANS
 
 

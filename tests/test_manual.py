@@ -23,9 +23,9 @@ from ringgossip.kinds import KINDS
 from ringgossip.node.settings import AT_ONCE
 from ringgossip.protocol.policy.eligibility import CODES
 from ringgossip.simulation.faults.plans import FAULTS
-from ringgossip.simulation.stories.promises import ALWAYS, EVENTUALLY, SEEN
 from ringgossip.simulation.stories.schema import BLOCKS as STORY_BLOCKS
 from ringgossip.simulation.stories.schema import TASKS, PeerBlock, StoryFile
+from ringgossip.simulation.stories.story import ALWAYS, EVENTUALLY, SEEN
 from ringgossip.strategies import PLANS
 
 

@@ -16,7 +16,7 @@ import ringgossip
 from ringgossip.errors import ArtifactRefused
 from ringgossip.kinds import KINDS, Kind, register_kind
 from ringgossip.protocol.settings import RuleSettings
-from ringgossip.simulation.peer_spec import PeerSpec
+from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 from ringgossip.strategies import PLANS, Plan, register_strategy
 

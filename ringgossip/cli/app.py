@@ -1,7 +1,7 @@
 """The table of commands. A command's module is loaded only when it runs.
 
-To add one: write `cli/<name>.py` with a click command called `command`, and
-add its line here. The sentence stands here too, so that `--help` loads none.
+To add one: write a click command called `<name>_command` in the module of its subject, or in a new one,
+and add its line here. The sentence stands here too, so that `--help` loads none.
 """
 
 import difflib
@@ -13,33 +13,33 @@ from ringgossip import __version__
 
 # name -> (module, what it does), in the order in which people need them.
 COMMANDS = {
-    "init": ("ringgossip.cli.init", "create a cluster: its authority and gossip key"),
-    "enroll": ("ringgossip.cli.enroll", "write the credentials of one node"),
-    "token": ("ringgossip.cli.token", "print a line that makes machines members"),
-    "join": ("ringgossip.cli.join", "become a member by a token, and run the peer"),
+    "init": ("ringgossip.cli.authority", "create a cluster: its authority and gossip key"),
+    "enroll": ("ringgossip.cli.authority", "write the credentials of one node"),
+    "token": ("ringgossip.cli.authority", "print a line that makes machines members"),
+    "join": ("ringgossip.cli.peer", "become a member by a token, and run the peer"),
     "peer": ("ringgossip.cli.peer", "run this node's peer until SIGTERM"),
-    "publish": ("ringgossip.cli.publish", "share a file, and wait for copies of it"),
-    "wait": ("ringgossip.cli.wait", "wait until a file is here, and print its path"),
+    "publish": ("ringgossip.cli.artifacts", "share a file, and wait for copies of it"),
+    "wait": ("ringgossip.cli.artifacts", "wait until a file is here, and print its path"),
     "artifacts": ("ringgossip.cli.artifacts", "show what exists, and who holds it"),
     "collected": ("ringgossip.cli.collected", "show the one database of all games"),
-    "withdraw": ("ringgossip.cli.withdraw", "end what this node published; files stay"),
-    "retire": ("ringgossip.cli.retire", "end what a node published that is gone for good"),
-    "revoke": ("ringgossip.cli.revoke", "shut a node out everywhere, now: its credentials end"),
-    "rotate-keys": ("ringgossip.cli.rotate_keys", "give all members a new gossip key"),
-    "members": ("ringgossip.cli.members", "show which nodes are there"),
-    "sync": ("ringgossip.cli.sync", "bring artifacts to nodes now, and say what became of each"),
-    "drain": ("ringgossip.cli.drain", "copy what only this node holds to others"),
-    "transfers": ("ringgossip.cli.transfers", "show what is being received and sent now"),
-    "top": ("ringgossip.cli.top", "show the whole cluster, live"),
+    "withdraw": ("ringgossip.cli.artifacts", "end what this node published; files stay"),
+    "retire": ("ringgossip.cli.authority", "end what a node published that is gone for good"),
+    "revoke": ("ringgossip.cli.authority", "shut a node out everywhere, now: its credentials end"),
+    "rotate-keys": ("ringgossip.cli.authority", "give all members a new gossip key"),
+    "members": ("ringgossip.cli.status", "show which nodes are there"),
+    "sync": ("ringgossip.cli.artifacts", "bring artifacts to nodes now, and say what became of each"),
+    "drain": ("ringgossip.cli.artifacts", "copy what only this node holds to others"),
+    "transfers": ("ringgossip.cli.status", "show what is being received and sent now"),
+    "top": ("ringgossip.cli.status", "show the whole cluster, live"),
     "status": ("ringgossip.cli.status", "say how the local peer is, and what to do"),
     "doctor": ("ringgossip.cli.doctor", "look at all that could be wrong, and say what to do"),
-    "explain": ("ringgossip.cli.explain", "say why a node has, lacks or will get an artifact"),
-    "watch": ("ringgossip.cli.watch", "print events as they happen"),
+    "explain": ("ringgossip.cli.artifacts", "say why a node has, lacks or will get an artifact"),
+    "watch": ("ringgossip.cli.status", "print events as they happen"),
     "link": ("ringgossip.cli.link", "connect another peer to the local one; it comes by ssh"),
     "demo": ("ringgossip.cli.demo", "run five peers and a writer on this machine, and check them"),
     "simulate": ("ringgossip.cli.simulate", "run a simulated cluster, and check what was promised"),
     "export": ("ringgossip.cli.export", "print files for systemd, docker, kubernetes, Prometheus and others"),
-    "config": ("ringgossip.cli.config_command", "show, check or import a configuration"),
+    "config": ("ringgossip.cli.config", "show, check or import a configuration"),
     "help": ("ringgossip.cli.help", "show a page of the manual, or list its pages"),
 }
 
@@ -53,7 +53,8 @@ class LazyGroup(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in COMMANDS:
             return None
-        command: click.Command = importlib.import_module(COMMANDS[cmd_name][0]).command
+        module = importlib.import_module(COMMANDS[cmd_name][0])
+        command: click.Command = getattr(module, f"{cmd_name.replace('-', '_')}_command")
         return command
 
     def resolve_command(

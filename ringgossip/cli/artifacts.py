@@ -1,17 +1,19 @@
-"""`ringgossip artifacts`: list what exists, what of it is here, and who else holds it."""
+"""The commands on artifacts: artifacts, publish, withdraw, wait, sync, drain and explain."""
 
+import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from ringgossip.cli.local import local_client
-from ringgossip.cli.options import data_option, json_option
-from ringgossip.cli.output import bytes_text, count_only, emit, table
-from ringgossip.units import nodes_text
+from ringgossip.cli.options import KINDS_HELP, data_option, json_option, local_client
+from ringgossip.cli.output import count_only, emit, note, table
+from ringgossip.text import bytes_text, nodes_text, rate_text, seconds_text
 
 if TYPE_CHECKING:
-    from ringgossip.client import Artifact
+    from ringgossip.client import Artifact, Receipt
+
+# --- artifacts --------------------------------------------------------------------------------
 
 
 @click.command("artifacts")
@@ -26,7 +28,7 @@ if TYPE_CHECKING:
 )
 @data_option
 @json_option
-def command(
+def artifacts_command(
     kind: str | None,
     board_type: str | None,
     num_players: int | None,
@@ -66,3 +68,288 @@ def _table(found: "list[Artifact]") -> str:
         right=("version", "size"),
         shorten={"holders": count_only},
     )
+
+
+# --- publish ----------------------------------------------------------------------------------
+
+
+@click.command("publish", epilog=KINDS_HELP)
+@click.argument("kind")
+@click.argument("path", type=click.Path(path_type=Path))
+@click.option("--name", metavar="NAME", help="Its name in the cluster; otherwise the file's own.")
+@click.option("--replace", is_flag=True, help="Allow another file to take over an existing name.")
+@click.option("--board-type", metavar="B", help="hex8, square8, square19 or hexagonal.")
+@click.option("--num-players", metavar="N", type=int, help="2 to 4.")
+@click.option("--quality", metavar="Q", type=float, help="0 to 1.")
+@click.option(
+    "--copies",
+    metavar="K",
+    type=int,
+    default=0,
+    show_default=True,
+    help="Wait until K other nodes hold a verified copy.",
+)
+@click.option(
+    "--timeout", metavar="S", type=float, default=60.0, show_default=True, help="Seconds to wait at most."
+)
+@data_option
+@json_option
+def publish_command(
+    kind: str,
+    path: Path,
+    name: str | None,
+    replace: bool,
+    board_type: str | None,
+    num_players: int | None,
+    quality: float | None,
+    copies: int,
+    timeout: float,
+    data: Path | None,
+    as_json: bool,
+) -> int:
+    """Publish the file PATH as an artifact of KIND.
+
+    Programs may write to a database meanwhile: a snapshot is published. Exit code 1
+    if fewer than --copies nodes have it in time; it stays published.
+    """
+    from ringgossip.cli.output import Bar
+
+    with local_client(data) as client, Bar() as bar:
+        receipt = client.publish(
+            kind,
+            path,
+            board_type=board_type,
+            num_players=num_players,
+            quality=quality,
+            name=name,
+            replace=replace,
+            copies=copies,
+            timeout=timeout,
+            progress=bar,
+        )
+    emit(receipt.as_dict(), as_json, lambda: _receipt_text(receipt))
+    return 0 if receipt.fulfilled else 1
+
+
+def _receipt_text(receipt: "Receipt") -> str:
+    artifact = receipt.artifact
+    done = "Unchanged since" if receipt.unchanged else "Published"
+    lines = [f"{done} {artifact.text}, version {artifact.sequence}, {bytes_text(artifact.size)}."]
+    lines += [f"Note: {warning}." for warning in receipt.warnings]
+    if receipt.holders:
+        lines.append(f"Verified copies: {receipt.copies}, on {', '.join(receipt.holders)}.")
+    if not receipt.fulfilled:
+        lacking = (
+            f"; not yet on {', '.join(receipt.missing)}" if receipt.missing else "; nobody else is there"
+        )
+        lines.append(f"Wanted: {receipt.wanted}{lacking}. It stays published and goes on spreading.")
+    return "\n".join(lines)
+
+
+# --- withdraw ---------------------------------------------------------------------------------
+
+
+@click.command("withdraw")
+@click.argument("artifact")
+@click.option(
+    "--timeout", metavar="S", type=float, default=60.0, show_default=True, help="Wait at most so long."
+)
+@data_option
+@json_option
+def withdraw_command(artifact: str, timeout: float, data: Path | None, as_json: bool) -> None:
+    """End ARTIFACT, kind/origin/name, which this node published.
+
+    No node lists or wants it any more, and no alarm is raised about its copies.
+    No file is moved or deleted anywhere. Publish it again to start anew.
+    """
+    with local_client(data) as client:
+        ended = client.withdraw(artifact, timeout=timeout)
+    emit(
+        {"artifact": ended.as_dict()},
+        as_json,
+        lambda: f"{ended.text} is withdrawn with version {ended.sequence}; files stay where they are.",
+    )
+
+
+# --- wait -------------------------------------------------------------------------------------
+
+
+@click.command("wait", epilog=KINDS_HELP)
+@click.argument("kind")
+@click.argument("name")
+@click.option("--origin", metavar="NODE", help="Only what NODE published; otherwise the latest of all nodes.")
+@click.option("--newer-than", metavar="N", type=int, help="Only a later version than N.")
+@click.option(
+    "--timeout", metavar="S", type=float, default=60.0, show_default=True, help="Seconds to wait at most."
+)
+@data_option
+@json_option
+def wait_command(
+    kind: str,
+    name: str,
+    origin: str | None,
+    newer_than: int | None,
+    timeout: float,
+    data: Path | None,
+    as_json: bool,
+) -> None:
+    """Wait until a verified copy of NAME is on this node, and print its path.
+
+    The node asks for it if it does not want it by itself. Exit code 1 if the copy is
+    not here in time; the error says what is known of it.
+    """
+    with local_client(data) as client:
+        artifact = client.wait_for(kind, name, origin=origin, newer_than=newer_than, timeout=timeout)
+    emit({"artifact": artifact.as_dict()}, as_json, lambda: str(artifact.path), is_file=True)
+
+
+# --- sync -------------------------------------------------------------------------------------
+
+_MOST_SHOWN = 50
+
+
+@click.command("sync", epilog=KINDS_HELP)
+@click.argument("kind")
+@click.option("--targets", metavar="A,B|all", default="all", show_default=True, help="Nodes to bring it to.")
+@click.option("--board-type", metavar="B", help="Only of this board.")
+@click.option("--num-players", metavar="N", type=int, help="Only for so many players.")
+@click.option(
+    "--priority",
+    metavar="P",
+    default="normal",
+    show_default=True,
+    help="background, low, normal, high or critical.",
+)
+@click.option("--from", "source_node", metavar="NODE", help="Bring to this node what NODE holds, instead.")
+@click.option("--exclude", metavar="A,B", default="", help="Nodes to leave out.")
+@click.option(
+    "--bandwidth", metavar="BYTES", type=float, help="Bytes per second that each target may receive."
+)
+@click.option(
+    "--timeout", metavar="S", type=float, help="Seconds to wait; otherwise sync_timeout_seconds of node.yaml."
+)
+@click.option("--wait", is_flag=True, help="Show speed and time left.")
+@data_option
+@json_option
+def sync_command(
+    kind: str,
+    targets: str,
+    board_type: str | None,
+    num_players: int | None,
+    priority: str,
+    source_node: str | None,
+    exclude: str,
+    bandwidth: float | None,
+    timeout: float | None,
+    wait: bool,
+    data: Path | None,
+    as_json: bool,
+) -> int:
+    """Bring artifacts of KIND, or `all`, to nodes.
+
+    It ends when every artifact is where it should be. If one cannot be, it says why
+    and the exit code is 1; the artifact still comes as soon as that is possible.
+    """
+    with local_client(data) as client:
+        result = client.sync(
+            kind,
+            None if source_node else _names(targets),
+            board_type=board_type,
+            num_players=num_players,
+            priority=priority,
+            source_node=source_node,
+            exclude_nodes=_names(exclude),
+            bandwidth_limit=bandwidth,
+            timeout=timeout,
+            progress=_Pace() if wait else None,
+        )
+    emit(result, as_json, lambda: _sync_text(result))
+    return 0 if result["success"] else 1
+
+
+def _names(words: str) -> list[str]:
+    return [word.strip() for word in words.split(",") if word.strip()]
+
+
+class _Pace:
+    """Tells rate and time left on standard error, once a second."""
+
+    def __init__(self) -> None:
+        self._began = self._told = time.monotonic()
+        self._first: int | None = None
+
+    def __call__(self, phase: str, done: int, total: int) -> None:
+        now = time.monotonic()
+        if self._first is None:
+            self._first = done
+        if now < self._told + 1.0:
+            return
+        self._told = now
+        rate = (done - self._first) / (now - self._began)
+        left = f", {seconds_text((total - done) / rate)} left" if rate > 0 and total > done else ""
+        note(f"{bytes_text(done)} of {bytes_text(total)}, {rate_text(rate)}{left}")
+
+
+def _sync_text(result: dict[str, Any]) -> str:
+    details = result["details"]
+    lines = [f"{details['message']}."]
+    if result["bytes_transferred"]:
+        moved = bytes_text(result["bytes_transferred"])
+        lines[0] = f"{details['message']}; {moved} in {seconds_text(result['duration_seconds'])}."
+    bad = [item for item in details["items"] if item["outcome"] not in ("moved", "already_present")]
+    if bad:
+        shown = [[item["artifact"], item["target"], item["outcome"]] for item in bad[:_MOST_SHOWN]]
+        lines.append(table(["artifact", "target", "outcome"], shown))
+        if len(bad) > _MOST_SHOWN:
+            lines.append(f"and {len(bad) - _MOST_SHOWN} more")
+    return "\n".join(lines)
+
+
+# --- drain ------------------------------------------------------------------------------------
+
+
+@click.command("drain")
+@click.option(
+    "--deadline", metavar="S", type=float, help="How long it may take; otherwise drain_seconds of node.yaml."
+)
+@data_option
+@json_option
+def drain_command(deadline: float | None, data: Path | None, as_json: bool) -> int:
+    """Copy what has too few copies elsewhere, the data with the fewest first.
+
+    Exit code 1 if something still has too few copies at the end.
+    """
+    with local_client(data) as client:
+        result = client.drain(deadline)
+    emit(result, as_json, lambda: text_of(result))
+    return 0 if result["complete"] else 1
+
+
+def text_of(result: dict[str, Any]) -> str:
+    """Return the report for a person."""
+    took = seconds_text(result["duration_seconds"])
+    below = result["below"]
+    if not below:
+        return f"Everything has enough copies; {result['copied']} artifacts were copied in {took}."
+    rows = [[short["artifact"], short["copies"], short["wanted"]] for short in below[:50]]
+    more = f"\nand {len(below) - 50} more" if len(below) > 50 else ""
+    shown = table(["artifact", "copies elsewhere", "wanted"], rows)
+    return f"{result['copied']} artifacts were copied in {took}; {len(below)} have too few:\n{shown}{more}"
+
+
+# --- explain ----------------------------------------------------------------------------------
+#
+# The first word is a reason code for scripts, then comes a paragraph for people: which rule, which weight,
+# which holder, which limit.
+
+
+@click.command("explain")
+@click.argument("artifact")
+@click.argument("node")
+@data_option
+@json_option
+def explain_command(artifact: str, node: str, data: Path | None, as_json: bool) -> None:
+    """Say why NODE has, lacks or will get ARTIFACT, which is kind/origin/name."""
+    with local_client(data) as client:
+        answer = client.explain(artifact, node)
+    emit(answer, as_json, lambda: f"{answer['code']}\n{answer['sentence']}")

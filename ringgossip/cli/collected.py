@@ -5,8 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ringgossip.cli.local import local_client
-from ringgossip.cli.options import data_option, json_option
+from ringgossip.cli.options import data_option, json_option, local_client
 from ringgossip.cli.output import emit, table
 from ringgossip.errors import OperationFailed, UsageError
 
@@ -22,7 +21,7 @@ if TYPE_CHECKING:
 @click.option("--num-players", metavar="N", type=int, help="Only those for N players.")
 @data_option
 @json_option
-def command(
+def collected_command(
     since: int | None, board_type: str | None, num_players: int | None, data: Path | None, as_json: bool
 ) -> None:
     """Show the databases in which this node collects all games: where, how many, and from whom.
@@ -30,7 +29,7 @@ def command(
     With --since also every game that came or changed after that number, oldest first.
     """
     from ringgossip.collecting.reading import BOARD_ALIASES, Collected
-    from ringgossip.content.kinds.metadata import check_board_type
+    from ringgossip.content.metadata import check_board_type
 
     with local_client(data) as client:
         told = client.status().get("collected")

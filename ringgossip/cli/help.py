@@ -43,7 +43,7 @@ TOPICS = {
 @click.argument("topic", required=False)
 @json_option
 @unused_data_option
-def command(topic: str | None, as_json: bool) -> None:
+def help_command(topic: str | None, as_json: bool) -> None:
     """Show the manual's page about TOPIC, or list the topics."""
     if topic is None:
         rows = [{"topic": name, "about": about} for name, about in TOPICS.items()]

@@ -11,10 +11,9 @@ from pathlib import Path
 
 import click
 
-from ringgossip.cli.local import local_client
-from ringgossip.cli.options import data_option
+from ringgossip.cli.options import data_option, local_client
 from ringgossip.errors import OperationFailed, UsageError
-from ringgossip.identity.names import Address
+from ringgossip.identity import Address
 from ringgossip.wire.control import LINK_GREETING
 
 _BLOCK = 256 * 1024
@@ -23,7 +22,7 @@ _FAREWELL = 10.0  # seconds that the peer may take to end a connection that we e
 
 @click.command("link")
 @data_option
-def command(data: Path | None) -> None:
+def link_command(data: Path | None) -> None:
     """Connect standard input and output to the local peer, for another peer that comes by ssh."""
     if os.isatty(0) or os.isatty(1):
         raise UsageError("is for peers, which run it by ssh: see `ringgossip help networks`")

@@ -1,12 +1,18 @@
-"""The options that commands share."""
+"""The options that commands share, and the local peer that `--data` names."""
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
+from ringgossip.errors import UsageError
 from ringgossip.kinds import KINDS
+
+if TYPE_CHECKING:
+    from ringgossip.client import Client
+
+# --- options ----------------------------------------------------------------------------------
 
 _Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 
@@ -50,3 +56,27 @@ def beside_options(function: Callable[..., Any]) -> Callable[..., Any]:
     ):
         function = click.option(name, metavar=metavar, help=text)(function)
     return function
+
+
+# --- the local peer ---------------------------------------------------------------------------
+
+
+def data_folder(data: Path | None) -> Path:
+    """Return the folder that a command means: `data`, or the default one if a peer has been there.
+
+    Raises `UsageError` if it is not said which.
+    """
+    if data is None:
+        from ringgossip.config.environment import local_data
+
+        data = local_data()
+    if data is None:
+        raise UsageError("which peer? give its data folder with --data DIR, or set RINGGOSSIP_DATA")
+    return data
+
+
+def local_client(data: Path | None) -> "Client":
+    """Return a client of the peer on that `data_folder`; raises `PeerGone` if none runs."""
+    from ringgossip.client import connect
+
+    return connect(data_folder(data))

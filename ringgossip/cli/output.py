@@ -10,12 +10,9 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
-from ringgossip.printable import printable, printable_lines
+from ringgossip.text import printable, printable_lines
 
 # Commands take what they print with from here.
-from ringgossip.units import bytes_text as bytes_text
-from ringgossip.units import rate_text as rate_text
-from ringgossip.units import seconds_text as seconds_text
 
 _LEAST = 16  # letters that a column keeps
 

@@ -1,32 +1,120 @@
-"""`ringgossip peer --config node.yaml`: run a standalone peer until a signal ends it.
+"""Run a standalone peer until a signal ends it: the commands peer and join."""
 
-It prints one line when it is ready, then log lines on standard error; with
-`--json` every event is one JSON object on standard output, the first one
-`Ready`. SIGTERM and SIGINT end it politely, a second signal at once.
-"""
-
+import json
+import logging
 import os
 import signal
+import socket
+import sys
+import time
+from collections.abc import Callable
+from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from ringgossip.cli.journal import Journal, log_option
 from ringgossip.cli.options import beside_options, config_option
-from ringgossip.cli.output import say, say_json
-from ringgossip.cli.service_manager import ServiceManager
+from ringgossip.cli.output import note, say, say_json
 from ringgossip.errors import RinggossipError, only_error
+from ringgossip.text import printable_lines
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
+    from collections.abc import AsyncIterator
 
     import trio
 
     from ringgossip.config import PeerConfig
     from ringgossip.node.event_listeners import Listener
     from ringgossip.node.peer import Peer
+
+# --- its log ----------------------------------------------------------------------------------
+#
+# The log of a standalone peer, on standard error: lines with date and level, or JSON for other programs.
+
+log_option: Callable[[Callable[..., Any]], Callable[..., Any]] = click.option(
+    "--log",
+    "log_format",
+    type=click.Choice(["text", "json"]),
+    default="text",
+    show_default=True,
+    envvar="RINGGOSSIP_LOG",
+    help="How lines of the log are written (or RINGGOSSIP_LOG).",
+)
+
+
+class Journal:
+    """Writes lines, each at once and whole."""
+
+    def __init__(self, log_format: str = "text") -> None:
+        self.as_json = log_format == "json"
+
+    def tell(self, text: str, level: str = "info", /, **more: Any) -> None:
+        """Write a line; `more` is for programs that read JSON."""
+        now = time.time()
+        if self.as_json:
+            stamp = datetime.fromtimestamp(now).astimezone().isoformat(timespec="milliseconds")
+            about = {"time": stamp, "level": level, "message": text}
+            note(json.dumps({**about, **more, **about}, default=str))
+            return
+        stamp = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(now))
+        note(f"{stamp} {level.upper():7} {text}")
+
+    def hear_library(self) -> None:
+        """Let warnings of the package, and of the libraries it uses, be lines here too."""
+        logging.basicConfig(level=logging.WARNING, handlers=[_Handler(self)])
+
+
+class _Handler(logging.Handler):
+    def __init__(self, journal: Journal) -> None:
+        super().__init__()
+        self._journal = journal
+
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            text = record.getMessage()
+            if record.exc_info or record.exc_text:
+                trace = record.exc_text or logging.Formatter().formatException(record.exc_info or (None,) * 3)
+                text = f"{text}\n{printable_lines(trace)}"
+            self._journal.tell(text, record.levelname.lower(), logger=record.name)
+        except Exception:
+            self.handleError(record)
+
+
+# --- systemd ----------------------------------------------------------------------------------
+#
+# Tell systemd, if it started us, that the peer is ready or about to end.
+#
+# One datagram to the socket that `NOTIFY_SOCKET` names; nobody else listens, and nothing depends on it.
+# Source: sd_notify(3).
+
+
+class ServiceManager:
+    """Whoever started this process; most often nobody who wants to know."""
+
+    def __init__(self) -> None:
+        # Children must not speak in our name.
+        self._address = os.environ.pop("NOTIFY_SOCKET", "")
+
+    def tell(self, *words: str) -> None:
+        """Send assignments such as `READY=1`."""
+        if not self._address:
+            return
+        # An @ stands for the zero byte with which an abstract address begins.
+        address = "\0" + self._address[1:] if self._address.startswith("@") else self._address
+        try:
+            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+                sock.sendto("\n".join(words).encode(), address)
+        except OSError:
+            pass  # It will find out by itself.
+
+
+# --- peer -------------------------------------------------------------------------------------
+#
+# It prints one line when it is ready, then log lines on standard error; with `--json` every event is one JSON
+# object on standard output, the first one `Ready`. SIGTERM and SIGINT end it politely, a second signal at
+# once.
 
 
 @click.command("peer")
@@ -37,7 +125,7 @@ if TYPE_CHECKING:
 )
 @log_option
 @beside_options
-def command(
+def peer_command(
     config_path: Path | None, as_json: bool, verbose: bool, log_format: str, **beside: str | None
 ) -> int:
     """Run the peer of this node until SIGTERM or Ctrl-C; SIGHUP reads the configuration again.
@@ -201,7 +289,7 @@ class _Life:
         """Write events as they come; in a thread, since whoever reads them may be slow."""
         import trio
 
-        from ringgossip.cli.speech import is_news, level, sentence
+        from ringgossip.cli.event_text import is_news, level, sentence
 
         async for event in events:
             if self._as_json:
@@ -229,3 +317,34 @@ class _Life:
 
 def _listed(names: list[str]) -> str:
     return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
+
+
+# --- join -------------------------------------------------------------------------------------
+
+
+@click.command("join")
+@click.argument("token", metavar="-|@FILE")
+@config_option
+@click.option(
+    "--data",
+    metavar="DIR",
+    help="Where copies and this machine's key are kept. "
+    "[default: /var/lib/ringgossip; if not run by root, ~/.local/share/ringgossip]",
+)
+@click.option("--json", "as_json", is_flag=True, help="Print every event as one JSON object on its own line.")
+@click.option(
+    "--verbose", is_flag=True, help="Log every event, not only nodes that come and go and what is wrong."
+)
+@log_option
+def join_command(
+    token: str, config_path: Path | None, data: str | None, as_json: bool, verbose: bool, log_format: str
+) -> int:
+    """Join a cluster by a token, and run this machine's peer until SIGTERM or Ctrl-C.
+
+    `ringgossip token` prints tokens. One comes on standard input, or from FILE. Started
+    again with the same data folder, this is the same node.
+    """
+    from ringgossip.node.joining import Joining
+
+    joining = Joining(sys.stdin.read() if token == "-" else token, config_path, data)
+    return run(joining.load, Journal(log_format), as_json, verbose)

@@ -1,19 +1,153 @@
-"""`ringgossip status`: say how this peer is, and what to do.
+"""The commands that show a running peer and its cluster: members, transfers, status, top and watch."""
 
-The first line is the verdict. Exit code 0 for a healthy or degraded peer, a
-lone one included; 1 for one that cannot do its work, or that is not there.
-"""
-
-from collections.abc import Mapping
+import shutil
+import sys
+import time
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from ringgossip.cli.local import local_client
-from ringgossip.cli.options import data_option, json_option
-from ringgossip.cli.output import bytes_text, emit, seconds_text, table
-from ringgossip.cli.transfers import waiting_table
+from ringgossip.cli.options import data_option, json_option, local_client
+from ringgossip.cli.output import count_only, cut, emit, say, say_json, table
+from ringgossip.errors import OperationFailed, PeerGone
+from ringgossip.text import (
+    bytes_text,
+    estimate_text,
+    names_text,
+    nodes_text,
+    printable,
+    rate_text,
+    seconds_text,
+)
+
+if TYPE_CHECKING:
+    from rich.console import Group
+
+    from ringgossip.client import Client
+
+# --- members ----------------------------------------------------------------------------------
+
+
+@click.command("members")
+@data_option
+@json_option
+def members_command(data: Path | None, as_json: bool) -> None:
+    """Show every member that the local peer knows, itself included."""
+    with local_client(data) as client:
+        members = client.members()
+    emit({"members": members}, as_json, lambda: _table(members))
+
+
+def _table(members: list[dict[str, Any]]) -> str:
+    return table(
+        ("name", "state", "role", "addresses"),
+        [
+            (_name(entry), _state(entry), entry["role"], ", ".join(map(str, entry["addresses"])))
+            for entry in sorted(members, key=lambda entry: str(entry["name"]))
+        ],
+    )
+
+
+def _name(member: dict[str, Any]) -> str:
+    """Return its name, and what its machine calls itself if a hash stands in the name."""
+    return f"{member['name']} ({member['host']})" if member.get("host") else str(member["name"])
+
+
+def _state(member: dict[str, Any]) -> str:
+    """Return its state, and which ways to it are not tried for now."""
+    closed = [route for route, state in member["breakers"].items() if state == "open"]
+    return f"{member['state']}, no {' or '.join(closed)}" if closed else str(member["state"])
+
+
+# --- transfers --------------------------------------------------------------------------------
+
+_MOST_WAITING = 20
+
+
+@click.command("transfers")
+@data_option
+@json_option
+def transfers_command(data: Path | None, as_json: bool) -> None:
+    """Show what the local peer receives and sends: how much of it, how fast, from whom and to whom."""
+    with local_client(data) as client:
+        transfers = client.transfers()
+        try:
+            uploads = client.uploads()
+        except PeerGone:
+            raise
+        except OperationFailed:  # the peer was started before ringgossip was upgraded
+            uploads = []
+        waiting = client.status().get("queue", {})
+    shown = {"transfers": transfers, "uploads": uploads, "waiting": waiting}
+
+    def text() -> str:
+        parts = [_received(transfers), waiting_table(waiting), _sent(uploads) if uploads else ""]
+        return "\n\n".join(part for part in parts if part)
+
+    emit(shown, as_json, text)
+
+
+def _received(transfers: list[dict[str, Any]]) -> str:
+    if not transfers:
+        return "Nothing is being received."
+    return table(
+        ("receiving", "size", "%", "rate", "left", "from"),
+        [
+            (
+                entry["artifact"],
+                bytes_text(entry["total"]),
+                100 * entry["done"] // entry["total"] if entry["total"] else 100,
+                rate_text(entry["bytes_per_second"]),
+                _left(entry.get("seconds_left")),
+                nodes_text(entry["from"]) or "nobody yet",
+            )
+            for entry in transfers
+        ],
+        right=("size", "%", "rate", "left"),
+        shorten={"from": count_only, "receiving": cut},
+    )
+
+
+def waiting_table(waiting: Mapping[str, Any], most: int = _MOST_WAITING) -> str:
+    """Return what is wanted and does not come, why, and when it is tried next; empty if there is nothing."""
+    first = waiting.get("first", ())[:most]
+    rows = [
+        (
+            entry["artifact"],
+            bytes_text(entry["size"]),
+            "" if entry["next_try_seconds"] is None else f"in {seconds_text(entry['next_try_seconds'])}",
+            entry["reason"],
+        )
+        for entry in first
+    ]
+    more = waiting.get("waiting", 0) - len(first)
+    rows += [(f"and {more} more", "", "", "")] if more > 0 and rows else []
+    columns = ("waiting", "size", "next try", "because")
+    return table(columns, rows, right=("size",), shorten={"waiting": cut}) if rows else ""
+
+
+def _sent(uploads: list[dict[str, Any]]) -> str:
+    return table(
+        ("sending", "rate", "to"),
+        [
+            (names_text(entry["artifacts"], 1), rate_text(entry["bytes_per_second"]), entry["to"])
+            for entry in uploads
+        ],
+        right=("rate",),
+        shorten={"sending": cut},
+    )
+
+
+def _left(seconds: float | None) -> str:
+    return "" if seconds is None else estimate_text(seconds).removeprefix("about ")
+
+
+# --- status -----------------------------------------------------------------------------------
+#
+# The first line is the verdict. Exit code 0 for a healthy or degraded peer, a lone one included; 1 for one
+# that cannot do its work, or that is not there.
 
 # What is not named here is shown by its key in the JSON.
 _LABELS = {
@@ -39,7 +173,7 @@ _LABELS = {
 @click.command("status")
 @data_option
 @json_option
-def command(data: Path | None, as_json: bool) -> int:
+def status_command(data: Path | None, as_json: bool) -> int:
     """Say in one line how the local peer is and what to do; then show its numbers."""
     with local_client(data) as client:
         status = client.status()
@@ -121,3 +255,172 @@ def _number(name: str, value: Any) -> str:
     if name.endswith(("seconds", "seconds_ago")):
         return seconds_text(value)
     return f"{value:.1f}" if isinstance(value, float) else str(value)
+
+
+# --- top --------------------------------------------------------------------------------------
+
+_PAUSE = 1.0
+_COLOURS = {"good": "green", "moving": "blue", "trouble": "red"}
+_ALL = 10**9
+
+Cluster = Mapping[str, Any]
+
+
+@click.command("top")
+@data_option
+@json_option
+def top_command(data: Path | None, as_json: bool) -> None:
+    """Show the whole cluster, live: who is there, who lacks what, what moves, and what to do.
+
+    Until Ctrl-C in a terminal; into a file or a pipe once.
+    """
+    with local_client(data) as client:
+        seen = client.cluster()
+        if as_json or not sys.stdout.isatty():
+            emit(seen, as_json, lambda: "\n\n".join([said(seen), *sections(seen)]))
+        else:
+            _follow(client, seen)
+
+
+def _follow(client: "Client", seen: Cluster) -> None:
+    """Show it anew each second, on a screen of its own, until Ctrl-C."""
+    from rich.console import Console
+    from rich.live import Live
+
+    gone = ""
+    with Live(console=Console(highlight=False), screen=True, auto_refresh=False) as live:
+        try:
+            while True:
+                live.update(_screen(seen, gone), refresh=True)
+                time.sleep(_PAUSE)
+                try:
+                    seen, gone = client.cluster(), ""
+                except PeerGone as error:  # it may come back
+                    gone = str(error)
+        except KeyboardInterrupt:
+            pass
+
+
+def _screen(seen: Cluster, gone: str) -> "Group":
+    """Return what fits on the terminal: of long tables the beginning, where those stand that matter."""
+    from rich.console import Group
+    from rich.text import Text
+
+    width, height = shutil.get_terminal_size()
+    lines = [Text(said(seen), "dim" if gone else f"bold {_COLOURS[seen['mood']]}")]
+    if gone:
+        lines.insert(0, Text(printable(gone), "bold red"))
+    left = height - sum(1 + len(line) // width for line in lines)
+    for part in sections(seen, left):
+        head, _, rest = part.partition("\n")
+        lines.append(Text.assemble("\n", (head, "dim"), "\n", rest, no_wrap=True, overflow="ellipsis"))
+    return Group(*lines)
+
+
+def said(seen: Cluster) -> str:
+    """Return the verdict."""
+    return printable(seen["verdict"])
+
+
+def sections(seen: Cluster, lines: int = _ALL) -> list[str]:
+    """Return what to do, transfers and nodes, in so many lines together if there are so many."""
+    trouble = table(("node", "what to do"), [(each["node"], each["text"]) for each in seen["trouble"]])
+    found = [trouble] if seen["trouble"] else []
+    if seen["transfers"]:
+        # Nodes get half of the room, and all that transfers do not need.
+        room = (lines - sum(part.count("\n") + 2 for part in found)) // 2
+        found.append(_shortened(_transfers(seen["transfers"]), room, seen["more_transfers"]))
+    room = lines - sum(part.count("\n") + 2 for part in found) - 1
+    return [*found, _shortened(_nodes(seen["nodes"]), room, seen["more_nodes"])]
+
+
+def _shortened(text: str, most: int, more: int) -> str:
+    """Return the first lines of a table, and how many rows are missing."""
+    rows = text.splitlines()
+    if len(rows) > max(most, 3):
+        more += len(rows) - max(most, 3) + 1
+        rows = rows[: max(most, 3) - 1]
+    return "\n".join([*rows, *([f"and {more} more"] if more else [])])
+
+
+def _transfers(transfers: Sequence[Mapping[str, Any]]) -> str:
+    return table(
+        ("on its way", "from", "to", "size", "%", "rate", "left"),
+        [
+            (
+                each["artifact"],
+                names_text(each["from"], 1) or "nobody",
+                each["to"],
+                bytes_text(each["total"]),
+                100 * each["done"] // each["total"] if each["total"] else 100,
+                _rate(each["bytes_per_second"]),
+                _left(each["seconds_left"]),
+            )
+            for each in transfers
+        ],
+        right=("size", "%", "rate", "left"),
+        shorten={"on its way": cut},
+    )
+
+
+def _nodes(nodes: Sequence[Mapping[str, Any]]) -> str:
+    return table(
+        ("node", "state", "role", "lacks", "left", "holds", "in", "out", "disk", "version"),
+        [
+            (
+                node["name"],
+                node["state"],
+                node["role"],
+                _lacks(node),
+                _left(node["seconds_left"]),
+                bytes_text(_sum(node["held"])) if node["reported"] else "",
+                _rate(node["receive_bytes_per_second"]),
+                _rate(node["send_bytes_per_second"]),
+                "" if node["disk_used"] is None else f"{node['disk_used']:.0%}",
+                node["software"].removeprefix("ringgossip "),
+            )
+            for node in sorted(nodes, key=_concern)
+        ],
+        right=("left", "holds", "in", "out", "disk"),
+    )
+
+
+def _concern(node: Mapping[str, Any]) -> tuple[int, str]:
+    """Return where a node stands: first who is lost, then who lacks something."""
+    states = {"dead": 0, "suspect": 1, "alive": 3, "left": 4}
+    return 2 if node["lacked"] else states.get(node["state"], 3), node["name"]
+
+
+def _lacks(node: Mapping[str, Any]) -> str:
+    if not node["reported"]:
+        return "" if node["state"] in ("dead", "left") else "does not say"
+    if not node["lacked"]:
+        return "nothing"
+    return f"{bytes_text(_sum(node['lacked']))} of {names_text([each['kind'] for each in node['lacked']])}"
+
+
+def _sum(amounts: Sequence[Mapping[str, Any]]) -> int:
+    return sum(each["bytes"] for each in amounts)
+
+
+def _rate(bytes_per_second: int) -> str:
+    return rate_text(bytes_per_second) if bytes_per_second else ""
+
+
+# --- watch ------------------------------------------------------------------------------------
+
+
+@click.command("watch")
+@click.option("--seconds", metavar="S", type=float, help="Stop after S seconds without an event.")
+@click.option("--json", "as_json", is_flag=True, help="Print each event as one JSON object on its own line.")
+@data_option
+def watch_command(seconds: float | None, data: Path | None, as_json: bool) -> None:
+    """Print the local peer's events, one line each, until Ctrl-C or until the peer ends."""
+    from ringgossip.cli.event_text import sentence
+
+    with local_client(data) as client, client.listen(seconds) as events:
+        for event in events:
+            if as_json:
+                say_json(event.as_dict())
+            else:
+                say(f"{time.strftime('%H:%M:%S')}  {sentence(event)}")

@@ -39,7 +39,7 @@ def connect(data: str | os.PathLike[str] | None = None, *, patience: float = SIL
     Raises `PeerGone` if none runs there now, `UsageError` if it is not said where.
     """
     if data is None:
-        from ringgossip.config.places import local_data
+        from ringgossip.config.environment import local_data
 
         data = local_data()
         if data is None:

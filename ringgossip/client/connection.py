@@ -8,7 +8,7 @@ from typing import Any
 from weakref import WeakSet
 
 from ringgossip.errors import OperationFailed, PeerGone, PeerMisbehaved, TimedOut, UsageError
-from ringgossip.printable import printable
+from ringgossip.text import printable
 from ringgossip.wire.control import MAX_ANSWER, MAX_REQUEST, STILL_AT_IT, Lines, pack, unpack
 
 _READ = 64 * 1024

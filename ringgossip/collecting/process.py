@@ -23,7 +23,7 @@ from ringgossip.collecting.merging import Merger
 from ringgossip.collecting.reading import Collected
 from ringgossip.collecting.target import Source
 from ringgossip.errors import OperationFailed
-from ringgossip.units import bytes_text
+from ringgossip.text import bytes_text
 
 STOP_SECONDS: Final = 0.5  # A peer leaves within 2 s, and a crash at any instant costs nothing.
 NICENESS: Final = 5

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
 from ringgossip.content.kinds.games import uri_of
-from ringgossip.content.kinds.metadata import BOARDS, PLAYERS
+from ringgossip.content.metadata import BOARDS, PLAYERS
 from ringgossip.errors import OperationFailed, UsageError
 
 FOLDER: Final = "collected"

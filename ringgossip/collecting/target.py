@@ -20,8 +20,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from ringgossip.collecting.games import Copy, fingerprint, moves_of
-from ringgossip.collecting.shapes import Shape, Table, extend, index_rows, quoted, same
+from ringgossip.collecting.games import (
+    Copy,
+    Shape,
+    Table,
+    extend,
+    fingerprint,
+    index_rows,
+    moves_of,
+    quoted,
+    same,
+)
 from ringgossip.content.kinds.games import uri_of
 
 BUSY_SECONDS: Final = 5.0

@@ -1,21 +1,136 @@
-"""Reads the keys of node.yaml from environment variables.
-
-Every key has one: `RINGGOSSIP_<KEY>`. Lists of words are separated by commas; a key
-that holds a block or a list of blocks is written as in node.yaml, on one line:
-`RINGGOSSIP_SHARE='[{kind: models, folder: /srv/models}]'`. The names that users of the
-reference already export are read under their own prefix and ours. The file wins over
-all of them, they win over defaults. A variable that sets nothing and looks misspelt is
-named in a notice, and is no error.
-"""
+"""Read configuration from the environment: keys of node.yaml, default places and providers' ports."""
 
 import difflib
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
-from ringgossip.config.proxy import is_socks
-from ringgossip.config.settings import BLOCKS, knobs
+from ringgossip.config.settings import BLOCKS, is_socks, knobs
+from ringgossip.errors import UsageError
+from ringgossip.identity import Address
+
+# --- default places ---------------------------------------------------------------------------
+
+# Where the manual has credentials copied to.
+USUAL_CREDENTIALS = Path("/etc/ringgossip")
+
+
+def existing_config(path: Path | None) -> Path | None:
+    """Return the file to read: `path`, or the node.yaml of this folder; None if neither is there.
+
+    Raises `UsageError` if `path` was named and there is no such file.
+    """
+    if path is None:
+        here = Path("node.yaml")
+        return here if here.exists() else None
+    if not path.exists():
+        raise UsageError(f"there is no file {path}: write it, or name the right one with --config FILE")
+    return path
+
+
+def default_data() -> Path:
+    """Return where a peer without a node.yaml keeps its data unless told otherwise."""
+    if os.geteuid() == 0:
+        return Path("/var/lib/ringgossip")
+    return Path(os.environ.get("XDG_DATA_HOME") or Path.home() / ".local/share") / "ringgossip"
+
+
+def local_data() -> Path | None:
+    """Return the data folder of this machine's peer: RINGGOSSIP_DATA, or the default if a peer was there."""
+    named = os.environ.get("RINGGOSSIP_DATA", "").strip()
+    if named:
+        return Path(named)
+    return default_data() if (default_data() / "index.db").exists() else None
+
+
+# --- rented containers ------------------------------------------------------------------------
+#
+# Find the public address of a rented container's port in the variables of Vast and RunPod.
+#
+# Both map each port that was asked for to another one of a public address that several machines may share.
+# For port 7946 they set
+#
+#     Vast      PUBLIC_IPADDR      VAST_TCP_PORT_7946     VAST_UDP_PORT_7946
+#     RunPod    RUNPOD_PUBLIC_IP   RUNPOD_TCP_PORT_7946   (no UDP from outside)
+#
+# Source: docs.vast.ai, "Networking & Ports"; docs.runpod.io, "Expose ports".
+
+
+@dataclass(frozen=True, slots=True)
+class Provider:
+    """Whose container this is, and how its ports are mapped."""
+
+    name: str
+    signs: tuple[str, ...]  # variables that only such containers have
+    address: str  # the variable with the public address
+    tcp: str  # what the variable of a port begins with
+    udp: str  # empty: no datagram gets in
+    how: str  # how to have a port mapped
+
+
+PROVIDERS = (
+    Provider(
+        "Vast",
+        ("VAST_CONTAINERLABEL", "VAST_TCP_PORT_22", "PUBLIC_IPADDR"),
+        "PUBLIC_IPADDR",
+        "VAST_TCP_PORT_",
+        "VAST_UDP_PORT_",
+        "rent it with `-p {port}:{port} -p {port}:{port}/udp` among its docker options",
+    ),
+    Provider(
+        "RunPod",
+        ("RUNPOD_POD_ID", "RUNPOD_PUBLIC_IP"),
+        "RUNPOD_PUBLIC_IP",
+        "RUNPOD_TCP_PORT_",
+        "",
+        "add {port} to its TCP ports",
+    ),
+)
+
+
+def provider_here(environment: Mapping[str, str]) -> Provider | None:
+    """Return whose container this is, or None."""
+    return next((one for one in PROVIDERS if any(environment.get(sign) for sign in one.signs)), None)
+
+
+def public_address(environment: Mapping[str, str], port: int) -> Address | None:
+    """Return where others reach a TCP port of this container; None if it is not mapped."""
+    provider = provider_here(environment)
+    if provider is None:
+        return None
+    return _mapped(environment, provider, provider.tcp, port)
+
+
+def public_datagrams(environment: Mapping[str, str], port: int) -> Address | None:
+    """Return where others reach a UDP port of this container; None if it is not mapped."""
+    provider = provider_here(environment)
+    if provider is None or not provider.udp:
+        return None
+    return _mapped(environment, provider, provider.udp, port)
+
+
+def _mapped(environment: Mapping[str, str], provider: Provider, prefix: str, port: int) -> Address | None:
+    host, outside = (
+        environment.get(provider.address, "").strip(),
+        environment.get(f"{prefix}{port}", "").strip(),
+    )
+    if not host or not outside:
+        return None
+    try:
+        return Address.parse(f"[{host}]:{outside}" if ":" in host else f"{host}:{outside}")
+    except UsageError:
+        return None
+
+
+# --- keys as variables ------------------------------------------------------------------------
+#
+# Every key has one: `RINGGOSSIP_<KEY>`. Lists of words are separated by commas; a key that holds a block or a
+# list of blocks is written as in node.yaml, on one line: `RINGGOSSIP_SHARE='[{kind: models, folder:
+# /srv/models}]'`. The names that users of the reference already export are read under their own prefix and
+# ours. The file wins over all of them, they win over defaults. A variable that sets nothing and looks
+# misspelt is named in a notice, and is no error.
 
 _LISTS = ("advertise", "seeds", "want", "receive", "priority_nodes", "status_names")
 _YAML = (*BLOCKS, "share", "keep", "ssh", "exclude", "copies_per_kind")

@@ -15,13 +15,15 @@ from typing import TYPE_CHECKING, Any
 
 from ringgossip.config.environment import (
     TOKEN_VARIABLE,
+    USUAL_CREDENTIALS,
     FromEnvironment,
+    default_data,
     from_environment,
+    provider_here,
+    public_address,
     slips,
     variables_of,
 )
-from ringgossip.config.places import USUAL_CREDENTIALS, default_data
-from ringgossip.config.rented import provider_here, public_address
 from ringgossip.config.settings import (
     BLOCKS,
     CollectTable,
@@ -99,7 +101,7 @@ def _complete(said: dict[str, Path | str], around: dict[str, FromEnvironment]) -
     """
     from ringgossip.identity.authority import NODE_CERTIFICATE
     from ringgossip.identity.certificate import NodeCertificate
-    from ringgossip.identity.pem import first_pem
+    from ringgossip.identity.files import first_pem
 
     found: dict[str, tuple[str, str]] = {}
     folder = said.get("credentials") or (around["credentials"].text if "credentials" in around else None)
@@ -187,8 +189,7 @@ def _consolidation(
     path: Path, document: "Document", merged: dict[str, Any], around: Mapping[str, FromEnvironment]
 ) -> _Translated:
     """Put what a `consolidation:` says in `merged`, as `collect:`; what stands in a `collect:` wins."""
-    from ringgossip.config.hosts_file import HostRules, read_consolidation
-    from ringgossip.config.hosts_node import collecting_rules
+    from ringgossip.config.hosts_file import HostRules, collecting_rules, read_consolidation
 
     if "consolidation" not in merged:
         return _Translated()
@@ -239,8 +240,7 @@ def _load_hosts(
     """Return what a cluster file means for one of its hosts."""
     from pydantic import ValidationError
 
-    from ringgossip.config.hosts_file import read_hosts_file
-    from ringgossip.config.hosts_node import rules_for
+    from ringgossip.config.hosts_file import read_hosts_file, rules_for
     from ringgossip.config.schema import NodeFile
     from ringgossip.config.yaml_nodes import dotted
 

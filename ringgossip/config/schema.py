@@ -23,7 +23,6 @@ from pydantic import (
 )
 
 from ringgossip.config.checks import did_you_mean, read_size, unquoted
-from ringgossip.config.proxy import Proxy
 from ringgossip.config.settings import (
     CLOUDS,
     DEFAULT_PORT,
@@ -31,10 +30,11 @@ from ringgossip.config.settings import (
     ROLES,
     STATES,
     DiskRules,
+    Proxy,
     ShareFolder,
     Termination,
 )
-from ringgossip.identity.names import Address, check_cluster_name, check_node_name
+from ringgossip.identity import Address, check_cluster_name, check_node_name
 from ringgossip.kinds import KINDS, normalise_kind
 from ringgossip.strategies import strategy_words
 

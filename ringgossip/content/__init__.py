@@ -1,5 +1,5 @@
 """What is shared: chunks, manifests, records, catalogs and digests. Data and pure functions.
 
 Nothing here knows peers, time or sockets. Import the modules directly:
-`hashing`, `chunking`, `manifest`, `names`, `record`, `digest`, `catalog`, and `kinds`.
+`chunks`, `manifest`, `record`, `digest`, `catalog`, and `kinds`.
 """

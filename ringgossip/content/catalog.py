@@ -47,12 +47,12 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final
 
+from ringgossip.content.chunks import hash_bytes, hash_tagged
 from ringgossip.content.digest import ROOT_WIRE_BYTES, Digest
-from ringgossip.content.hashing import hash_bytes, hash_tagged
 from ringgossip.content.record import MAX_SEQUENCE, MAX_STAMP, ArtifactKey, Record, signer_problem
 from ringgossip.errors import PeerMisbehaved
-from ringgossip.identity.names import PeerId
-from ringgossip.identity.rights import allows
+from ringgossip.identity import PeerId
+from ringgossip.identity.certificate import allows
 from ringgossip.kinds import FIRST_KINDS, KINDS
 
 if TYPE_CHECKING:

@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from ringgossip.content.names import fold_name
+from ringgossip.content.metadata import fold_name
 from ringgossip.errors import ArtifactRefused
 
 MAX_FILES: Final = 100_000

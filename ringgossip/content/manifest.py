@@ -21,8 +21,15 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
-from ringgossip.content.chunking import TINY_BYTES, check_chunk_size, chunk_count
-from ringgossip.content.hashing import HASH_BYTES, ChunkHash, RootHash, hash_tagged
+from ringgossip.content.chunks import (
+    HASH_BYTES,
+    TINY_BYTES,
+    ChunkHash,
+    RootHash,
+    check_chunk_size,
+    chunk_count,
+    hash_tagged,
+)
 
 HASHES_PER_PAGE: Final = 1024
 PAGE_BYTES: Final = HASHES_PER_PAGE * HASH_BYTES

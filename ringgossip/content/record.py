@@ -27,17 +27,26 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgpack
 
-from ringgossip.content.chunking import MAX_CHUNKS, MAX_SIZE, chunk_count, chunk_size_problem
-from ringgossip.content.hashing import HASH_BYTES, RootHash, hash_bytes, hash_tagged
+from ringgossip.content.chunks import (
+    HASH_BYTES,
+    MAX_CHUNKS,
+    MAX_SIZE,
+    RootHash,
+    chunk_count,
+    chunk_size_problem,
+    hash_bytes,
+    hash_tagged,
+)
 from ringgossip.content.manifest import root_hash
-from ringgossip.content.names import check_artifact_name, is_folder_name
 from ringgossip.errors import PeerMisbehaved, UsageError
 from ringgossip.frozen import frozen
-from ringgossip.identity.names import PEER_ID_BYTES, PeerId, check_node_name
+from ringgossip.identity import PEER_ID_BYTES, PeerId, check_node_name
 from ringgossip.kinds import KINDS, is_kind_name
 
 if TYPE_CHECKING:
     from ringgossip.identity.certificate import NodeCertificate
+
+from ringgossip.content.metadata import check_artifact_name, is_folder_name
 
 Scalar = str | int | float | bool | None
 

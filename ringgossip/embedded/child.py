@@ -1,4 +1,4 @@
-"""The script that starts the process of an embedded peer; `launching.py` runs it.
+"""The script that starts the process of an embedded peer; `attachment.py` runs it.
 
 Standard input is a socket to the program that wants the peer. The first line on it
 says among other things where that program finds its modules. So nothing but the

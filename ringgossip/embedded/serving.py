@@ -1,6 +1,6 @@
 """Run an embedded peer until no program is attached to it any more.
 
-This runs in the process that `launching.py` starts. On the socket to its parent it
+This runs in the process that `attachment.py` starts. On the socket to its parent it
 answers once: where the data folder is, or why there is no peer. Everything else
 goes over the control socket, as with every peer.
 """
@@ -28,7 +28,7 @@ from ringgossip.errors import ConfigError, OperationFailed, PeerGone, Ringgossip
 from ringgossip.log import log
 from ringgossip.node.joining import Joining
 from ringgossip.scheduling import tune_for_peer
-from ringgossip.service.attachments import Attachments, LogRecords
+from ringgossip.service.control_socket import Attachments, LogRecords
 from ringgossip.service.host import open_peer
 from ringgossip.wire.control import pack, pack_error
 

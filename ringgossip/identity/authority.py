@@ -32,6 +32,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
 from ringgossip.errors import CredentialsError, PeerMisbehaved, UsageError
+from ringgossip.identity import check_cluster_name, check_node_name
 from ringgossip.identity.certificate import (
     EXTENSION,
     MAX_CERTIFICATE_BYTES,
@@ -43,13 +44,21 @@ from ringgossip.identity.certificate import (
     AuthorityCertificate,
     Grant,
     NodeCertificate,
+    Rights,
+    pack_rights,
 )
-from ringgossip.identity.files import PRIVATE, PUBLIC, read_file, sync_folder, write_whole
-from ringgossip.identity.key_order import KeyOrder
-from ringgossip.identity.keyring import KEY_BYTES, KeyRing, key_id
-from ringgossip.identity.names import check_cluster_name, check_node_name
-from ringgossip.identity.pem import pem_of, private_key_from_pem, private_pem, single_pem
-from ringgossip.identity.rights import Rights, pack_rights
+from ringgossip.identity.files import (
+    PRIVATE,
+    PUBLIC,
+    pem_of,
+    private_key_from_pem,
+    private_pem,
+    read_file,
+    single_pem,
+    sync_folder,
+    write_whole,
+)
+from ringgossip.identity.keyring import KEY_BYTES, KeyOrder, KeyRing, key_id
 
 AUTHORITY_KEY = "authority.key"
 AUTHORITY_CERTIFICATE = "authority.crt"

@@ -40,15 +40,14 @@ from cryptography.exceptions import InvalidTag, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM, AESOCB3
 
 from ringgossip.errors import PeerMisbehaved
-from ringgossip.forking import close_in_children
 from ringgossip.log import log
-from ringgossip.net.buffer_pool import BufferPool
-from ringgossip.net.chunk_bodies import Body, Head, Inbox, Outbox, Verdict
+from ringgossip.net.chunk_bodies import Body, BufferPool, Head, Inbox, Outbox, Verdict
 from ringgossip.net.sockets import wait_for_bytes
 from ringgossip.net.thread_pools import TurnLock
 from ringgossip.net.tls import limit_unsent, tune
+from ringgossip.processes import close_in_children
 from ringgossip.protocol.core import SendChunk
-from ringgossip.wire.frames import MAX_BODY_BYTES
+from ringgossip.wire.codec import MAX_BODY_BYTES
 
 # --- encryption ----------------------------------------------------------------------------
 

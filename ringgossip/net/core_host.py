@@ -7,7 +7,7 @@ from typing import Protocol
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.protocol.core import Effect, LinkId
-from ringgossip.protocol.lag import Lag
+from ringgossip.protocol.timers import Lag
 from ringgossip.wire.messages import Message
 
 

@@ -21,7 +21,7 @@ from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import Address
 from ringgossip.net.core_host import CoreHost
 from ringgossip.net.ports import plain_address, socket_place
-from ringgossip.net.resolver import Resolver
+from ringgossip.net.sockets import Resolver
 from ringgossip.wire.codec import UnknownMessage, decode, encode
 from ringgossip.wire.messages import DialMe, Message
 from ringgossip.wire.seal import BOOT_NONCE_BYTES, MAX_PACKET_BYTES, MAX_PLAINTEXT_BYTES, Opener, Sealer

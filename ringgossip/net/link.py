@@ -21,11 +21,10 @@ from ringgossip.identity.credentials import why_refused
 from ringgossip.net.bulk_connection import LEAST_RATE, BulkConnection
 from ringgossip.net.chunk_bodies import Arriving, Body, Head, Inbox, Outbox, Verdict
 from ringgossip.net.core_host import CoreHost
-from ringgossip.net.routes.route import Route
+from ringgossip.net.routes import Route
 from ringgossip.net.tls import TlsStream, is_near, limit_unsent, line_rate
 from ringgossip.protocol.core import Dial, LinkId, SendChunk
-from ringgossip.wire.codec import UnknownMessage, decode, encode
-from ringgossip.wire.frames import FrameReader, pack_frame
+from ringgossip.wire.codec import FrameReader, UnknownMessage, decode, encode, pack_frame
 from ringgossip.wire.messages import BodyLane, BridgeOffered, BridgeWanted, ChunkPiece, Interest, Message
 
 # A peer that reads nothing while so much waits for it is cut off at once, ...

@@ -6,8 +6,8 @@ import socket
 from dataclasses import dataclass
 
 from ringgossip.errors import OperationFailed
-from ringgossip.forking import close_in_children
 from ringgossip.identity import Address
+from ringgossip.processes import close_in_children
 
 _BACKLOG = 512
 _TRIES = 50

@@ -7,7 +7,7 @@ and 1.0 with `trio.SSLStream`.
 
 The handshake has two steps: TLS with certificates, then the gossip key. Both take a bounded
 time, and nothing that is said before their end reaches the core. Who does not know the cluster
-sees no certificate (`identity/server_name.py`). Reasons for a refusal are
+sees no certificate (`identity/credentials.py`). Reasons for a refusal are
 written for a person who reads the log: what is wrong, and what to do about it on which side.
 """
 
@@ -18,19 +18,25 @@ import ssl
 import struct
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 import trio
 
 from ringgossip.errors import PeerMisbehaved
-from ringgossip.forking import close_in_children
 from ringgossip.identity import Address
 from ringgossip.identity.certificate import NodeCertificate
-from ringgossip.identity.credentials import ALPN, Credentials, knows_us_not, why_refused
-from ringgossip.identity.server_name import is_known, server_name
-from ringgossip.wire.codec import UnknownMessage, decode, encode
-from ringgossip.wire.frames import MAX_FRAME_BYTES, FrameReader, pack_frame
+from ringgossip.identity.credentials import (
+    ALPN,
+    Credentials,
+    is_known,
+    knows_us_not,
+    server_name,
+    why_refused,
+)
+from ringgossip.identity.web import WebIdentity
+from ringgossip.processes import close_in_children
+from ringgossip.wire.codec import MAX_FRAME_BYTES, FrameReader, UnknownMessage, decode, encode, pack_frame
 from ringgossip.wire.messages import Message
 from ringgossip.wire.proof import NONCE_BYTES, KeysUnknown, KeyTalk, NoSharedKey
 
@@ -411,3 +417,45 @@ def _keyless(name: str, server: bool) -> str:
 def _is_verdict(error: OSError) -> bool:
     """Tell whether TLS judged the other side, rather than the connection having ended."""
     return isinstance(error, ssl.SSLError) and not isinstance(error, ssl.SSLEOFError)
+
+
+# --- the HTTPS port ---------------------------------------------------------------------------
+#
+# Members find a link there, everybody else pages and files.
+#
+# A member shows by the server name that it knows the cluster, as on the peer port, and then meets the node's
+# certificate. Others meet the certificate for browsers, and speak HTTP.
+
+Serve = Callable[[TlsStream, Address], Awaitable[None]]
+
+
+class HttpsPort:
+    """A listening socket, and who is served there."""
+
+    def __init__(self, sock: socket.socket, host: str, web: WebIdentity, credentials: Credentials) -> None:
+        self.sock = sock
+        self.address = Address(host, sock.getsockname()[1])
+        self.token = web.token
+        self.context = web.context
+        self._credentials = credentials
+        self.serve: Serve | None = None  # whoever speaks HTTP; nobody: only links are accepted
+        web.context.sni_callback = self._choose
+
+    def member(self, stream: TlsStream) -> NodeCertificate | None:
+        """Return which member speaks HTTP here, None if no certificate was shown; raises `PeerMisbehaved`."""
+        der = stream.socket.getpeercert(binary_form=True)
+        return self._credentials.member_certificate(der) if der else None
+
+    async def welcome(self, stream: TlsStream, address: Address) -> None:
+        """Serve somebody who speaks HTTP, and close the stream in the end."""
+        try:
+            if self.serve is not None:
+                await self.serve(stream, address)
+                stream.say_goodbye()
+        finally:
+            stream.close()
+
+    def _choose(self, tls: ssl.SSLObject, name: str | None, context: ssl.SSLContext) -> None:
+        """Called by OpenSSL before it answers anything: to members it answers as on the peer port."""
+        if is_known(name, self._credentials.name_key, time.time()):
+            tls.context = self._credentials.ssl_context(server=True)

@@ -18,7 +18,7 @@ from ringgossip.content.record import Record
 from ringgossip.log import log
 from ringgossip.node.engine import Engine
 from ringgossip.node.event_listeners import Audience
-from ringgossip.own_process import command
+from ringgossip.processes import command
 
 _LOOK_SECONDS: Final = 2.0  # what no event tells is seen after so long
 _PAUSE: Final = 0.2  # events come in swarms

@@ -10,7 +10,7 @@ import trio
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import OperationFailed
 from ringgossip.identity.certificate import NodeCertificate
-from ringgossip.net.https import HttpsPort
+from ringgossip.net.tls import HttpsPort
 from ringgossip.node.engine import Engine
 from ringgossip.protocol.core import NEVER
 

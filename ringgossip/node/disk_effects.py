@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 import trio
 
-from ringgossip.content.chunking import TINY_BYTES
+from ringgossip.content.chunks import TINY_BYTES
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record, verify_record
 from ringgossip.errors import ArtifactRefused, PeerMisbehaved

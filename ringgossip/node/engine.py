@@ -23,21 +23,19 @@ from ringgossip.events import Event, StorageTrouble
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.identity.credentials import Credentials
-from ringgossip.identity.key_order import KeyOrder
-from ringgossip.net.buffer_pool import BufferPool
-from ringgossip.net.chunk_bodies import Inbox
+from ringgossip.identity.keyring import KeyOrder
+from ringgossip.net.chunk_bodies import BufferPool, Inbox
 from ringgossip.net.datagrams import Datagrams, boot_nonce
-from ringgossip.net.https import HttpsPort
 from ringgossip.net.links import Links
 from ringgossip.net.ports import Ports
-from ringgossip.net.resolver import Resolver
+from ringgossip.net.routes import Ranking, Route
 from ringgossip.net.routes.direct import DirectRoute, HttpsRoute
 from ringgossip.net.routes.proxy import ProxyRoute
-from ringgossip.net.routes.ranking import Ranking
 from ringgossip.net.routes.relay import RelayRoute
-from ringgossip.net.routes.route import Route
 from ringgossip.net.routes.ssh import SshRoute
+from ringgossip.net.sockets import Resolver
 from ringgossip.net.thread_pools import PAUSE, Call, Mailbox, ThreadPools
+from ringgossip.net.tls import HttpsPort
 from ringgossip.node.disk_effects import DiskEffects
 from ringgossip.node.faults import Faults
 from ringgossip.node.gossip_keys import change_keys, keep_keys, restore_keys
@@ -74,8 +72,7 @@ from ringgossip.protocol.core import (
     TellPlace,
     VerifyRecords,
 )
-from ringgossip.protocol.membership.abilities import https_port
-from ringgossip.protocol.membership.node_metadata import MemberFacts
+from ringgossip.protocol.membership.node_metadata import MemberFacts, https_port
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.requests.answers import DrainReport, SyncReport
 from ringgossip.protocol.settings import ProtocolSettings, rules_of, settings_of

@@ -8,8 +8,7 @@ from pathlib import Path
 
 from ringgossip.errors import CredentialsError, PeerMisbehaved, UsageError
 from ringgossip.identity.files import PRIVATE, read_file, write_whole
-from ringgossip.identity.key_order import KeyOrder
-from ringgossip.identity.keyring import KeyRing, key_id
+from ringgossip.identity.keyring import KeyOrder, KeyRing, key_id
 from ringgossip.log import log
 from ringgossip.protocol.core import KeyStep, Notary
 

@@ -11,12 +11,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 from ringgossip.config import DEFAULT_PORT, PeerConfig
-from ringgossip.config.environment import TOKEN_VARIABLE, from_environment
-from ringgossip.config.places import default_data, existing_config
+from ringgossip.config.environment import TOKEN_VARIABLE, default_data, existing_config, from_environment
 from ringgossip.errors import ConfigError, OperationFailed, UsageError
 from ringgossip.identity import Address
-from ringgossip.identity.joining import alone, join, joined_before
-from ringgossip.identity.tokens import Token, read_token
+from ringgossip.identity.tokens import Token, alone, join, joined_before, read_token
 from ringgossip.net.ports import open_ports
 
 _CREDENTIALS = "credentials"  # a folder of the data folder

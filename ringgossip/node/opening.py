@@ -21,9 +21,9 @@ from ringgossip.identity import Address
 from ringgossip.identity.credentials import Credentials
 from ringgossip.identity.web import load_web_identity
 from ringgossip.log import log
-from ringgossip.net.https import HttpsPort
 from ringgossip.net.ports import open_ports, open_tcp
 from ringgossip.net.thread_pools import Mailbox, ThreadPools
+from ringgossip.net.tls import HttpsPort
 from ringgossip.node.collecting import Collector
 from ringgossip.node.engine import Engine, boot_of
 from ringgossip.node.event_listeners import Audience

@@ -19,8 +19,14 @@ import trio
 from ringgossip.collecting.reading import Collected, pick
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import PRIORITIES
-from ringgossip.content.kinds.metadata import check_board_type, check_num_players, describe, parse_config_key
-from ringgossip.content.names import is_folder_name, require_artifact_name
+from ringgossip.content.metadata import (
+    check_board_type,
+    check_num_players,
+    describe,
+    is_folder_name,
+    parse_config_key,
+    require_artifact_name,
+)
 from ringgossip.content.record import ArtifactKey, Record, Scalar
 from ringgossip.errors import OperationFailed, PeerGone, SnapshotPostponed, TimedOut, UsageError
 from ringgossip.events import (
@@ -41,9 +47,8 @@ from ringgossip.node.collecting import Collector
 from ringgossip.node.contents import Contents
 from ringgossip.node.engine import Engine
 from ringgossip.node.event_listeners import Audience, Listener
-from ringgossip.node.fetching import FetchedFolder
 from ringgossip.node.publisher import Outcome, Publication, Publisher
-from ringgossip.node.shapes import (
+from ringgossip.node.results import (
     Artifact,
     BreakerShape,
     DrainResult,
@@ -67,6 +72,7 @@ from ringgossip.node.shapes import (
     way_text,
 )
 from ringgossip.node.shared_folders import (
+    FetchedFolder,
     SharedFolder,
     Skipped,
     published_already,
@@ -79,9 +85,8 @@ from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.reports import PATIENCE
 from ringgossip.protocol.requests.answers import DrainReport, SyncReport, SyncRequest
 from ringgossip.protocol.requests.requests import ORPHANS
-from ringgossip.protocol.searching import Wanted
-from ringgossip.protocol.views import TransferView, UploadView
-from ringgossip.storage.batching import only
+from ringgossip.protocol.views import TransferView, UploadView, Wanted
+from ringgossip.storage.disk import only
 from ringgossip.storage.publishing import Prepared, Progress
 
 _LEAVE_SECONDS = 2.0

@@ -13,7 +13,7 @@ from pathlib import Path
 import trio
 
 from ringgossip.collecting.reading import FOLDER
-from ringgossip.content.names import fold_name, require_artifact_name
+from ringgossip.content.metadata import fold_name, require_artifact_name
 from ringgossip.content.record import ArtifactKey, Record, Scalar
 from ringgossip.errors import OperationFailed, StoreError, TimedOut, UsageError
 from ringgossip.frozen import frozen

@@ -7,8 +7,7 @@ from dataclasses import fields, replace
 import ringgossip
 from ringgossip.config import PeerConfig
 from ringgossip.identity import Address
-from ringgossip.protocol.membership.abilities import LEAF, our_abilities
-from ringgossip.protocol.membership.node_metadata import MemberFacts
+from ringgossip.protocol.membership.node_metadata import LEAF, MemberFacts, our_abilities
 
 _LONGEST_HOST = 64  # as Linux allows; what we say of ourselves has its limit
 

@@ -11,7 +11,7 @@ import os
 import stat
 from pathlib import Path
 
-from ringgossip.content.chunking import hash_stream
+from ringgossip.content.chunks import hash_stream
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused, StoreError

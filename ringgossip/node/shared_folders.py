@@ -13,39 +13,163 @@ and what was refused is tried again when it changes. So is what no `match:` fits
 typing error there would otherwise be found when the machine is gone. Source: field
 notes, incidents 1, 13, 14 and 21.
 
-With `folders: true` whole folders are published instead (`finished_folders.py`).
+With `folders: true` whole folders are published instead.
 """
 
 import os
+import re
+import shlex
 import stat
+import subprocess
 from collections import deque
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from itertools import islice
+from os import scandir
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import trio
 
 from ringgossip.config import ShareFolder
+from ringgossip.config.settings import SshHost
 from ringgossip.content.catalog import Catalog
-from ringgossip.content.chunking import TINY_BYTES
-from ringgossip.content.names import check_artifact_name
+from ringgossip.content.chunks import TINY_BYTES
+from ringgossip.content.folders import Listing
+from ringgossip.content.metadata import check_artifact_name
 from ringgossip.content.record import ArtifactKey
-from ringgossip.errors import OperationFailed, PeerGone, SnapshotPostponed, StoreError, TimedOut, UsageError
+from ringgossip.errors import (
+    ArtifactRefused,
+    OperationFailed,
+    PeerGone,
+    SnapshotPostponed,
+    StoreError,
+    TimedOut,
+    UsageError,
+)
 from ringgossip.events import Event, SnapshotDeferred, StorageTrouble
 from ringgossip.kinds import KINDS
 from ringgossip.log import log
+from ringgossip.net.routes.ssh import complaint, login_of
 from ringgossip.net.thread_pools import Workers
-from ringgossip.node.finished_folders import FoundFolders
 from ringgossip.node.publisher import Outcome, Publication
 from ringgossip.storage.disk import Signature
+from ringgossip.storage.folders import list_folder, scan, signature
 from ringgossip.storage.snapshots.helper import SnapshotPacer
 from ringgossip.storage.store import Store
 
-FETCHING = ".ringgossip-fetching"  # a folder for what rsync has not brought whole (`node/fetching.py`)
+# --- whole folders ----------------------------------------------------------------------------
+#
+# Find the folders below a shared one that are whole, so that each can be published as one version.
+#
+# Every folder whose path matches is looked at with all its files. It is finished when it was renamed into
+# place, when a mark of its framework says so, or after it lay still for the settle time. Marks are
+# `.metadata`, which torch.distributed.checkpoint writes last, and an index of Hugging Face whose shards are
+# all there. What a writer adds later is the next version.
+
+Look = tuple[int, ...]  # size, mtime, ctime, inode; for a database those of its WAL too
+# A rename gives the folder and the one above their times one after the other, by a clock that ticks.
+_ONE_INSTANT: Final = 10_000_000  # nanoseconds
+
+_SHARD: Final = re.compile(r"(?P<before>.*)-[0-9]{5}-of-(?P<count>[0-9]{5})(?P<ending>\.[a-z]+)")
+
+
+class FoundFolders:
+    """The folders of one `share:`, as they looked last. One call at a time."""
+
+    def __init__(self, share: ShareFolder) -> None:
+        self.whole: dict[str, Look] = {}  # how those look that need not lie still
+        self._share = share
+        self._chunk_size = KINDS[share.kind].chunk_size
+        self._known: dict[str, tuple[int, Look]] = {}  # what their files said, and the look made of it
+
+    def look_through(self, skipped: dict[str, str]) -> dict[str, Look]:
+        """Return name and look of every folder that matches; blocks. Raises `OSError` for the shared one.
+
+        `skipped` is given name and reason of those that cannot be published.
+        """
+        found: dict[str, Look] = {}
+        for name, top, changed in self._matching(skipped):
+            with suppress(OSError):  # What is written or renamed just now is looked at again.
+                try:
+                    look = self._look(name, top, changed)
+                except ArtifactRefused as problem:
+                    skipped[name] = str(problem)
+                else:
+                    if look is not None:
+                        found[name] = look
+        for name in self._known.keys() - found.keys():
+            del self._known[name]
+            self.whole.pop(name, None)
+        return found
+
+    def _matching(self, skipped: dict[str, str]) -> Iterator[tuple[str, Path, int]]:
+        """Yield name and path of every folder that matches, and when names beside it changed."""
+        top = self._share.folder.resolve(strict=True)
+        pending = [""]
+        while pending:
+            below = pending.pop()
+            try:
+                changed = (top / below).stat().st_mtime_ns
+                with scandir(top / below) as entries:
+                    folders = [entry.name for entry in entries if entry.is_dir(follow_symlinks=False)]
+            except OSError:
+                if not below:
+                    raise
+                continue  # It went.
+            for folder in folders:
+                name = f"{below}{folder}/"
+                if not fnmatchcase(name[:-1], self._share.match):
+                    pending.append(name)
+                elif (why := check_artifact_name(name)) is not None:
+                    skipped[name] = why
+                else:
+                    yield name, top / name, changed
+
+    def _look(self, name: str, top: Path, changed: int) -> Look | None:
+        """Return how a folder looks, None while there is no file in it."""
+        found = dict(scan(top))
+        if not any(entry.is_file for entry in found):
+            return None
+        state = top.stat()
+        files = frozenset((entry, Signature.of(state)) for entry, state in found.items())
+        said = hash((state.st_ino, files))
+        before = self._known.get(name)
+        if before is not None and before[0] == said:
+            return before[1]  # as nearly always: its listing is not made again
+        listing, looks = list_folder(top, self._chunk_size)
+        look = tuple(signature(top, listing, looks))
+        self._known[name] = said, look
+        last_written = max(max(file.mtime, file.ctime) for file in looks)
+        # A rename is the last thing that happened to it, and the folder above has the same time.
+        renamed = state.st_ctime_ns > max(state.st_mtime_ns, last_written)
+        if (renamed and abs(state.st_ctime_ns - changed) < _ONE_INSTANT) or _is_marked(listing):
+            self.whole[name] = look
+        return look
+
+
+def _is_marked(listing: Listing) -> bool:
+    """Tell whether the names of its files say that a framework has written all of them."""
+    names = {entry.path for entry in listing.entries}
+    if any(name.endswith(".distcp") for name in names):
+        return ".metadata" in {name.rpartition("/")[2] for name in names}
+    for name in names:
+        shard = _SHARD.fullmatch(name)
+        if shard is None or f"{shard['before']}{shard['ending']}.index.json" not in names:
+            continue
+        count = int(shard["count"])
+        of_model = (
+            f"{shard['before']}-{number:05}-of-{count:05}{shard['ending']}" for number in range(1, count + 1)
+        )
+        return count <= len(names) and all(one in names for one in of_model)
+    return False
+
+
+# --- shared folders ---------------------------------------------------------------------------
+
+FETCHING = ".ringgossip-fetching"  # a folder for what rsync has not brought whole (`node/shared_folders.py`)
 LOOK_INTERVAL = 0.5
 # A folder of 100,000 files takes long to look through: at most a tenth of the time goes there.
 _SHARE_OF_TIME = 0.1
@@ -55,9 +179,6 @@ _TINY_BATCH = 64  # tiny files that are published together
 _TINY_BATCHES = 2  # one is read while the other waits for the disk
 _SIDECARS = ("-wal", "-shm", "-journal")
 # A rename gives folder and file their times one after the other, by a clock that ticks every 1 to 10 ms.
-_ONE_INSTANT = 10_000_000  # nanoseconds
-
-Look = tuple[int, ...]  # size, mtime, ctime, inode; for a database those of its WAL too
 
 
 Publish = Callable[[Sequence[Publication]], Awaitable[Sequence[Outcome]]]
@@ -534,3 +655,96 @@ async def warn_of_unshared(shares: Iterable[ShareFolder], workers: Workers) -> N
             if told is not None:
                 log.warning("%s", told)
         await trio.sleep(_UNSHARED_INTERVAL)
+
+
+# --- folders that rsync fills -----------------------------------------------------------------
+#
+# Bring finished files by rsync from a machine without a peer into a shared folder, which publishes them.
+#
+# They are published under this node's name, since it alone can say what arrived: nobody over there signs
+# anything. From then on they are proven like all others. A file counts as finished over there when one look
+# after the other finds the same; until then it lies aside.
+
+LOOK_SECONDS = 30.0  # between two looks
+_LONGEST_PAUSE = 900.0  # after failures
+_PARTIAL = ".rsync-partial"  # in it lies what was broken off; the next look goes on with it
+_SOME_FAILED = (23, 24)  # of rsync: not all files could be read, or some vanished meanwhile
+_NOISE = (
+    "rsync error:",
+    "rsync: connection unexpectedly closed",
+    "rsync: [Receiver] write error: Broken pipe",
+)
+
+
+def command_of(share: ShareFolder, hosts: Sequence[SshHost]) -> list[str]:
+    """Return the whole command; `hosts` say how to log in, or else the user's ssh configuration does."""
+    name, _, there = share.fetch.partition(":")
+    host = next((each for each in hosts if each.node == name), None) or SshHost(node=name)
+    # A pattern without a slash means the same to rsync; with one, all is fetched.
+    only = (
+        [f"--include={share.match}", "--exclude=*"] if share.match != "*" and "/" not in share.match else []
+    )
+    return [
+        *("rsync", "--recursive", "--times", "--secluded-args", f"--partial-dir={_PARTIAL}", "--timeout=60"),
+        *("--rsh", shlex.join(login_of(host)), f"--compare-dest={share.folder.absolute()}"),
+        *("--exclude=.*", "--include=*/", *only, "--prune-empty-dirs"),
+        *(f"{host.host or name}:{there.rstrip('/')}/", f"{share.folder.absolute() / FETCHING}/"),
+    ]
+
+
+class FetchedFolder:
+    """One `share:` with `fetch:`."""
+
+    def __init__(
+        self, share: ShareFolder, hosts: Sequence[SshHost], workers: Workers, skipped: Skipped
+    ) -> None:
+        """`skipped` is told when nothing can be fetched, and why."""
+        self._share = share
+        self._command = command_of(share, hosts)
+        self._workers = workers
+        self._skipped = skipped
+        self._before: dict[Path, Signature] = {}
+
+    async def run(self) -> None:
+        """Fetch what is new, for ever."""
+        pause = LOOK_SECONDS
+        while True:
+            why = await self._fetch()
+            pause = min(2 * pause, _LONGEST_PAUSE) if why else LOOK_SECONDS
+            self._skipped.update(self, {self._share.fetch: f"it cannot be fetched: {why}"} if why else {})
+            await trio.sleep(pause)
+
+    async def _fetch(self) -> str:
+        """Have one look, and return why it failed; empty: it did not."""
+        aside = self._share.folder / FETCHING
+        try:
+            await self._workers.call(lambda: aside.mkdir(parents=True, exist_ok=True))
+            done = await trio.run_process(
+                self._command, check=False, capture_stderr=True, stdout=subprocess.DEVNULL
+            )
+        except OSError as error:
+            return f"{error.filename or 'rsync'}: {error.strerror or error}"
+        why = complaint(done.stderr, _NOISE) or f"rsync ended with code {done.returncode}"
+        if done.returncode in (0, *_SOME_FAILED):
+            try:
+                await self._workers.call(self._take)
+            except OSError as error:
+                return f"{error.filename}: {error.strerror or error}"
+        return why if done.returncode else ""
+
+    def _take(self) -> None:
+        """Move to its place what the last look left as it was; blocks."""
+        aside = self._share.folder / FETCHING
+        found = {}
+        for folder, _, names in os.walk(aside, topdown=False):
+            for name in names if Path(folder).name != _PARTIAL else ():
+                path = Path(folder, name)
+                found[path] = Signature.of(path.stat())
+                if self._before.get(path) == found[path]:
+                    place = self._share.folder / path.relative_to(aside)
+                    place.parent.mkdir(parents=True, exist_ok=True)
+                    path.replace(place)
+                    del found[path]
+            with suppress(OSError):  # It is not empty.
+                Path(folder).rmdir()
+        self._before = found

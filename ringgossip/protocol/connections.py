@@ -13,9 +13,11 @@ one is a random graph of bounded degree, the same at both ends: a pair keeps a
 link if its hash is among the smallest of either.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from functools import lru_cache, partial
 
+from ringgossip.content.chunks import hash_bytes
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.core import (
     BY_DIALLING,
@@ -33,9 +35,29 @@ from ringgossip.protocol.core import (
     RouteFailed,
     Send,
 )
-from ringgossip.protocol.neighbours import distance, nearest
 from ringgossip.protocol.settings import LinkSettings
 from ringgossip.wire.messages import DialMe, Message
+
+# --- neighbours -------------------------------------------------------------------------------
+#
+# Choose the few peers that another one deals with most: always the same, and for both sides.
+#
+# Every pair has a distance that both compute and nobody can choose, so those nearest to each make a random
+# graph. In it what one says reaches all within a few steps.
+
+
+@lru_cache(maxsize=4096)
+def distance(one: PeerId, other: PeerId) -> bytes:
+    """Return how far two peers are from each other, to be compared only."""
+    return hash_bytes(min(one, other) + max(one, other))
+
+
+def nearest(me: PeerId, others: Iterable[PeerId], count: int) -> list[PeerId]:
+    """Return the `count` nearest of `others`, the nearest first."""
+    return sorted(others, key=partial(distance, me))[:count]
+
+
+# --- links ------------------------------------------------------------------------------------
 
 _MOST_HUNG_UP = 6  # times that double the pause before we dial again: to some 13 seconds
 

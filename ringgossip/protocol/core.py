@@ -62,7 +62,7 @@ from ringgossip.wire.messages import Message
 
 if TYPE_CHECKING:
     from ringgossip.identity.certificate import NodeCertificate
-    from ringgossip.identity.key_order import KeyOrder
+    from ringgossip.identity.keyring import KeyOrder
 
 LinkId = NewType("LinkId", int)  # given by the world, never used twice in one boot
 

@@ -4,14 +4,17 @@ Any peer can answer for any other: who wants what follows from cards, which all
 have. Of others we do not know what they were asked for, nor what their `keep:` let go.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from itertools import islice
 
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import OperationFailed
 from ringgossip.identity import PeerId
 from ringgossip.protocol.breakers import Breakers
+from ringgossip.protocol.connections import Dialing
 from ringgossip.protocol.core import BY_DIALLING
+from ringgossip.protocol.download.pull import ASKING, Pull
 from ringgossip.protocol.download.transfer import Transfer
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.eligibility import No, Verdict, may_receive
@@ -24,7 +27,10 @@ from ringgossip.protocol.replicas.replica_map import ReplicaMap
 from ringgossip.protocol.replicas.shared_storage import SharedStorage
 from ringgossip.protocol.upload.serving import Serving
 from ringgossip.results import Explanation as Explanation
-from ringgossip.units import names_text, rate_text
+from ringgossip.results import WaitingView as WaitingView
+from ringgossip.text import names_text, rate_text
+
+# --- one artifact at one node -----------------------------------------------------------------
 
 _GONE = {"left": "left", "dead": "lost"}
 
@@ -270,3 +276,79 @@ def _copies(origin: str, count: int, wanted: int) -> str:
     enough = "enough" if count >= wanted else "wanted"
     need = f"{wanted} {'is' if wanted == 1 else 'are'} {enough}" if wanted else "no more are wanted"
     return f"Beside the one on {origin} there {there}; {need}."
+
+
+# --- all that waits here ----------------------------------------------------------------------
+#
+# List what is wanted here and does not come, with the reason and the time of the next try.
+#
+# Nothing of this needs to be written down: after a restart it follows again from the catalog, from what users
+# asked for, and from how often our disk refused (`policy/persisted_flags.py`). So it is bounded as those are.
+
+_TURN = "others go first"
+
+
+class Waiting:
+    """Answers for one peer, and changes nothing."""
+
+    def __init__(
+        self,
+        transfer: Transfer,
+        placement: Placement,
+        membership: Membership,
+        breakers: Breakers,
+        dialing: Dialing,
+    ) -> None:
+        self._transfer = transfer
+        self._placement = placement
+        self._membership = membership
+        self._breakers = breakers
+        self._dialing = dialing
+
+    def first(self, most: int, now: float) -> list[WaitingView]:
+        """Return at most so many: what nobody gives, what our disk refuses, what waits for its turn."""
+        return list(islice(self._all(now), most))
+
+    def count(self) -> int:
+        """Return how many there are."""
+        return self._transfer.waiting() + sum(map(_waits, self._transfer.pulls()))
+
+    def _all(self, now: float) -> Iterator[WaitingView]:
+        for pull in self._transfer.pulls():
+            if _waits(pull):
+                reason, seconds = self._why(pull, now)
+                yield WaitingView(
+                    pull.record.key.text, pull.record.sequence, pull.record.size, reason, seconds
+                )
+        for due, record, reason in self._transfer.refused():
+            seconds = max(0.0, due - now)
+            yield WaitingView(record.key.text, record.sequence, record.size, reason, seconds)
+        for record in self._transfer.queued():
+            yield WaitingView(record.key.text, record.sequence, record.size, _TURN, None)
+
+    def _why(self, pull: Pull, now: float) -> tuple[str, float | None]:
+        """Return why nobody gives it, and in how many seconds somebody is tried again."""
+        name_of = self._membership.name_of
+        sources = self._placement.sources(pull.record)
+        here = [peer for peer in sources if self._is_here(peer)]
+        if not here:
+            names = names_text(sorted(map(name_of, sources)))
+            return f"{names} left or is lost" if len(sources) == 1 else f"{names} left or are lost", None
+        if any(map(self._dialing.linked, here)):
+            return self._transfer.refusals(pull) or "nobody answers", max(0.0, pull.look_at - now)
+        views = self._breakers.views(now)
+        reasons = {view.peer: view.reason for view in views if view.route == BY_DIALLING}
+        # An open breaker says no more than how long others wait: see `PeerCore._not_dialled_until`.
+        tries = [(self._dialing.retry_in(peer, now), name_of(peer), reasons.get(peer, "")) for peer in here]
+        seconds, name, reason = min(tries)
+        return f"{name} cannot be reached{f': {reason}' if reason else ''}", seconds
+
+    def _is_here(self, peer: PeerId) -> bool:
+        member = self._membership.member(peer)
+        return member is not None and member.state not in ("left", "dead")
+
+
+def _waits(pull: Pull) -> bool:
+    return (
+        pull.phase in ASKING and not pull.asked and not pull.copying and (pull.stall_told or not pull.holders)
+    )

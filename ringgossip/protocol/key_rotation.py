@@ -10,7 +10,7 @@ the new key. Nobody seals with it while a member is there that cannot hear of it
 from collections.abc import Callable, Sequence
 
 from ringgossip.identity import PeerId
-from ringgossip.identity.key_order import KeyOrder
+from ringgossip.identity.keyring import KeyOrder
 from ringgossip.protocol.core import LINK, NEVER, ChangeKeys, KeyStep, Notary, Out, Send
 from ringgossip.wire.messages import NewGossipKey
 

@@ -96,45 +96,39 @@ from ringgossip.protocol.core import (
     WantChanged,
 )
 from ringgossip.protocol.download.transfer import Transfer
-from ringgossip.protocol.explaining import Explainer
-from ringgossip.protocol.guests import TOO_MANY, Guests
+from ringgossip.protocol.explaining import Explainer, Waiting
 from ringgossip.protocol.key_rotation import KeyRotation
-from ringgossip.protocol.membership.abilities import (
+from ringgossip.protocol.membership.member_table import Rollout
+from ringgossip.protocol.membership.membership import Membership
+from ringgossip.protocol.membership.node_metadata import (
     BRIDGES,
     FOLDERS,
     HEARS_KEYS,
     LEAF,
     SHOWS_ITSELF,
     TOKENS,
+    MemberFacts,
     kinds_of,
 )
-from ringgossip.protocol.membership.membership import Membership
-from ringgossip.protocol.membership.node_metadata import MemberFacts
-from ringgossip.protocol.membership.rollout import Rollout
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.policy.persisted_flags import TRIES, PersistedFlags
 from ringgossip.protocol.policy.rules import DISK_STOPPED, OUR_DISK, Rules
-from ringgossip.protocol.rate_limits import LimitsHit, Strangers, Troubles
+from ringgossip.protocol.rate_limits import TOO_MANY, Guests, LimitsHit, Strangers, Troubles
 from ringgossip.protocol.reachability import Reachability
 from ringgossip.protocol.replicas.inventory import Inventory, Versions
 from ringgossip.protocol.replicas.placement import Placement
-from ringgossip.protocol.replicas.pushes import Pushes
-from ringgossip.protocol.replicas.relaying import Relaying
-from ringgossip.protocol.replicas.repair import Repair
-from ringgossip.protocol.replicas.replica_map import ReplicaMap, entries_of, entry_of, version_of
+from ringgossip.protocol.replicas.repair import Pushes, Repair
+from ringgossip.protocol.replicas.replica_map import Relaying, ReplicaMap, entries_of, entry_of, version_of
 from ringgossip.protocol.replicas.retention import Retention
 from ringgossip.protocol.replicas.shared_storage import SharedStorage
 from ringgossip.protocol.reports import Reports
 from ringgossip.protocol.requests.answers import SyncRequest
 from ringgossip.protocol.requests.offers import Fetching, Offers, PendingOffers
-from ringgossip.protocol.requests.requests import Requests
-from ringgossip.protocol.requests.signals import Signals
-from ringgossip.protocol.searching import Search
+from ringgossip.protocol.requests.requests import Requests, Signals
 from ringgossip.protocol.settings import ProtocolSettings, RuleSettings
 from ringgossip.protocol.upload.budget import Forwarding
 from ringgossip.protocol.upload.serving import Serving
-from ringgossip.protocol.views import Views
-from ringgossip.protocol.waiting import Waiting
+from ringgossip.protocol.views import Search, Views
 from ringgossip.wire.messages import (
     MESSAGES,
     PROTOCOL_VERSION,

@@ -8,13 +8,13 @@ who asks has signed in its card, and not often.
 
 from dataclasses import dataclass, field
 
-from ringgossip.content.hashing import hash_tagged
+from ringgossip.content.chunks import hash_tagged
 from ringgossip.errors import PeerMisbehaved, UsageError
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.connections import Dialing
 from ringgossip.protocol.core import DATAGRAM, LINK, Draw, Knock, LinkId, Out, Send
-from ringgossip.protocol.membership.abilities import KNOCKS
 from ringgossip.protocol.membership.membership import Membership
+from ringgossip.protocol.membership.node_metadata import KNOCKS
 from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT, Echo, Knocked, KnockWanted, Message
 from ringgossip.wire.seal import OVERHEAD_BYTES
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 import trio
 
 from ringgossip.errors import UsageError
-from ringgossip.node.shapes import explanation_shape, member_shape, transfer_shape, upload_shape
+from ringgossip.node.results import explanation_shape, member_shape, transfer_shape, upload_shape
 from ringgossip.protocol.requests.requests import ORPHANS
 
 if TYPE_CHECKING:

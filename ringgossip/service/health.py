@@ -1,13 +1,43 @@
-"""Judges from a few facts whether a peer is well, and if not, what should be done.
+"""The health of a peer: gather facts from its events, and judge by them whether it is well."""
 
-`healthy` means: leave it running. A degraded peer is healthy; only one that
-cannot do its work at all is not. The message names the worst thing first, and
-what to do about it. Source: field notes, section 1, health.
-"""
+import math
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import TypeVar
 
-from dataclasses import dataclass
+import trio
 
+from ringgossip.events import (
+    ArtifactAnnounced,
+    ArtifactCompleted,
+    ArtifactRejected,
+    ArtifactWithdrawn,
+    BadChunk,
+    CertificateExpires,
+    CopyConfirmed,
+    Event,
+    GossipKeysRefused,
+    SnapshotDeferred,
+    StorageTrouble,
+    StrangerRefused,
+    TransferStalled,
+    TransferStarted,
+)
+from ringgossip.node.peer import Peer
+from ringgossip.node.results import Health
+from ringgossip.protocol.download.transfer import NO_HOLDER
+from ringgossip.protocol.membership.membership import Member
 from ringgossip.protocol.upload.budget import SPENT
+
+# --- the verdict ------------------------------------------------------------------------------
+#
+# Judges from a few facts whether a peer is well, and if not, what should be done.
+#
+# `healthy` means: leave it running. A degraded peer is healthy; only one that cannot do its work at all is
+# not. The message names the worst thing first, and what to do about it. Source: field notes, section 1,
+# health.
 
 HEALTHY = "healthy"
 DEGRADED = "degraded"
@@ -177,3 +207,339 @@ def _held(count: int, here: int) -> str:
 
 def _things(count: int) -> str:
     return "1 artifact is" if count == 1 else f"{count} artifacts are"
+
+
+# --- the facts --------------------------------------------------------------------------------
+#
+# Watch a peer: count its events, and know at any moment how it is.
+#
+# One tally per peer listens for as long as the peer lives; health and metrics are functions of it. Everything
+# is answered from memory: a monitor that asks a peer under full load waits for no disk, and no answer walks a
+# catalog of 200,000 records.
+
+_A_MOMENT = 10.0
+_REPORT = 5.0
+_LATELY = 900.0  # A seed that refuses is dialled again within this time, whatever its breaker says.
+_STATES = ("alive", "suspect", "dead", "left")
+
+
+class Watch:
+    """One peer's watch; `run` it for as long as the peer runs."""
+
+    def __init__(self, peer: Peer) -> None:
+        self._peer = peer
+        self.tally = Tally(trio.current_time)
+        self._received = 0
+        self._moved_at = trio.current_time()
+
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Count events until the peer ends."""
+        async with self._peer.listen(opening=True) as events:
+            task_status.started()
+            async for event in events:
+                self.tally.hear(event)
+
+    async def report(self) -> None:
+        """Let members that look at the cluster know what somebody should do here."""
+        while True:
+            if self._peer.is_asked:
+                self._peer.say_trouble()
+            await trio.sleep(_REPORT)
+
+    def health(self) -> Health:
+        """Return how this peer is; the message says what to do about it."""
+        peer, tally = self._peer, self.tally
+        members = peer.members()
+        tally.flows(peer.flowing())
+        stalled = next(iter(tally.stalled.items()), None)
+        listed, here = peer.listed_here
+        facts = Facts(
+            node=peer.name,
+            now=trio.current_time(),
+            started=tally.started,
+            interval=peer.config.interval_seconds,
+            members_alive=sum(member.state == "alive" for member in members),
+            members_lost=tuple(member.name for member in members if member.state == "dead"),
+            seeds=peer.other_seeds,
+            artifacts=listed,
+            here=here,
+            missing=peer.missing,
+            moving=self._moving(),
+            last_completed=tally.last_completed,
+            succeeded=sum(tally.outcomes.values()),
+            failed=len(tally.outcomes) - sum(tally.outcomes.values()),
+            proven=sum(tally.proofs),
+            disproven=len(tally.proofs) - sum(tally.proofs),
+            worst_server=max(tally.bad_chunks, key=tally.bad_chunks.__getitem__, default=""),
+            stalled=None if stalled is None else (stalled[0], stalled[1].text),
+            refused=self._refused(members),
+            certificate=self._certificate(),
+            keys_refused="" if tally.keys is None else tally.keys.text,
+            seed_refused=self._seed_refused(),
+            budget=peer.budget_spent(),
+            deferred=tally.deferral(),
+            held_back=peer.held_back(),
+            storage=None if tally.storage is None else (tally.storage.text, tally.storage.at),
+            skipped=len(peer.skipped.files()),
+            stopped="it was closed" if peer.closed else "",
+            checking=peer.checking[0],
+        )
+        judgement = judge(facts)
+        details = {
+            "members_alive": facts.members_alive,
+            "members_lost": list(facts.members_lost),
+            "artifacts": facts.artifacts,
+            "missing": facts.missing,
+            "recent_successes": facts.succeeded,
+            "recent_failures": facts.failed,
+            "recent_bad": facts.disproven,
+            "disk": None if facts.storage is None else facts.storage[0],
+        }
+        return Health(judgement.healthy, judgement.status, judgement.message, time.time(), details)
+
+    def _certificate(self) -> tuple[str, bool] | None:
+        told = self.tally.certificate
+        return None if told is None else (told[0], told[1] <= time.time())
+
+    def _seed_refused(self) -> tuple[str, str] | None:
+        """Return a seed where a stranger answered, and why he is one: the latest, while it may still hold."""
+        now, strangers = trio.current_time(), self.tally.strangers
+        found = [
+            (told.at, seed, told.text)
+            for seed in map(str, self._peer.config.seeds)
+            if (told := strangers.get(seed)) is not None and now - told.at < _LATELY
+        ]
+        return max(found)[1:] if found else None
+
+    def _refused(self, members: Iterable[Member]) -> tuple[str, ...]:
+        """Return the kinds that our own card refuses because of the disk."""
+        own = next((member.facts for member in members if member.name == self._peer.name), None)
+        return () if own is None else tuple(kind for kind, code in own.refuses if code == "disk")
+
+    def _moving(self) -> bool:
+        """Tell whether chunks came since somebody last asked, or a moment ago."""
+        now, received = trio.current_time(), self._peer.counters.get("chunk_bytes_received", 0)
+        if received != self._received:
+            self._received, self._moved_at = received, now
+        return now - self._moved_at < _A_MOMENT
+
+    # --- for metrics ---------------------------------------------------------------------------
+
+    def gauges(self) -> Mapping[str, tuple[str, float]]:
+        """Return name -> (meaning, value) of what goes up and down."""
+        peer = self._peer
+        states = Counter(member.state for member in peer.members())
+        healthy = self.health()
+        below, oldest = peer.below_copies()
+        breakers = Counter(breaker.state for breaker in peer.breakers())
+        return {
+            "artifacts_below_copies": ("Artifacts with fewer copies elsewhere than wanted", float(below)),
+            "oldest_below_copies_seconds": ("For how long the oldest of them has too few", oldest),
+            **{f"members_{state}": (f"Members that are {state}", float(states[state])) for state in _STATES},
+            "breakers_open": ("Routes to peers that are not tried for now", float(breakers["open"])),
+            "breakers_half_open": ("Routes that may be tried once", float(breakers["half_open"])),
+            **self._disk_gauges(),
+            "certificate_expiry_timestamp_seconds": (
+                "When our certificate ends, in Unix time",
+                float(peer.certificate_ends),
+            ),
+            "healthy": ("1 unless this peer cannot do its work", float(healthy.healthy)),
+            "degraded": ("1 if somebody should look at it", float(healthy.status != "healthy")),
+            "artifacts": ("Artifacts that are listed", float(healthy.details["artifacts"])),
+            "artifacts_missing": ("Artifacts wanted here and not complete", float(peer.missing)),
+            "shared_files_skipped": (
+                "Files of shared folders that are not published",
+                float(len(peer.skipped.files())),
+            ),
+            "transfer_bytes_per_second": (
+                "Rate of all transfers under way",
+                sum(transfer.bytes_per_second for transfer in peer.transfers()),
+            ),
+        }
+
+    def _disk_gauges(self) -> Mapping[str, tuple[str, float]]:
+        """Return how full the disk below `data:` is; not a number until it was looked at."""
+        use = self._peer.disk_use
+        free, size = (math.nan, math.nan) if use is None else (float(use.free), float(use.free + use.used))
+        return {
+            "disk_free_bytes": ("What may still be written to the disk of the data folder", free),
+            "disk_size_bytes": ("The size of that disk", size),
+        }
+
+    def queue(self) -> Mapping[str, int]:
+        """Return how many transfers are under way, by kind."""
+        return Counter(transfer.artifact.partition("/")[0] for transfer in self._peer.transfers())
+
+
+# --- what its events say -------------------------------------------------------------------
+
+_T = TypeVar("_T")
+
+RECEIVED = "receive"
+SENT = "send"
+# Names come from outside; the certificate of a cluster of 1000 is the most that a metric should show.
+_MOST_LABELS = 4096
+_MOST_TRANSFERS = 10_000
+_RECENT = 50  # What health looks at: what went wrong long ago heals.
+_DEFERRED = 60.0  # A snapshot that was put off and not heard of for so long was taken.
+# Bounds of the buckets of sync_duration_seconds.
+BUCKETS = (0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0, 1000.0, 3000.0)
+
+
+@dataclass(frozen=True, slots=True)
+class Told:
+    """Something that went wrong, and when on our clock."""
+
+    text: str
+    at: float
+
+
+@dataclass(slots=True)
+class Durations:
+    """A histogram: how many lasted at most each bound of `BUCKETS`, and the sum of all."""
+
+    counts: list[int] = field(default_factory=lambda: [0] * (len(BUCKETS) + 1))
+    total: float = 0.0
+
+    def add(self, seconds: float) -> None:
+        """Count one."""
+        place = next((index for index, bound in enumerate(BUCKETS) if seconds <= bound), len(BUCKETS))
+        self.counts[place] += 1
+        self.total += seconds
+
+
+Labels = tuple[str, str, str]  # data type, peer, direction
+
+
+class Tally:
+    """Counts what `hear` is told; `clock` is monotonic seconds."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self.started = clock()
+        self.operations: Counter[Labels] = Counter()
+        self.bytes: Counter[Labels] = Counter()
+        self.failures: Counter[Labels] = Counter()
+        self.durations: dict[str, Durations] = {}
+        self.events: Counter[str] = Counter()
+        self.outcomes: dict[str, bool] = {}  # of the artifacts pulled last; True: completed
+        self.proofs: deque[bool] = deque(maxlen=_RECENT)  # of whole artifacts; False: a bad chunk or file
+        self.last_completed: float | None = None
+        self.stalled: dict[str, Told] = {}
+        self.storage: Told | None = None
+        self.strangers: dict[str, Told] = {}  # by address, the latest last: why whoever is there was refused
+        self.keys: Told | None = None  # who accepts none of our gossip keys, the last of them
+        self.certificate: tuple[str, int] | None = None  # what to do about ours, and when it ends
+        self._deferred: dict[str, tuple[Told, float]] = {}  # path -> why, since when
+        self.bad_chunks: Counter[str] = Counter()
+        self._began: dict[str, float] = {}
+        self._sizes: dict[str, int] = {}
+
+    def hear(self, event: Event) -> None:
+        """Count one event."""
+        now = self._clock()
+        self.events[type(event).__name__] += 1
+        match event:
+            case ArtifactAnnounced():
+                _keep(self._sizes, event.artifact, event.size)
+            case TransferStarted():
+                _keep(self._began, event.artifact, now)
+            case ArtifactWithdrawn():
+                self._began.pop(event.artifact, None)
+                self.stalled.pop(event.artifact, None)
+                self.outcomes.pop(event.artifact, None)
+            case ArtifactCompleted():
+                self._completed(event, now)
+            case ArtifactRejected():
+                self.proofs.append(False)
+                self._failed(event.artifact)
+                self._began.pop(event.artifact, None)
+                self.stalled.pop(event.artifact, None)
+            case TransferStalled():
+                self._failed(event.artifact, counts=not _is_patience(event.reason))
+                _keep(self.stalled, event.artifact, Told(event.reason, now))
+            case CopyConfirmed():
+                self._count(self.operations, (_kind(event.artifact), event.holder, SENT), 1)
+                size = self._sizes.get(event.artifact, 0)
+                self._count(self.bytes, (_kind(event.artifact), event.holder, SENT), size)
+            case BadChunk():
+                self.proofs.append(False)
+                self._count(self.failures, (_kind(event.artifact), event.name, RECEIVED), 1)
+                if len(self.bad_chunks) < _MOST_LABELS:
+                    self.bad_chunks[event.name] += 1
+            case StorageTrouble():
+                self.storage = Told(event.reason, now)
+            case StrangerRefused(addresses=1):
+                _keep(self.strangers, event.address, Told(event.reason, now))
+            case GossipKeysRefused():
+                self.keys = Told(event.name, now)
+            case CertificateExpires():
+                self.certificate = (event.reason, event.not_after)
+            case SnapshotDeferred():
+                self._put_off(event, now)
+
+    def flows(self, artifacts: Iterable[str]) -> None:
+        """Chunks of these come in: nothing that went wrong with them before counts."""
+        for artifact in artifacts:
+            self.stalled.pop(artifact, None)
+            if self.outcomes.get(artifact) is False:
+                del self.outcomes[artifact]
+
+    def _put_off(self, event: SnapshotDeferred, now: float) -> None:
+        before = self._deferred.get(event.path)
+        if before is None and len(self._deferred) >= _MOST_LABELS:
+            return
+        again = before is not None and now - before[0].at <= _DEFERRED
+        since = before[1] if before is not None and again else now
+        self._deferred[event.path] = (Told(event.reason, now), since)
+
+    def deferral(self) -> tuple[str, float] | None:
+        """Return the snapshot that is put off longest, and since when; None when all are taken."""
+        now = self._clock()
+        still = [(since, told.text) for told, since in self._deferred.values() if now - told.at <= _DEFERRED]
+        return None if not still else (min(still)[1], min(still)[0])
+
+    def _completed(self, event: ArtifactCompleted, now: float) -> None:
+        kind, origin = _kind(event.artifact), _origin(event.artifact)
+        _keep(self.outcomes, event.artifact, True, _RECENT)
+        self.proofs.append(True)
+        self.last_completed = now
+        # A disk that takes whole artifacts again is well again.
+        self.storage = None
+        self.stalled.pop(event.artifact, None)
+        self._count(self.operations, (kind, origin, RECEIVED), 1)
+        self._count(self.bytes, (kind, origin, RECEIVED), event.size)
+        began = self._began.pop(event.artifact, None)
+        if began is not None:
+            self.durations.setdefault(kind, Durations()).add(now - began)
+
+    def _failed(self, artifact: str, counts: bool = True) -> None:
+        if counts:
+            # Who tries one artifact again and again has failed with one.
+            _keep(self.outcomes, artifact, False, _RECENT)
+        self._count(self.failures, (_kind(artifact), _origin(artifact), RECEIVED), 1)
+
+    def _count(self, counter: Counter[Labels], labels: Labels, amount: int) -> None:
+        if labels in counter or len(counter) < _MOST_LABELS:
+            counter[labels] += amount
+
+
+def _keep(table: dict[str, _T], key: str, value: _T, most: int = _MOST_TRANSFERS) -> None:
+    """Note the latest of many: what was noted longest ago makes room."""
+    table.pop(key, None)
+    table[key] = value
+    if len(table) > most:
+        del table[next(iter(table))]
+
+
+def _is_patience(reason: str) -> bool:
+    """Tell whether nobody failed: no holder is there, or all who spoke keep to their byte budget."""
+    return reason == NO_HOLDER or all(f": {SPENT} " in said for said in reason.split("; "))
+
+
+def _kind(artifact: str) -> str:
+    return artifact.split("/", 1)[0]
+
+
+def _origin(artifact: str) -> str:
+    return artifact.split("/", 2)[1]

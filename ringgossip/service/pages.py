@@ -6,17 +6,199 @@ How they are served, and to whom, is the subject of `service/http.py`.
 import base64
 import hashlib
 import json
+import os
 import re
-from collections.abc import Mapping
+import resource
+import sys
+from collections.abc import Callable, Iterable, Mapping
 from importlib.resources import files
 from typing import Any
 
 import trio
+from prometheus_client import CollectorRegistry, GCCollector, ProcessCollector, generate_latest
+from prometheus_client.core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+    InfoMetricFamily,
+    Metric,
+)
+from prometheus_client.registry import Collector
 
+from ringgossip import __version__
+from ringgossip.events import EVENTS
+from ringgossip.kinds import KINDS
 from ringgossip.node.peer import Peer
+from ringgossip.service.health import BUCKETS, RECEIVED, SENT, Durations, Tally, Watch
 from ringgossip.service.http import Feed, Page, Pages, Query, json_page
-from ringgossip.service.metrics import CONTENT_TYPE, Metrics, PeerCollector, process_facts
-from ringgossip.service.monitoring import Watch
+
+# --- metrics ----------------------------------------------------------------------------------
+#
+# Metrics for Prometheus, gathered when it asks, from a registry of this peer's own.
+#
+# The five `sync_*` names are those that dashboards of the reference already draw. `sync_bytes_transferred` is
+# a gauge for that reason: promtool wants `_total` behind counters. Everything a peer counts is there too, as
+# `ringgossip_*_total`; what dashboards need most is there by Prometheus' conventions too, with the unit last.
+# Every series is there from the start, so that a rate sees the first change of it, and an alert about
+# something that never happened is not an alert about nothing. Loaded only where `status:` is switched on.
+
+CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+
+_LABELS = ("data_type", "peer", "direction")
+
+# What a peer counts, and what it means.
+COUNTERS = {
+    "artifacts_completed": "Artifacts that were received whole and became visible",
+    "bad_chunks": "Chunks that arrived damaged and were thrown away",
+    "bridges_built": "Connections between two others that were led through this node",
+    "bridges_failed": "Connections between two others that could not be led through this node",
+    "https_bytes_sent": "Bytes of files that this node gave by HTTPS",
+    "https_refused": "HTTPS requests without a certificate or token that lets in",
+    "bytes_forwarded": "Bytes that this node passed on between two others",
+    "certificates_not_restored": "Certificates on our disk that are no longer accepted",
+    "chunk_bytes_not_received": "Bytes that an older version or compression spared this node",
+    "chunk_bytes_not_sent": "Bytes that compression spared this node to send",
+    "chunk_bytes_received": "Bytes of chunks received",
+    "chunk_bytes_sent": "Bytes of chunks sent",
+    "clock_jumps": "Times that the wall clock was set, or the machine was restored",
+    "connections_turned_away": "Connections refused because too many came from one place",
+    "damaged_copies": "Stored copies that were found damaged",
+    "datagram_bytes_received": "Bytes of datagrams received",
+    "datagram_bytes_sent": "Bytes of datagrams sent",
+    "datagrams_received": "Datagrams received",
+    "datagrams_sent": "Datagrams sent",
+    "datagrams_too_long": "Datagrams that were too long to be sent",
+    "datagrams_unsent": "Datagrams that the system did not take",
+    "datagrams_with_ended_keys": "Datagrams under a gossip key that has ended",
+    "lanes_broken": "Second connections for chunks that broke",
+    "lanes_not_opened": "Second connections for chunks that could not be opened",
+    "links_not_accepted": "Connections not accepted for lack of descriptors or memory",
+    "protocol_errors": "Messages of members that broke the protocol",
+    "records_admitted": "Records of artifacts that were verified and listed",
+    "records_of_unknown_kinds": "Records of kinds that this version does not know",
+    "scrub_rounds": "Times that all stored copies were read again",
+    "scrubbed_bytes": "Bytes of stored copies that were read again",
+    "strangers_refused": "Connections and datagrams of machines that are no members",
+    "unknown_messages": "Messages that this version does not know",
+}
+
+# The same by convention: name -> what is counted.
+CONVENTIONAL = {
+    "received_bytes": "chunk_bytes_received",
+    "sent_bytes": "chunk_bytes_sent",
+    "received_datagram_bytes": "datagram_bytes_received",
+    "sent_datagram_bytes": "datagram_bytes_sent",
+}
+_NO_LETTER = re.compile(r"[^a-z0-9_]")
+
+
+class PeerCollector(Collector):
+    """Turns one peer's numbers into metrics. `gauges` gives name -> (meaning, value)."""
+
+    def __init__(
+        self,
+        node: str,
+        tally: Tally,
+        counters: Callable[[], Mapping[str, int]],
+        gauges: Callable[[], Mapping[str, tuple[str, float]]],
+        queue: Callable[[], Mapping[str, int]],
+    ) -> None:
+        self._node = node
+        self._tally = tally
+        self._counters = counters
+        self._gauges = gauges
+        self._queue = queue
+
+    def collect(self) -> Iterable[Metric]:
+        """Return every metric as it is now."""
+        yield InfoMetricFamily(
+            "ringgossip", "Who this is", value={"node": self._node, "version": __version__}
+        )
+        yield from self._sync()
+        counted = {**dict.fromkeys(COUNTERS, 0), **self._counters()}
+        for name, value in sorted(counted.items()):
+            safe = _NO_LETTER.sub("_", name.lower()).removesuffix("_total")
+            meaning = COUNTERS.get(name, f"Counted by the peer: {safe}")
+            yield CounterMetricFamily(f"ringgossip_{safe}", meaning, value=value)
+        for name, source in CONVENTIONAL.items():
+            yield CounterMetricFamily(f"ringgossip_{name}", COUNTERS[source], value=counted[source])
+        for name, (meaning, number) in sorted(self._gauges().items()):
+            yield GaugeMetricFamily(f"ringgossip_{name}", meaning, value=number)
+        events = CounterMetricFamily("ringgossip_events", "Events told to the application", labels=("event",))
+        none = dict.fromkeys(EVENTS, 0)
+        for event, count in sorted({**none, **self._tally.events}.items()):
+            events.add_metric((event,), count)
+        yield events
+
+    def _sync(self) -> Iterable[Metric]:
+        tally = self._tally
+        none = {(kind, "", way): 0 for kind in KINDS for way in (RECEIVED, SENT)}
+        operations = CounterMetricFamily(
+            "sync_operations", "Artifacts that came, by origin, or were confirmed, by holder", labels=_LABELS
+        )
+        moved = GaugeMetricFamily(
+            "sync_bytes_transferred", "Bytes of those artifacts since the peer started", labels=_LABELS
+        )
+        failures = CounterMetricFamily(
+            "sync_failures", "Transfers that stalled, were rejected or got bad chunks", labels=_LABELS
+        )
+        for family, numbers in (
+            (operations, tally.operations),
+            (moved, tally.bytes),
+            (failures, tally.failures),
+        ):
+            for labels, number in sorted({**none, **numbers}.items()):
+                family.add_metric(labels, number)
+            yield family
+        lasted = HistogramMetricFamily("sync_duration_seconds", "From start to completion", labels=_LABELS)
+        for kind, durations in sorted({**{kind: Durations() for kind in KINDS}, **tally.durations}.items()):
+            sum_so_far, buckets = 0, []
+            for bound, count in zip((*map(str, BUCKETS), "+Inf"), durations.counts, strict=True):
+                sum_so_far += count
+                buckets.append((bound, sum_so_far))
+            lasted.add_metric((kind, "", RECEIVED), buckets, durations.total)
+        yield lasted
+        waiting = GaugeMetricFamily(
+            "sync_queue_depth", "Artifacts wanted here and not complete", labels=_LABELS
+        )
+        for kind, count in sorted({**dict.fromkeys(KINDS, 0), **self._queue()}.items()):
+            waiting.add_metric((kind, "", RECEIVED), count)
+        yield waiting
+
+
+class Metrics:
+    """A registry of this peer's own: two peers may live in one process."""
+
+    def __init__(self, collector: PeerCollector) -> None:
+        self._registry = CollectorRegistry(auto_describe=False)
+        self._registry.register(collector)
+        ProcessCollector(registry=self._registry)
+        GCCollector(registry=self._registry)
+
+    def text(self) -> bytes:
+        """Return Prometheus' text format."""
+        return generate_latest(self._registry)
+
+
+def process_facts() -> dict[str, Any]:
+    """Return what the process itself costs: seconds of CPU, bytes resident, descriptors."""
+    usage = resource.getrusage(resource.RUSAGE_SELF)
+    try:
+        with open("/proc/self/statm", encoding="ascii") as file:  # noqa: PTH123
+            resident = int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+        descriptors = len(os.listdir("/proc/self/fd"))  # noqa: PTH208
+    except OSError:
+        # No /proc, as on macOS, which counts in bytes: the largest size there was is the nearest.
+        resident = usage.ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+        descriptors = len(os.listdir("/dev/fd"))  # noqa: PTH208
+    return {
+        "cpu_seconds": round(usage.ru_utime + usage.ru_stime, 3),
+        "resident_bytes": resident,
+        "descriptors": descriptors,
+    }
+
+
+# --- the pages --------------------------------------------------------------------------------
 
 
 def pages_of(peer: Peer, watch: Watch) -> Pages:

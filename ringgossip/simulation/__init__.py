@@ -15,20 +15,20 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from ringgossip.simulation.checked_world import World
+    from ringgossip.simulation.faults import Fault
     from ringgossip.simulation.faults.plans import fault_plans
-    from ringgossip.simulation.faults.schedule import Fault
     from ringgossip.simulation.net.network import Weather
-    from ringgossip.simulation.peer_spec import PeerSpec
-    from ringgossip.simulation.stories.hooks import Hooks
+    from ringgossip.simulation.specs import PeerSpec
     from ringgossip.simulation.stories.running import Run, run_story
     from ringgossip.simulation.stories.schema import read_story
+    from ringgossip.simulation.stories.story import Hooks
 
 __all__ = ["Fault", "Hooks", "PeerSpec", "Run", "Weather", "World", "fault_plans", "read_story", "run_story"]
 
 _FROM = {
-    "Fault": "faults.schedule",
-    "Hooks": "stories.hooks",
-    "PeerSpec": "peer_spec",
+    "Fault": "faults",
+    "Hooks": "stories.story",
+    "PeerSpec": "specs",
     "Run": "stories.running",
     "Weather": "net.network",
     "World": "checked_world",

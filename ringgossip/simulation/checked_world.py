@@ -9,7 +9,7 @@ from typing import Any
 
 from ringgossip.simulation import world
 from ringgossip.simulation.checks.periodic import BoundChecks, MemberChecks, RuleChecks
-from ringgossip.simulation.peer_spec import PeerSpec
+from ringgossip.simulation.specs import PeerSpec
 
 _LOOK_EVERY = 0.5  # virtual seconds; a look at many takes longer, so that it is rarer
 

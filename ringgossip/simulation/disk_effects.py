@@ -37,7 +37,7 @@ from ringgossip.simulation.disk import Disk
 from ringgossip.simulation.kernel import DISK, Kernel
 from ringgossip.simulation.net.links import Body, End, Links
 from ringgossip.simulation.notary import FakeNotary
-from ringgossip.simulation.publication import are_alike
+from ringgossip.simulation.specs import are_alike
 from ringgossip.wire.messages import NoChunks, Placed
 
 _VERIFY_SECONDS = 0.00015  # one Ed25519 signature, measured

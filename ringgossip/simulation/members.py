@@ -37,7 +37,7 @@ from ringgossip.protocol.membership.membership import Member, Membership
 from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.settings import ProtocolSettings
 from ringgossip.simulation.node import Node
-from ringgossip.simulation.peer_spec import PeerSpec
+from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World, acquaint
 from ringgossip.wire.messages import PROTOCOL_VERSION, Ack, DialMe, Hello, Message, Ping
 

@@ -46,9 +46,8 @@ from ringgossip.simulation.disk import Disk
 from ringgossip.simulation.disk_effects import DISK_EFFECTS, Bodies, DiskEffects
 from ringgossip.simulation.kernel import ALARM, OTHER, STREAM, TOLD, Clock, Kernel
 from ringgossip.simulation.kernel import DATAGRAM as DATAGRAM_EVENT
-from ringgossip.simulation.net.links import Body, End, Links, Presence
+from ringgossip.simulation.net.links import CURRENT, Body, BrokenLimit, End, Links, Packet, Presence, Wire
 from ringgossip.simulation.net.network import Network
-from ringgossip.simulation.net.wire import CURRENT, BrokenLimit, Packet, Wire
 from ringgossip.simulation.notary import FakeNotary
 from ringgossip.wire.codec import UnknownMessage, decode
 from ringgossip.wire.messages import TAGS, DialMe, Message

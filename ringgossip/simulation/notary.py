@@ -11,9 +11,8 @@ from functools import lru_cache
 
 from ringgossip.content.record import Record, record_signed_bytes, signer_problem
 from ringgossip.errors import PeerMisbehaved
-from ringgossip.identity.certificate import RETIRED, Grant, NodeCertificate, fingerprint_prefix
-from ringgossip.identity.key_order import KeyOrder
-from ringgossip.identity.rights import Rights
+from ringgossip.identity.certificate import RETIRED, Grant, NodeCertificate, Rights, fingerprint_prefix
+from ringgossip.identity.keyring import KeyOrder
 
 _MARK = b"simulated certificate\0"
 _MAY = "may "

@@ -13,37 +13,105 @@ The same arguments and verbs give the same `run_hash`.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import fields, is_dataclass, replace
+from enum import Enum
 from functools import partial
 from random import Random
+from struct import Struct
+from typing import Any
 
 from ringgossip.content.catalog import Catalog
-from ringgossip.content.hashing import HASH_BYTES
+from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.manifest import Manifest
-from ringgossip.content.record import ArtifactKey, Record, Scalar
+from ringgossip.content.record import ArtifactKey, Record, Scalar, unpack_record
 from ringgossip.errors import UsageError
 from ringgossip.identity import PEER_ID_BYTES, Address
+from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import Draft, Published, PublishRefused
-from ringgossip.protocol.membership.abilities import COMPRESSION, our_abilities
-from ringgossip.protocol.membership.node_metadata import MemberFacts, read_card
+from ringgossip.protocol.membership.member_table import STATE_NAMES
+from ringgossip.protocol.membership.node_metadata import COMPRESSION, MemberFacts, our_abilities, read_card
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.settings import ProtocolSettings, RuleSettings
-from ringgossip.simulation.checks.convergence import Changes, data_problems, problems, view_problems
-from ringgossip.simulation.checks.invariants import Checks
+from ringgossip.simulation.checks.invariants import Changes, Checks, data_problems, problems, view_problems
 from ringgossip.simulation.disk import Disk
-from ringgossip.simulation.faults.schedule import Fault, FaultSchedule
+from ringgossip.simulation.faults import Fault, FaultSchedule, fault_text
 from ringgossip.simulation.kernel import EPOCH, VERB, Kernel, TraceLine, garbage_seldom_collected
 from ringgossip.simulation.net.bandwidth import Pieces, carrier_of
-from ringgossip.simulation.net.links import Links, Presence
+from ringgossip.simulation.net.links import DIALECTS, Links, Presence, Wire
 from ringgossip.simulation.net.network import Network, Weather
-from ringgossip.simulation.net.wire import DIALECTS, Wire
 from ringgossip.simulation.node import Node, Shared
 from ringgossip.simulation.notary import Authority, FakeNotary
-from ringgossip.simulation.peer_spec import PeerSpec
-from ringgossip.simulation.publication import Publication, changed_content, new_content
-from ringgossip.simulation.words import Words
+from ringgossip.simulation.specs import PeerSpec, Publication, changed_content, new_content
+
+# --- values in words --------------------------------------------------------------------------
+#
+# Say values of a run in words: peers and artifacts by their names, and messages whole.
+
+_UPDATE = Struct(">8s8sIB4s")  # a statement about a member: `wire/messages.py` says what is in it
+
+
+class Words:
+    """Says values in words: peers and artifacts by their names, other bytes as hexadecimal digits."""
+
+    def __init__(
+        self, names: Sequence[str], known: Callable[[bytes], str | None], owner_at: Mapping[Address, int]
+    ) -> None:
+        """`known` returns what bytes stand for, if they are the number of a peer or the root of a content."""
+        self._names, self._known, self._owner_at = names, known, owner_at
+        self._bytes: dict[bytes, str] = {}
+
+    def __call__(self, value: Any) -> str:
+        """Return a value as text."""
+        match value:
+            case bytes():
+                said = self._bytes.get(value) or self._known(value)
+                if said is None:
+                    return value.hex() or "b''"
+                self._bytes[value] = said
+                return said
+            case Address():
+                owner = self._owner_at.get(value)
+                return str(value) if owner is None else f"{value} ({self._names[owner]})"
+            case ArtifactKey():
+                return value.text
+            case Record():
+                said = f"{value.key.text} {value.sequence}, {value.size} bytes, {self(value.root)}"
+                said += f", metadata {value.metadata}" if value.metadata else ""
+                return f"Record({said}{', withdrawn' if value.withdrawn else ''})"
+            case NodeCertificate():
+                return f"certificate {value.generation} of {value.name}"
+            case Fault():
+                return fault_text(value, self._names)
+            case Enum():
+                return value.name
+            case tuple() if hasattr(value, "_fields"):
+                return self._fields(value, getattr(value, "_fields"))  # noqa: B009 - of a NamedTuple
+            case tuple() | list():
+                return f"[{', '.join(map(self, value))}]"
+            case dict():
+                return f"{{{', '.join(f'{self(key)}: {self(each)}' for key, each in value.items())}}}"
+        if is_dataclass(value) and not isinstance(value, type):
+            return self._fields(value, [field.name for field in fields(value) if field.repr])
+        return repr(value)
+
+    def _fields(self, value: Any, names: Iterable[str]) -> str:
+        said = ", ".join(f"{name}={self._field(name, getattr(value, name))}" for name in names)
+        return f"{type(value).__name__}({said})"
+
+    def _field(self, name: str, value: Any) -> str:
+        """Say what is packed in a field of a message, if it is something that people look for."""
+        if name in ("updates", "states") and isinstance(value, bytes) and value:
+            updates = _UPDATE.iter_unpack(value)
+            said = (f"{self(key)} {STATE_NAMES[state]} {number}" for key, _, number, state, _ in updates)
+            return f"[{', '.join(said)}]"
+        if name == "records" and all(isinstance(each, bytes) for each in value):
+            return f"[{', '.join(self(unpack_record(each)) for each in value)}]"
+        return self(value)
+
+
+# --- the world --------------------------------------------------------------------------------
 
 Partners = Callable[[str, Sequence[str], int, Random], Sequence[str]]
 """Whom does a peer tell news now? Given its name, the other members that it sees, how many it would

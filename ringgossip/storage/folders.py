@@ -30,6 +30,7 @@ from pathlib import Path
 from threading import Event, Lock, RLock
 from typing import Final
 
+from ringgossip.content.chunks import HASH_BYTES, hash_bytes
 from ringgossip.content.folders import (
     MAX_FILES,
     TRAILER_BYTES,
@@ -39,7 +40,6 @@ from ringgossip.content.folders import (
     listing_start,
     read_listing,
 )
-from ringgossip.content.hashing import HASH_BYTES, hash_bytes
 from ringgossip.content.manifest import Manifest
 from ringgossip.errors import ArtifactRefused
 from ringgossip.storage.disk import (

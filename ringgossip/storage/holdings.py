@@ -30,9 +30,8 @@ from time import monotonic
 from typing import Final
 from weakref import WeakValueDictionary
 
-from ringgossip.content.chunking import chunk_count, chunk_length
+from ringgossip.content.chunks import HASH_BYTES, chunk_count, chunk_length, hash_bytes
 from ringgossip.content.folders import Listing, read_listing
-from ringgossip.content.hashing import HASH_BYTES, hash_bytes
 from ringgossip.content.manifest import HASHES_PER_PAGE, Manifest
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError

@@ -21,7 +21,7 @@ from collections.abc import Iterable, Iterator
 from struct import Struct
 from typing import Final
 
-from ringgossip.content.hashing import HASH_BYTES
+from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.manifest import (
     HASHES_PER_PAGE,
     Manifest,

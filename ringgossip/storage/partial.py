@@ -21,8 +21,7 @@ from threading import Condition, Lock, Thread
 from time import monotonic
 from typing import Final
 
-from ringgossip.content.chunking import chunk_length
-from ringgossip.content.hashing import HASH_BYTES
+from ringgossip.content.chunks import HASH_BYTES, chunk_length
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError

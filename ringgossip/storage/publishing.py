@@ -22,23 +22,22 @@ from threading import Lock, get_ident
 from typing import Final
 from weakref import WeakValueDictionary
 
-from ringgossip.content.chunking import hash_stream
+from ringgossip.content.chunks import HASH_BYTES, hash_stream
 from ringgossip.content.folders import Listing, read_listing
-from ringgossip.content.hashing import HASH_BYTES
 from ringgossip.content.kinds import inspect_source
 from ringgossip.content.kinds.folders import inspect_folder
 from ringgossip.content.kinds.games import size_with_wal
 from ringgossip.content.manifest import Manifest
-from ringgossip.content.names import is_folder_name, require_artifact_name
+from ringgossip.content.metadata import is_folder_name, require_artifact_name
 from ringgossip.content.record import Record, Scalar
 from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.kinds import KINDS, Kind
 from ringgossip.storage import tables
-from ringgossip.storage.batching import Steps
 from ringgossip.storage.disk import (
     PASSING,
     Handle,
     Signature,
+    Steps,
     clone,
     copy_range,
     open_inside,

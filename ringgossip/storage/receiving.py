@@ -21,19 +21,18 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from threading import RLock
 
-from ringgossip.content.chunking import chunk_length
-from ringgossip.content.compression import decompress
-from ringgossip.content.hashing import hash_bytes
+from ringgossip.content.chunks import chunk_length, decompress, hash_bytes
 from ringgossip.content.kinds import check_arrival
 from ringgossip.content.kinds.folders import check_arrived_folder
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused, PeerMisbehaved, StoreError
 from ringgossip.storage import tables
-from ringgossip.storage.batching import Steps, in_step
 from ringgossip.storage.disk import (
     ChunkMissing,
     Signature,
+    Steps,
+    in_step,
     remove,
     rename_into,
     sync_folder,
@@ -41,11 +40,10 @@ from ringgossip.storage.disk import (
 )
 from ringgossip.storage.folders import OlderFolder, look, rename_folder
 from ringgossip.storage.holdings import PREVIOUS_SECONDS, BitSet, Holdings, Place, PlaceKind
-from ringgossip.storage.layout import ReplicaFolders
+from ringgossip.storage.layout import ReplicaFolders, Space
 from ringgossip.storage.partial import Keeper, Partial
 from ringgossip.storage.reuse import Reuse, twin
 from ringgossip.storage.snapshots.keeping import thin_superseded
-from ringgossip.storage.space import Space
 from ringgossip.storage.spares import IdleFile, Spares
 
 _SHORTER = 4  # times; a guess for what makes it worth keeping the version before

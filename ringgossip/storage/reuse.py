@@ -22,7 +22,7 @@ from threading import Thread
 from time import monotonic
 from typing import Final
 
-from ringgossip.content.hashing import HASH_BYTES, hash_bytes
+from ringgossip.content.chunks import HASH_BYTES, hash_bytes
 from ringgossip.content.manifest import Manifest
 from ringgossip.errors import StoreError
 from ringgossip.protocol.download.chunk_picker import bits_of, full_set, set_of

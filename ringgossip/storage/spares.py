@@ -28,8 +28,7 @@ from pathlib import Path
 from threading import Lock, RLock
 from typing import Final
 
-from ringgossip.content.chunking import chunk_count
-from ringgossip.content.hashing import hash_bytes
+from ringgossip.content.chunks import chunk_count, hash_bytes
 from ringgossip.content.manifest import Manifest, changed_chunks
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
@@ -43,7 +42,7 @@ from ringgossip.storage.disk import (
 )
 from ringgossip.storage.folders import early_of, remove_all
 from ringgossip.storage.holdings import BitSet, Holdings, Place, PlaceKind, bit_set
-from ringgossip.storage.space import Space
+from ringgossip.storage.layout import Space
 
 # Guesses. A smaller file is written anew in no time; with less in common little is saved.
 SPARE_FROM: Final = 4 * 2**20

@@ -25,18 +25,26 @@ from ringgossip.protocol.catalog.authorship import UNHEARD
 from ringgossip.protocol.core import Restored, Spent
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.storage import manifests, tables
-from ringgossip.storage.batching import Steps, in_step, only
-from ringgossip.storage.disk import ChunkChanged, ChunkMissing, NoRoom, Signature, disk_use, remove, trouble
+from ringgossip.storage.disk import (
+    ChunkChanged,
+    ChunkMissing,
+    NoRoom,
+    Signature,
+    Steps,
+    disk_use,
+    in_step,
+    only,
+    remove,
+    trouble,
+)
 from ringgossip.storage.holdings import Holdings, PlaceKind
 from ringgossip.storage.index import Index, IndexBroken, IndexDamaged
-from ringgossip.storage.layout import Layout
+from ringgossip.storage.layout import Layout, Space
 from ringgossip.storage.publishing import Prepared, Progress, Publishing
 from ringgossip.storage.receiving import Receiving
-from ringgossip.storage.recovery import restore
-from ringgossip.storage.scrub import Scrubbed, Scrubber
+from ringgossip.storage.recovery import Scrubbed, Scrubber, restore
 from ringgossip.storage.snapshots.helper import SnapshotHelper
 from ringgossip.storage.snapshots.keeping import CHANGES_FROM, LiveDatabases
-from ringgossip.storage.space import Space
 from ringgossip.storage.spares import Spares
 
 __all__ = ["MIN_FREE_BYTES", "ChunkChanged", "ChunkMissing", "NoRoom", "Prepared", "Store"]

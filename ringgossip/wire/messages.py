@@ -14,7 +14,7 @@ know, and ignore fields beyond those they know.
 from typing import Annotated
 
 from ringgossip.frozen import frozen
-from ringgossip.identity.key_order import MAX_ORDER_BYTES
+from ringgossip.identity.keyring import MAX_ORDER_BYTES
 from ringgossip.wire.fields import Bytes as Bytes
 from ringgossip.wire.fields import Card as Card
 from ringgossip.wire.fields import Certificate as Certificate

@@ -33,8 +33,8 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from ringgossip.errors import PeerMisbehaved
+from ringgossip.identity import PEER_ID_BYTES, PeerId
 from ringgossip.identity.keyring import KEY_ID_BYTES, KeyRing
-from ringgossip.identity.names import PEER_ID_BYTES, PeerId
 
 MAX_PACKET_BYTES = 1400  # what peers accept; see `messages.MAX_DATAGRAM_PLAINTEXT` for what they fill
 BOOT_NONCE_BYTES = 8

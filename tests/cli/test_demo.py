@@ -19,8 +19,8 @@ from peers import until
 
 import ringgossip
 from ringgossip.cli.demo import cluster as demo_cluster
-from ringgossip.cli.demo.checks import Check, all_games_once, same_bytes, same_records, whole_databases
 from ringgossip.cli.demo.data import add_games, count_committed, create_games_db, write_checkpoint, write_npz
+from ringgossip.cli.demo.story import Check, all_games_once, same_bytes, same_records, whole_databases
 from ringgossip.client import Artifact
 from ringgossip.content.kinds import inspect_source
 from ringgossip.errors import OperationFailed

@@ -11,8 +11,14 @@ from peers import PeerProcess, make_cluster, until, write_config
 from socks import SocksProxy
 
 from ringgossip.cli import main
-from ringgossip.cli.doctor.cluster import look_at_clock, look_at_datagrams, look_at_port
-from ringgossip.cli.doctor.machine import file_system_of, look_at_data, look_at_mapping
+from ringgossip.cli.doctor import (
+    file_system_of,
+    look_at_clock,
+    look_at_data,
+    look_at_datagrams,
+    look_at_mapping,
+    look_at_reachability,
+)
 from ringgossip.config import PeerConfig
 from ringgossip.identity import Address
 
@@ -27,7 +33,7 @@ def any_machine(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
         if name.startswith(("RINGGOSSIP_", "RINGRIFT_", "VAST_", "RUNPOD_", "PUBLIC_IPADDR")):
             monkeypatch.delenv(name)
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("ringgossip.cli.doctor.machine.file_system_of", lambda folder: "ext4")
+    monkeypatch.setattr("ringgossip.cli.doctor.file_system_of", lambda folder: "ext4")
 
 
 @pytest.fixture
@@ -188,13 +194,13 @@ def row(
 
 def test_a_port_to_which_nobody_gets_is_a_fault_only_where_it_is_advertised() -> None:
     closed = [row("alice", "nobody answers"), row("bob", None)]
-    [found] = look_at_port(closed, advertised=True)
+    [found] = look_at_reachability(closed, advertised=True)
     assert not found.ok and "10.0.0.1:7946 (alice: nobody answers)" in found.text
     assert "`advertise:`" in found.do
-    assert look_at_port(closed, advertised=False)[0].ok
-    assert look_at_port([*closed, row("carol")], advertised=True)[0].ok
-    assert look_at_port([], advertised=True)[0].ok is None
-    assert "too old" in look_at_port(None, advertised=True)[0].text
+    assert look_at_reachability(closed, advertised=False)[0].ok
+    assert look_at_reachability([*closed, row("carol")], advertised=True)[0].ok
+    assert look_at_reachability([], advertised=True)[0].ok is None
+    assert "too old" in look_at_reachability(None, advertised=True)[0].text
 
 
 def test_a_way_that_lets_only_small_datagrams_pass_is_told() -> None:
@@ -234,7 +240,7 @@ def config_with(tmp_path: Path, **more: Any) -> PeerConfig:
 def test_a_file_system_that_loses_or_shares_files_is_told(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, more: dict[str, Any], do: str
 ) -> None:
-    monkeypatch.setattr("ringgossip.cli.doctor.machine.file_system_of", lambda folder: kind)
+    monkeypatch.setattr("ringgossip.cli.doctor.file_system_of", lambda folder: kind)
     [found] = look_at_data(config_with(tmp_path, **more))
     assert found.ok is (do == "")
     assert found.do.startswith(do)
@@ -252,7 +258,7 @@ def test_the_file_system_is_that_of_the_last_mount_on_a_place(
         f"2 1 0:5 / {place} rw - xfs /dev/sdb rw\n"
         f"3 1 0:6 / {place} rw,noatime master:1 - nfs4 host:/data rw\n"
     )
-    monkeypatch.setattr("ringgossip.cli.doctor.machine.mount_of", lambda folder: mounted)
+    monkeypatch.setattr("ringgossip.cli.doctor.mount_of", lambda folder: mounted)
     assert file_system_of(mounted / "below", table) == "nfs4"
     assert file_system_of(mounted, tmp_path / "none") == ""
 

@@ -258,7 +258,7 @@ def test_a_peer_from_before_an_upgrade_still_says_what_it_receives(
         raise OperationFailed("this peer knows no call 'uploads'")
 
     client = contextlib.nullcontext(SimpleNamespace(transfers=list, uploads=uploads, status=dict))
-    monkeypatch.setattr("ringgossip.cli.transfers.local_client", lambda _: client)
+    monkeypatch.setattr("ringgossip.cli.status.local_client", lambda _: client)
     assert as_text(capsys, "transfers") == "Nothing is being received.\n"
 
 

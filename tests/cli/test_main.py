@@ -60,10 +60,10 @@ def test_help_loads_no_command_and_nothing_heavy() -> None:
     assert ours == {"ringgossip.cli", "ringgossip.cli.app", "ringgossip.errors"}
 
 
-def test_one_command_never_loads_another() -> None:
+def test_a_command_loads_no_module_of_other_commands() -> None:
     loaded = modules_after(["init", "--help"])
-    assert "ringgossip.cli.init" in loaded
-    assert not loaded & {"ringgossip.cli.enroll", "ringgossip.cli.config_command", "cryptography"}
+    assert "ringgossip.cli.authority" in loaded
+    assert not loaded & {"ringgossip.cli.artifacts", "ringgossip.cli.config", "cryptography"}
 
 
 @pytest.mark.parametrize(

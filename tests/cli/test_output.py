@@ -4,23 +4,11 @@ import json
 
 import pytest
 
-from ringgossip.cli.output import (
-    bytes_text,
-    count_only,
-    cut,
-    emit,
-    note,
-    rate_text,
-    say,
-    say_json,
-    seconds_text,
-    table,
-)
-from ringgossip.cli.speech import sentence
+from ringgossip.cli.event_text import sentence
+from ringgossip.cli.output import count_only, cut, emit, note, say, say_json, table
 from ringgossip.events import ArtifactWithdrawn
 from ringgossip.log import log
-from ringgossip.printable import printable, printable_html
-from ringgossip.units import nodes_text
+from ringgossip.text import bytes_text, nodes_text, printable, printable_html, rate_text, seconds_text
 
 
 @pytest.mark.parametrize(

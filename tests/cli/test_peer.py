@@ -18,7 +18,7 @@ import pytest
 from peers import PeerProcess, make_cluster, until, write_config
 
 from ringgossip import events
-from ringgossip.cli.speech import level
+from ringgossip.cli.event_text import level
 
 Start = Callable[..., PeerProcess]
 

@@ -235,7 +235,7 @@ def test_a_sweep_that_was_stopped_does_not_say_that_it_failed(
     def interrupt(*_: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("ringgossip.cli.simulate.many_seeds.Teller.heard", interrupt)
+    monkeypatch.setattr("ringgossip.cli.simulate.seeds.Teller.heard", interrupt)
     assert main(["simulate", str(strict), "--seeds", "0..1"]) == 130
     said = capsys.readouterr()
     assert said.out.rstrip().endswith("Every promise held in every seed that is finished.")
@@ -245,7 +245,7 @@ def test_a_sweep_that_was_stopped_does_not_say_that_it_failed(
 def test_a_sweep_of_slow_seeds_tells_now_and_then_how_far_it_is(
     strict: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ringgossip.cli.simulate.many_seeds._PAUSE", 0.0)
+    monkeypatch.setattr("ringgossip.cli.simulate.seeds._PAUSE", 0.0)
     assert main(["simulate", str(strict), "--seeds", "0..1"]) in (0, 1)
     lines = capsys.readouterr().err.splitlines()
     told = [line for line in lines if line.startswith("0 of 2 seeds, 0 failed, after ")]

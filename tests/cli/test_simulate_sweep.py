@@ -11,9 +11,9 @@ import pytest
 from ringgossip.cli import main
 from ringgossip.cli.simulate import sweep as simulate_sweep
 from ringgossip.cli.simulate.sweep import spread
-from ringgossip.simulation.stories.promises import MEASURES
 from ringgossip.simulation.stories.running import run_story
 from ringgossip.simulation.stories.schema import read_story
+from ringgossip.simulation.stories.story import MEASURES
 from ringgossip.simulation.sweep import Batch, Outcome, seconds_left, sweep_stories
 
 Captured = pytest.CaptureFixture[str]

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from ringgossip.cli import main
-from ringgossip.simulation.truth import studies
+from ringgossip.simulation import truth as studies
 
 Captured = pytest.CaptureFixture[str]
 
@@ -107,8 +107,8 @@ def test_ctrl_c_prints_what_is_finished(tmp_path: Path) -> None:
     (tmp_path / "2.yaml").write_text(ENDLESS)
     code = (
         "import sys; from pathlib import Path; from ringgossip.cli import main;"
-        "from ringgossip.simulation.truth import studies;"
-        f"studies.folder_of_studies = lambda: Path({str(tmp_path)!r});"
+        "from ringgossip.simulation import truth;"
+        f"truth.folder_of_studies = lambda: Path({str(tmp_path)!r});"
         "sys.exit(main(['simulate', '--truth', '--json', '--jobs', '2']))"
     )
     run = subprocess.Popen(

@@ -9,9 +9,9 @@ import pytest
 from cluster import Cluster, Node, until
 from games import add_games, create_games_db
 
-from ringgossip.content import compression
+from ringgossip.content import chunks
 
-if not compression.available():
+if not chunks.can_compress():
     pytest.skip("zstd is not installed: run pip install -e . again", allow_module_level=True)
 
 MIB = 2**20

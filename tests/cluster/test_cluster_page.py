@@ -10,8 +10,7 @@ import pytest
 from browser import Browser, browsing
 from cluster import Cluster, free_port, until
 
-from ringgossip.printable import printable
-from ringgossip.units import bytes_text, estimate_text, rate_text
+from ringgossip.text import bytes_text, estimate_text, printable, rate_text
 
 MB = 1_000_000
 # What a browser would run, and a letter that turns round what follows it.

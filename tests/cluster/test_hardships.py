@@ -14,8 +14,8 @@ from cluster import Cluster, Node, each, everywhere, free_port, until
 from games import add_games, count_committed, create_games_db
 from tcp_only import TcpOnly
 
-from ringgossip.cli.demo.checks import file_hash, look_into
 from ringgossip.cli.demo.data import write_checkpoint
+from ringgossip.cli.demo.story import file_hash, look_into
 
 MIB = 2**20
 # Rules that never stop it: what is shown here is how the store itself meets a full disk.

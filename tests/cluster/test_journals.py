@@ -16,7 +16,7 @@ from cluster import Cluster, Node, until
 from games import add_games, count_committed, create_games_db, read_committed, start_writer
 from remains import was_committed
 
-from ringgossip.cli.demo.checks import look_into
+from ringgossip.cli.demo.story import look_into
 from ringgossip.client import Artifact
 
 # Each starts while its writer commits; a round of commits takes some milliseconds.

@@ -13,8 +13,8 @@ from cluster import Cluster, Node, everywhere
 from games import read_committed, start_writer, stop
 from remains import Remains, read_index, visible, was_committed
 
-from ringgossip.cli.demo.checks import look_into
 from ringgossip.cli.demo.data import write_checkpoint
+from ringgossip.cli.demo.story import look_into
 from ringgossip.client import Artifact
 
 pytestmark = pytest.mark.slow

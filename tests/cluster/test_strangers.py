@@ -19,9 +19,8 @@ from cluster import Cluster, Node, Program, each, until
 from ringgossip.cli.demo.data import write_npz
 from ringgossip.identity.authority import enroll
 from ringgossip.identity.certificate import AuthorityCertificate
-from ringgossip.identity.credentials import ALPN
-from ringgossip.identity.pem import first_pem
-from ringgossip.identity.server_name import name_key, server_name
+from ringgossip.identity.credentials import ALPN, name_key, server_name
+from ringgossip.identity.files import first_pem
 
 # A peer whose author took the checks of names out.
 ROGUE: Program = (

@@ -14,8 +14,8 @@ from cluster import Cluster, Node, each, everywhere, free_port, until
 from games import add_games, count_committed, create_games_db
 from remains import read_index
 
-from ringgossip.cli.demo.checks import look_into
 from ringgossip.cli.demo.data import write_checkpoint, write_npz
+from ringgossip.cli.demo.story import look_into
 from ringgossip.client import connect
 from ringgossip.errors import OperationFailed, PeerGone
 from ringgossip.identity.authority import enroll

@@ -14,10 +14,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from selfplay import NEWEST, Selfplay, moves_of
 
-from ringgossip.collecting.games import Rules
-from ringgossip.collecting.merging import Merger
-from ringgossip.collecting.progress import Progress
-from ringgossip.collecting.shapes import Shape, index_rows, read_shape
+from ringgossip.collecting.games import Rules, Shape, index_rows, read_shape
+from ringgossip.collecting.merging import Merger, Progress
 from ringgossip.collecting.target import Source, Target
 
 versions = count(1)

@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from ringgossip.own_process import command
+from ringgossip.processes import command
 
 
 def test_it_ends_in_silence_when_its_peer_was_killed(tmp_path):
@@ -22,6 +22,6 @@ def test_it_ends_in_silence_when_its_peer_was_killed(tmp_path):
 
 def test_beside_a_clone_that_is_named_like_the_package_the_package_is_found(tmp_path):
     (tmp_path / "ringgossip").mkdir()
-    program = "from ringgossip.own_process import command; print(command('json')[4])"
+    program = "from ringgossip.processes import command; print(command('json')[4])"
     told = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True)
     assert Path(told.stdout.strip()).is_file(), told.stderr

@@ -8,7 +8,7 @@ import pytest
 from manual import table_rows
 
 from ringgossip.config import knobs, load_config
-from ringgossip.config.places import default_data
+from ringgossip.config.environment import default_data
 from ringgossip.errors import ConfigError
 from ringgossip.identity import Address
 

@@ -15,7 +15,7 @@ from ringgossip.config.hosts_file import (
     read_hosts_file,
 )
 from ringgossip.errors import ConfigError
-from ringgossip.identity.names import Address
+from ringgossip.identity import Address
 from ringgossip.kinds import KINDS
 from ringgossip.strategies import strategy_words
 

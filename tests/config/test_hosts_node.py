@@ -6,12 +6,10 @@ from typing import Any
 import pytest
 
 from ringgossip.config import PeerConfig, load_config
-from ringgossip.config.hosts_file import read_hosts_file
-from ringgossip.config.hosts_node import node_yaml, rules_for
-from ringgossip.config.proxy import Proxy
-from ringgossip.config.settings import SshHost
+from ringgossip.config.hosts_file import node_yaml, read_hosts_file, rules_for
+from ringgossip.config.settings import Proxy, SshHost
 from ringgossip.errors import ConfigError
-from ringgossip.identity.names import Address
+from ringgossip.identity import Address
 from ringgossip.kinds import KINDS
 
 CLUSTER = """\

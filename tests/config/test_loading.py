@@ -10,9 +10,9 @@ import pytest
 
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.config.loading import load_config_apart
-from ringgossip.config.proxy import Proxy
+from ringgossip.config.settings import Proxy
 from ringgossip.errors import ConfigError
-from ringgossip.identity.names import Address
+from ringgossip.identity import Address
 from ringgossip.kinds import KINDS
 
 # The example of design section 9, word for word.

@@ -9,8 +9,7 @@ import pytest
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from ringgossip.content.chunking import chunk_count
-from ringgossip.content.hashing import hash_bytes
+from ringgossip.content.chunks import chunk_count, hash_bytes
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record, make_record
 from ringgossip.identity import PeerId

@@ -7,13 +7,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ringgossip.content.chunking import (
+from ringgossip.content.chunks import (
+    HASH_BYTES,
     check_chunk_size,
     chunk_count,
     chunk_length,
+    hash_bytes,
     hash_stream,
+    hash_tagged,
 )
-from ringgossip.content.hashing import HASH_BYTES, hash_bytes, hash_tagged
 from ringgossip.errors import ArtifactRefused, UsageError
 
 

@@ -6,11 +6,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ringgossip.content import compression
-from ringgossip.content.compression import compress, decompress, zstd
+from ringgossip.content import chunks
+from ringgossip.content.chunks import compress, decompress, zstd
 from ringgossip.errors import PeerMisbehaved
 
-if not compression.available():
+if not chunks.can_compress():
     pytest.skip("zstd is not installed: run pip install -e . again", allow_module_level=True)
 
 KIB = 1024
@@ -121,8 +121,8 @@ def test_damage_never_yields_more_than_the_chunk(draw: random.Random, places: in
 
 
 def test_without_zstd_chunks_stay_as_they_are(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(compression, "zstd", None)
-    assert not compression.available()
+    monkeypatch.setattr(chunks, "zstd", None)
+    assert not chunks.can_compress()
     assert compress(memoryview(words(64 * KIB))) is None
     with pytest.raises(PeerMisbehaved, match="nobody asked for"):
         decompress(memoryview(GOOD), 64 * KIB)
@@ -131,9 +131,9 @@ def test_without_zstd_chunks_stay_as_they_are(monkeypatch: pytest.MonkeyPatch) -
 def test_large_noise_is_not_compressed_at_all_and_what_is_partly_empty_is(monkeypatch):
     from random import Random
 
-    from ringgossip.content import compression
+    from ringgossip.content import chunks
 
     noise = Random(1).randbytes(2**20)
     assert len(compress(memoryview(noise[: 7 * 2**17] + bytes(2**17)))) < 0.9 * 2**20
-    monkeypatch.setattr(compression, "_prefix", None)  # fails if the whole chunk is tried
+    monkeypatch.setattr(chunks, "_prefix", None)  # fails if the whole chunk is tried
     assert compress(memoryview(noise)) is None

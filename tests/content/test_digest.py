@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.digest import LEAF_ENTRIES, Digest
-from ringgossip.content.hashing import hash_bytes
 
 
 def make_digest(entries: dict[bytes, bytes]) -> Digest:

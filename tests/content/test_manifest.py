@@ -6,8 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ringgossip.content.chunking import chunk_count
-from ringgossip.content.hashing import HASH_BYTES
+from ringgossip.content.chunks import HASH_BYTES, chunk_count
 from ringgossip.content.manifest import (
     HASHES_PER_PAGE,
     PAGE_BYTES,

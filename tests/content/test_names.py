@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ringgossip.content.names import check_artifact_name, require_artifact_name
+from ringgossip.content.metadata import check_artifact_name, require_artifact_name
 from ringgossip.errors import UsageError
 
 

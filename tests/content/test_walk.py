@@ -9,14 +9,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ringgossip.content.digest import Digest
-from ringgossip.content.walk import (
+from ringgossip.content.digest import (
     ENTRIES,
     HASHES,
     IDS,
     MAX_PAYLOAD_BYTES,
     MAX_WALK_BYTES,
     WANTS,
+    Digest,
     Entry,
     Payload,
     Walk,

@@ -11,7 +11,7 @@ import pytest
 
 import ringgossip
 from ringgossip.client.connection import who_has
-from ringgossip.embedded.launching import find_python, module_path
+from ringgossip.embedded.attachment import find_python, module_path
 
 # Without a guard, as many write them: a child that imported it would start one more.
 SCRIPT = """

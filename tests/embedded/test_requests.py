@@ -11,7 +11,7 @@ import pytest
 from ringgossip.embedded import peer, requests
 from ringgossip.identity import Address, PeerId
 from ringgossip.node.peer import Peer
-from ringgossip.node.shapes import (
+from ringgossip.node.results import (
     DrainResult,
     SyncResult,
     explanation_shape,

@@ -13,7 +13,7 @@ import ringgossip
 from ringgossip.client.connection import who_has
 from ringgossip.embedded import attachment
 from ringgossip.errors import PeerGone, StoreError
-from ringgossip.service.attachments import Attachments
+from ringgossip.service.control_socket import Attachments
 from ringgossip.service.host import open_peer
 
 WORKER = """

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from ringgossip.content.hashing import hash_bytes
+from ringgossip.content.chunks import hash_bytes
 from ringgossip.identity import PeerId
 from ringgossip.protocol.policy.eligibility import Candidate, DiskUse
 

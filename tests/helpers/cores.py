@@ -15,7 +15,7 @@ from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.requests.answers import DrainReport, SyncReport, SyncRequest
 from ringgossip.protocol.settings import ReplicaSettings, RuleSettings
 from ringgossip.results import Member
-from ringgossip.simulation.peer_spec import PeerSpec
+from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 
 KB = 1000

@@ -33,25 +33,26 @@ def decoders(folder: Path) -> dict[str, Decoder]:
     from member_network import card_of
 
     from ringgossip.client import unpack_event
-    from ringgossip.content import compression
+    from ringgossip.content import chunks
     from ringgossip.content.folders import Entry, Listing, read_listing
     from ringgossip.content.manifest import changed_page, page_changes
     from ringgossip.content.record import ArtifactKey, unpack_record
     from ringgossip.errors import ArtifactRefused, PeerMisbehaved, UsageError
+    from ringgossip.identity import Address
     from ringgossip.identity.authority import create_cluster, enroll, order_gossip_key
-    from ringgossip.identity.certificate import AuthorityCertificate, Grant, NodeCertificate
-    from ringgossip.identity.credentials import Credentials
-    from ringgossip.identity.joining import join
-    from ringgossip.identity.key_order import KeyOrder
-    from ringgossip.identity.keyring import KeyRing
-    from ringgossip.identity.names import Address
-    from ringgossip.identity.rights import pack_rights, unpack_rights
-    from ringgossip.identity.server_name import is_known, server_name
-    from ringgossip.identity.tokens import make_token, read_token
+    from ringgossip.identity.certificate import (
+        AuthorityCertificate,
+        Grant,
+        NodeCertificate,
+        pack_rights,
+        unpack_rights,
+    )
+    from ringgossip.identity.credentials import Credentials, is_known, server_name
+    from ringgossip.identity.keyring import KeyOrder, KeyRing
+    from ringgossip.identity.tokens import join, make_token, read_token
     from ringgossip.protocol.membership.node_metadata import read_card
-    from ringgossip.wire.codec import decode
+    from ringgossip.wire.codec import FrameReader, decode, pack_frame
     from ringgossip.wire.control import pack, unpack, unpack_error
-    from ringgossip.wire.frames import FrameReader, pack_frame
 
     authority = create_cluster(folder / "authority", "ringrift")
     token = make_token(folder / "authority", seeds=("10.0.0.1:7946",))
@@ -125,10 +126,10 @@ def decoders(folder: Path) -> dict[str, Decoder]:
             ),
         ),
     }
-    frame = compression.compress(chunk) if compression.available() else None
+    frame = chunks.compress(chunk) if chunks.can_compress() else None
     if frame is not None:
         found["compressed chunk"] = Decoder(
-            lambda data: compression.decompress(memoryview(data), len(chunk)), PeerMisbehaved, (frame,)
+            lambda data: chunks.decompress(memoryview(data), len(chunk)), PeerMisbehaved, (frame,)
         )
     return found
 

@@ -10,18 +10,16 @@ from typing import Any
 
 import trio
 
-from ringgossip.content.hashing import hash_bytes
+from ringgossip.content.chunks import hash_bytes
 from ringgossip.events import Event
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.credentials import Credentials
-from ringgossip.net.buffer_pool import BufferPool
-from ringgossip.net.chunk_bodies import Inbox
+from ringgossip.net.chunk_bodies import BufferPool, Inbox
 from ringgossip.net.datagrams import Datagrams
 from ringgossip.net.links import Links
 from ringgossip.net.ports import open_ports
-from ringgossip.net.resolver import Resolver
-from ringgossip.net.routes.ranking import Ranking
-from ringgossip.net.routes.route import Route
+from ringgossip.net.routes import Ranking, Route
+from ringgossip.net.sockets import Resolver
 from ringgossip.net.thread_pools import Mailbox, Workers
 from ringgossip.protocol.core import (
     LINK,
@@ -35,7 +33,7 @@ from ringgossip.protocol.core import (
     SendChunk,
     Tell,
 )
-from ringgossip.protocol.lag import Lag
+from ringgossip.protocol.timers import Lag
 from ringgossip.wire.messages import Hello, Message
 from ringgossip.wire.seal import Opener, Sealer
 

@@ -6,8 +6,7 @@ import tempfile
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ringgossip.content.chunking import chunk_length
-from ringgossip.content.hashing import hash_bytes
+from ringgossip.content.chunks import chunk_length, hash_bytes
 from ringgossip.content.manifest import Manifest
 from ringgossip.storage import tables
 from ringgossip.storage.holdings import BitSet

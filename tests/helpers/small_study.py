@@ -3,8 +3,8 @@
 from dataclasses import replace
 from typing import Any
 
+from ringgossip.simulation.truth import read_studies
 from ringgossip.simulation.truth.running import Row, run_truth
-from ringgossip.simulation.truth.studies import read_studies
 
 
 def verdicts(study: str, case: str, runs: int, **setup: Any) -> dict[str, Row]:

@@ -10,7 +10,7 @@ from ringgossip.errors import CredentialsError, UsageError
 from ringgossip.identity.authority import create_cluster, enroll, retire
 from ringgossip.identity.certificate import MAX_GENERATION, NodeCertificate
 from ringgossip.identity.credentials import Credentials
-from ringgossip.identity.pem import pem_of, single_pem
+from ringgossip.identity.files import pem_of, single_pem
 
 
 def certificate_in(folder: Path) -> NodeCertificate:

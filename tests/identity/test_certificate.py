@@ -22,7 +22,7 @@ from ringgossip.identity.certificate import (
     expired,
     fingerprint_prefix,
 )
-from ringgossip.identity.pem import single_pem
+from ringgossip.identity.files import single_pem
 
 
 def certificate_in(folder: Path) -> NodeCertificate:

@@ -19,7 +19,7 @@ from ringgossip.errors import CredentialsError, PeerMisbehaved
 from ringgossip.identity.authority import create_cluster, enroll
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.identity.credentials import Credentials, why_refused
-from ringgossip.identity.pem import private_pem
+from ringgossip.identity.files import private_pem
 
 
 @pytest.fixture

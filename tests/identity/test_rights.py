@@ -6,10 +6,17 @@ import pytest
 
 from ringgossip.errors import UsageError
 from ringgossip.identity.authority import create_cluster, enroll
-from ringgossip.identity.certificate import MAX_CERTIFICATE_BYTES, NodeCertificate
+from ringgossip.identity.certificate import (
+    MAX_CERTIFICATE_BYTES,
+    NOTHING,
+    NodeCertificate,
+    allows,
+    pack_rights,
+    read_rights,
+    unpack_rights,
+)
 from ringgossip.identity.credentials import Credentials
-from ringgossip.identity.pem import single_pem
-from ringgossip.identity.rights import NOTHING, allows, pack_rights, read_rights, unpack_rights
+from ringgossip.identity.files import single_pem
 
 
 @pytest.mark.parametrize(

@@ -5,10 +5,8 @@ import time
 from pathlib import Path
 
 from ringgossip.identity.authority import create_cluster, enroll
-from ringgossip.identity.credentials import Credentials
-from ringgossip.identity.joining import join
-from ringgossip.identity.server_name import is_known, server_name
-from ringgossip.identity.tokens import make_token
+from ringgossip.identity.credentials import Credentials, is_known, server_name
+from ringgossip.identity.tokens import join, make_token
 
 MONTH = 30 * 86400
 NOW = time.time()

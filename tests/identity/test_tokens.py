@@ -12,12 +12,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ringgossip.errors import CredentialsError, PeerMisbehaved, RinggossipError, UsageError
-from ringgossip.identity import joining
+from ringgossip.identity import tokens
 from ringgossip.identity.authority import DAY, create_cluster, enroll
 from ringgossip.identity.certificate import MAX_CERTIFICATE_BYTES, Grant, NodeCertificate
 from ringgossip.identity.credentials import Credentials
-from ringgossip.identity.joining import join
-from ringgossip.identity.tokens import Token, make_token, read_token
+from ringgossip.identity.tokens import Token, join, make_token, read_token
 
 SEEDS = ("10.0.0.1:7946",)
 CHARACTERS = string.ascii_letters + string.digits + "-_"
@@ -58,7 +57,7 @@ def test_what_is_written_is_read(cluster, prefix: str, seeds: list[str], ephemer
 
 def join_in_memory(token: Token, key: Ed25519PrivateKey | None = None) -> NodeCertificate:
     key = key or Ed25519PrivateKey.generate()
-    return NodeCertificate.parse(joining._certificate(token, key, int(time.time())))
+    return NodeCertificate.parse(tokens._certificate(token, key, int(time.time())))
 
 
 def test_it_is_one_line_that_shells_and_files_leave_alone(text: str) -> None:
@@ -251,9 +250,9 @@ def test_nobody_takes_another_name_or_more_time(
     named = join_in_memory(token)
     monkeypatch.undo()
     assert "belongs to its key" in str(cluster.authority.verify(named))
-    builder = joining.certificate_builder
+    builder = tokens.certificate_builder
     monkeypatch.setattr(
-        joining, "certificate_builder", lambda *them: builder(*them[:-1], token.grant.not_after + 9 * DAY)
+        tokens, "certificate_builder", lambda *them: builder(*them[:-1], token.grant.not_after + 9 * DAY)
     )
     assert "at another time than its token" in str(cluster.authority.verify(join_in_memory(token)))
 

@@ -4,7 +4,7 @@ import pytest
 import trio
 import trio.testing
 
-from ringgossip.net.accept_limiter import LONG_ENOUGH, MOST_HANDSHAKES, SUSPECT_HANDSHAKES, AcceptLimiter
+from ringgossip.net.links import LONG_ENOUGH, MOST_HANDSHAKES, SUSPECT_HANDSHAKES, AcceptLimiter
 
 EVIL, MEMBERS = "198.51.100.1", "203.0.113.7"
 

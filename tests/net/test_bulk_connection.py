@@ -26,8 +26,7 @@ from ringgossip.net.bulk_connection import (
     Head,
     quickest_cipher,
 )
-from ringgossip.net.chunk_bodies import Outbox
-from ringgossip.net.compressed_chunks import CompressedChunks
+from ringgossip.net.chunk_bodies import CompressedChunks, Outbox
 from ringgossip.net.sockets import wait_for_bytes
 from ringgossip.net.thread_pools import TurnLock
 from ringgossip.protocol.core import LINK, Send, SendChunk

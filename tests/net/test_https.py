@@ -13,7 +13,7 @@ from ringgossip.config.settings import Forward
 from ringgossip.identity import Address
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
-from ringgossip.protocol.membership.abilities import https_port, our_abilities
+from ringgossip.protocol.membership.node_metadata import https_port, our_abilities
 
 pytestmark = pytest.mark.trio
 

@@ -12,15 +12,13 @@ import trio
 import trio.testing
 from recording import Node, open_node
 
-from ringgossip.content.hashing import hash_bytes
+from ringgossip.content.chunks import hash_bytes
 from ringgossip.identity import Address
-from ringgossip.identity.credentials import Credentials
-from ringgossip.identity.server_name import server_name
+from ringgossip.identity.credentials import Credentials, server_name
 from ringgossip.net import link as link_module
 from ringgossip.net.tls import TlsStream
 from ringgossip.protocol.core import LINK, CloseLink, Dial, LinkId, Send, SendChunk
-from ringgossip.wire.codec import encode
-from ringgossip.wire.frames import pack_frame
+from ringgossip.wire.codec import encode, pack_frame
 from ringgossip.wire.messages import CatalogRoot, ChunkPiece, Hello
 
 pytestmark = pytest.mark.trio
@@ -226,7 +224,7 @@ async def test_another_peer_than_expected_is_told_as_a_failed_dial(nodes) -> Non
 
 
 async def test_silent_strangers_are_cut_off_and_members_still_get_in(nodes, monkeypatch) -> None:
-    monkeypatch.setattr("ringgossip.net.accept_limiter.FORGIVEN", 50.0)
+    monkeypatch.setattr("ringgossip.net.links.FORGIVEN", 50.0)
     monkeypatch.setattr("ringgossip.net.tls.HANDSHAKE_TIMEOUT", 0.2)
     monkeypatch.setattr("ringgossip.net.links.HANDSHAKE_TIMEOUT", 0.2)
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:

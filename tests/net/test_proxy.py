@@ -14,15 +14,14 @@ from tcp_only import TcpOnly
 
 from ringgossip.cli.status import _text
 from ringgossip.config import PeerConfig
-from ringgossip.config.proxy import Proxy
+from ringgossip.config.settings import Proxy
 from ringgossip.events import RouteUnavailable
 from ringgossip.identity import Address
-from ringgossip.net.resolver import Resolver
+from ringgossip.net.routes import Ranking, Route
 from ringgossip.net.routes import proxy as proxy_module
 from ringgossip.net.routes.direct import DirectRoute
 from ringgossip.net.routes.proxy import ProxyRoute, is_private_network
-from ringgossip.net.routes.ranking import Ranking
-from ringgossip.net.routes.route import Route
+from ringgossip.net.sockets import Resolver
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.protocol.core import Dial
 
@@ -132,7 +131,7 @@ async def test_a_proxy_of_no_use_costs_one_line_and_the_next_way_is_taken(
 async def test_peers_meet_through_a_proxy_say_so_and_go_back_to_the_direct_way(
     tmp_path: Path, nodes, monkeypatch
 ) -> None:
-    monkeypatch.setattr("ringgossip.net.routes.ranking.FIRST_PAUSE", 0.5)
+    monkeypatch.setattr("ringgossip.net.routes.FIRST_PAUSE", 0.5)
     monkeypatch.setattr("ringgossip.net.links._SHORTEN_INTERVAL", 0.1)
 
     def config(name: str, **more: object) -> PeerConfig:

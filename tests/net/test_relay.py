@@ -12,7 +12,7 @@ from recording import Node, open_node
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import Forward
 from ringgossip.identity import Address
-from ringgossip.net import bridges
+from ringgossip.net.routes import relay as bridges
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.protocol.core import NEVER, Dial
 

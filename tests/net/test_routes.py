@@ -8,8 +8,8 @@ import trio
 from recording import open_node
 
 from ringgossip.identity import Address
-from ringgossip.net.routes import ranking
-from ringgossip.net.routes.ranking import Ranking
+from ringgossip.net import routes
+from ringgossip.net.routes import Ranking
 from ringgossip.net.sockets import connect
 from ringgossip.protocol.core import Dial
 
@@ -81,7 +81,7 @@ def test_a_way_that_is_down_itself_goes_last_to_everybody() -> None:
 
 
 def test_what_is_remembered_of_ways_is_bounded(monkeypatch) -> None:
-    monkeypatch.setattr(ranking, "_MOST", 10)
+    monkeypatch.setattr(routes, "_MOST", 10)
     cheap = Detour("cheap", 1)
     ranks = Ranking([cheap, Detour("dear", 2)])
     for port in range(1, 30):

@@ -13,8 +13,7 @@ from sshd import AVAILABLE, Sshd, there
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import SshHost
 from ringgossip.identity import Address, PeerId
-from ringgossip.net.routes.ranking import Ranking
-from ringgossip.net.routes.route import RouteDown
+from ringgossip.net.routes import Ranking, RouteDown
 from ringgossip.net.routes.ssh import SshRoute, command_of
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.protocol.core import Dial

@@ -11,11 +11,11 @@ import trio.testing
 
 from ringgossip.errors import OperationFailed
 from ringgossip.identity import Address
-from ringgossip.net.accept_limiter import FAILURES, MOST_HANDSHAKES, AcceptLimiter
-from ringgossip.net.buffer_pool import SPARE_BYTES, BufferPool
+from ringgossip.net.chunk_bodies import SPARE_BYTES, BufferPool
 from ringgossip.net.link import LARGEST_PIECE, SMALLEST_PIECE, Meter
+from ringgossip.net.links import FAILURES, MOST_HANDSHAKES, AcceptLimiter
 from ringgossip.net.ports import open_ports
-from ringgossip.net.resolver import KEPT_FAILURE, MOST_WAITING, Resolver
+from ringgossip.net.sockets import KEPT_FAILURE, MOST_WAITING, Resolver
 from ringgossip.net.thread_pools import PAUSE, Batches, Mailbox, Workers, one_by_one
 from ringgossip.net.tls import line_rate
 

@@ -14,8 +14,7 @@ from ringgossip.events import CertificateExpires, Event, ReceivingChanged, Stora
 from ringgossip.identity import Address
 from ringgossip.identity.authority import enroll
 from ringgossip.identity.credentials import Credentials
-from ringgossip.identity.joining import join
-from ringgossip.identity.tokens import make_token
+from ringgossip.identity.tokens import join, make_token
 from ringgossip.kinds import KINDS
 from ringgossip.node import housekeeping
 from ringgossip.node.opening import open_runtime_peer

@@ -24,7 +24,7 @@ from ringgossip.node.shared_folders import SharedFolder
 from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
 from ringgossip.protocol.core import NeedLink, Send
 from ringgossip.protocol.settings import rules_of, settings_of
-from ringgossip.simulation.peer_spec import PeerSpec
+from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 from ringgossip.wire.messages import GetChunks
 

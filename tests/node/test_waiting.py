@@ -8,8 +8,7 @@ import pytest
 import trio
 from peers import CLUSTER
 
-from ringgossip.cli.status import _text
-from ringgossip.cli.transfers import waiting_table
+from ringgossip.cli.status import _text, waiting_table
 from ringgossip.config import PeerConfig
 from ringgossip.identity import Address
 from ringgossip.node.opening import open_runtime_peer

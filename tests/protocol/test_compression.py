@@ -6,7 +6,7 @@ from artifacts import Origin, manifest_of, peer
 from puller import Puller
 from pytest import approx
 
-from ringgossip.content.hashing import HASH_BYTES
+from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.manifest import Manifest, page_changes
 from ringgossip.protocol.core import AcceptBody, BeginPartial, DiscardBody, LinkId, SendChunk, SendPages
 from ringgossip.protocol.rate_limits import TokenBucket

@@ -1,7 +1,7 @@
 """How much can somebody cost who has found a token, and starts node after node?"""
 
 from ringgossip.protocol.settings import ProtocolSettings
-from ringgossip.simulation.peer_spec import PeerSpec
+from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 
 ENROLLED = ("gpu-0", "gpu-1")

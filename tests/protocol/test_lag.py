@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringgossip.protocol.lag import Lag
+from ringgossip.protocol.timers import Lag
 
 
 def slack_after(*lateness):

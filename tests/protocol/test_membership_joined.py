@@ -5,10 +5,9 @@ from typing import Any
 import pytest
 from member_network import card_of, pulse_of
 
-from ringgossip.protocol.membership.abilities import JOINED, TOKENS
 from ringgossip.protocol.membership.gossip import PULSE, Broadcaster
 from ringgossip.protocol.membership.member_table import ALIVE, SUSPECT, MemberTable, standing_of
-from ringgossip.protocol.membership.node_metadata import Card
+from ringgossip.protocol.membership.node_metadata import JOINED, TOKENS, Card
 from ringgossip.protocol.membership.push_pull import compare, pages
 from ringgossip.protocol.membership.routes import Routes
 

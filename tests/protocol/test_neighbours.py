@@ -3,8 +3,8 @@
 from artifacts import manifest_of, peer
 from puller import ME, pulling
 
-from ringgossip.protocol.download.source_limit import FEW
-from ringgossip.protocol.neighbours import distance, nearest
+from ringgossip.protocol.connections import distance, nearest
+from ringgossip.protocol.download.pull import FEW
 from ringgossip.wire.messages import HaveMore
 
 PEERS = [peer(number) for number in range(1, 41)]

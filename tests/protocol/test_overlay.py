@@ -2,7 +2,7 @@
 
 from random import Random
 
-from ringgossip.content.hashing import hash_bytes
+from ringgossip.content.chunks import hash_bytes
 from ringgossip.identity import PeerId
 from ringgossip.protocol.connections import (
     AT_ONCE_OLD,

@@ -4,7 +4,7 @@ import pytest
 from cores import core, world_of
 
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.overview import (
+from ringgossip.protocol.reports import (
     Amount,
     Arrival,
     NodeView,
@@ -16,7 +16,7 @@ from ringgossip.protocol.overview import (
 )
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.results import MemberFacts
-from ringgossip.simulation.peer_spec import PeerSpec
+from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 
 MB = 2**20

@@ -8,7 +8,7 @@ from candidates import peer
 
 from ringgossip.identity import PeerId
 from ringgossip.protocol.policy.eligibility import Candidate
-from ringgossip.protocol.policy.partners import Turns, is_pushed, patience, plan_for, push_targets, sample
+from ringgossip.protocol.policy.weights import Turns, is_pushed, patience, plan_for, push_targets, sample
 from ringgossip.strategies import NEVER, PLANS, Plan
 
 WEIGHTS = {"light": 1.0, "double": 2.0, "heavy": 5.0}

@@ -3,8 +3,8 @@
 from artifacts import peer
 
 from ringgossip.protocol.core import NEVER
-from ringgossip.protocol.lag import Lag
-from ringgossip.protocol.upload.progress import Progress
+from ringgossip.protocol.timers import Lag
+from ringgossip.protocol.upload.serving import Progress
 
 ROOT = b"r" * 32
 A, B = peer(1), peer(2)

@@ -6,7 +6,7 @@ from artifacts import peer
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ringgossip.cli.speech import sentence
+from ringgossip.cli.event_text import sentence
 from ringgossip.events import PeerProtocolError, StrangerRefused
 from ringgossip.protocol.core import NEVER, LimitHit, Tell
 from ringgossip.protocol.rate_limits import LimitsHit, Strangers, TokenBucket, Troubles

@@ -14,7 +14,7 @@ from ringgossip.protocol.reachability import (
     answer_to,
     datagram_size,
 )
-from ringgossip.simulation.peer_spec import PeerSpec
+from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 from ringgossip.wire.codec import encode
 from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT, Echo, KnockWanted

@@ -10,9 +10,9 @@ from ringgossip.identity import PeerId
 from ringgossip.protocol.core import LinkId, Out, Send, SendChunk
 from ringgossip.protocol.download.pull import Pull
 from ringgossip.protocol.download.sources import HolderSearch
-from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.settings import DownloadSettings, UploadSettings
+from ringgossip.protocol.timers import Lag
 from ringgossip.protocol.upload.serving import Serving
 from ringgossip.simulation import PeerSpec, World
 from ringgossip.wire.messages import GetChunks, Interest, NoChunks

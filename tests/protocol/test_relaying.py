@@ -12,9 +12,8 @@ from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import Effect, LimitHit, Notice, Send
 from ringgossip.protocol.membership.node_metadata import MemberFacts
-from ringgossip.protocol.replicas import relaying
-from ringgossip.protocol.replicas.relaying import PASS_BURST, PASS_RATE, Relaying
-from ringgossip.protocol.replicas.replica_map import entry_of
+from ringgossip.protocol.replicas import replica_map
+from ringgossip.protocol.replicas.replica_map import PASS_BURST, PASS_RATE, Relaying, entry_of
 from ringgossip.results import Member
 from ringgossip.simulation.notary import Authority
 from ringgossip.wire.codec import encode
@@ -226,8 +225,8 @@ def test_a_copy_of_a_link_that_is_no_more_is_not_counted_for_ever_by_whoever_hea
 def test_more_silent_holders_than_there_is_room_for_are_asked_a_few_a_round(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(relaying, "MOST_HOLDERS", 1)
-    monkeypatch.setattr(relaying, "_FEW", 1)
+    monkeypatch.setattr(replica_map, "MOST_HOLDERS", 1)
+    monkeypatch.setattr(replica_map, "_FEW", 1)
     alice = Someone("alice", MIA)
     alice.counted = [BOB, MALLORY]
     asked = [[word.to for word in words(alice.machine.wake(alice.machine.next_wakeup()))] for _ in range(40)]

@@ -6,7 +6,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.reports import HOURS, PATIENCE, STALE, LastDay
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.faults.builtin import Pause
-from ringgossip.simulation.peer_spec import PeerSpec
+from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 from ringgossip.wire.messages import Report
 

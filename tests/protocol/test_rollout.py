@@ -1,8 +1,8 @@
 """Is what only newer versions can do asked of all once all can, and never of somebody who comes back?"""
 
 from ringgossip.protocol.core import Remember
-from ringgossip.simulation.net.wire import DIALECTS
-from ringgossip.simulation.peer_spec import PeerSpec
+from ringgossip.simulation.net.links import DIALECTS
+from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 
 

@@ -4,9 +4,9 @@ import pytest
 from cores import core, world_of
 
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.searching import PAGE, Found, Wanted
 from ringgossip.protocol.settings import RuleSettings
-from ringgossip.simulation.peer_spec import PeerSpec
+from ringgossip.protocol.views import PAGE, Found, Wanted
+from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 
 COUNT = PAGE + 10

@@ -1,6 +1,6 @@
 """How many pullers are asked at once?"""
 
-from ringgossip.protocol.download.source_limit import FEW, SourceLimit
+from ringgossip.protocol.download.pull import FEW, SourceLimit
 
 CHUNK = 2**20
 

@@ -9,7 +9,7 @@ from candidates import disk, peer
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ringgossip.content.hashing import hash_bytes
+from ringgossip.content.chunks import hash_bytes
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.policy.eligibility import Candidate, No
 from ringgossip.protocol.policy.wanting import Census, Wanted, rendezvous, row_of

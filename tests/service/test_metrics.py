@@ -11,8 +11,8 @@ from prometheus_client.parser import text_string_to_metric_families
 import ringgossip
 from ringgossip import events
 from ringgossip.kinds import KINDS
-from ringgossip.service.metrics import COUNTERS, Metrics, PeerCollector
-from ringgossip.service.monitoring import Tally
+from ringgossip.service.health import Tally
+from ringgossip.service.pages import COUNTERS, Metrics, PeerCollector
 
 MODEL = "models/gpu-1/m.pth"
 

@@ -14,7 +14,7 @@ from ringgossip.identity import Address
 from ringgossip.protocol.core import Spent
 from ringgossip.protocol.download.transfer import NO_HOLDER
 from ringgossip.protocol.upload.budget import spent_until
-from ringgossip.service.monitoring import _MOST_TRANSFERS, BUCKETS, RECEIVED, SENT, Tally, Watch
+from ringgossip.service.health import _MOST_TRANSFERS, BUCKETS, RECEIVED, SENT, Tally, Watch
 
 MODEL = "models/gpu-1/a/b.pth"
 

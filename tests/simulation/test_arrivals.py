@@ -10,9 +10,8 @@ from ringgossip.cli import main
 from ringgossip.errors import ConfigError
 from ringgossip.events import PeerLeft, PeerSuspected
 from ringgossip.simulation.kernel import VERB, TraceLine
-from ringgossip.simulation.stories.arrivals import read_arrivals
 from ringgossip.simulation.stories.running import run_story
-from ringgossip.simulation.stories.schema import read_story
+from ringgossip.simulation.stories.schema import read_arrivals, read_story
 
 STORY = """
 peers: [{count: 3, role: training}, {arrivals: spot.csv, ephemeral: true}]
@@ -140,7 +139,7 @@ def test_runs_with_other_data_are_runs_of_something_else(
 
 
 def test_a_shrunk_story_finds_its_files_from_anywhere(tmp_path: Path) -> None:
-    from ringgossip.simulation.debugging.shrinking import story_text
+    from ringgossip.simulation.debugging import story_text
 
     path = write(tmp_path)
     story = read_story(path)

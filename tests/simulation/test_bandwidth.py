@@ -9,7 +9,7 @@ import pytest
 from ringgossip.simulation.kernel import Kernel
 from ringgossip.simulation.net.bandwidth import PIECE, Carrier, Fluid, Pieces, Unlimited
 from ringgossip.simulation.net.network import Constant, Weather
-from ringgossip.simulation.peer_spec import PeerSpec
+from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 
 MB = 1_000_000.0

@@ -16,8 +16,7 @@ from ringgossip.simulation.checks.invariants import Checks, PromiseBroken
 from ringgossip.simulation.disk import Disk, DiskTimes
 from ringgossip.simulation.kernel import Kernel
 from ringgossip.simulation.notary import Authority, FakeNotary
-from ringgossip.simulation.peer_spec import PeerSpec
-from ringgossip.simulation.publication import new_content
+from ringgossip.simulation.specs import PeerSpec, new_content
 from ringgossip.simulation.world import World
 from ringgossip.wire.messages import GetChunks
 

@@ -8,11 +8,10 @@ import pytest
 from ringgossip.events import ArtifactAnnounced, PeerLost, PeerRecovered, PeerSuspected, StrangerRefused
 from ringgossip.protocol.catalog.anti_entropy import _Walking
 from ringgossip.protocol.core import SendChunk
-from ringgossip.simulation.checks.convergence import Quiet
-from ringgossip.simulation.checks.invariants import PromiseBroken
+from ringgossip.simulation.checks.invariants import PromiseBroken, Quiet
 from ringgossip.simulation.checks.periodic import MOST, BoundChecks, MemberChecks, Tables, find_tables
 from ringgossip.simulation.faults.builtin import Partition
-from ringgossip.simulation.peer_spec import PeerSpec
+from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from ringgossip.events import ArtifactCompleted
-from ringgossip.simulation.checks.convergence import Quiet, copy_problems, data_problems, view_problems
+from ringgossip.simulation.checks.invariants import Quiet, copy_problems, data_problems, view_problems
 from ringgossip.simulation.faults.builtin import Partition
 from ringgossip.simulation.stories.running import run_story
 from ringgossip.simulation.stories.schema import read_story

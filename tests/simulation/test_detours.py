@@ -4,7 +4,7 @@ import pytest
 
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.faults.plans import build
-from ringgossip.simulation.peer_spec import PeerSpec
+from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 
 NAMES = ["giver", "taker", "third"]

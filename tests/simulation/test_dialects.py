@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 
+from ringgossip.simulation.net.links import DIALECTS
 from ringgossip.simulation.net.network import Constant, Weather
-from ringgossip.simulation.net.wire import DIALECTS
 from ringgossip.simulation.node import Node
-from ringgossip.simulation.peer_spec import PeerSpec
+from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 from ringgossip.wire.codec import decode, encode
 from ringgossip.wire.messages import HaveMore, Message

@@ -3,7 +3,7 @@
 from ringgossip.events import Event, PeerLost, PeerRecovered, PeerSuspected, StrangerRefused
 from ringgossip.protocol.membership.member_states import LENIENT
 from ringgossip.simulation import World
-from ringgossip.simulation.peer_spec import PeerSpec
+from ringgossip.simulation.specs import PeerSpec
 
 DAY = 86_400
 LIFE = DAY + 300  # of the certificate of peer-4

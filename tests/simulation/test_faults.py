@@ -19,10 +19,9 @@ from ringgossip.events import (
     PeerProtocolError,
 )
 from ringgossip.simulation.disk import Disk, DiskTimes
-from ringgossip.simulation.faults.builtin import Swizzle
-from ringgossip.simulation.faults.byzantine import LIES
+from ringgossip.simulation.faults import Fault
+from ringgossip.simulation.faults.builtin import LIES, Swizzle
 from ringgossip.simulation.faults.plans import FAULTS, build
-from ringgossip.simulation.faults.schedule import Fault
 from ringgossip.simulation.net.links import Presence, ends_of
 from ringgossip.simulation.net.network import Constant, Weather
 from ringgossip.simulation.node import Node

@@ -9,8 +9,14 @@ import pytest
 import yaml
 
 from ringgossip.simulation import sweep as sweeping
-from ringgossip.simulation.debugging.shrinking import Budget, shrink, story_text
-from ringgossip.simulation.debugging.trace_diff import first_difference, load_trace, save_trace
+from ringgossip.simulation.debugging import (
+    Budget,
+    first_difference,
+    load_trace,
+    save_trace,
+    shrink,
+    story_text,
+)
 from ringgossip.simulation.faults.builtin import Crash, Fault, Partition, Pause
 from ringgossip.simulation.kernel import TraceLine
 from ringgossip.simulation.stories.running import Progress, run_story

@@ -2,7 +2,7 @@
 
 from ringgossip.events import GossipKeysRefused, PeerLost, StrangerRefused
 from ringgossip.simulation import World
-from ringgossip.simulation.peer_spec import PeerSpec
+from ringgossip.simulation.specs import PeerSpec
 
 
 def test_a_good_certificate_alone_lets_nobody_in() -> None:

@@ -6,8 +6,8 @@ from random import Random
 import pytest
 
 from ringgossip.errors import ConfigError
-from ringgossip.simulation.net.latency_matrix import read_matrix
-from ringgossip.simulation.peer_spec import PeerSpec
+from ringgossip.simulation.net.network import read_matrix
+from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.stories.running import run_story
 from ringgossip.simulation.stories.schema import read_story
 

@@ -17,9 +17,9 @@ from ringgossip.simulation import PeerSpec, World, fault_plans, read_story, run_
 from ringgossip.simulation import world as plain
 from ringgossip.simulation.checks.invariants import PromiseBroken
 from ringgossip.simulation.checks.periodic import BoundChecks, MemberChecks, RuleChecks
-from ringgossip.simulation.debugging.shrinking import story_text
+from ringgossip.simulation.debugging import story_text
+from ringgossip.simulation.faults import FAULTS, Fault
 from ringgossip.simulation.faults.builtin import Crash
-from ringgossip.simulation.faults.schedule import FAULTS, Fault
 from ringgossip.simulation.stories.schema import suppose
 
 

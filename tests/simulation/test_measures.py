@@ -14,11 +14,11 @@ from ringgossip.protocol.requests.answers import SyncReport, SyncRequest
 from ringgossip.simulation.checks.periodic import MemberChecks
 from ringgossip.simulation.kernel import ANY_BOOT, NOBODY, Kernel
 from ringgossip.simulation.net.network import Wall
-from ringgossip.simulation.peer_spec import PeerSpec
+from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.stories.measures import Copy, History, Recorder, measure, percentile
-from ringgossip.simulation.stories.promises import MEASURES
 from ringgossip.simulation.stories.running import Run, run_story
 from ringgossip.simulation.stories.schema import read_story
+from ringgossip.simulation.stories.story import MEASURES
 from ringgossip.simulation.stories.workload import Requests
 from ringgossip.simulation.world import World
 

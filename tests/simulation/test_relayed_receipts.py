@@ -6,7 +6,7 @@ from ringgossip.content.record import Record
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation import World
-from ringgossip.simulation.peer_spec import PeerSpec
+from ringgossip.simulation.specs import PeerSpec
 
 ALL = RuleSettings(want=tuple(KINDS))
 

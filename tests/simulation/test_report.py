@@ -18,11 +18,10 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.checks.periodic import MemberChecks
 from ringgossip.simulation.faults.builtin import Crash, Partition, Pause
-from ringgossip.simulation.peer_spec import PeerSpec
-from ringgossip.simulation.report import RunReport, Samples, collect, render
+from ringgossip.simulation.report import render, use_of_lines
 from ringgossip.simulation.report.charts import lanes, matrix, number_text, short, ticks
-from ringgossip.simulation.report.page import use_of_lines
-from ringgossip.simulation.report.timeline import uses
+from ringgossip.simulation.report.timeline import RunReport, Samples, collect, uses
+from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ringgossip.simulation.net.wire import packed_size
+from ringgossip.simulation.net.links import packed_size
 from ringgossip.wire.codec import Shape, encode, shapes_of
 from ringgossip.wire.messages import TAGS, Bytes, Items, Message, Text, Whole
 

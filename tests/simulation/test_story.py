@@ -7,8 +7,8 @@ import pytest
 import yaml
 
 from ringgossip.errors import ConfigError
+from ringgossip.simulation.faults import Fault
 from ringgossip.simulation.faults.plans import FAULTS, MAKERS, PlanError, as_data, build, draw_plan, plan_text
-from ringgossip.simulation.faults.schedule import Fault
 from ringgossip.simulation.kernel import Kernel
 from ringgossip.simulation.net.network import BurstLoss, Constant, Weather
 from ringgossip.simulation.stories.running import run_story

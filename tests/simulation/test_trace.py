@@ -8,8 +8,7 @@ import pytest
 
 from ringgossip.cli import main
 from ringgossip.errors import UsageError
-from ringgossip.simulation.debugging.explaining import explain
-from ringgossip.simulation.debugging.trace import Selection
+from ringgossip.simulation.debugging import Selection, explain
 from ringgossip.simulation.faults.builtin import Crash, Partition
 from ringgossip.simulation.kernel import KIND_NAMES, Trace, TraceLine
 from ringgossip.simulation.stories.running import run_story

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from ringgossip.cli.simulate.one_seed import run_text
+from ringgossip.cli.simulate.seeds import run_text
 from ringgossip.errors import ConfigError
-from ringgossip.simulation.debugging.shrinking import story_text
+from ringgossip.simulation.debugging import story_text
 from ringgossip.simulation.faults.plans import as_data
 from ringgossip.simulation.stories.running import run_story
 from ringgossip.simulation.stories.schema import read_story, suppose

@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 from stores import MIB, content, manifest_of, publish, read_all, receive, record_of
 
-from ringgossip.content import compression
-from ringgossip.content.hashing import hash_bytes
+from ringgossip.content import chunks
+from ringgossip.content.chunks import hash_bytes
 from ringgossip.storage.store import Store
 
-if not compression.available():
+if not chunks.can_compress():
     pytest.skip("zstd is not installed: run pip install -e . again", allow_module_level=True)
 
 OLD = content(2 * MIB + 1000)
@@ -24,7 +24,7 @@ def store(tmp_path: Path) -> Iterator[Store]:
 
 
 def compressed(data: bytes, base: bytes | None = None) -> memoryview:
-    made = compression.compress(memoryview(data), None if base is None else memoryview(base))
+    made = chunks.compress(memoryview(data), None if base is None else memoryview(base))
     assert made is not None
     return memoryview(made)
 
@@ -102,7 +102,7 @@ def test_a_file_that_is_replaced_needs_no_copy(store: Store, tmp_path: Path) -> 
 
 @pytest.mark.parametrize("as_patches", [True, False])
 def test_who_got_patches_keeps_the_version_before_to_make_them_for_others(store, monkeypatch, as_patches):
-    monkeypatch.setattr("ringgossip.storage.space.Space.is_plenty", lambda _: True)
+    monkeypatch.setattr("ringgossip.storage.layout.Space.is_plenty", lambda _: True)
     before = [content(MIB, seed=number) for number in range(5)]
     after = [b"new" + chunk[3:] for chunk in before]  # no chunk stays the same, as with weights
     old, _ = receive(store, b"".join(before))

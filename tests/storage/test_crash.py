@@ -20,7 +20,7 @@ import pytest
 from checkpoints import folder_content
 from stores import bits, content, fill, manifest_of, record_of
 
-from ringgossip.content.chunking import chunk_length
+from ringgossip.content.chunks import chunk_length
 from ringgossip.content.folders import read_listing
 from ringgossip.content.record import Record, unpack_record
 from ringgossip.storage import partial, spares

@@ -16,7 +16,7 @@ from stores import MIB, content, fill, flip, manifest_of, publish, read_all, rec
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused, StoreError
-from ringgossip.storage import folders, holdings, space
+from ringgossip.storage import folders, holdings, layout
 from ringgossip.storage.disk import Handle, is_known_who_reads
 from ringgossip.storage.folders import FolderFiles
 from ringgossip.storage.store import Store
@@ -224,7 +224,7 @@ def test_a_superseded_folder_makes_room_for_what_comes(
         write(folder, {"more.bin": content(MIB, 79)})
         newer = sent(one, folder, 3)
         monkeypatch.setattr(
-            space, "free_bytes", lambda _: space_left + (0 if first.exists() else 2 * newer.size)
+            layout, "free_bytes", lambda _: space_left + (0 if first.exists() else 2 * newer.size)
         )
         space_left = two._space.min_free_bytes + MIB
         two.reserve(newer)

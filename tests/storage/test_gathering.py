@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from ringgossip.content.chunking import hash_stream
+from ringgossip.content.chunks import hash_stream
 from ringgossip.content.manifest import changed_chunks
 from ringgossip.storage.disk import copy_range
 from ringgossip.storage.snapshots import source as snapshot_source

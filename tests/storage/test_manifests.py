@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from artifacts import manifest_of
 
-from ringgossip.content.hashing import hash_bytes
+from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.manifest import Manifest
 from ringgossip.storage import manifests, tables
 from ringgossip.storage.disk import NoRoom, Signature

@@ -11,8 +11,8 @@ from stores import flip, publish, read_all
 
 from ringgossip.errors import ArtifactRefused
 from ringgossip.storage.disk import ChunkChanged, is_known_who_reads
+from ringgossip.storage.layout import Space
 from ringgossip.storage.snapshots.helper import SnapshotHelper
-from ringgossip.storage.space import Space
 from ringgossip.storage.store import Store
 
 pytestmark = pytest.mark.linux

@@ -16,7 +16,7 @@ import pytest
 from games import read_committed, start_writer, stop
 
 import ringgossip
-from ringgossip.content.chunking import hash_stream
+from ringgossip.content.chunks import hash_stream
 from ringgossip.content.kinds.games import check_arrival, check_sqlite_integrity, verify_game_count
 from ringgossip.errors import PeerGone, StoreError
 from ringgossip.storage.disk import copy_range

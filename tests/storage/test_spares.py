@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from stores import MIB, content, fill, manifest_of, read_all, receive, record_of
 
-from ringgossip.content.compression import compress
+from ringgossip.content.chunks import compress
 from ringgossip.content.record import Record
 from ringgossip.storage import disk
 from ringgossip.storage.store import Store
@@ -227,7 +227,7 @@ def test_an_evicted_artifact_leaves_no_spare(receiver: Receiver) -> None:
 def test_spares_go_when_the_disk_fills_up(receiver: Receiver, monkeypatch: pytest.MonkeyPatch) -> None:
     receiver.receive(SECOND)
     assert receiver.store._spares.length == SIZE
-    monkeypatch.setattr("ringgossip.storage.space._PLENTY", 1.0)
+    monkeypatch.setattr("ringgossip.storage.layout._PLENTY", 1.0)
     receiver.store._spares.tidy()
     assert receiver.spares == []
     receiver.receive(THIRD)
@@ -238,7 +238,7 @@ def test_a_spare_makes_room_for_what_is_fetched(receiver: Receiver, monkeypatch:
     receiver.receive(SECOND)
     assert receiver.spares
     monkeypatch.setattr(
-        "ringgossip.storage.space.free_bytes", lambda _: (256 if receiver.spares else 266) * MIB
+        "ringgossip.storage.layout.free_bytes", lambda _: (256 if receiver.spares else 266) * MIB
     )
     receiver.store.reserve(record_of(manifest_of(content(5 * MIB, 3)), "other.bin"))
     assert receiver.spares == []

@@ -5,7 +5,7 @@ import sqlite3
 from pathlib import Path
 from typing import IO
 
-from ringgossip.storage.snapshots.wal_tracker import WalTracker
+from ringgossip.storage.snapshots.changes import WalTracker
 
 
 class Writer:

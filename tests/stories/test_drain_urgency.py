@@ -16,7 +16,7 @@ from ringgossip.protocol.policy.weights import drain_urgency
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation import World
 from ringgossip.simulation.node import Node
-from ringgossip.simulation.peer_spec import PeerSpec
+from ringgossip.simulation.specs import PeerSpec
 
 LINE = 1e6  # bytes a second, of the reader
 CHUNK = 65536

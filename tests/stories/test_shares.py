@@ -14,7 +14,7 @@ from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation import World, read_story
 from ringgossip.simulation.kernel import VERB
 from ringgossip.simulation.node import Node
-from ringgossip.simulation.peer_spec import PeerSpec
+from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.stories.story import Publish, Story
 from ringgossip.simulation.stories.workload import Requests, schedule
 

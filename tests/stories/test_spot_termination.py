@@ -6,7 +6,7 @@ from cores import KB, core, drain, holders, told, world_of
 from ringgossip.config.settings import Bandwidth
 from ringgossip.events import DrainCompleted
 from ringgossip.protocol.settings import RuleSettings
-from ringgossip.simulation.peer_spec import PeerSpec
+from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 
 NONE = RuleSettings(copies=0)

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 
 from ringgossip.simulation import World, fault_plans, read_story, run_story
-from ringgossip.simulation.faults.schedule import Fault
+from ringgossip.simulation.faults import Fault
 from ringgossip.simulation.sweep import engine, is_run_twice, sweep
 
 pytestmark = pytest.mark.slow

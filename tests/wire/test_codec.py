@@ -15,8 +15,7 @@ from ringgossip.content.record import MAX_RECORD_BYTES
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.frozen import frozen
 from ringgossip.wire import codec
-from ringgossip.wire.codec import Decoder, Shape, UnknownMessage, decode, encode, shapes_of
-from ringgossip.wire.frames import MAX_FRAME_BYTES
+from ringgossip.wire.codec import MAX_FRAME_BYTES, Decoder, Shape, UnknownMessage, decode, encode, shapes_of
 from ringgossip.wire.messages import (
     MESSAGES,
     TAGS,

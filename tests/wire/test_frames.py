@@ -5,7 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ringgossip.errors import PeerMisbehaved
-from ringgossip.wire.frames import MAX_BODY_BYTES, MAX_FRAME_BYTES, FrameReader, pack_frame
+from ringgossip.wire.codec import MAX_BODY_BYTES, MAX_FRAME_BYTES, FrameReader, pack_frame
 
 
 class Stream:

@@ -5,8 +5,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ringgossip.errors import PeerMisbehaved
+from ringgossip.identity import PeerId
 from ringgossip.identity.keyring import KeyRing, key_id
-from ringgossip.identity.names import PeerId
 from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT
 from ringgossip.wire.seal import (
     MAX_PACKET_BYTES,

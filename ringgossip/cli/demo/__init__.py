@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ringgossip.cli.options import json_option, unused_data_option
-from ringgossip.cli.output import bytes_text, emit, note, rate_text
+from ringgossip.cli.output import emit, note
 from ringgossip.errors import RinggossipError, UsageError
+from ringgossip.text import bytes_text, rate_text
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
               help="Go on after the verdict, with the cluster's page open, until Ctrl-C.")  # fmt: skip
 @json_option
 @unused_data_option
-def command(peers: int, seconds: float, keep: Path | None, stay: bool, as_json: bool) -> int:
+def demo_command(peers: int, seconds: float, keep: Path | None, stay: bool, as_json: bool) -> int:
     """Run five peers and a writer on this machine, and check what they did.
 
     Starts real processes on 127.0.0.1, kills one of them in the middle of a

@@ -4,19 +4,93 @@ One seed, many, the smallest plan that fails, or two runs compared; with
 `--truth`, published experiments.
 """
 
+import difflib
 import os
+from collections.abc import Mapping
+from operator import attrgetter
 from pathlib import Path
 from shlex import quote
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, get_args
 
 import click
 from click.core import ParameterSource
 
+import ringgossip
 from ringgossip.cli.options import json_option, unused_data_option
+from ringgossip.cli.output import emit, table
+from ringgossip.config.yaml_nodes import read_document
 from ringgossip.errors import UsageError
 
 if TYPE_CHECKING:
     from ringgossip.simulation.stories.story import Story
+
+# --- installed stories ------------------------------------------------------------------------
+
+FOLDER = Path(ringgossip.__file__).parent / "stories"
+
+
+def story_file(given: Path) -> Path:
+    """Return the file that a user means by a path or by the name of an installed story.
+
+    A file that exists wins over a story. Raises `UsageError` for a name that is neither.
+    """
+    if given.exists() or given.suffix or len(given.parts) != 1:
+        return given
+    installed = FOLDER / f"{given}.yaml"
+    if installed.is_file():
+        return installed
+    close = difflib.get_close_matches(str(given), _names(), n=1)
+    hint = f"; did you mean {close[0]!r}?" if close else ""
+    raise UsageError(
+        f"there is no file and no story {str(given)!r}{hint} (`ringgossip simulate --list` names them)"
+    )
+
+
+def list_stories(as_json: bool) -> int:
+    """Print every installed story with the first sentence of what it is about."""
+    stories = [
+        {"name": name, "about": _about(name), "path": str(FOLDER / f"{name}.yaml")} for name in _names()
+    ]
+    rows = [(story["name"], story["about"]) for story in stories]
+    emit({"stories": stories}, as_json, lambda: table(("story", "about"), rows))
+    return 0
+
+
+def list_settings(as_json: bool) -> int:
+    """Print every setting of the protocol that a story may change, with its default."""
+    from ringgossip.protocol.settings import ProtocolSettings, setting_types
+
+    defaults = ProtocolSettings()
+    found = [
+        {"name": name, "default": attrgetter(name)(defaults), "unit": _unit(hint)}
+        for name, hint in setting_types().items()
+    ]
+    rows = [(each["name"], str(each["default"]), each["unit"]) for each in found]
+    emit({"settings": found}, as_json, lambda: table(("setting", "default", "unit"), rows))
+    return 0
+
+
+def _unit(hint: Any) -> str:
+    """Return the unit that a type names, also one that may be None."""
+    for part in (*getattr(hint, "__metadata__", ()), *(each for each in get_args(hint) if each is not hint)):
+        unit = getattr(part, "unit", None) or (_unit(part) if get_args(part) else "")
+        if unit:
+            return str(unit)
+    return ""
+
+
+def _names() -> list[str]:
+    return sorted(path.stem for path in FOLDER.glob("*.yaml"))
+
+
+def _about(name: str) -> str:
+    said = read_document(FOLDER / f"{name}.yaml").value
+    about = str(said.get("about", "")) if isinstance(said, Mapping) else ""
+    first, stop, _ = about.partition(". ")
+    return first + stop.strip()
+
+
+# --- the command ------------------------------------------------------------------------------
 
 
 def _seed_range(_: click.Context, __: click.Parameter, value: str | None) -> range | None:
@@ -134,7 +208,7 @@ def _refuse_with_truth(context: click.Context) -> None:
 @json_option
 @unused_data_option
 @click.pass_context
-def command(
+def simulate_command(
     context: click.Context,
     story_path: Path | None,
     listed: bool,
@@ -173,13 +247,9 @@ def command(
     1 if a figure differs from the published one.
     """
     if listed:
-        from ringgossip.cli.simulate.stories import show_list
-
-        return show_list(as_json)
+        return list_stories(as_json)
     if show_settings:
-        from ringgossip.cli.simulate import stories
-
-        return stories.show_settings(as_json)
+        return list_settings(as_json)
     if truth:
         _refuse_with_truth(context)
         _refuse_scheduler_alone(context)
@@ -192,8 +262,7 @@ def command(
         raise UsageError(f"{'--study' if studies else '--quick'} is about --truth: give that too")
     if story_path is None:
         raise UsageError("which story? Name one, such as flash_crowd, or a file; --list names what there is")
-    from ringgossip.cli.simulate import many_seeds, one_seed
-    from ringgossip.cli.simulate.stories import story_file
+    from ringgossip.cli.simulate.seeds import compare_seeds, explain_promise, run_many, run_one, shrink_seed
     from ringgossip.simulation.stories.schema import read_story, suppose
 
     _refuse_together(context)
@@ -222,13 +291,11 @@ def command(
     again += "".join(f" --if {quote(each)}" for each in supposed)
     common: dict[str, Any] = {"story": story, "again": again, "as_json": as_json}
     if diff is not None:
-        return one_seed.diff(*diff, **common)
+        return compare_seeds(*diff, **common)
     if seeds is not None:
-        return many_seeds.run(
-            seeds, jobs=jobs, engine_name=engine, scheduler=scheduler, report=report, **common
-        )
+        return run_many(seeds, jobs=jobs, engine_name=engine, scheduler=scheduler, report=report, **common)
     if shrink:
-        return one_seed.shrink_seed(seed, path=file, **common)
+        return shrink_seed(seed, path=file, **common)
     if explain is not None:
-        return one_seed.explain_promise(seed, explain, **common)
-    return one_seed.run(seed, trace=trace, only=only, report=report, **common)
+        return explain_promise(seed, explain, **common)
+    return run_one(seed, trace=trace, only=only, report=report, **common)

@@ -14,14 +14,13 @@ from typing import IO, Any
 
 import ringgossip
 from ringgossip.cli.output import emit, note, table
-from ringgossip.cli.simulate.many_seeds import INTERRUPTED, Teller
+from ringgossip.cli.simulate.seeds import INTERRUPTED, Teller
 from ringgossip.config.checks import did_you_mean
 from ringgossip.config.yaml_nodes import read_text
 from ringgossip.errors import ConfigError, UsageError
 from ringgossip.simulation.stories.measures import percentile
-from ringgossip.simulation.stories.promises import MEASURES
 from ringgossip.simulation.stories.schema import files_of, read_story, suppose
-from ringgossip.simulation.stories.story import Story
+from ringgossip.simulation.stories.story import MEASURES, Story
 from ringgossip.simulation.sweep import Batch, Outcome, engine, sweep_stories
 
 # What is shown if nobody chooses: how fast news, files and the whole cluster are, and what that costs.

@@ -10,7 +10,7 @@ from typing import Final
 
 from ringgossip.content.folders import Listing
 from ringgossip.content.kinds import Inspection, check_arrival, inspect_source
-from ringgossip.content.kinds.metadata import Value
+from ringgossip.content.metadata import Value
 from ringgossip.errors import ArtifactRefused
 from ringgossip.kinds import KINDS
 

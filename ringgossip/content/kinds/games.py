@@ -19,8 +19,8 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 
-from ringgossip.content.kinds.metadata import Value
-from ringgossip.content.kinds.sources import Inspection, open_steady
+from ringgossip.content.kinds import Inspection, open_steady
+from ringgossip.content.metadata import Value
 from ringgossip.errors import ArtifactRefused
 
 COMPLETED = ("completed", "finished")

@@ -9,7 +9,7 @@ import re
 from pathlib import Path
 from typing import BinaryIO
 
-from ringgossip.content.kinds.sources import Inspection, open_steady
+from ringgossip.content.kinds import Inspection, open_steady
 from ringgossip.content.kinds.zips import check_members, read_directory
 from ringgossip.errors import ArtifactRefused
 

@@ -12,7 +12,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import BinaryIO
 
-from ringgossip.content.kinds.sources import Inspection, open_steady
+from ringgossip.content.kinds import Inspection, open_steady
 from ringgossip.content.kinds.zips import Member, check_members, read_directory, read_head
 from ringgossip.errors import ArtifactRefused
 

@@ -6,10 +6,13 @@ from collections.abc import Callable
 import trio
 
 from ringgossip.identity import Address, PeerId
-from ringgossip.net.resolver import Finder
-from ringgossip.net.routes.route import LONGEST_PAUSE
-from ringgossip.net.sockets import connect
+from ringgossip.net.bulk_connection import MAGIC, TOKEN_BYTES
+from ringgossip.net.routes import LONGEST_PAUSE
+from ringgossip.net.sockets import Finder, connect, receive_exactly
 from ringgossip.protocol.core import Dial
+from ringgossip.protocol.reachability import answer_to
+
+# --- dialling ---------------------------------------------------------------------------------
 
 CONNECT_TIMEOUT = 5.0
 
@@ -84,3 +87,27 @@ class HttpsRoute:
     async def open_beside(self, dial: Dial, first: socket.socket) -> socket.socket:
         """Connect to the very address that answered."""
         return await self._direct.open_beside(dial, first)
+
+
+# --- knocking ---------------------------------------------------------------------------------
+#
+# Look whether a member can be found at an address, for a member that wants to know it of itself.
+
+# Where a bulk connection names its cipher this stands: it is none, and shows a token to be answered.
+GREETING = MAGIC + b"?"
+
+
+async def knock(address: Address, token: bytes, route: DirectRoute) -> str:
+    """Connect and show the token; return why the right answer did not come, nothing if it did."""
+    try:
+        sock = await route.open(Dial(address, None))
+    except (OSError, OverflowError, UnicodeError) as error:
+        return getattr(error, "strerror", None) or str(error)
+    with sock:
+        try:
+            with trio.fail_after(CONNECT_TIMEOUT):
+                sock.send(GREETING + token)
+                answer = await receive_exactly(sock, TOKEN_BYTES)
+        except (OSError, trio.TooSlowError):
+            return "another program answers there"
+    return "" if answer == answer_to(token) else "another program answers there"

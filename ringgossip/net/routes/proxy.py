@@ -10,12 +10,11 @@ import socket
 
 import trio
 
-from ringgossip.config.proxy import Proxy
+from ringgossip.config.settings import Proxy
 from ringgossip.identity import Address
-from ringgossip.net.resolver import Finder
+from ringgossip.net.routes import LONGEST_PAUSE, RouteDown
 from ringgossip.net.routes.direct import CONNECT_TIMEOUT
-from ringgossip.net.routes.route import LONGEST_PAUSE, RouteDown
-from ringgossip.net.sockets import connect, receive_exactly
+from ringgossip.net.sockets import Finder, connect, receive_exactly
 from ringgossip.protocol.core import Dial
 
 REPLY_TIMEOUT = 10.0  # the proxy connects to the peer meanwhile

@@ -15,7 +15,7 @@ import trio
 
 from ringgossip.config.settings import SshHost
 from ringgossip.identity import PeerId
-from ringgossip.net.routes.route import LONGEST_PAUSE, RouteDown
+from ringgossip.net.routes import LONGEST_PAUSE, RouteDown
 from ringgossip.protocol.core import Dial
 from ringgossip.wire.control import LINK_GREETING
 

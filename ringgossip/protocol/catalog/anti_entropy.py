@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from ringgossip.content.catalog import CERTIFICATES, JOINED, SETS, Catalog
-from ringgossip.content.walk import HASHES, Payload, Step, Walk, answer
+from ringgossip.content.digest import HASHES, Payload, Step, Walk, answer
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.core import LINK, NEVER, Draw, LimitHit, LinkId, NeedLink, Out, Send

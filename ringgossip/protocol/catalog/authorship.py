@@ -17,7 +17,7 @@ from dataclasses import dataclass, field, replace
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record, make_record
 from ringgossip.errors import UsageError
-from ringgossip.identity.rights import allows
+from ringgossip.identity.certificate import allows
 from ringgossip.protocol.core import (
     NEVER,
     Draft,

@@ -13,7 +13,7 @@ again must not make the heap grow.
 try. How often it was refused is on disk (the flag `tries`): after a restart the
 back-off goes on where it was, instead of everything being tried at once again.
 
-Source: exponential races (see `policy/partners.py`), here on one clock: because
+Source: exponential races (see `policy/weights.py`), here on one clock: because
 such a race has no memory, who enters later takes part as if all had begun then.
 """
 

@@ -28,13 +28,12 @@ from ringgossip.identity import PeerId
 from ringgossip.protocol.breakers import Breakers
 from ringgossip.protocol.core import BY_ASKING, LINK, NEVER, Draw, Out, RouteFailed, RouteWorked, Send
 from ringgossip.protocol.download.chunk_picker import pick, without
-from ringgossip.protocol.download.pull import ALL, ASKING, Phase, Pull
-from ringgossip.protocol.download.source_limit import FEW
+from ringgossip.protocol.download.pull import ALL, ASKING, FEW, Phase, Pull
 from ringgossip.protocol.download.sources import Ask, Source
-from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.rate_limits import LATE, TokenBucket
 from ringgossip.protocol.settings import DownloadSettings
+from ringgossip.protocol.timers import Lag
 from ringgossip.wire.messages import CancelChunks, GetChunks, GetPages
 
 _CLEARLY = 1.5  # times as fast as a puller: whose line is that much wider gives more than one copy

@@ -1,7 +1,7 @@
 """The linked peers that we download from, what each still owes us, and how more of them are found.
 
 Who knows that we pull something tells us what it has and gets. Besides its known holders only a few
-*neighbours* are told, the same for every content (`protocol/neighbours.py`): what a chunk costs in messages
+*neighbours* are told, the same for every content (`protocol/connections.py`): what a chunk costs in messages
 and connections then does not grow with the cluster. More are told when nothing comes, and where lines are so
 slow that messages cost nothing beside chunks. Holders without a link are linked, a few at a time.
 """
@@ -11,13 +11,12 @@ from dataclasses import dataclass, field
 
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
+from ringgossip.protocol.connections import nearest
 from ringgossip.protocol.core import LINK, NEVER, Draw, Effect, NeedLink, Notice, Send
-from ringgossip.protocol.download.pull import ALL, ASKING, Pull, Referral
-from ringgossip.protocol.download.source_limit import FEW
-from ringgossip.protocol.lag import Lag
-from ringgossip.protocol.neighbours import nearest
+from ringgossip.protocol.download.pull import ALL, ASKING, FEW, Pull, Referral
 from ringgossip.protocol.rate_limits import TokenBucket
 from ringgossip.protocol.settings import DownloadSettings
+from ringgossip.protocol.timers import Lag
 from ringgossip.wire.messages import Interest
 
 RATE_SAMPLE = 0.1  # seconds; shorter samples measure the scheduler, not the link

@@ -21,7 +21,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from math import ceil
 
-from ringgossip.content.chunking import TINY_BYTES, chunk_count
+from ringgossip.content.chunks import TINY_BYTES, chunk_count
 from ringgossip.content.manifest import Manifest, ManifestBuilder, changed_page
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import ArtifactRejected, BadChunk, TransferStalled, TransferStarted
@@ -51,13 +51,13 @@ from ringgossip.protocol.download.download_queue import DownloadQueue, Entry, Re
 from ringgossip.protocol.download.pull import ALL, ASKING, Phase, Pull
 from ringgossip.protocol.download.request_scheduler import RequestScheduler
 from ringgossip.protocol.download.sources import HolderSearch, Source
-from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.policy.eligibility import No
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.rate_limits import TokenBucket
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.settings import DownloadSettings
-from ringgossip.units import bytes_text, estimate_text, names_text
+from ringgossip.protocol.timers import Lag
+from ringgossip.text import bytes_text, estimate_text, names_text
 from ringgossip.wire.messages import (
     Busy,
     Have,

@@ -16,12 +16,11 @@ from math import log, log10
 
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.core import DATAGRAM, LINK, NEVER, Draw, LinkId, NeedLink, Out, Send
-from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.membership.gossip import Broadcaster
 from ringgossip.protocol.membership.member_table import MemberTable, Standing, draw_below
 from ringgossip.protocol.membership.routes import Routes
 from ringgossip.protocol.settings import MembershipSettings
-from ringgossip.protocol.timers import Deadlines
+from ringgossip.protocol.timers import Deadlines, Lag
 from ringgossip.wire.messages import Nack, PingRequest, Vouch
 
 _MAX_RELAYS = 256

@@ -5,7 +5,7 @@ interval, to a few members drawn at random; a newer one about the same member
 replaces it. Probes and their answers carry news too. A datagram of gossip has
 room for two kinds, updates and cards; while both wait, neither gets more than
 its share. What is told is packed once and spliced. Of those who joined by a token
-only members are told that know of such (`abilities`): their news waits in queues of its own.
+only members are told that know of such (an ability): their news waits in queues of its own.
 Source: SWIM (Das et al. 2002), section 4.1.
 """
 

@@ -38,7 +38,6 @@ from ringgossip.protocol.core import (
     Stop,
     Tell,
 )
-from ringgossip.protocol.guests import TOO_MANY
 from ringgossip.protocol.membership.failure_detector import Suspicion, suspicion_span
 from ringgossip.protocol.membership.gossip import Broadcaster
 from ringgossip.protocol.membership.member_table import (
@@ -53,6 +52,7 @@ from ringgossip.protocol.membership.member_table import (
 )
 from ringgossip.protocol.membership.node_metadata import Card, fault_of
 from ringgossip.protocol.membership.routes import Routes
+from ringgossip.protocol.rate_limits import TOO_MANY
 from ringgossip.protocol.settings import MembershipSettings
 from ringgossip.protocol.timers import Deadlines
 

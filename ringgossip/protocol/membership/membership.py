@@ -4,7 +4,7 @@ Members probe each other in turn and doubt before they condemn (`failure_detecto
 and spread what they believe with probes and by gossip (`gossip`). Statements are
 ordered (`member_table`), so views meet. Whoever joins, or finds that its digest
 differs from another's for longer than gossip takes, compares lists (`push_pull`).
-The dead are tried again (`joining`), so partitions heal.
+The dead are tried again (`push_pull`), so partitions heal.
 This file receives, and decides when; `member_states` decides what is true of others,
 `local_node` what we are.
 Source: SWIM (Das et al. 2002); Lifeguard (Dadgar et al. 2018).
@@ -32,10 +32,8 @@ from ringgossip.protocol.core import (
     Stop,
     Tell,
 )
-from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.membership.failure_detector import LocalHealth, Prober
 from ringgossip.protocol.membership.gossip import NO_ROOT, PULSE, Broadcaster, Gossiper
-from ringgossip.protocol.membership.joining import Reconnecting, Seeds
 from ringgossip.protocol.membership.local_node import LocalNode
 from ringgossip.protocol.membership.member_states import Expiry, MemberStates, Origin
 from ringgossip.protocol.membership.member_table import (
@@ -49,10 +47,10 @@ from ringgossip.protocol.membership.member_table import (
     standing_of,
 )
 from ringgossip.protocol.membership.node_metadata import Card, MemberFacts, make_card, read_card
-from ringgossip.protocol.membership.push_pull import PushPull, answer
+from ringgossip.protocol.membership.push_pull import PushPull, Reconnecting, Seeds, answer
 from ringgossip.protocol.membership.routes import Routes
 from ringgossip.protocol.settings import GossipSettings, MembershipSettings
-from ringgossip.protocol.timers import Deadlines
+from ringgossip.protocol.timers import Deadlines, Lag
 from ringgossip.results import Member
 from ringgossip.wire.messages import (
     Ack,

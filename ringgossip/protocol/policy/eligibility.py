@@ -20,7 +20,7 @@ from ringgossip.config.settings import DiskRules
 from ringgossip.frozen import frozen
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
-from ringgossip.units import bytes_text
+from ringgossip.text import bytes_text
 
 
 @frozen

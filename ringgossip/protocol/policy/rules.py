@@ -24,15 +24,15 @@ from ringgossip.events import PushRefused, ReceivingChanged
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import NEVER, Choose, Draw, Out, Remember, Tell, WantChanged
-from ringgossip.protocol.membership.abilities import (
+from ringgossip.protocol.membership.node_metadata import (
     COMPRESSION,
     FOLDERS,
     REFERRALS,
     TOKENS,
+    MemberFacts,
     kinds_of,
     unknown_kinds,
 )
-from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.policy.eligibility import (
     CODES,
     Candidate,
@@ -45,10 +45,9 @@ from ringgossip.protocol.policy.eligibility import (
     refusals,
     taken,
 )
-from ringgossip.protocol.policy.partners import Turns, is_pushed, plan_for, push_targets
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.wanting import Census, Wanted, row_of
-from ringgossip.protocol.policy.weights import Weighing, rank_of
+from ringgossip.protocol.policy.weights import Turns, Weighing, is_pushed, plan_for, push_targets, rank_of
 from ringgossip.protocol.settings import ReplicaSettings, RuleSettings
 from ringgossip.results import Member
 from ringgossip.strategies import Plan

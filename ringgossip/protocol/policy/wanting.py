@@ -24,7 +24,7 @@ from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.policy.eligibility import Candidate, No, Verdict, may_receive
 from ringgossip.protocol.policy.weights import holder_worth
-from ringgossip.units import names_text
+from ringgossip.text import names_text
 
 _MASK = 2**64 - 1
 _MOST_CHOSEN = 256  # artifacts whose holders are remembered

@@ -14,9 +14,8 @@ from ringgossip.protocol.connections import Dialing, Unsent
 from ringgossip.protocol.core import Draw, Out
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.eligibility import Candidate, No, may_push
-from ringgossip.protocol.policy.partners import sample
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.policy.weights import push_weight
+from ringgossip.protocol.policy.weights import push_weight, sample
 from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.replica_map import ReplicaMap, entry_of, version_of
 from ringgossip.wire.messages import News, Offer

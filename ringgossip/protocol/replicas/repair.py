@@ -1,28 +1,17 @@
-"""Replica repair: when what we hold has too few copies elsewhere, ask others to hold it.
+"""Make more copies of what we hold: repair, the drain, and the pushes that a strategy began."""
 
-What is published is offered at once (`rules` says to whom); what still has too
-few copies is offered again each cycle of its plan, the most endangered first,
-to those who should have it, and for write-through plans to whoever may. A drain
-does nothing else until the time is over: few offers at a time, so that a thin
-uplink carries the most endangered first.
-
-Those who should have it may be out of reach: of two peers that both cannot
-accept a connection neither can link the other. What nobody pulls from us and
-has no copy after half a cycle, or too few after two, is offered to whoever is
-linked and may; those who should have it get it there.
-
-For what another node published we answer only when that node is gone and no
-holder with a smaller id is there: somebody always does, and nobody twice.
-
-Source: reference, "Sync Strategies" (write-through, ephemeral); field notes,
-incidents 13 and 15.
-"""
-
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.events import CopiesComplete, CopiesMissing, DrainCompleted
+from ringgossip.events import (
+    CopiesComplete,
+    CopiesMissing,
+    DataSyncCompleted,
+    DataSyncFailed,
+    DataSyncStarted,
+    DrainCompleted,
+)
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import NEVER, DrainAnswered, Draw, Out, Tell
@@ -30,10 +19,26 @@ from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.policy.weights import endangerment
 from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.placement import Placement
-from ringgossip.protocol.requests.answers import DrainReport, Short
+from ringgossip.protocol.requests.answers import DrainReport, Short, config_key
 from ringgossip.protocol.settings import ReplicaSettings
 from ringgossip.protocol.upload.serving import Serving
 from ringgossip.strategies import Plan
+
+# --- repair -----------------------------------------------------------------------------------
+#
+# What is published is offered at once (`rules` says to whom); what still has too few copies is offered again
+# each cycle of its plan, the most endangered first, to those who should have it, and for write-through plans
+# to whoever may. A drain does nothing else until the time is over: few offers at a time, so that a thin
+# uplink carries the most endangered first.
+#
+# Those who should have it may be out of reach: of two peers that both cannot accept a connection neither can
+# link the other. What nobody pulls from us and has no copy after half a cycle, or too few after two, is
+# offered to whoever is linked and may; those who should have it get it there.
+#
+# For what another node published we answer only when that node is gone and no holder with a smaller id is
+# there: somebody always does, and nobody twice.
+#
+# Source: reference, "Sync Strategies" (write-through, ephemeral); field notes, incidents 13 and 15.
 
 _IN_ONE_CYCLE = 200  # offers
 # Cycles after which others than the chosen holders are asked. A guess: longer than a restart,
@@ -347,3 +352,79 @@ class Repair:
         if self._drain is None:
             return self._scan_at
         return min(self._scan_at, self._drain.deadline, self._drain.look_at)
+
+
+# --- pushes -----------------------------------------------------------------------------------
+#
+# Follow what our strategy began to spread until it has arrived, for the events of the older sync daemon.
+#
+# Whatever is published is told to some peers first. That is a synchronisation of its own: it begins with
+# them, is complete when each has confirmed its copy of this or a later version, and has failed when one has
+# not in the time a sync has.
+#
+# Source: reference, "Events Emitted"; field notes, section 1 (events).
+
+_MOST = 10_000
+
+
+@dataclass(slots=True)
+class _Push:
+    record: Record
+    plan: str
+    targets: tuple[str, ...]
+    missing: dict[str, None]
+    began: float
+
+    def common(self, node: str) -> tuple[str, str, tuple[str, ...], str, str, str]:
+        """Return the first fields of each of its events."""
+        metadata = self.record.metadata
+        board, players = metadata.get("board_type"), metadata.get("num_players")
+        return self.plan, self.record.kind, self.targets, node, node, config_key(board, players)
+
+
+class Pushes:
+    """The machine that tells of them; a newer version of an artifact takes the place of an older one."""
+
+    def __init__(self, node: str, patience: float) -> None:
+        self._node = node
+        self._patience = patience
+        self._pushes: dict[bytes, _Push] = {}  # key hash -> push, in the order in which they began
+
+    def began(self, record: Record, plan: str, targets: Sequence[str], now: float) -> Out:
+        """A version of ours is told to these nodes first."""
+        self._pushes.pop(record.key.hash, None)
+        if not targets or len(self._pushes) >= _MOST:
+            return []
+        push = _Push(record, plan, tuple(targets), dict.fromkeys(targets), now)
+        self._pushes[record.key.hash] = push
+        return [Tell(DataSyncStarted(*push.common(self._node)))]
+
+    def confirmed(self, key_hash: bytes, sequence: int, holder: str, now: float) -> Out:
+        """A node has a verified copy."""
+        push = self._pushes.get(key_hash)
+        if push is None or sequence < push.record.sequence:
+            return []
+        push.missing.pop(holder, None)
+        if push.missing:
+            return []
+        del self._pushes[key_hash]
+        count = len(push.targets)
+        target = push.targets[0] if count == 1 else ""
+        moved = (now - push.began, count, count * push.record.size)
+        return [Tell(DataSyncCompleted(*push.common(self._node), target, *moved))]
+
+    def wake(self, now: float) -> Out:
+        """Tell what has taken too long; it is offered again in each cycle, whatever is told."""
+        out: Out = []
+        while self._pushes and now >= self.next_wakeup():
+            push = self._pushes.pop(next(iter(self._pushes)))
+            done = len(push.targets) - len(push.missing)
+            error = f"{push.record.key.text}: {', '.join(push.missing)} did not confirm a copy in time"
+            moved = (now - push.began, done, done * push.record.size)
+            first = next(iter(push.missing))
+            out.append(Tell(DataSyncFailed(*push.common(self._node), first, *moved, error)))
+        return out
+
+    def next_wakeup(self) -> float:
+        """Return the nearest deadline."""
+        return next(iter(self._pushes.values())).began + self._patience if self._pushes else NEVER

@@ -26,7 +26,7 @@ from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.replicas.replica_map import ReplicaMap, entries_of, entry_of
 from ringgossip.protocol.settings import ReplicaSettings
 from ringgossip.protocol.upload.serving import Serving
-from ringgossip.units import bytes_text, seconds_text
+from ringgossip.text import bytes_text, seconds_text
 from ringgossip.wire.messages import Message, Pledged, PledgeWanted
 
 _SOON = 2.0  # when `keep` was changed

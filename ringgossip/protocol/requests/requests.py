@@ -1,34 +1,36 @@
-"""Carry out a `sync`: bring artifacts to nodes, and say of each (artifact, target) what became of it.
-
-What a target lacks is offered to it on a link; the target judges by its own
-rules, pulls from whoever holds it, and announces its copy as it always does:
-that announcement, and nothing we did ourselves, makes a row `moved`. A request
-with a source first asks that node what it holds.
-
-Source: field notes, section 1 (sync request, sync response); incident 15
-("Success" that did nothing).
-"""
+"""Carry out what programs ask for: a `sync`, with the outcome of each (artifact, target), and signals."""
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.catalog import Catalog
+from ringgossip.content.metadata import parse_config_key
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.errors import UsageError
 from ringgossip.events import (
     ArtifactRejected,
     DataSyncCompleted,
     DataSyncFailed,
     DataSyncStarted,
     Event,
+    NodeRecovered,
+    OrphanGamesDetected,
     OrphanGamesRegistered,
+    Signal,
+    TrainingCompleted,
+    TrainingStarted,
     TransferStalled,
 )
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
+from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
 from ringgossip.protocol.connections import Dialing
 from ringgossip.protocol.core import LINK, NEVER, NeedLink, Out, Send, SyncAnswered, Tell
+from ringgossip.protocol.download.transfer import Transfer
 from ringgossip.protocol.membership.membership import Membership
+from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.rate_limits import TokenBucket
 from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, version_of
@@ -46,6 +48,14 @@ from ringgossip.protocol.requests.answers import (
 )
 from ringgossip.protocol.requests.offers import IN_ONE_OFFER, Fetching, PendingOffers
 from ringgossip.wire.messages import Offer, RecordsWanted, SyncDone, SyncWanted
+
+# --- syncs ------------------------------------------------------------------------------------
+#
+# What a target lacks is offered to it on a link; the target judges by its own rules, pulls from whoever holds
+# it, and announces its copy as it always does: that announcement, and nothing we did ourselves, makes a row
+# `moved`. A request with a source first asks that node what it holds.
+#
+# Source: field notes, section 1 (sync request, sync response); incident 15 ("Success" that did nothing).
 
 ORPHANS = "orphan_games_recovery"
 
@@ -517,3 +527,76 @@ class Requests:
         left = sum(row.record.size for row in open_)
         coming = sum(arrived(row.target, row.record) for row in open_)
         return SyncProgress(len(ended), len(request.rows), moved + coming, moved + left)
+
+
+# --- signals ----------------------------------------------------------------------------------
+#
+# What programs tell of their nodes, and what this node does about it: training, recovery, orphaned games.
+
+
+class Signals:
+    """The machine that acts on signals."""
+
+    def __init__(
+        self,
+        name: str,
+        catalog: Catalog,
+        membership: Membership,
+        rules: Rules,
+        anti_entropy: AntiEntropy,
+        transfer: Transfer,
+        requests: Requests,
+    ) -> None:
+        self._name = name
+        self._catalog = catalog
+        self._membership = membership
+        self._rules = rules
+        self._anti_entropy = anti_entropy
+        self._transfer = transfer
+        self._requests = requests
+        self._own_tickets = 0  # of syncs that no user asked for
+
+    def heard(self, told: Signal, now: float) -> Out:
+        """Act on what happened at some node."""
+        ours = told.node_id == self._name
+        match told:
+            case TrainingStarted() if ours:
+                return self._train(True, now)
+            case TrainingCompleted() if ours:
+                return self._train(False, now)
+            case NodeRecovered() if ours:
+                return self._catch_up(now)
+            case OrphanGamesDetected() if not ours:
+                return self._rescue(told, now)
+        return []
+
+    def _train(self, training: bool, now: float) -> Out:
+        """A training run begins or ends here: our card says so, and we weigh more, or no longer."""
+        before = self._rules.facts()
+        self._rules.change_facts(replace(before, training=training))
+        facts = self._rules.facts()
+        if facts == before:
+            return []
+        self._rules.members_changed(now)
+        return self._membership.change_facts(facts, now)
+
+    def _catch_up(self, now: float) -> Out:
+        """We were away: compare and pull at once, whatever was put off."""
+        out = self._anti_entropy.hurry(now)
+        for record in self._catalog.records():
+            if self._rules.wants_now(record, now):
+                out += self._transfer.want(record, now)
+        return out + self._transfer.retry(now)
+
+    def _rescue(self, told: OrphanGamesDetected, now: float) -> Out:
+        """Another node holds games that nobody else has: bring them here."""
+        board: str | None = None  # for a key that we do not know: all games of that node
+        players: int | None = None
+        with suppress(UsageError):
+            board, players = parse_config_key(told.config_key)
+        asked = SyncRequest(
+            data_type="games", priority="critical", source_node=told.node_id, reason=ORPHANS,
+            sync_type="priority", board_type=board, num_players=players,
+        )  # fmt: skip
+        self._own_tickets -= 1
+        return self._requests.sync(self._own_tickets, asked, now)

@@ -156,7 +156,7 @@ def _month(day: int) -> tuple[int, int]:
     return at.year, at.month
 
 
-# --- what we pass on between two others (`net/bridges.py`) ----------------------------------------
+# --- what we pass on between two others (`net/routes/relay.py`) ----------------------------------------
 
 
 class Forwarding:

@@ -1,6 +1,6 @@
 """Promises that are checked now and then: who is there, tables and rates, and what rules allow.
 
-What a step touched is checked after every step, in `checks`; a look at everything would be too dear there.
+What a step touched is checked after every step, in `invariants`; a look at everything is too dear there.
 """
 
 from collections import deque
@@ -26,7 +26,7 @@ from ringgossip.protocol.membership.membership import Member
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.simulation.checks.invariants import Checks
 from ringgossip.simulation.node import Node
-from ringgossip.simulation.peer_spec import PeerSpec
+from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 from ringgossip.wire.messages import GetChunks
 

@@ -11,7 +11,11 @@ from random import Random
 from typing import TYPE_CHECKING, Any, get_type_hints
 
 from ringgossip.config.checks import did_you_mean, unquoted
+from ringgossip.simulation.faults import FAULTS as FAULTS
+from ringgossip.simulation.faults import ONE_PEER, Fault
+from ringgossip.simulation.faults import SOME_PEERS as SOME_PEERS
 from ringgossip.simulation.faults.builtin import (
+    LIES,
     BadWeather,
     BitRot,
     BlockUdp,
@@ -25,7 +29,9 @@ from ringgossip.simulation.faults.builtin import (
     DiskTrouble,
     Flap,
     HalfOpen,
+    Knocking,
     Leave,
+    Liar,
     LostWrites,
     Move,
     Partition,
@@ -40,10 +46,6 @@ from ringgossip.simulation.faults.builtin import (
     WallClockStep,
 )
 from ringgossip.simulation.faults.builtin import Detour as Detour
-from ringgossip.simulation.faults.byzantine import LIES, Knocking, Liar
-from ringgossip.simulation.faults.schedule import FAULTS as FAULTS
-from ringgossip.simulation.faults.schedule import ONE_PEER, Fault
-from ringgossip.simulation.faults.schedule import SOME_PEERS as SOME_PEERS
 
 if TYPE_CHECKING:
     from random import Random

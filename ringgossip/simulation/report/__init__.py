@@ -1,10 +1,511 @@
-"""A report about a run for people: one HTML file that needs nothing else.
+"""One HTML page about a run, or about many seeds of one story; its charts are SVG."""
 
-`collect` takes what is worth showing from a finished `World`; `render` makes a
-page of one run or of many seeds of one story. Nothing here changes a run.
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any
+
+from ringgossip.simulation.report.charts import Point, bars, columns, heat, lanes, lines, matrix, number_text
+from ringgossip.simulation.report.timeline import RunReport, Timeline, Use, uses
+from ringgossip.simulation.stories.measures import percentile
+from ringgossip.simulation.stories.story import MEASURES
+from ringgossip.text import printable_html as escape
+
+STEPS = 120
+MOST_PEERS = 60  # rows of a map that a person can read
+MOST_BARS = 20
+MOST_ARTIFACTS = 24
+MOST_LINKS = 10
+_BINS = 36
+_MARKS = {"suspected": "suspected", "lost": "lost", "left": "left", "recovered": "back", "restarted": "back"}
+
+
+def quantile(values: Sequence[float], share: float) -> float:
+    """Return the least of `values` that a share of them does not exceed."""
+    return percentile(sorted(values), share)
+
+
+def convergence(reports: Sequence[RunReport]) -> str:
+    times = [report.timeline.copy_seconds() for report in reports]
+    longest = max((one[-1] for one in times if one), default=0.0)
+    if not longest:
+        return ""
+    curves = []
+    for one in times:
+        if not one:
+            continue
+        curve, done = [], 0
+        for step in range(STEPS + 1):
+            while done < len(one) and one[done] <= longest * step / STEPS:
+                done += 1
+            curve.append(done / len(one))
+        curves.append(curve)
+    at = [longest * step / STEPS for step in range(STEPS + 1)]
+
+    def line(share: float) -> list[Point]:
+        return [(at[step], quantile([curve[step] for curve in curves], share)) for step in range(STEPS + 1)]
+
+    band = (line(0.1), line(0.9)) if len(curves) > 1 else None
+    return lines([("median", "line", line(0.5))], band, 1.0, longest, "share of copies over time", True)
+
+
+def histogram(reports: Sequence[RunReport]) -> str:
+    values = sorted(value for report in reports for value in report.timeline.copy_seconds())
+    if not values:
+        return ""
+    longest = values[-1] or 1.0
+    counts = [0] * _BINS
+    for value in values:
+        counts[min(_BINS - 1, int(value / longest * _BINS))] += 1
+    marks = [("median", quantile(values, 0.5)), ("90 %", quantile(values, 0.9))]
+    return columns(counts, longest, marks, "copies by how long they took")
+
+
+def copies(timeline: Timeline) -> str:
+    series = []
+    for one in timeline.publications[:MOST_ARTIFACTS]:
+        points: list[Point] = [(one.at, 1.0)]
+        for number, (at, _) in enumerate(one.copies):
+            points += [(at, 1.0 + number), (at, 2.0 + number)]
+        points.append((timeline.seconds, points[-1][1]))
+        series.append((f"{one.artifact} version {one.sequence}", "thin", points))
+    if not series:
+        return ""
+    top = max(points[-1][1] for _, _, points in series)
+    return lines(series, None, top, timeline.seconds, "copies of each version over time")
+
+
+def held(timeline: Timeline) -> str:
+    if not timeline.publications:
+        return ""
+    names = timeline.peers[:MOST_PEERS]
+    steps = 96
+    place = {name: number for number, name in enumerate(names)}
+    gained = [[0] * (steps + 1) for _ in names]
+    asked = [0] * (steps + 1)
+    for one in timeline.publications:
+        step = min(steps, int(one.at / timeline.seconds * steps) + 1)
+        asked[step] += 1
+        for at, name in ((one.at, one.by), *one.copies):
+            if name in place:
+                gained[place[name]][min(steps, int(at / timeline.seconds * steps) + 1)] += 1
+    rows: list[list[float | None]] = []
+    for number in range(len(names)):
+        row: list[float | None] = []
+        held = published = 0
+        for step in range(steps):
+            held += gained[number][step]
+            published += asked[step]
+            row.append(round(min(1.0, held / published), 2) if published else 0.0)
+        rows.append(row)
+    return heat(names, rows, timeline.seconds, "share of the files that each peer holds, over time")
+
+
+def membership(timeline: Timeline) -> str:
+    about: dict[str, list[tuple[float, str, str]]] = {}
+    for one in timeline.seen:
+        style = "false" if one.false else _MARKS.get(one.what)
+        if style is not None:
+            hint = f"{one.about} {one.what}, says {one.by}, at {one.at:.2f} s"
+            about.setdefault(one.about, []).append((one.at, style, hint))
+    rows = [(name, about[name]) for name in timeline.peers if name in about][:MOST_PEERS]
+    faults = [(bar.text, bar.begin, bar.end) for bar in timeline.faults[:200]]
+    if not rows and not faults:
+        return ""
+    title = "faults, and what was said of members"
+    return lanes(faults, rows, timeline.faults_stop_at, timeline.seconds, title)
+
+
+def use_of_lines(timeline: Timeline) -> tuple[str, float]:
+    """A map of how much of each uplink (or of the highest rate) was in use, and what full colour means."""
+    return _use_map(timeline, uses(timeline)[:MOST_PEERS], "uplink")
+
+
+def use_of_downlinks(timeline: Timeline) -> tuple[str, float]:
+    """The same of downlinks, if any has a limit."""
+    if all(limit is None for limit in timeline.downlinks):
+        return "", 0.0
+    return _use_map(timeline, uses(timeline, down=True)[:MOST_PEERS], "downlink")
+
+
+def _use_map(timeline: Timeline, found: Sequence[Use], line: str) -> tuple[str, float]:
+    top = max((use.highest for use in found), default=0.0)
+    if not top:
+        return "", 0.0
+    shares = [[min(1.0, rate / (use.limit or top)) for rate in use.course] for use in found]
+    # Where lines are wide, a few percent of them are all that there is to see.
+    most = max(max(row) for row in shares) or 1.0
+    rows: list[list[float | None]] = [[round(share / most, 2) for share in row] for row in shares]
+    names, title = [use.peer for use in found], f"share of its {line} that each peer used, over time"
+    return heat(names, rows, timeline.seconds, title), most
+
+
+def busiest(timeline: Timeline) -> str:
+    found = sorted(uses(timeline), key=_busy)[:MOST_BARS]
+    rows: list[tuple[str, float, float | None, str]] = []
+    for use in found:
+        hint = f"{use.peer}: {use.total / 1e6:.1f} MB in all, at most {use.highest / 1e6:.2f} MB/s"
+        rows.append((use.peer, use.mean / 1e6, None if use.limit is None else use.limit / 1e6, hint))
+    return bars(rows, "mean sending rates while busy", " MB/s") if any(row[1] for row in rows) else ""
+
+
+def _busy(use: Use) -> float:
+    return -(use.mean / use.limit if use.limit else use.mean)
+
+
+def sources(timeline: Timeline) -> str:
+    if not timeline.sent:
+        return ""
+    total = sum(timeline.sent[-1]) or 1
+    rows: list[tuple[str, float, float | None, str]] = [
+        (name, amount / 1e6, None, f"{name} gave {amount / 1e6:.2f} MB, {amount / total:.1%} of all")
+        for name, amount in zip(timeline.peers, timeline.sent[-1], strict=True)
+        if amount
+    ]
+    rows.sort(key=lambda row: -row[1])
+    return bars(rows[:MOST_BARS], "chunk bytes given by each peer", " MB") if rows else ""
+
+
+def between(report: RunReport) -> str:
+    """A map of chunk bytes from each peer (row) to each other (column)."""
+    names, flows = report.timeline.peers[:MOST_PEERS], report.flows
+    top = max(flows.values(), default=0)
+    cells = {pair: amount / top for pair, amount in flows.items() if amount and max(pair) < len(names)}
+    return matrix(names, cells, "chunk bytes from whom to whom") if cells else ""
+
+
+def busiest_links(
+    timeline: Timeline, flows: Mapping[tuple[int, int], int]
+) -> list[tuple[str, str, int, float | None]]:
+    """Return (from, to, bytes, bytes a second that the slower of both ends allows), most bytes first."""
+    most = sorted(flows.items(), key=lambda flow: (-flow[1], flow[0]))[:MOST_LINKS]
+    found = []
+    for (source, target), amount in most:
+        ends = (timeline.uplinks[source], timeline.downlinks[target])
+        allowed = min((limit for limit in ends if limit is not None), default=None)
+        found.append((timeline.peers[source], timeline.peers[target], amount, allowed))
+    return found
+
+
+def from_others(timeline: Timeline) -> float | None:
+    """Return the share of all chunk bytes that did not come from who had published something."""
+    if not timeline.sent or not sum(timeline.sent[-1]):
+        return None
+    origins = {one.by for one in timeline.publications}
+    other = sum(
+        amount for name, amount in zip(timeline.peers, timeline.sent[-1], strict=True) if name not in origins
+    )
+    return other / sum(timeline.sent[-1])
+
+
+_MOST_FAILED = 20  # seeds that are named
+_KEYS = {
+    "suspected": "suspected",
+    "lost": "declared dead",
+    "false": "either, although it ran and could be reached",
+    "left": "left",
+    "back": "back",
+}
+
+_STYLE = """
+:root { color-scheme: light dark; --ink: #1c2430; --paper: #fbfbf9; --faint: #d9dde3; --soft: #667080;
+  --main: #2563a8; --band: #2563a833; --good: #1f7a45; --bad: #b3261e; --warn: #b26a00; --card: #ffffff; }
+@media (prefers-color-scheme: dark) { :root { --ink: #e4e8ee; --paper: #14181d; --faint: #333b45;
+  --soft: #98a2b0; --main: #6aa7ea; --band: #6aa7ea33; --good: #62c48d; --bad: #f2817a; --warn: #e6ad55;
+  --card: #1b2027; } }
+* { box-sizing: border-box; }
+body { margin: 0 auto; padding: 16px; max-width: 800px; background: var(--paper); color: var(--ink);
+  font: 16px/1.5 system-ui, sans-serif; }
+h1 { font-size: 1.5rem; margin: 0 0 4px; } h2 { font-size: 1.1rem; margin: 28px 0 4px; }
+p { margin: 4px 0 8px; } .soft, figcaption { color: var(--soft); font-size: 0.9rem; }
+figure { margin: 0; padding: 8px; background: var(--card); border: 1px solid var(--faint);
+  border-radius: 6px; overflow-x: auto; }
+svg { display: block; width: 100%; height: auto; } .tight { display: none; max-width: 480px; margin: 0 auto; }
+code { font-size: 0.85rem; overflow-wrap: anywhere; }
+table { border-collapse: collapse; width: 100%; font-size: 0.9rem; }
+td, th { text-align: left; padding: 4px 8px; border-bottom: 1px solid var(--faint); vertical-align: top; }
+figure + figure { margin-top: 8px; }
+td.number, th.number { text-align: right; white-space: nowrap; font-variant-numeric: tabular-nums; }
+.pass { color: var(--good); font-weight: 600; } .fail { color: var(--bad); font-weight: 600; }
+.label { font: 11px system-ui, sans-serif; fill: var(--soft); } .on { fill: var(--paper); }
+.facts { display: flex; flex-wrap: wrap; gap: 4px 24px; margin: 12px 0 0; } .facts div { min-width: 96px; }
+.facts dt { color: var(--soft); font-size: 0.8rem; } .facts dd { margin: 0; font-size: 1.15rem; }
+.mark { stroke: var(--ink); stroke-dasharray: 3 3; }
+@media (max-width: 760px) { .roomy { display: none; } .tight { display: block; } }
+@media (max-width: 640px) { body { padding: 12px; } figure { padding: 6px; }
+  .wide tr { display: block; padding: 4px 0; border-bottom: 1px solid var(--faint); }
+  .wide td[data-word]::before { content: attr(data-word) " "; color: var(--soft); }
+  .wide td, .wide th { display: inline-block; border: 0; padding: 1px 6px; } .wide td.said { display: block; }
+  .wide tr.head { display: none; } }
+.axis { stroke: var(--soft); } .grid { stroke: var(--faint); }
+.limit { stroke: var(--bad); stroke-width: 1.5; }
+.line { fill: none; stroke: var(--main); stroke-width: 2; } .thin { fill: none; stroke: var(--main);
+  stroke-width: 1; stroke-opacity: 0.55; } .band { fill: var(--band); }
+.bar, .held { fill: var(--main); } .down { fill: var(--faint); } .fault { fill: var(--warn); }
+.suspected { fill: var(--warn); } .false { fill: var(--bad); } .lost { fill: var(--ink); }
+.left { fill: var(--soft); } .back { fill: var(--good); }
+.key { display: inline-block; margin-right: 16px; } .key svg { display: inline; width: 9px; height: 9px; }
 """
 
-from ringgossip.simulation.report.page import render
-from ringgossip.simulation.report.timeline import RunReport, Samples, Timeline, collect
 
-__all__ = ["RunReport", "Samples", "Timeline", "collect", "render"]
+def render(reports: Sequence[RunReport]) -> str:
+    """Return the page of one or several runs of one story; details are those of the first that failed."""
+    failed = [report for report in reports if not report.result["passed"]]
+    shown = (failed or list(reports))[0]
+    timeline, runs = shown.timeline, len(reports)
+    of_shown = f" Of seed {shown.result['seed']}." if runs > 1 else ""
+    up_map, up_share = use_of_lines(timeline)
+    down_map, down_share = use_of_downlinks(timeline)
+    sections = [
+        _head(reports, shown, failed),
+        _checks(reports, shown.result),
+        _section(
+            "Convergence",
+            "Share of all copies that are complete, over the time since each file was published"
+            + (f": median (line) and 10 to 90 % (band) of {runs} seeds." if runs > 1 else "."),
+            convergence(reports),
+        ),
+        _section(
+            "Time to copy",
+            "How many copies took how long" + (f", in all {runs} seeds." if runs > 1 else "."),
+            histogram(reports),
+        ),
+        _section(
+            "Copies of each artifact",
+            "Every line is one version of one file, and how many peers hold it or a later one."
+            + _some(MOST_ARTIFACTS, len(timeline.publications), "versions") + of_shown,
+            copies(timeline),
+        ) + _published(timeline),
+        _section(
+            "Who held what, when",
+            "One row a peer; full colour: it holds all that was published until then."
+            + _some(MOST_PEERS, len(timeline.peers)) + of_shown,
+            held(timeline),
+        ),
+        _membership(timeline, of_shown),
+        _section(
+            "Uplinks",
+            "What left each peer, as a share of what its uplink allows (where nothing limits it, of the "
+            f"highest rate of all); full colour: {_percent(up_share)}."
+            + _some(MOST_PEERS, len(timeline.peers)) + of_shown,
+            up_map,
+        ),
+        _section(
+            "Downlinks",
+            "Chunks that came to each peer, as a share of what its downlink allows; each counts once whole. "
+            f"Full colour: {_percent(down_share)}."
+            + _some(MOST_PEERS, len(timeline.peers)) + of_shown,
+            down_map,
+        ),
+        _section(
+            "The busiest of them",
+            "Mean rate while there was more to send than probes; the red mark is what the uplink allows."
+            + _some(MOST_BARS, len(timeline.peers)) + of_shown,
+            busiest(timeline),
+        ),
+        _section(
+            "Chunk sources",
+            "Bytes of chunks that each peer gave to others." + _shared(timeline)
+            + _some(MOST_BARS, len(timeline.peers)) + of_shown,
+            sources(timeline),
+        ),
+        _section(
+            "From whom to whom",
+            "Bytes of chunks on each link: a row gives, a column takes, both in the same order; full colour: "
+            "most of all."
+            + _some(MOST_PEERS, len(timeline.peers)) + of_shown,
+            between(shown),
+        ) + _links(shown),
+        _measures(reports),
+    ]  # fmt: skip
+    title = escape(f"{shown.result['story']}, seed {shown.result['seed']}")
+    return (
+        '<!doctype html><html lang="en"><head><meta charset="utf-8">'
+        '<meta name="viewport" content="width=device-width, initial-scale=1">'
+        f'<link rel="icon" href="data:,"><title>{title}</title><style>{_STYLE}</style></head>'
+        f"<body>{''.join(sections)}</body></html>\n"
+    )
+
+
+def _percent(share: float) -> str:
+    return f"{share:.0%}" if share >= 0.1 else f"{share:.2%}"
+
+
+def _some(shown: int, there: int, what: str = "peers") -> str:
+    return f" {shown} of {there} {what} are shown." if there > shown else ""
+
+
+def _shared(timeline: Timeline) -> str:
+    share = from_others(timeline)
+    return f" {share:.0%} came from peers that had published nothing." if share else ""
+
+
+def _head(reports: Sequence[RunReport], shown: RunReport, failed: Sequence[RunReport]) -> str:
+    result = shown.result
+    broken = [each["name"] for each in result["promises"] if _broken(each)]
+    if "crash" in result:
+        broken.append("a machine crashed")
+    what = escape(", ".join(broken) or "a promise")
+    never = _never(reports)
+    if not failed and never:
+        said = escape(", ".join(never))
+        verdict = f'<span class="fail">Every promise held, and no seed ever saw {said}.</span>'
+    elif not failed:
+        verdict = '<span class="pass">Every promise held.</span>'
+    elif len(reports) == 1:
+        verdict = f'<span class="fail">Broken: {what}.</span>'
+    else:
+        numbers = ", ".join(str(report.result["seed"]) for report in failed[:_MOST_FAILED])
+        more = "" if len(failed) <= _MOST_FAILED else ", ..."
+        verdict = (
+            f'<span class="fail">{len(failed)} of {len(reports)} seeds broke a promise: {numbers}{more}.'
+            f"</span> The first of them broke {what}."
+        )
+    about = f"<p>{escape(shown.about)}</p>" if shown.about else ""
+    crash = f'<p class="fail">{escape(str(result["crash"]))}</p>' if "crash" in result else ""
+    seeds = f"seed {escape(str(result['seed']))}" + (f" shown of {len(reports)}" if len(reports) > 1 else "")
+    alone = f"<br>this seed alone: <code>{escape(shown.alone)}</code>" if shown.alone else ""
+    return (
+        f"<h1>{escape(str(result['story']))}</h1>{about}<p>{verdict}</p>{crash}"
+        f'<p class="soft">{seeds}, {len(shown.timeline.peers)} peers, '
+        f"{shown.timeline.seconds:.0f} virtual seconds, run {escape(str(result['hash']))}<br>"
+        f"<code>{escape(shown.command)}</code>{alone}</p>{_facts(result['measures'])}"
+    )
+
+
+_FACTS = (
+    ("bound_ratio", "times the least time possible", ""),
+    ("copy_seconds_median", "median copy", " s"),
+    ("copy_seconds_last", "slowest copy", " s"),
+    ("settle_seconds", "settled after faults in", " s"),
+    ("false_deaths", "false deaths", ""),
+    ("deaths_across_walls", "deaths across a partition", ""),
+    ("datagrams_per_peer_second", "datagrams a peer and second", ""),
+)
+
+
+def _facts(measures: Mapping[str, float]) -> str:
+    """The handful of numbers that a reader looks for first."""
+    said = [
+        f"<div><dt>{words}</dt><dd>{escape(number_text(measures[name]))}{unit}</dd></div>"
+        for name, words, unit in _FACTS
+        if name in measures
+    ]
+    return f'<dl class="facts">{"".join(said)}</dl>' if said else ""
+
+
+def _section(name: str, words: str, chart: str) -> str:
+    if not chart:
+        return ""
+    return f'<h2>{escape(name)}</h2><p class="soft">{escape(words)}</p><figure>{chart}</figure>'
+
+
+def _table(head: Sequence[str], rows: Sequence[Sequence[str]], numbers: Collection[int] = ()) -> str:
+    """Return a table; on a telephone every row becomes a block of words."""
+    styles = [' class="number"' if column in numbers else "" for column in range(len(head))]
+    words = [f"<th{style}>{escape(word)}</th>" for style, word in zip(styles, head, strict=True)]
+    lines = [f'<tr class="head">{"".join(words)}</tr>']
+    for row in rows:
+        cells = []
+        for word, style, above in zip(row, styles, head, strict=True):
+            said = f' data-word="{escape(above)}"' if style and word else ""
+            cells.append(f"<td{style}{said}>{escape(word)}</td>")
+        lines.append(f"<tr>{''.join(cells)}</tr>")
+    return f'<figure><table class="wide">{"".join(lines)}</table></figure>'
+
+
+def published(timeline: Timeline) -> Iterator[tuple[str, ...]]:
+    """Show when each artifact was published, and its time to half of its receivers and to the last."""
+    for one in timeline.publications:
+        took = [at - one.at for at, _ in one.copies]
+        half, last = (f"{took[place]:.2f} s" if took else "" for place in ((len(took) - 1) // 2, -1))
+        yield (
+            f"{one.artifact} version {one.sequence}", f"{one.size / 1e6:.3g} MB", f"{one.at:.1f} s",
+            str(len(took)), half, last,
+        )  # fmt: skip
+
+
+def _published(timeline: Timeline) -> str:
+    rows = list(published(timeline))[:MOST_ARTIFACTS]
+    head = ("version", "size", "published", "copies", "half after", "last after")
+    return _table(head, rows, numbers=range(1, 6)) if rows else ""
+
+
+def links(timeline: Timeline, flows: Mapping[tuple[int, int], int]) -> Iterator[tuple[str, ...]]:
+    """Show the links that carried most, and how much of their capacity."""
+    for source, target, amount, limit in busiest_links(timeline, flows):
+        could = "no limit" if limit is None else f"{limit / 1e6:.3g} MB/s"
+        share = "" if limit is None else f"{amount / limit / timeline.seconds:.1%}"
+        yield f"{source} to {target}", f"{amount / 1e6:.3g} MB", could, share
+
+
+def _links(report: RunReport) -> str:
+    rows = list(links(report.timeline, report.flows))
+    head = ("the busiest links", "chunks", "could carry", "of what the run allowed")
+    return _table(head, rows, numbers=range(1, 4)) if rows else ""
+
+
+def _membership(timeline: Timeline, of_shown: str) -> str:
+    chart = membership(timeline)
+    if not chart:
+        return '<h2>Membership</h2><p class="soft">Nobody was suspected, and nothing went wrong.</p>'
+    words = "Faults above; below, what was said of members. Rows are those spoken about." + of_shown
+    dot = '<svg viewBox="0 0 8 8" aria-hidden="true"><circle class="{}" cx="4" cy="4" r="4"/></svg> {}'
+    keys = "".join(f'<span class="key">{dot.format(style, said)}</span>' for style, said in _KEYS.items())
+    return _section("Membership", words, f"<figcaption>{keys}</figcaption>{chart}")
+
+
+def _never(reports: Sequence[RunReport]) -> list[str]:
+    """Return what several seeds were to reach at least once, and none did."""
+    wanted = [each["name"] for each in reports[0].result["promises"] if each["kind"] == "sometimes"]
+    if len(reports) == 1:
+        return []
+    return [name for name in wanted if not any(each.result.get("seen", {}).get(name) for each in reports)]
+
+
+def _broken(promise: Mapping[str, Any]) -> bool:
+    return promise["kind"] != "sometimes" and promise["passed"] is False
+
+
+def _checks(reports: Sequence[RunReport], result: Mapping[str, Any]) -> str:
+    runs = len(reports)
+    rows = ['<tr class="head"><th>promise</th><th></th><th>after</th><th></th></tr>']
+    for promise in result["promises"]:
+        said = ": ".join(part for part in (promise["sentence"], promise["detail"]) if part)
+        if promise["kind"] == "sometimes":
+            # One seed need not reach it; a batch must.
+            times = [report.result.get("seen", {}).get(promise["name"], 0) for report in reports]
+            reached = sum(count > 0 for count in times)
+            style = "pass" if reached else "fail" if runs > 1 else "soft"
+            word = f'<span class="{style}">{"seen" if reached else "never seen"}</span>'
+            said = f"{sum(times)} times" + (f", in {reached} of {runs} seeds" if runs > 1 else "")
+        elif promise["passed"] is None:
+            word = '<span class="soft">not checked</span>'
+        elif _broken(promise):
+            word = '<span class="fail">broken</span>'
+        else:
+            word = '<span class="pass">held</span>'
+        after = f"{promise['seconds']:.1f} s" if promise.get("seconds") is not None else ""
+        rows.append(
+            f"<tr><td>{escape(promise['name'])}</td><td>{word}</td><td>{after}</td>"
+            f'<td class="said">{escape(said)}</td></tr>'
+        )
+    words = f", in the seed shown of {runs}" if runs > 1 else ""
+    return f'<h2>Checks{escape(words)}</h2><figure><table class="wide">{"".join(rows)}</table></figure>'
+
+
+def _measures(reports: Sequence[RunReport]) -> str:
+    """Every measure of one run; of several the median, and between which values most seeds lie."""
+    names = dict.fromkeys(name for report in reports for name in report.result["measures"])
+    rows = []
+    for name in names:
+        values = [report.result["measures"][name] for report in reports if name in report.result["measures"]]
+        said = number_text(quantile(values, 0.5))
+        if len(values) > 1:
+            low, high = (number_text(quantile(values, share)) for share in (0.1, 0.9))
+            said += f" ({low} to {high})"
+        rows.append(
+            f'<tr><td>{escape(name.replace("_", " "))}</td><td class="number">{escape(said)}</td>'
+            f'<td class="said soft">{escape(MEASURES.get(name, ""))}</td></tr>'
+        )
+    words = ": median, and 10 to 90 % of the seeds" if len(reports) > 1 else ""
+    table = f'<figure><table class="wide">{"".join(rows)}</table></figure>'
+    return f"<h2>Measures{words}</h2>{table}" if rows else ""

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from ringgossip import events
-from ringgossip.simulation.faults.schedule import fault_text
+from ringgossip.simulation.faults import fault_text
 from ringgossip.simulation.world import World
 
 BUSY = 10_000.0  # bytes a second

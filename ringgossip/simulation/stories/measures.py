@@ -18,7 +18,7 @@ from ringgossip.events import (
 from ringgossip.protocol.core import AcceptBody, Persist, Published, Tell
 from ringgossip.simulation.checks.periodic import MemberChecks, refusal_of
 from ringgossip.simulation.node import Node
-from ringgossip.simulation.publication import Publication
+from ringgossip.simulation.specs import Publication
 from ringgossip.simulation.stories.workload import Requests
 from ringgossip.simulation.world import World
 
@@ -192,7 +192,7 @@ def _record_seconds(world: World, history: History) -> dict[str, float]:
 def measure(
     world: World, history: History, members: MemberChecks, requests: Requests, took: dict[str, float]
 ) -> dict[str, float]:
-    """Return everything `promises.MEASURES` names that this run has."""
+    """Return everything `story.MEASURES` names that this run has."""
     times = copy_times(world, history.copies)
     seconds = sorted(taken for copies in times.values() for _, taken in copies)
     chunk_bytes = sum(history.flows.values())

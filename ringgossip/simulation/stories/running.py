@@ -16,22 +16,20 @@ from random import Random
 from traceback import extract_tb
 from typing import TYPE_CHECKING, Any
 
-from ringgossip.simulation.checks.convergence import (
+from ringgossip.simulation.checks.invariants import (
+    PromiseBroken,
     Quiet,
     copy_problems,
     data_problems,
     place_problems,
     view_problems,
 )
-from ringgossip.simulation.checks.invariants import PromiseBroken
 from ringgossip.simulation.checks.periodic import BoundChecks, MemberChecks, RuleChecks, target_problems
+from ringgossip.simulation.faults import Fault
 from ringgossip.simulation.faults.plans import as_data, draw_plan
-from ringgossip.simulation.faults.schedule import Fault
 from ringgossip.simulation.kernel import TraceLine, garbage_seldom_collected
-from ringgossip.simulation.stories.hooks import sentence_of
 from ringgossip.simulation.stories.measures import History, Outcome, Recorder, measure, outcome
-from ringgossip.simulation.stories.promises import ALWAYS, EVENTUALLY, OPTIONAL
-from ringgossip.simulation.stories.story import Story
+from ringgossip.simulation.stories.story import ALWAYS, EVENTUALLY, OPTIONAL, Story, sentence_of
 from ringgossip.simulation.stories.workload import Requests, come_and_go, schedule
 from ringgossip.simulation.world import World, acquaint
 

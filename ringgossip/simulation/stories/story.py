@@ -5,38 +5,372 @@
 names keep their names.
 """
 
-from collections.abc import Mapping
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Annotated, Any, ClassVar
 
-from pydantic import Field, PlainValidator
+from pydantic import Field, PlainValidator, ValidationInfo
 
-from ringgossip.config.schema import Block, Kind, Number, Role, State, Switch, Whole
+from ringgossip import events
+from ringgossip.config.checks import SIZES, did_you_mean, text, truth, unquoted
+from ringgossip.config.schema import Block, Kind, Number, Role, State, Switch, Whole, one_of
+from ringgossip.config.settings import PRIORITIES, ROLES
+from ringgossip.content.metadata import check_artifact_name
 from ringgossip.content.record import Scalar
-from ringgossip.errors import ConfigError
+from ringgossip.errors import ConfigError, UsageError
+from ringgossip.events import SIGNALS
+from ringgossip.kinds import normalise_kind
 from ringgossip.protocol.settings import ProtocolSettings
-from ringgossip.simulation.faults.plans import MAKERS, SHORT_WORDS, SOME_PEERS, PlanError, build, peer_number
-from ringgossip.simulation.faults.schedule import Fault
-from ringgossip.simulation.net.latency_matrix import Matrix
-from ringgossip.simulation.net.network import Regions, Weather
-from ringgossip.simulation.peer_spec import PeerSpec
-from ringgossip.simulation.stories.hooks import Hooks
-from ringgossip.simulation.stories.promises import ALWAYS, EVENTUALLY, MEASURES, OPTIONAL, sometimes
-from ringgossip.simulation.stories.value_types import (
-    ArtifactName,
-    KindOrAll,
-    Pause,
-    Priority,
-    Rate,
-    Share,
-    SignalWord,
-    Size,
-    Time,
-    Who,
-    read_who,
-    several_of,
-    word_of,
+from ringgossip.simulation.faults import Fault
+from ringgossip.simulation.faults.plans import (
+    FAULTS,
+    MAKERS,
+    SHORT_WORDS,
+    SOME_PEERS,
+    PlanError,
+    build,
+    peer_number,
 )
+from ringgossip.simulation.net.network import (
+    BurstLoss,
+    Constant,
+    Latency,
+    Lognormal,
+    Matrix,
+    Regions,
+    Uniform,
+    Weather,
+    read_matrix,
+)
+from ringgossip.simulation.specs import PeerSpec
+from ringgossip.simulation.world import Partners, World
+
+# --- promises ---------------------------------------------------------------------------------
+#
+# The promises that a story may make: always, eventually, sometimes, and limits.
+#
+# `always` is checked whatever a story says: after every step for what it touched, and every half second for
+# the rest. A story may add the optional ones. `eventually` counts from the moment when faults have stopped.
+# `sometimes` names what must happen at least once in a batch of seeds, so that a story that never reaches its
+# subject fails. `limits` bound what is measured.
+
+ALWAYS = {
+    "S1": "a replica is visible only whole",
+    "S2": "nothing a user made is changed, moved or deleted",
+    "S3": "sequences never go back, and what one peer admits every peer admits",
+    "S4": "nobody is sent what it did not ask for, or receives what a rule refuses it",
+    "S5": "bytes in flight, tables and rates stay within their limits",
+    "S6": "a receipt counts verified, synced, renamed copies",
+    "S7": "no stranger learns a name, changes a view or costs much",
+    "no_resurrection": "whoever is gone does not come back in anybody's view",
+    "monotone_incarnations": "what is believed of a member never goes back",
+}
+OPTIONAL = {"no_false_death": "nobody who runs and can be reached is declared dead"}
+
+EVENTUALLY = {
+    "L1": "all hold the same catalog, and each what it wants",
+    "L2": "every view is the set of those that run",
+    "L3": "everything has its copies, and its origin knows",
+    "quiet": "traffic is back to idle",
+    "target": "everything has the copies that are wanted, wherever somebody may hold one",
+    "placed": "nobody holds what it does not want",
+}
+
+_TOO_FEW = "too few copies: want fewer (`replication_target`, `copies`), or let more nodes receive that kind"
+# What to do about a promise that broke. What is not named here no cluster may do, whatever happens to it.
+_ADVICE = {
+    "L1": "some lack data that somebody has: is a line too thin or a disk full, or the time too short?",
+    "L2": "some do not see each other: can they reach a seed, and can one of each two be dialled?",
+    "L3": _TOO_FEW,
+    "target": _TOO_FEW,
+    "placed": "somebody holds what a rule says is not for it: did a role or a rule change after it came?",
+    "quiet": "something is still being moved or tried: too much for the lines, or a peer is not found?",
+    "no_false_death": "a node that runs was given up: is it paused for longer than its patience?",
+}
+
+
+def advice_on(name: str, kind: str) -> str:
+    """Return what to do about a promise that broke."""
+    if kind == "limit":
+        return "the figure is above the limit that the story sets: raise it, or see the measures below"
+    if name not in ALWAYS | OPTIONAL | EVENTUALLY:
+        return "a promise of your program, which says what keeps it"
+    return _ADVICE.get(name, "a bug of ringgossip, whatever happened to the cluster: please report it")
+
+
+# Beside the names of events, what a counter of any peer, or the world, shows.
+SEEN = {
+    "chunk_refused": "a chunk with false bytes came and was refused",
+    "resumed_transfer": "a transfer went on where an earlier one had stopped",
+    "packet_refused": "a packet from outside was refused",
+    "rule_broken": "a member broke a rule of the protocol, and it was counted",
+    "copied_from_third": "a chunk came from somebody who is not its origin",
+}
+EVENT_NAMES = tuple(
+    name
+    for name, value in vars(events).items()
+    if isinstance(value, type) and issubclass(value, events.Event) and not name.startswith("_")
+)
+
+
+def sometimes() -> tuple[str, ...]:
+    """Return everything that may be seen: also the faults of a user."""
+    return (*SEEN, *EVENT_NAMES, *FAULTS)
+
+
+MEASURES = {
+    "settle_seconds": "from the end of faults until L1 and L2 held",
+    "events": "events of the kernel",
+    "virtual_seconds": "how long the run was",
+    "chunk_bytes": "bytes of chunks that were received",
+    "useful_bytes": "those of copies that became whole, every chunk once",
+    "overhead": "chunk bytes that were not useful, as a share of those that were",
+    "datagram_bytes": "bytes of datagrams that were sent",
+    "datagrams_per_peer_second": "datagrams that a peer sent a second, while it ran",
+    "message_bytes": "bytes of messages that were sent on connections, without chunks",
+    "suspicions": "how often a member was suspected",
+    "false_suspicions": "how often one was suspected that ran and could be reached",
+    "false_deaths": "how often one was declared dead that ran and could be reached",
+    "deaths_across_walls": "how often one was declared dead that ran, behind a partition or a cut way",
+    "record_seconds_half": "from publishing until half of the members knew the record",
+    "record_seconds_99": "from publishing until 99 % of the members knew the record",
+    "record_seconds_all": "from publishing until all members knew the record",
+    "copies": "how often a publication reached a member, itself or a later version",
+    "copy_seconds_median": "from publishing until half of all wanted copies were there",
+    "copy_seconds_90": "from publishing until nine of ten wanted copies were there",
+    "copy_seconds_last": "from publishing until the last wanted copy was there",
+    "bound_ratio": "the slowest spread of a new file, over the least time the lines allow",
+    "syncs_failed": "calls of sync that were answered with a failure",
+    "sync_seconds_urgent": "the slowest call of sync of high or critical priority",
+    "asked_missing": "what a sync asked for by name and its target does not hold in the end",
+    "errands_left": "what absent nodes are still to be told to pull",
+    "pulls_at_a_time": "the most artifacts that one peer was pulling at the same time",
+    "training_ratio": "time to copy at peers that train, over that of the others: medians",
+    "drain_ratio": "time to copy of what ephemeral nodes published, over that of the others: medians",
+    "copies_lost_with_machines": "publications of which no copy was left when their machine went",
+}
+
+
+# --- hooks ------------------------------------------------------------------------------------
+#
+# What a program adds to a story: whom peers tell news, promises of its own, and measures of its own.
+#
+#     story = read_story(Path("spread.yaml")).using(partners=neighbours, measures={"news": count_news})
+#     run_story(story, seed=1)
+#
+# Where stories run in other processes, these must be functions of a module. A fault of one's own is a class,
+# as `Fault` says.
+
+Problems = Callable[[World], Sequence[str]]
+"""What keeps a promise from being kept now, a line each; nothing if it is."""
+
+Measure = Callable[[World], Callable[[], float]]
+"""Is given the world at its beginning, to watch it, and returns what computes the value at the end."""
+
+
+@dataclass(frozen=True, slots=True)
+class Hooks:
+    """Everything that a program adds; `eventually` says too how many seconds after the faults it may take."""
+
+    partners: Partners | None = None
+    always: Mapping[str, Problems] = field(default_factory=dict)
+    eventually: Mapping[str, tuple[Problems, float]] = field(default_factory=dict)
+    measures: Mapping[str, Measure] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        for name in (*self.always, *self.eventually, *self.measures):
+            if name in ALWAYS | OPTIONAL | EVENTUALLY | MEASURES:
+                raise UsageError(f"there is a promise or measure {name!r} already: give yours another name")
+
+
+def sentence_of(function: Callable[..., object]) -> str:
+    """Return the first line of what a function says of itself."""
+    return (function.__doc__ or "").strip().partition("\n")[0].rstrip(".")
+
+
+# --- types of values --------------------------------------------------------------------------
+#
+# What single values of a story may be, as types for pydantic; each takes what people write.
+
+_BITS = {"KBIT": 10**3, "MBIT": 10**6, "GBIT": 10**9}
+_AMOUNT = re.compile(r"([0-9.]+(?:e[0-9]+)?)\s*([A-Za-z]+)(?:/s)?\Z")
+
+
+def word_of(words: Iterable[str]) -> Callable[[Any], str]:
+    """Return a check for one of some words, written exactly so."""
+    known = tuple(words)
+
+    def check(value: Any) -> str:
+        if value not in known:
+            raise ValueError(f"{value!r} is none of {', '.join(known)}{did_you_mean(str(value), known)}")
+        return str(value)
+
+    return check
+
+
+def several_of(
+    words: Iterable[str], others: Mapping[str, str] | None = None
+) -> Callable[[Any], tuple[str, ...]]:
+    """Return a check for a list of some words; `all` means all of them. `others` may be said for some."""
+    known = tuple(words)
+    single = word_of(known)
+
+    def check(value: Any) -> tuple[str, ...]:
+        if value == "all":
+            return known
+        if not isinstance(value, list | tuple):
+            raise ValueError(f"must be a list, for example [{known[0]}], not {value!r}")
+        return tuple(single((others or {}).get(str(each), each)) for each in value)
+
+    return check
+
+
+def _artifact_name(value: Any) -> str:
+    name = text(value)
+    problem = check_artifact_name(name)
+    if problem is not None:
+        raise ValueError(f"{name[:40]!r} cannot be published: {problem}")
+    return name
+
+
+def _kind_or_all(value: Any) -> str:
+    return "all" if value == "all" else normalise_kind(text(value))
+
+
+def _amount(value: Any) -> float:
+    """Read bytes, or bytes a second: a number, or one with a unit: `64 MiB`, `5 MB/s`, `10 Mbit/s`."""
+    value = unquoted(value)
+    if isinstance(value, str):
+        found = _AMOUNT.match(value.strip())
+        unit = found[2].upper() if found else ""
+        if found is None or unit not in SIZES | _BITS:
+            raise ValueError(f"must be bytes, for example 200 MB, 5 MB/s or 10 Mbit/s, not {value!r}")
+        value = float(found[1]) * SIZES.get(unit, 0) or float(found[1]) * _BITS[unit] / 8
+    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value < 2**53:
+        raise ValueError(f"must be bytes, for example 200 MB, not {value!r}")
+    return float(value)
+
+
+def _size(value: Any) -> int:
+    return int(_amount(value))
+
+
+def _rate(value: Any) -> float | None:
+    if value is None:
+        return None
+    checked = _amount(value)
+    if checked < 1000:
+        raise ValueError(f"a line of {checked:g} bytes a second moves nothing: at least 1000")
+    return checked
+
+
+def _seconds(value: Any) -> float:
+    value = unquoted(value)
+    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= 10:
+        raise ValueError(f"must be seconds from 0 to 10, not {value!r}")
+    return float(value)
+
+
+def _latency(value: Any, info: ValidationInfo) -> Latency:
+    """Read seconds, `{uniform: [low, high]}`, `{lognormal: [median, spread]}`, regions, or a matrix."""
+    if not isinstance(value, dict):
+        return Constant(_seconds(value))
+    if "matrix" in value:
+        said = {word_of(("matrix", "jitter"))(key): entry for key, entry in value.items()}
+        return read_matrix(_file(said["matrix"], info), _share(said.get("jitter", 0)))
+    if len(value) != 1:
+        raise ValueError("must be one of uniform, lognormal, regions and matrix")
+    [(word, bounds)] = value.items()
+    if word_of(("uniform", "lognormal", "regions", "matrix"))(word) == "regions":
+        return _regions(bounds)
+    if not isinstance(bounds, list) or len(bounds) != 2:
+        raise ValueError(f"{word} needs two numbers, for example [0.01, 0.05]")
+    first, second = (_seconds(each) for each in bounds)
+    return Uniform(min(first, second), max(first, second)) if word == "uniform" else Lognormal(first, second)
+
+
+def _file(value: Any, info: ValidationInfo) -> Path:
+    """Return a file that a story names; a relative path begins at the folder of the story."""
+    if not isinstance(value, str) or not value:
+        raise ValueError(f"must be a file, for example measured.csv, not {value!r}")
+    folder: Path = (info.context or {}).get("folder", Path())
+    return folder / value
+
+
+def _regions(value: Any) -> Regions:
+    """Read near, far, jitter and `between: [[eu, us, seconds]]`; who is where, groups say."""
+    if not isinstance(value, dict):
+        raise ValueError("regions needs keys, for example {near: 0.001, far: 0.08}")
+    known = ("near", "far", "jitter", "between")
+    said: dict[str, Any] = {word_of(known)(key): entry for key, entry in value.items()}
+    between = said.pop("between", [])
+    if not isinstance(between, list) or not all(isinstance(row, list) and len(row) == 3 for row in between):
+        raise ValueError("between needs rows of two regions and seconds, for example [[eu, us, 0.09]]")
+    pairs = {(text(one), text(other)): _seconds(delay) for one, other, delay in between}
+    numbers: dict[str, Any] = {key: _seconds(entry) for key, entry in said.items()}
+    return Regions((), pairs, **numbers)
+
+
+def _burst(value: Any) -> BurstLoss | None:
+    """Read true, or the shares `[enter, leave, loss]`."""
+    if isinstance(value, bool):
+        return BurstLoss() if value else None
+    shares = [unquoted(each) for each in value] if isinstance(value, list) else []
+    if len(shares) != 3 or not all(isinstance(each, int | float) and 0 <= each <= 1 for each in shares):
+        raise ValueError("must be true, or three shares from 0 to 1: [enter, leave, loss]")
+    return BurstLoss(*map(float, shares))
+
+
+def _share(value: Any) -> float:
+    value = unquoted(value)
+    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= 1:
+        raise ValueError(f"must be from 0 to 1, not {value!r}")
+    return float(value)
+
+
+# What peers may be told apart by, and what each may say.
+_ALIKE: dict[str, Callable[[Any], Any]] = {
+    "role": one_of(ROLES), "provider": text, "region": text, "storage_group": text, "ephemeral": truth,
+    "accepts": truth, "share": _share,
+}  # fmt: skip
+
+
+def read_who(value: Any) -> Any:
+    """Check for peers: a number, a name, a list of these, `all`, or `{role: training}` and the like."""
+    if isinstance(value, dict):
+        for key, entry in value.items():
+            try:
+                _ALIKE[word_of(_ALIKE)(key)](entry)
+            except ValueError as error:
+                raise ValueError(f"{key}: {error}" if key in _ALIKE else str(error)) from None
+        if not set(value) - {"share"}:
+            raise ValueError("must say of whom, for example {role: training} or {accepts: false, share: 0.5}")
+        return value
+    if isinstance(value, list | tuple):
+        return tuple(value)
+    if isinstance(value, bool) or not isinstance(value, int | str):
+        raise ValueError(f"must be peers: a number, a name, a list of these, all, or a role, not {value!r}")
+    return value
+
+
+Who = Annotated[Any, PlainValidator(read_who)]
+ArtifactName = Annotated[str, PlainValidator(_artifact_name)]
+KindOrAll = Annotated[str, PlainValidator(_kind_or_all)]
+Priority = Annotated[str, PlainValidator(one_of(PRIORITIES))]
+SignalWord = Annotated[str, PlainValidator(word_of(SIGNALS))]
+Size = Annotated[int, PlainValidator(_size)]
+Rate = Annotated[float | None, PlainValidator(_rate)]
+Share = Annotated[Number, Field(ge=0, le=1)]
+Time = Annotated[Number, Field(ge=0, le=86400)]
+Pause = Annotated[Number, Field(ge=0.1, le=86400)]
+DataFile = Annotated[Path, PlainValidator(_file)]
+LatencyModel = Annotated[Latency, PlainValidator(_latency)]
+Burst = Annotated[BurstLoss | None, PlainValidator(_burst)]
+
+
+# --- the story --------------------------------------------------------------------------------
 
 
 def _is_like(spec: PeerSpec, who: Mapping[str, Any]) -> bool:

@@ -20,7 +20,7 @@ from random import Random
 from typing import Any
 
 from ringgossip.content.catalog import Catalog
-from ringgossip.content.hashing import hash_bytes
+from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record, make_record
 from ringgossip.identity import PeerId

@@ -16,9 +16,9 @@ from textwrap import wrap
 from typing import Any
 
 from ringgossip.errors import ConfigError
-from ringgossip.simulation.stories.promises import MEASURES
+from ringgossip.simulation.stories.story import MEASURES
 from ringgossip.simulation.sweep import Here
-from ringgossip.simulation.truth.studies import Case, Quantity, Study
+from ringgossip.simulation.truth import Case, Quantity, Study
 
 # --- the table ------------------------------------------------------------------------------------
 #

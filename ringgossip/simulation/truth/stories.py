@@ -20,11 +20,11 @@ from typing import Any
 from ringgossip.config.checks import did_you_mean
 from ringgossip.config.yaml_nodes import KeyPath, read_document
 from ringgossip.errors import ConfigError
-from ringgossip.simulation.stories.promises import MEASURES
 from ringgossip.simulation.stories.running import run_story
 from ringgossip.simulation.stories.schema import read_varied
+from ringgossip.simulation.stories.story import MEASURES
+from ringgossip.simulation.truth import Case, Quantity, Reader, Study, folder_of_studies, read_study
 from ringgossip.simulation.truth.running import BROKEN
-from ringgossip.simulation.truth.studies import Case, Quantity, Reader, Study, folder_of_studies, read_study
 
 FAMILY = "stories"
 

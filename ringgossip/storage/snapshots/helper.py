@@ -17,10 +17,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
 
+from ringgossip.content.kinds import Inspection
 from ringgossip.content.kinds.games import GameCounts, inspection_of
-from ringgossip.content.kinds.sources import Inspection
 from ringgossip.errors import ArtifactRefused, OperationFailed, PeerGone, SnapshotPostponed, StoreError
-from ringgossip.own_process import command
+from ringgossip.processes import command
 
 MAX_STALL = 2.0  # Design, section 7: longer is deferred and told.
 LOCK_TIMEOUT = 1.0  # Other databases wait meanwhile; whoever asked tries again.

@@ -40,8 +40,8 @@ from ringgossip.storage.disk import (
     write_at,
 )
 from ringgossip.storage.holdings import PREVIOUS_SECONDS, BitSet, Holdings, Place, PlaceKind
+from ringgossip.storage.layout import Space
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
-from ringgossip.storage.space import Space
 
 # A guess: what is smaller is written in a second, and its owner may like to have it as a file.
 CHANGES_FROM: Final = 256 * 2**20

@@ -29,8 +29,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, BinaryIO
 
-from ringgossip.content.chunking import hash_stream
-from ringgossip.content.hashing import HASH_BYTES
+from ringgossip.content.chunks import HASH_BYTES, hash_stream
 from ringgossip.content.kinds.games import GameCounts, count_games, size_with_wal, uri_of
 from ringgossip.content.manifest import changed_chunks
 from ringgossip.errors import ArtifactRefused, RinggossipError, StoreError
@@ -38,10 +37,10 @@ from ringgossip.storage.disk import sync_data, trouble
 from ringgossip.storage.snapshots.changes import (
     LARGEST_SHARE,
     Gathering,
+    WalTracker,
     copy_changed,
 )
 from ringgossip.storage.snapshots.source import copy_database, fingerprint, make_standalone, real_path
-from ringgossip.storage.snapshots.wal_tracker import WalTracker
 
 # A forked child of the peer may keep our input open after the peer died; so look at our parent too.
 PARENT_CHECK_SECONDS = 5.0

@@ -37,13 +37,12 @@ from io import FileIO
 from pathlib import Path
 from typing import Final
 
-from ringgossip.content.hashing import hash_bytes
+from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.kinds.games import HEADER_BYTES
 from ringgossip.errors import ArtifactRefused, RinggossipError, SnapshotPostponed, StoreError
 from ringgossip.storage.disk import copy_range, read_at, trouble
-from ringgossip.storage.snapshots.changes import Gathering, wal_pages
+from ringgossip.storage.snapshots.changes import Gathering, WalTracker, length_in_use, wal_pages
 from ringgossip.storage.snapshots.reader import can_read
-from ringgossip.storage.snapshots.wal_tracker import WalTracker, length_in_use
 
 # Longer than the clock of file times stands still (10 ms at most): who writes later is seen.
 STILL_SECONDS: Final = 0.02

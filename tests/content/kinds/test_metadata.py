@@ -2,13 +2,7 @@ import math
 
 import pytest
 
-from ringgossip.content.kinds.metadata import (
-    BOARDS,
-    config_key_of,
-    describe,
-    make_config_key,
-    parse_config_key,
-)
+from ringgossip.content.metadata import BOARDS, config_key_of, describe, make_config_key, parse_config_key
 from ringgossip.errors import UsageError
 
 

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from ringgossip.errors import ConfigError, UsageError
+from ringgossip.simulation.truth import Quantity, read_studies, read_study
 from ringgossip.simulation.truth.running import (
     Progress,
     Table,
@@ -15,7 +16,6 @@ from ringgossip.simulation.truth.running import (
     run_truth,
     summarise,
 )
-from ringgossip.simulation.truth.studies import Quantity, read_studies, read_study
 
 STUDY = """\
 study: small

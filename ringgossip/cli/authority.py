@@ -1,0 +1,450 @@
+"""The commands that use the cluster's authority: init, enroll, token, retire, revoke and rotate-keys."""
+
+import re
+import shlex
+import sys
+import time
+from pathlib import Path
+
+import click
+
+from ringgossip.cli.options import data_option, json_option, local_client, unused_data_option
+from ringgossip.cli.output import emit, note
+from ringgossip.errors import UsageError
+
+# --- init -------------------------------------------------------------------------------------
+
+
+@click.command("init")
+@click.argument("folder", metavar="DIR", type=click.Path(path_type=Path))
+@click.option("--cluster", required=True, metavar="NAME", help="The cluster's name; it never changes.")
+@json_option
+@unused_data_option
+def init_command(folder: Path, cluster: str, as_json: bool) -> None:
+    """Create a cluster: its authority and gossip key, in the new folder DIR.
+
+    The authority's key never leaves DIR. Whoever has it can add nodes.
+    """
+    from ringgossip.identity.authority import create_cluster
+
+    create_cluster(folder, cluster)
+    emit(
+        {"cluster": cluster, "folder": str(folder.absolute())},
+        as_json,
+        lambda: (
+            f"Cluster {cluster} is created; its authority is in {folder}.\n"
+            f"Keep that folder private and back it up: whoever has it can add nodes.\n"
+            f"\n"
+            f"Next, once for every node:\n"
+            f"  ringgossip enroll {folder} --node NAME"
+        ),
+    )
+
+
+# --- enroll -----------------------------------------------------------------------------------
+
+# Where the printed example puts a node's credentials, as in the design's node.yaml.
+_THERE = "/etc/ringgossip"
+
+
+@click.command("enroll")
+@click.argument("folder", metavar="DIR", type=click.Path(path_type=Path))
+@click.option("--node", required=True, metavar="NAME", help="The node's name in this cluster.")
+@click.option(
+    "-o",
+    "--output",
+    metavar="DIR2",
+    type=click.Path(path_type=Path),
+    help="Where to write the credentials; parent folders are created. [default: DIR/nodes/NAME]",
+)
+@click.option(
+    "--may",
+    multiple=True,
+    metavar="RIGHTS",
+    help="What it may publish: games,npz or models:draft-* for some names. [default: everything]",
+)
+@json_option
+@unused_data_option
+def enroll_command(folder: Path, node: str, output: Path | None, may: tuple[str, ...], as_json: bool) -> None:
+    """Write credentials for one node, signed by the authority in DIR.
+
+    Enroll the same name again to replace a machine: the new credentials are valid
+    instead of the old ones, everywhere and at once.
+    """
+    from ringgossip.identity.authority import enroll
+    from ringgossip.identity.certificate import read_rights
+    from ringgossip.identity.credentials import Credentials
+
+    written = enroll(folder, node, output, may=read_rights(may))
+    credentials = Credentials.load(written)
+    generation = credentials.certificate.generation
+    emit(
+        {
+            "cluster": credentials.cluster,
+            "node": node,
+            "generation": generation,
+            "folder": str(written.absolute()),
+            "may": credentials.certificate.may,
+        },
+        as_json,
+        lambda: _next_steps(written, node, credentials.cluster, generation),
+    )
+
+
+def _next_steps(written: Path, node: str, cluster: str, generation: int) -> str:
+    again = (
+        f" (generation {generation}: earlier credentials of {node} are no longer valid)"
+        if generation > 1
+        else ""
+    )
+    return (
+        f"Credentials of {node} are in {written}{again}.\n"
+        f"\n"
+        f"Next:\n"
+        f"  1. copy its files to the node:\n"
+        f"       ssh {node} mkdir -p {_THERE}\n"
+        f"       scp -p {shlex.quote(str(written))}/* {node}:{_THERE}/\n"
+        f"  2. write {_THERE}/node.yaml there:\n"
+        f"       cluster: {cluster}\n"
+        f"       node: {node}\n"
+        f"       data: /data/ringgossip\n"
+        f"       credentials: {_THERE}\n"
+        f'       seeds: ["address.of.another.node:7946"]\n'
+        f"  3. start it there:\n"
+        f"       ringgossip peer --config {_THERE}/node.yaml"
+    )
+
+
+# --- token ------------------------------------------------------------------------------------
+
+_UNITS = {"m": 60.0, "h": 3600.0, "d": 86400.0}
+_MOST_SEEDS = 5
+
+
+@click.command("token")
+@click.argument("folder", metavar="DIR", type=click.Path(path_type=Path))
+@click.option(
+    "--names",
+    metavar="PATTERN",
+    default="node-*",
+    show_default=True,
+    help="What the machines' names begin with.",
+)
+@click.option(
+    "--may",
+    multiple=True,
+    metavar="RIGHTS",
+    default=("games,npz",),
+    show_default=True,
+    help="What they may publish: kinds, or models:draft-* for some names.",
+)
+@click.option(
+    "--ephemeral", is_flag=True, help="The machines may vanish: they copy what only they hold at SIGTERM."
+)
+@click.option(
+    "--expires",
+    metavar="TIME",
+    default="7d",
+    show_default=True,
+    help="How long it is valid: 12h, 7d; at most 90d.",
+)
+@click.option(
+    "--seeds",
+    metavar="HOST:PORT,...",
+    help="Peers that a new machine asks first. [default: those that the local peer knows]",
+)
+@click.option(
+    "-o",
+    "--output",
+    metavar="FILE",
+    type=click.Path(path_type=Path),
+    help="Write it here, for its owner only, and print nothing of it.",
+)
+@data_option
+@json_option
+def token_command(
+    folder: Path,
+    names: str,
+    may: tuple[str, ...],
+    ephemeral: bool,
+    expires: str,
+    seeds: str | None,
+    output: Path | None,
+    data: Path | None,
+    as_json: bool,
+) -> None:
+    """Print a token, signed by the authority in DIR: a line that makes machines members.
+
+    Whoever has it can start peers until it expires, and all of them leave then. It
+    is a secret. Each machine makes a key of its own; one token serves many.
+    """
+    from ringgossip.identity.certificate import read_rights
+    from ringgossip.identity.tokens import make_token
+
+    asked = _listed(seeds) if seeds else _known(data)
+    token = make_token(
+        folder, names, validity=_seconds(expires), seeds=asked, ephemeral=ephemeral, may=read_rights(may)
+    )
+    ends = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(token.grant.not_after))
+    name = token.grant.token
+    if output is not None:
+        _write_token(output, token.text())
+    said = {
+        "token": token.text() if output is None else None,
+        "name": name,
+        "names": token.names,
+        "may": token.grant.may,
+        "expires": ends,
+        "seeds": list(token.seeds),
+    }
+    if not as_json:
+        rights = ", ".join(token.grant.may or ("everything",))
+        note(f"{name} lets in {token.names} until {ends}; they may publish {rights}.")
+        note(f"To end it: ringgossip revoke {folder} {name}")
+    if output is None or as_json:
+        emit(said, as_json, token.text)
+
+
+def _write_token(file: Path, text: str) -> None:
+    from ringgossip.identity.files import PRIVATE, write_whole
+
+    try:
+        write_whole(file.absolute(), f"{text}\n".encode(), PRIVATE)
+    except OSError as error:
+        raise UsageError(f"{file} cannot be written: {error.strerror}") from None
+
+
+def _seconds(text: str) -> float:
+    match = re.fullmatch(r"(\d{1,6})([mhd])", text.strip())
+    if match is None:
+        raise UsageError(f"--expires {text!r}: write a number with m, h or d, for example 7d")
+    return int(match[1]) * _UNITS[match[2]]
+
+
+def _listed(seeds: str) -> tuple[str, ...]:
+    from ringgossip.config import DEFAULT_PORT
+    from ringgossip.identity import Address
+
+    return tuple(str(Address.parse(seed.strip(), DEFAULT_PORT)) for seed in seeds.split(",") if seed.strip())
+
+
+def _known(data: Path | None) -> tuple[str, ...]:
+    """Return where the local peer and some others that it knows are; nothing if none is named.
+
+    Those that stay, and whose version lets in who joins by a token.
+    """
+    from ringgossip.protocol.membership.node_metadata import JOINED, TOKENS
+
+    if data is None:
+        return ()
+    with local_client(data) as client:
+        members = client.members()
+    found = [
+        str(member["addresses"][0])
+        for member in members
+        if member["state"] == "alive"
+        and member["addresses"]
+        and TOKENS in member.get("abilities", ())
+        and JOINED not in member["abilities"]
+        and not member["ephemeral"]
+    ]
+    if not found:
+        raise UsageError("the local peer knows no member that stays: name seeds with --seeds HOST:PORT,...")
+    return tuple(found[:_MOST_SEEDS])
+
+
+# --- retire -----------------------------------------------------------------------------------
+#
+# The order is signed by the authority, in the folder that `init` made. Whichever peer gets it tells all
+# others, so the authority's key need not be where a peer runs: `-o FILE` writes the order, and `ringgossip
+# retire FILE` hands it over. Through ssh one line does both, with `-` for either file.
+
+
+@click.command("retire")
+@click.argument("place", metavar="DIR|FILE", type=click.Path(path_type=Path))
+@click.option("--node", metavar="NAME", help="The node that is gone; with DIR.")
+@click.option("-o", "--output", metavar="FILE", type=click.Path(path_type=Path), help="Write the order here.")
+@data_option
+@json_option
+def retire_command(
+    place: Path, node: str | None, output: Path | None, data: Path | None, as_json: bool
+) -> None:
+    """End what NAME published, for a machine that is gone for good.
+
+    The order is signed with the authority in DIR, or read from FILE. With --data
+    it goes to the local peer, which tells all others. No file is moved or deleted
+    anywhere. If the machine comes back, enroll it again.
+    """
+    order, name = (
+        _signed(place, node) if place.is_dir() or node is not None else (_read_retirement(place), "")
+    )
+    deliver(order, name, output, data, as_json)
+
+
+def deliver(order: bytes, node: str, output: Path | None, data: Path | None, as_json: bool) -> None:
+    """Write an order to `output`, hand it to the peer on `data`, or both; say what was done."""
+    if output is None and data is None:
+        raise UsageError("where to? hand the order to a peer with --data DIR, or write it with -o FILE")
+    said: dict[str, object] = {"node": node, "order": None, "handed": False}
+    if output is not None and str(output) == "-":
+        from ringgossip.identity.files import pem_of
+
+        click.echo(pem_of(order).decode(), nl=False)
+        return
+    if output is not None:
+        _write_retirement(output, order)
+        said["order"] = str(output.absolute())
+    if data is not None:
+        with local_client(data) as client:
+            said |= {**client.retire(order), "handed": True}
+    emit(said, as_json, lambda: _retirement_text(said))
+
+
+def _signed(folder: Path, node: str | None) -> tuple[bytes, str]:
+    from ringgossip.identity.authority import retire
+
+    if node is None:
+        raise UsageError(f"which node of {folder} is gone? name it with --node NAME")
+    return retire(folder, node)[0], node
+
+
+def _read_retirement(file: Path) -> bytes:
+    from ringgossip.identity.files import single_pem
+
+    try:
+        return single_pem(sys.stdin.buffer.read() if str(file) == "-" else file.read_bytes())
+    except OSError as error:
+        raise UsageError(f"{file} cannot be read: {error.strerror}") from None
+    except ValueError:
+        how = "`ringgossip retire DIR --node NAME -o FILE` writes one"
+        raise UsageError(f"{file} is not an order that retires a node: {how}") from None
+
+
+def _write_retirement(file: Path, order: bytes) -> None:
+    from ringgossip.identity.files import PUBLIC, pem_of, write_whole
+
+    try:
+        file.absolute().parent.mkdir(parents=True, exist_ok=True)
+        write_whole(file, pem_of(order), PUBLIC)
+    except OSError as error:
+        raise UsageError(f"{file} cannot be written: {error.strerror}") from None
+
+
+def _retirement_text(said: dict[str, object]) -> str:
+    if said["handed"]:
+        return (
+            f"{said['node']} is shut out: no node lets it in, and what it published is listed no more; "
+            "files stay where they are."
+        )
+    file = said["order"]
+    return (
+        f"The order that retires {said['node']} is in {file}.\n"
+        f"Give it to a peer:\n  ringgossip retire {file} --data DIR"
+    )
+
+
+# --- revoke -----------------------------------------------------------------------------------
+#
+# It signs the same order as `ringgossip retire`, which every peer passes on.
+
+
+@click.command("revoke")
+@click.argument("authority", metavar="AUTHORITY", type=click.Path(path_type=Path, file_okay=False))
+@click.argument("name", metavar="NODE|TOKEN")
+@click.option(
+    "--replaced", is_flag=True, help="Only credentials from before NODE was enrolled again; the newest stay."
+)
+@click.option("-o", "--output", metavar="FILE", type=click.Path(path_type=Path), help="Write the order here.")
+@data_option
+@json_option
+def revoke_command(
+    authority: Path, name: str, replaced: bool, output: Path | None, data: Path | None, as_json: bool
+) -> None:
+    """Shut a node out everywhere, or all that joined by a token, and list no more what they published.
+
+    TOKEN is its name (`token-...`), the token itself, or - for standard input.
+    AUTHORITY is the folder that `ringgossip init` made. With --data the local peer
+    gets the order and tells all others; those that are away hear of it when they are
+    back. -o writes it to a file for `ringgossip retire FILE --data DIR` on another
+    machine. No file of anybody is moved or deleted. Enroll NODE again to let it back in.
+    """
+    from ringgossip.identity.authority import retire
+    from ringgossip.identity.tokens import is_token, read_token
+
+    name = sys.stdin.read().strip() if name == "-" else name
+    name = read_token(name).grant.token if is_token(name) else name
+    deliver(retire(authority, name, replaced=replaced)[0], name, output, data, as_json)
+
+
+# --- rotate-keys ------------------------------------------------------------------------------
+#
+# The authority signs an order with the key in it; any peer takes it and tells all others. It is a secret: it
+# goes through the control socket, and on links. From a machine without a peer it goes through ssh, with `-`
+# for the file.
+
+
+@click.command("rotate-keys")
+@click.argument("place", metavar="DIR|FILE", type=click.Path(path_type=Path))
+@click.option("-o", "--output", metavar="FILE", type=click.Path(path_type=Path), help="Write the order here.")
+@data_option
+@json_option
+def rotate_keys_command(place: Path, output: Path | None, data: Path | None, as_json: bool) -> None:
+    """Give all members a new gossip key, for instance when a node was shut out that knew the old one.
+
+    DIR is the folder that `ringgossip init` made. The local peer tells all others.
+    They seal with the new key 10 seconds later, and a minute after that they open
+    nothing sealed with older ones. A member that is away learns the key when it is back.
+    With -o the order is written, for `ringgossip rotate-keys FILE` on a machine with a
+    peer. It holds the key: keep it secret.
+    """
+    from ringgossip.identity.authority import keep_gossip_key, order_gossip_key
+
+    if not place.is_dir():
+        packed = _read_key_order(place)
+        with local_client(data) as client:
+            _tell(client.new_gossip_key(packed), as_json)
+        return
+    order = order_gossip_key(place)
+    if output is not None:
+        _write_key_order(output, order.packed)
+        keep_gossip_key(place, order)
+        return
+    with local_client(data) as client:
+        waits_for = client.new_gossip_key(order.packed)
+    keep_gossip_key(place, order)
+    _tell(waits_for, as_json)
+
+
+def _read_key_order(file: Path) -> bytes:
+    try:
+        return bytes.fromhex(sys.stdin.read() if str(file) == "-" else file.read_text("ascii"))
+    except OSError as error:
+        raise UsageError(f"{file} cannot be read: {error.strerror}") from None
+    except ValueError:
+        how = "`ringgossip rotate-keys DIR -o FILE` writes one"
+        raise UsageError(f"{file} is not an order for a gossip key: {how}") from None
+
+
+def _write_key_order(file: Path, packed: bytes) -> None:
+    from ringgossip.identity.files import PRIVATE, write_whole
+
+    if str(file) == "-":
+        click.echo(packed.hex())
+        return
+    try:
+        write_whole(file, f"{packed.hex()}\n".encode(), PRIVATE)
+    except OSError as error:
+        raise UsageError(f"{file} cannot be written: {error.strerror}") from None
+
+
+def _tell(waits_for: list[str], as_json: bool) -> None:
+    emit({"waits_for": waits_for}, as_json, lambda: _rotation_text(waits_for))
+
+
+def _rotation_text(waits_for: list[str]) -> str:
+    if not waits_for:
+        return "All members hear of the new gossip key now, and use nothing else in about a minute."
+    return (
+        f"The new gossip key is told, but used only when these are upgraded or gone: {', '.join(waits_for)}\n"
+        "Their version cannot hear of it."
+    )

@@ -1,0 +1,627 @@
+"""`ringgossip doctor`: look at all that could be wrong with this node; each line is ok, or says what to do.
+
+It reads files of this machine, asks the peer that runs here, and greets the configured seeds if none
+runs. It asks no other host: no metadata service of a provider, and nobody on the internet.
+"""
+
+import contextlib
+import os
+import re
+import socket
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+import click
+import trio
+
+from ringgossip.cli.options import beside_options, config_option, data_folder, json_option
+from ringgossip.cli.output import emit
+from ringgossip.config import PeerConfig, load_config
+from ringgossip.config.environment import existing_config, provider_here, public_address, public_datagrams
+from ringgossip.errors import ConfigError, CredentialsError, OperationFailed, UsageError
+from ringgossip.identity import Address
+from ringgossip.identity.authority import AUTHORITY_KEY, GOSSIP_KEYS, NODE_KEY
+from ringgossip.identity.credentials import Credentials
+from ringgossip.net.ports import open_ports, open_tcp
+from ringgossip.net.routes import Ranking, Route
+from ringgossip.net.routes.direct import DirectRoute
+from ringgossip.net.routes.proxy import ProxyRoute
+from ringgossip.net.sockets import look_up
+from ringgossip.net.tls import Handshaker, Refused
+from ringgossip.node.housekeeping import CERTIFICATE_WARNING, TOKEN_WARNING, expiry
+from ringgossip.node.shared_disk import mount_of
+from ringgossip.protocol.core import Dial
+from ringgossip.protocol.policy.eligibility import disk_stops
+from ringgossip.storage.disk import disk_use
+from ringgossip.text import bytes_text, names_text, seconds_text
+from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT
+from ringgossip.wire.seal import OVERHEAD_BYTES
+
+# --- findings ---------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """`ok` None: it could not be looked at, `text` says why. `do` says what to do if `ok` is False."""
+
+    name: str
+    ok: bool | None
+    text: str
+    do: str = ""
+
+
+def well(name: str, text: str) -> Finding:
+    """Return a finding with which nothing is wrong."""
+    return Finding(name, True, text)
+
+
+def wrong(name: str, text: str, do: str) -> Finding:
+    """Return a finding that somebody should see to."""
+    return Finding(name, False, text, do)
+
+
+def unknown(name: str, text: str) -> Finding:
+    """Return what could not be looked at, and why."""
+    return Finding(name, None, text)
+
+
+# --- checks of this machine -------------------------------------------------------------------
+#
+# Check the files, disk, ports and variables of this machine. Nothing is sent.
+#
+# Each check returns a line that is ok, or says what to do. All are for somebody whose peer does not start as
+# much as for one whose peer runs.
+
+_MEMORY = ("tmpfs", "ramfs")
+_LAYERS = ("overlay", "aufs")
+_NETWORK = ("nfs", "nfs4", "cifs", "smb3", "ceph", "lustre", "beegfs", "gpfs", "9p", "glusterfs", "afs")
+_SMALL_FILES = ("vfat", "msdos")
+
+
+def look_at_variables(config: PeerConfig, environment: Mapping[str, str]) -> list[Finding]:
+    """Say which variables of the reference and of ours count here, and which look misspelt."""
+    said = "environment "
+    slips = [notice.removeprefix(said) for notice in config.notices if notice.startswith(said)]
+    found = [wrong("variables", slip, "correct it, or unset it") for slip in slips]
+    origins = {key: origin.removeprefix("environment ") for key, origin in config.origins.items()}
+    sets: dict[str, list[str]] = {}
+    for key, origin in origins.items():
+        if origin in environment:
+            sets.setdefault(origin, []).append(key.partition(".")[0])
+    counts = [f"{variable} sets {keys[0]}" for variable, keys in sorted(sets.items())]
+    theirs = [name for name in sorted(environment) if name.startswith("RINGRIFT_")]
+    idle = [name for name in theirs if name not in sets and not any(name in slip for slip in slips)]
+    if idle:
+        counts.append(f"no meaning here, or overruled: {', '.join(idle)}")
+    return [*found, well("variables", "; ".join(counts) or "none is set here")]
+
+
+def look_at_credentials(config: PeerConfig) -> list[Finding]:
+    """Check that certificate and keys are whole, this node's, valid for a while, and private."""
+    folder = config.credentials
+    try:
+        credentials = Credentials.load(folder)
+    except CredentialsError as error:
+        text, _, do = str(error).partition(": ")
+        return [wrong("credentials", text, do or "copy what `ringgossip enroll` wrote")]
+    found = []
+    theirs = (credentials.cluster, credentials.name)
+    if theirs != (config.cluster, config.node):
+        found.append(
+            wrong(
+                "credentials",
+                f"{folder} belongs to {theirs[1]} of {theirs[0]}, the configuration to {config.node} of "
+                f"{config.cluster}",
+                "correct `node:` and `cluster:`, or copy the credentials of this node",
+            )
+        )
+    secrets = [folder / name for name in (NODE_KEY, GOSSIP_KEYS, AUTHORITY_KEY)]
+    open_to_others = [path for path in secrets if path.exists() and path.stat().st_mode & 0o077]
+    if open_to_others:
+        names = " ".join(map(str, open_to_others))
+        found.append(wrong("credentials", "other users may read or change secrets", f"chmod 600 {names}"))
+    if (folder / AUTHORITY_KEY).exists():
+        found.append(
+            wrong(
+                "credentials",
+                f"{folder / AUTHORITY_KEY} admits nodes to the cluster, and belongs on no node",
+                "keep it on a machine that is not rented, and delete it here",
+            )
+        )
+    certificate = credentials.certificate
+    left = certificate.not_after - time.time()
+    if left <= (CERTIFICATE_WARNING if certificate.grant is None else TOKEN_WARNING):
+        text, _, do = expiry(certificate, left, folder).partition("; ")
+        found.append(wrong("credentials", text, do))
+    ends = time.strftime("%Y-%m-%d", time.gmtime(certificate.not_after))
+    return found or [well("credentials", f"{theirs[1]} of {theirs[0]}, valid until {ends}")]
+
+
+def look_at_data(config: PeerConfig) -> list[Finding]:
+    """Check that the data folder can be written, and that its file system is durable."""
+    data = config.data
+    above = next(folder for folder in (data, *data.absolute().parents) if folder.exists())
+    if not above.is_dir():
+        return [wrong("data folder", f"{above} is not a folder", "move it away, or change `data:`")]
+    if not os.access(above, os.W_OK | os.X_OK):
+        do = f"run this and the peer as the owner of {above}, or change `data:`"
+        return [wrong("data folder", f"this user may not write to {above}", do)]
+    kind = file_system_of(above)
+    where = f"{data} is on {kind or 'a file system that could not be found out'}"
+    if kind in _MEMORY:
+        do = "choose a folder on a disk for `data:`"
+        return [wrong("data folder", f"{where}, which is memory: a restart empties it", do)]
+    if kind in _LAYERS and not config.ephemeral:
+        do = f"mount a volume at {data}, or say `ephemeral: true`: then copies elsewhere are made sooner"
+        return [wrong("data folder", f"{where}: it goes when the container goes", do)]
+    if kind in _SMALL_FILES:
+        return [wrong("data folder", f"{where}, which holds no file of 4 GiB", "choose another folder")]
+    if (kind in _NETWORK or kind.startswith("fuse.")) and config.storage_group is None:
+        do = "set `storage_group:` to the same word on all nodes that use this disk, or to this node's name"
+        return [wrong("data folder", f"{where}, which other machines can use as well", do)]
+    group = f", shared by the nodes of {config.storage_group}" if config.storage_group else ""
+    return [well("data folder", where + group)]
+
+
+def file_system_of(folder: Path, table: Path = Path("/proc/self/mountinfo")) -> str:
+    """Return the kind of file system that a folder lies on, as `mount` names it; empty if nobody says."""
+    try:
+        lines = table.read_text(encoding="utf-8", errors="surrogateescape").splitlines()
+    except OSError:
+        return ""
+    mount, found = str(mount_of(folder)), ""
+    for line in lines:
+        before, _, after = line.partition(" - ")
+        place = re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), before.split()[4])
+        if place == mount:
+            found = after.split()[0]  # the last one lies on top of the others
+    return found
+
+
+def look_at_disk(config: PeerConfig) -> list[Finding]:
+    """Check that there is room, as the `disk:` rules count it."""
+    above = next(folder for folder in (config.data, *config.data.absolute().parents) if folder.exists())
+    use, rules = disk_use(above), config.disk
+    if use is None:
+        return [unknown("disk", f"the disk of {above} does not tell how full it is")]
+    text = f"{bytes_text(use.free)} free, {use.share:.0%} used"
+    if use.free < rules.floor_bytes:
+        return [wrong("disk", f"{text}: nothing is received", "free space, or lower `disk: {floor_bytes}`")]
+    if disk_stops(False, use, rules):
+        return [wrong("disk", f"{text}: no games or npz are received", "free space, or change `disk:`")]
+    return [well("disk", text)]
+
+
+def look_at_port(config: PeerConfig) -> list[Finding]:
+    """Check that a peer could listen where it should; used when none runs."""
+    try:
+        open_ports(config.listen).close()
+    except OperationFailed as error:
+        do = "end the program that has the port, or change `listen:`"
+        return [wrong("port", str(error).partition(";")[0], do)]
+    free = f"{config.listen} is free, for TCP and UDP"
+    if config.chunks is None:
+        return [well("port", free)]
+    try:
+        open_tcp(config.chunks, "chunks").close()
+    except OperationFailed as error:
+        text, _, do = str(error).rpartition(": ")
+        return [wrong("port", text, do)]
+    return [well("port", f"{free}; so is {config.chunks} for HTTPS")]
+
+
+def look_at_mapping(config: PeerConfig, environment: Mapping[str, str]) -> list[Finding]:
+    """Check that we advertise the address to which Vast or RunPod mapped our port."""
+    provider, port = provider_here(environment), config.listen.port
+    if provider is None:
+        return []
+    outside = public_address(environment, port)
+    if outside is None:
+        text = f"{provider.name} does not map port {port}: nobody can connect to this node"
+        do = f"{provider.how.format(port=port)}, or leave it: it connects to the others itself"
+        # Two such nodes have no direct way to each other, but all works.
+        return [well("port mapping", f"{text}; to change that, {do}")]
+    if outside not in config.advertise:
+        do = f'set `advertise: ["{outside}"]`, or RINGGOSSIP_ADVERTISE={outside}'
+        text = f"{provider.name} maps port {port} to {outside}, and the others are not told"
+        return [wrong("port mapping", text, do)]
+    datagrams = public_datagrams(environment, port)
+    udp = "UDP too" if datagrams == outside else "UDP is not, so all goes over TCP"
+    return [well("port mapping", f"{provider.name} maps port {port} to {outside}; {udp}")]
+
+
+# --- checks of the cluster --------------------------------------------------------------------
+#
+# Check the ways between this node and the others, by asking the local peer or the seeds.
+#
+# While a peer runs, it knows: who is there, which ways are closed, what is missing. Where none runs, each
+# seed of the configuration is greeted as a peer would greet it. Nobody else is asked anything.
+
+_PATIENCE = 5.0  # seconds for each seed
+_CLOCKS_DIFFER = 60.0  # seconds that a person who compares logs would notice
+FULL_PACKET = MAX_DATAGRAM_PLAINTEXT + OVERHEAD_BYTES
+_WAYS = {
+    "dial": "connecting to it",
+    "link": "what is asked of it",
+    "lane": "its second connection for chunks",
+}
+
+Status = Mapping[str, Any]
+Members = Sequence[Mapping[str, Any]]
+
+
+def look_at_peer(status: Status) -> list[Finding]:
+    """Report the peer's own verdict, which says what to do."""
+    verdict = str(status["verdict"])
+    if status["status"] == "healthy":
+        found = [well("peer", verdict)]
+    else:
+        text, _, do = verdict.rpartition("; ")
+        found = [wrong("peer", text or do, do if text else "see `ringgossip help operation`")]
+    # Each says under which condition something is to be done, which only a person knows.
+    return [*found, *(well("peer", f"note: {text}") for text in status["warnings"])]
+
+
+def look_at_members(status: Status, members: Members) -> list[Finding]:
+    """Report the members and their versions."""
+    own = str(status["node"])
+    alive = [member for member in members if member["state"] == "alive"]
+    others = sorted(str(member["name"]) for member in alive if member["name"] != own)
+    gone = sorted(str(member["name"]) for member in members if member["state"] == "dead")
+    text = f"alive: {names_text(others)}" if others else "nobody else is here"
+    if gone:
+        text += f"; {names_text(gone)} vanished"
+    versions = Counter(str(member["software"]) or "an unknown version" for member in alive)
+    told = ", ".join(f"{version} on {count}" for version, count in sorted(versions.items()))
+    if len(versions) > 1:
+        told += ": they work together, and `ringgossip help upgrades` says what older ones lack"
+    return [well("members", text), well("versions", told)]
+
+
+def look_at_ways(status: Status) -> list[Finding]:
+    """Report the ways to others that are closed for now."""
+    found: list[Finding] = []
+    for breaker in status["breakers"]:
+        if breaker["state"] == "closed":
+            continue
+        way = _WAYS.get(breaker["route"], breaker["route"])
+        text = f"{breaker['peer']}: {way} failed {breaker['failures']} times: {breaker['reason']}"
+        if breaker["route"] == "lane":
+            found.append(well("ways", f"{text}; chunks go over the first one"))
+            continue
+        again = f"it is tried again in {seconds_text(breaker['seconds'])}"
+        found.append(wrong("ways", text, f"see whether a peer runs there and its port is open; {again}"))
+    return found
+
+
+def look_at_reachability(reach: Members | None, advertised: bool) -> list[Finding]:
+    """Report whether others could connect back to this node's addresses."""
+    if not reach:
+        why = "no other node is connected" if reach is not None else "the peer here is too old to ask others"
+        return [unknown("port", f"{why}, so nobody can say whether it is open")]
+    got_there: dict[str, list[str]] = {}
+    failed: dict[str, str] = {}
+    for member in reach:
+        for address, reason in member["addresses"].items():
+            if reason == "":
+                got_there.setdefault(address, []).append(str(member["member"]))
+            else:
+                failed.setdefault(address, f"{member['member']}: {reason or 'no answer'}")
+    closed = [f"{address} ({reason})" for address, reason in failed.items() if address not in got_there]
+    if got_there:
+        open_to = [f"{names_text(names)} got to {address}" for address, names in got_there.items()]
+        others = [f"nobody to {names_text(closed)}"] if closed else []
+        return [well("port", "; ".join([*open_to, *others]))]
+    text = f"nobody gets to {names_text(closed) or 'any address of this node'}"
+    if advertised:
+        return [wrong("port", text, "open the port for TCP, or correct `advertise:`")]
+    return [well("port", f"{text}; this node connects to the others itself. Open the port if you can")]
+
+
+def look_at_datagrams(reach: Members | None) -> list[Finding]:
+    """Report whether UDP passes, and up to which size: full datagrams were sent there and back."""
+    sizes = {str(member["member"]): member["datagram"] for member in reach or ()}
+    sizes = {name: size for name, size in sizes.items() if size is not None}
+    if reach and not sizes:
+        return [well("UDP", "not used: nodes that joined by a token speak over TCP alone")]
+    if not sizes:
+        return [unknown("UDP", "there is no node to try it with")]
+    largest = max(sizes.values())
+    silent = [name for name, size in sizes.items() if size == 0]
+    small = [f"{name} ({size} bytes)" for name, size in sizes.items() if 0 < size < largest]
+    small += [f"{name} ({size} bytes)" for name, size in sizes.items() if 0 < size == largest < FULL_PACKET]
+    if small:
+        text = f"only small datagrams pass to and from {names_text(small)}"
+        return [wrong("UDP", text, f"let packets of {FULL_PACKET + 48} bytes pass: raise the MTU on the way")]
+    if silent:
+        text = f"no datagram passes to and from {names_text(silent)}; all goes over TCP. Open UDP if you can"
+        return [well("UDP", text)]
+    return [
+        well("UDP", f"datagrams of {largest} bytes, the largest there are, pass to {names_text(list(sizes))}")
+    ]
+
+
+def look_at_clock(reach: Members | None) -> list[Finding]:
+    """Compare this machine's clock with those of others."""
+    ahead = sorted(member["clock"] for member in reach or () if member["clock"] is not None)
+    if not ahead:
+        return [unknown("clock", "there is no node to compare it with")]
+    middle = ahead[len(ahead) // 2]
+    if abs(middle) <= _CLOCKS_DIFFER:
+        return [well("clock", "it agrees with that of other nodes")]
+    way = "behind" if middle > 0 else "ahead of"
+    text = f"it is {seconds_text(abs(middle))} {way} that of other nodes"
+    return [wrong("clock", text, "see which is right, and have it set: `timedatectl set-ntp true`")]
+
+
+def look_at_data_on_its_way(status: Status, members: Members) -> list[Finding]:
+    """Report what is wanted and not here, and rules that keep this node from data."""
+    sync, found = status["sync"], []
+    own = next((member for member in members if member["name"] == status["node"]), None)
+    refuses = {} if own is None else dict(own["refuses"])
+    for kind, code in refuses.items():
+        if code != "disk":
+            what = "ringgossip explain ARTIFACT NODE"
+            found.append(well("placement", f"this node is given no {kind} ({code}): `{what}` says why"))
+    if sync["missing"]:
+        waits = seconds_text(sync["missing_seconds"])
+        text = f"{sync['missing']} wanted and not here, something for {waits}; {sync['transfers']} on the way"
+        found.append(well("queue", f"{text}: `ringgossip transfers` shows them"))
+    else:
+        found.append(well("queue", "nothing that this node wants is missing"))
+    skipped = status.get("shared", {}).get("files", ())
+    if skipped:
+        text = f"{skipped[0]['path']} is not published: {skipped[0]['reason']}"
+        more = f" (and {len(skipped) - 1} more)" if len(skipped) > 1 else ""
+        found.append(wrong("shared folders", text + more, "do what the reason says"))
+    return found
+
+
+def look_at_limits(config: PeerConfig) -> list[Finding]:
+    """Report the limits of the configuration that could make a sync slow."""
+    limits = config.bandwidth
+    rates = [
+        f"{name}: {rate / 1e6:g} MB/s"
+        for name, rate in (
+            ("sending", limits.send_bytes_per_second),
+            ("receiving", limits.receive_bytes_per_second),
+            ("each other node", limits.peer_bytes_per_second),
+            *limits.hosts,
+            *limits.globs,
+            *limits.providers,
+        )
+        if rate is not None
+    ]
+    text = f"limited by `bandwidth:`: {', '.join(rates)}" if rates else "`bandwidth:` sets no limit"
+    return [well("speed", f"{text}; {config.max_concurrent_syncs} artifacts at a time")]
+
+
+# --- where no peer runs ------------------------------------------------------------------------
+
+
+def look_at_seeds(config: PeerConfig) -> list[Finding]:
+    """Check that a member of our cluster answers at each seed; used when no peer runs here."""
+    seeds = [seed for seed in config.seeds if not _is_ours(seed, config)]
+    if not seeds:
+        return [well("seeds", "none to ask: this node waits for others to come")]
+    try:
+        credentials = Credentials.load(config.credentials)
+    except CredentialsError:
+        return [unknown("seeds", "without credentials none can be greeted")]
+    answers: dict[Address, tuple[bool, str]] = {}
+
+    async def greet_all() -> None:
+        async with trio.open_nursery() as nursery:
+            for seed in seeds:
+                nursery.start_soon(_greet, seed, config, credentials, answers)
+
+    trio.run(greet_all)
+    met = [f"{answers[seed][1]} at {seed}" for seed in seeds if answers[seed][0]]
+    silent = [f"{seed}: {answers[seed][1]}" for seed in seeds if not answers[seed][0]]
+    if met:
+        return [well("seeds", "; ".join([f"{names_text(met)} answered", *silent]))]
+    do = "start a peer there, open its port for TCP and UDP, or correct `seeds:`"
+    return [wrong("seeds", "; ".join(silent), do)]
+
+
+class _Names:
+    """Looks up the host of a seed."""
+
+    async def find(self, address: Address) -> Address:
+        host = await trio.to_thread.run_sync(look_up, address.host, abandon_on_cancel=True)
+        return Address(host, address.port)
+
+
+async def _greet(
+    seed: Address, config: PeerConfig, credentials: Credentials, answers: dict[Address, tuple[bool, str]]
+) -> None:
+    """Note who answers at a seed, or why nobody does; a proxy is used as the peer would."""
+    answers[seed] = (False, "nobody answers")
+    ways: list[Route] = [DirectRoute(_Names())]
+    if config.proxy is not None:
+        ways.append(ProxyRoute(config.proxy, _Names()))
+    dial, failed = Dial(seed, None), []
+    with trio.move_on_after(2 * _PATIENCE * len(ways)):
+        for way in Ranking(ways).order(dial, trio.current_time()):
+            name = f"{way.name}: " if len(ways) > 1 else ""
+            try:
+                sock = await way.open(dial)
+            except (OSError, OverflowError, UnicodeError) as error:
+                failed.append(f"{name}{getattr(error, 'strerror', None) or error}")
+                answers[seed] = (False, ", ".join(failed))
+                continue
+            met = await Handshaker(credentials, lambda: True).shake_hands(sock, seed, server=False)
+            if isinstance(met, Refused):
+                failed.append(f"{name}{met.reason}")
+                answers[seed] = (False, ", ".join(failed))
+                continue
+            met.stream.say_goodbye()
+            met.stream.close()
+            answers[seed] = (True, met.certificate.name)
+            return
+
+
+def _is_ours(seed: Address, config: PeerConfig) -> bool:
+    """Tell whether this seed is the peer that would run here."""
+    if seed in config.advertise:
+        return True
+    if seed.port != config.listen.port:
+        return False
+    with contextlib.suppress(OSError, UnicodeError):
+        family, _, _, _, place = socket.getaddrinfo(seed.host, 0, type=socket.SOCK_STREAM)[0]
+        with socket.socket(family, socket.SOCK_STREAM) as probe:
+            probe.bind(place)  # Only an address of this machine can be bound.
+            return True
+    return False
+
+
+# --- the command ------------------------------------------------------------------------------
+
+
+@click.command("doctor")
+@config_option
+@beside_options
+@json_option
+def doctor_command(config_path: Path | None, as_json: bool, **beside: str | None) -> int:
+    """Look at all that could be wrong with this node; each line is ok, or says what to do.
+
+    The peer may run or not. Exit code 1 when something is to be done.
+    """
+    config, found = _configuration(config_path, beside)
+    data = config.data if config is not None else _data(beside["data"], needed=found[0].ok is None)
+    told = _ask_peer(data)
+    if config is not None:
+        if told.status is not None:
+            # Where it really listens: the port may have been any that was free.
+            config = replace(config, listen=Address.parse(str(told.status["address"])))
+        found += _look_at_machine(config, runs=told.status is not None)
+    found += _look_at_cluster(config, told)
+    healthy = all(finding.ok is not False for finding in found)
+    shown = {
+        "healthy": healthy,
+        "data": None if data is None else str(data),
+        "running": told.status is not None,
+        "checks": [{"name": one.name, "ok": one.ok, "text": one.text, "do": one.do or None} for one in found],
+    }
+    emit(shown, as_json, lambda: _text(found))
+    return 0 if healthy else 1
+
+
+def _configuration(
+    path: Path | None, beside: dict[str, str | None]
+) -> tuple[PeerConfig | None, list[Finding]]:
+    """Return what a peer here is told at its start, as far as it can be found, and what is wrong with it."""
+    from ringgossip.node.joining import Joining
+
+    try:
+        return Joining("", path, starts=False, **beside).load(load_config), []
+    except ConfigError as error:
+        if existing_config(path) is None and not (beside["credentials"] or _variable("CREDENTIALS")):
+            text = "it was not found; --config FILE names it, and more can be looked at"
+            return None, [unknown("configuration", text)]
+        do = "correct it; `ringgossip config check` reads it again"
+        return None, [wrong("configuration", line, do) for line in str(error).splitlines()]
+    except CredentialsError as error:
+        text, _, do = str(error).partition(": ")
+        return None, [wrong("credentials", text, do or "copy what `ringgossip enroll` wrote")]
+
+
+def _data(said: str | None, needed: bool = True) -> Path | None:
+    """Return the folder of the peer that is meant; None if nobody says, and it is not `needed`."""
+    named = said or _variable("DATA")
+    try:
+        return data_folder(Path(named) if named else None)
+    except UsageError:
+        if needed:
+            raise
+        return None
+
+
+_Rows = list[dict[str, Any]]
+
+
+@dataclass(frozen=True, slots=True)
+class _Told:
+    """What the peer here says of itself, others and their way to it; without a status, why it is silent."""
+
+    status: dict[str, Any] | None = None
+    members: _Rows = field(default_factory=list)
+    reach: _Rows | None = None  # None: a peer of an older release cannot ask others
+    silence: str = ""
+
+
+def _ask_peer(data: Path | None) -> _Told:
+    from ringgossip.client import connect
+
+    if data is None:
+        return _Told()
+    try:
+        with connect(data) as client:
+            status, members = client.status(), client.members()
+            try:
+                return _Told(status, members, client.reachability())
+            except UsageError:
+                return _Told(status, members)
+    except OperationFailed as error:
+        return _Told(silence=str(error))
+
+
+def _look_at_machine(config: PeerConfig, runs: bool) -> list[Finding]:
+    found = [
+        *look_at_variables(config, os.environ),
+        *look_at_credentials(config),
+        *look_at_data(config),
+        *look_at_disk(config),
+        *look_at_mapping(config, os.environ),
+    ]
+    return found if runs else [*found, *look_at_port(config)]
+
+
+def _look_at_cluster(config: PeerConfig | None, told: _Told) -> list[Finding]:
+    limits = [] if config is None else look_at_limits(config)
+    status, members, silence = told.status, told.members, told.silence
+    if status is None:
+        if not silence:
+            return []  # What is wrong with the configuration comes first.
+        seeds = [] if config is None else look_at_seeds(config)
+        if config is not None and not config.data.exists():
+            silence = f"none has run on {config.data} yet: start it with `ringgossip peer`"
+        mended = "; when that is mended, "
+        text, _, do = silence.rpartition(mended if mended in silence else ": ")
+        return [*seeds, wrong("peer", text, do)]
+    return [
+        *look_at_peer(status),
+        *look_at_members(status, members),
+        *look_at_ways(status),
+        *look_at_reachability(told.reach, config is not None and bool(config.advertise)),
+        *look_at_datagrams(told.reach),
+        *look_at_clock(told.reach),
+        *look_at_data_on_its_way(status, members),
+        *limits,
+    ]
+
+
+def _variable(name: str) -> str:
+    return os.environ.get(f"RINGGOSSIP_{name}", "")
+
+
+_MARKS = {True: "ok", False: "DO", None: "-"}
+
+
+def _text(found: list[Finding]) -> str:
+    width = max(len(finding.name) for finding in found)
+    lines = []
+    for finding in found:
+        lines.append(f"{_MARKS[finding.ok]:2}  {finding.name:{width}}  {finding.text}")
+        if finding.do:
+            lines.append(f"{'':{width + 6}}do: {finding.do}")
+    wrongs = sum(finding.ok is False for finding in found)
+    return "\n".join([*lines, "", _count(wrongs)])
+
+
+def _count(wrongs: int) -> str:
+    return "Nothing is to be done." if not wrongs else f"To be done: {wrongs}."

@@ -1,0 +1,82 @@
+"""Format text for people: sizes, rates, times and lists, and names that others chose."""
+
+from collections.abc import Sequence
+
+# --- text that others chose -------------------------------------------------------------------
+#
+# A name or path may hold characters that a terminal or a browser obeys.
+# U+202E, for example, makes everything after it read backwards, and an escape code can clear the screen.
+# Whatever prints such text for people passes it through here; JSON is exact.
+
+
+def printable(text: str) -> str:
+    """Return `text` in one line, with every character escaped that is not printable: `\\u202e`, `\\n`."""
+    if text.isprintable():
+        return text
+    return "".join(
+        letter if letter.isprintable() else letter.encode("unicode_escape").decode("ascii") for letter in text
+    )
+
+
+def printable_lines(text: str) -> str:
+    """Do the same with each line of a longer text."""
+    return text if text.isprintable() else "\n".join(map(printable, text.split("\n")))
+
+
+def printable_html(text: str) -> str:
+    """Return `text` as it may stand in a web page, between tags or in an attribute."""
+    from html import escape
+
+    return escape(printable_lines(text))
+
+
+# --- numbers and lists ------------------------------------------------------------------------
+
+
+def bytes_text(count: float) -> str:
+    """Return a number of bytes for a person: `512 B`, `1.5 KiB`, `64.0 MiB`."""
+    if count < 1024:
+        return f"{count:.0f} B"
+    for unit in ("KiB", "MiB", "GiB", "TiB"):
+        count /= 1024
+        if count < 1023.95 or unit == "TiB":
+            break
+    return f"{count:.1f} {unit}"
+
+
+def rate_text(bytes_per_second: float) -> str:
+    """Return a rate for a person, in the MB/s of cable and disk makers."""
+    return f"{bytes_per_second / 1e6:.1f} MB/s"
+
+
+def seconds_text(seconds: float) -> str:
+    """Return a length of time for a person: `0.25 s`, `12.3 s`, `3 min 05 s`, `2 h 03 min`."""
+    if seconds < 9.995:
+        return f"{seconds:.2f} s"
+    if seconds < 59.95:
+        return f"{seconds:.1f} s"
+    whole = round(seconds)
+    if whole < 3600:
+        return f"{whole // 60} min {whole % 60:02d} s"
+    whole = round(seconds / 60)
+    if whole < 48 * 60:
+        return f"{whole // 60} h {whole % 60:02d} min"
+    return f"{whole // 1440} d {whole % 1440 // 60:02d} h"
+
+
+def estimate_text(seconds: float) -> str:
+    """Return a time that was only estimated: `about 40 s`, `about 3 min 05 s`."""
+    return f"about {max(1, round(seconds))} s" if seconds < 59.5 else f"about {seconds_text(seconds)}"
+
+
+def nodes_text(names: Sequence[str], most: int = 5) -> str:
+    """Return names of nodes for a cell of a table: `a`, `3 nodes: a, b, c`, `12 nodes`."""
+    if len(names) <= 1:
+        return "".join(names)
+    return f"{len(names)} nodes" + (f": {', '.join(names)}" if len(names) <= most else "")
+
+
+def names_text(names: Sequence[str], most: int = 5) -> str:
+    """Return names as a sentence lists them: `a`, `a, b and c`, `a, b, c, d, e and 4 more`."""
+    named = [*names[:most], *([f"{len(names) - most} more"] if len(names) > most else [])]
+    return " and ".join([", ".join(named[:-1]), named[-1]] if len(named) > 1 else named)
