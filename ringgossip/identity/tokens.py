@@ -102,7 +102,7 @@ class Token:
             ]
         )
         head = len(body).to_bytes(2) + _checksum(body)
-        return _BEGINNING + base64.urlsafe_b64encode(head + body).decode().rstrip("=")
+        return _BEGINNING + _encoded(head + body)
 
 
 def make_token(
@@ -160,7 +160,8 @@ def read_token(text: str) -> Token:
         raise UsageError(f"the end of this token is missing: {_AGAIN}")
     if len(said) > characters:
         raise UsageError(f"something is appended to this token: {_AGAIN}")
-    if _checksum(body) != data[2:_HEAD_BYTES]:
+    # The last character may have bits that belong to no byte, and so to no checksum.
+    if _checksum(body) != data[2:_HEAD_BYTES] or _encoded(data) != said:
         raise UsageError(f"this token was changed since it was made: {_AGAIN}")
     try:
         return _token(*msgpack.unpackb(body, use_list=False)[:5])
@@ -187,6 +188,10 @@ def _token(grant: Any, key: Any, authority: Any, seeds: Any, ephemeral: Any) -> 
 def _characters(count: int) -> int:
     """Return how many characters so many bytes take."""
     return -(-count * 4 // 3)
+
+
+def _encoded(data: bytes) -> str:
+    return base64.urlsafe_b64encode(data).decode().rstrip("=")
 
 
 def _decoded(text: str) -> bytes:

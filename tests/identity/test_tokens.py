@@ -74,6 +74,13 @@ def test_one_wrong_character_is_found_and_nothing_of_it_is_shown(text: str, data
     assert not any(text[at : at + 12] in said for at in range(12, len(text) - 12))
 
 
+@pytest.mark.parametrize("seed", ["a:1", "ab:1", "abc:1"])
+def test_a_wrong_last_character_is_found_also_where_base64_has_bits_to_spare(cluster, seed: str) -> None:
+    text = make_token(cluster.folder, "vast-*", seeds=(seed,)).text()
+    for wrong in CHARACTERS.replace(text[-1], ""):
+        assert "was changed" in refusal(text[:-1] + wrong)
+
+
 @given(st.data())
 def test_a_token_that_was_cut_says_so(text: str, data: st.DataObject) -> None:
     left = data.draw(st.integers(len("ringgossip1_"), len(text) - 1))
