@@ -106,6 +106,9 @@ def test_beside_writers_checkpoints_and_vacuums_no_state_is_torn(
         writer.start()
     try:
         taken = [take(helper, source, tmp_path / f"copy{n}", under.hashes) for n in range(25)]
+        # On a busy machine the writers may hardly have run.
+        while len({one.hashes for one in taken}) <= 10 and len(taken) < 100:
+            taken.append(take(helper, source, tmp_path / f"copy{len(taken)}", under.hashes))
     finally:
         stopped.set()
         for writer in writers:
