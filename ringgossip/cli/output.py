@@ -1,7 +1,4 @@
-"""Print the result of a command: one JSON object for scripts, or text for people.
-
-Only this module and `cli/__init__` write to the terminal.
-"""
+"""Print the result of a command: one JSON object for scripts, or text for people."""
 
 import json
 import shutil
@@ -11,8 +8,6 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 from ringgossip.text import printable, printable_lines
-
-# Commands take what they print with from here.
 
 _LEAST = 16  # letters that a column keeps
 

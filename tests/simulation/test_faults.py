@@ -20,7 +20,8 @@ from ringgossip.events import (
 )
 from ringgossip.simulation.disk import Disk, DiskTimes
 from ringgossip.simulation.faults import Fault
-from ringgossip.simulation.faults.builtin import LIES, Swizzle
+from ringgossip.simulation.faults.builtin import Swizzle
+from ringgossip.simulation.faults.byzantine import LIES
 from ringgossip.simulation.faults.plans import FAULTS, build
 from ringgossip.simulation.net.links import Presence, ends_of
 from ringgossip.simulation.net.network import Constant, Weather

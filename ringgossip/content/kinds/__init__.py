@@ -2,7 +2,7 @@
 
 What kinds there are says `ringgossip/kinds.py`. The module that a row names in
 `checks` has two functions, `inspect_source(path)` and `check_arrival(path)`; those of
-games, models and npz are in this folder.
+the built-in kinds are in this folder.
 
 A source is inspected once, where it is published, as thoroughly as its kind
 allows; what arrives was proven chunk by chunk against the signed root, so only

@@ -1,4 +1,4 @@
-"""Ways to a peer: each opens a socket to it, on which the same handshake follows. One file a way."""
+"""Ways to a peer: each opens a socket to it, on which the same handshake follows."""
 
 import socket
 from collections import OrderedDict

@@ -1,4 +1,4 @@
-"""The plain way: a TCP connection to an address of the peer."""
+"""Plain TCP to an address of a peer: dial its port or its HTTPS port, or knock to see that it is there."""
 
 import socket
 from collections.abc import Callable

@@ -5,8 +5,8 @@ of them share one budget of bytes in flight and one token bucket.
 
 - **Source selection**: who misbehaved or is slow is asked only for what nobody better has. A whole holder
   is asked only for what no other puller has yet, while those that do are at work: otherwise, where
-  processors and not lines are what is short, seed and pullers send alike and the seed gives a third more
-  copies than it need (measured).
+  processors and not lines are what is short, seed and pullers send alike. Where nobody is referred to others,
+  as with databases, this spares the seed up to a tenth of what it sends (measured).
 - **Hedged requests**: when nothing is left to ask an idle source for, it is asked for what somebody else
   owes us for too long. A chunk is *queued* until its first byte comes, then it has *begun*.
 - **Fairness**: when we cannot take all that is offered, what is most urgent comes first, whoever has it. Of

@@ -1,4 +1,4 @@
-"""Weigh peers by the reference's five factors, and draw partners for gossip and pushes by their weights."""
+"""Choose partners for gossip and pushes: the strategy says how many, and the weights of peers say who."""
 
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from dataclasses import replace

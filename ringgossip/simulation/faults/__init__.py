@@ -1,6 +1,6 @@
 """Faults: what one is, and the schedule that begins and ends each at its time.
 
-The faults themselves are in `builtin`.
+The faults themselves are in `builtin` and `byzantine`.
 """
 
 import re
@@ -44,7 +44,7 @@ class Fault:
         """Let it happen to this `World`; return what ends it, or None if it is over at once.
 
         Where two may concern one thing at a time, return `world.faults.overlap(...)`: the end of
-        one leaves the other. `SlowDisk` in `faults` is an example.
+        one leaves the other. `SlowDisk` in `builtin` is an example.
         """
         raise NotImplementedError
 

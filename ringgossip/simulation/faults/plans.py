@@ -15,7 +15,6 @@ from ringgossip.simulation.faults import FAULTS as FAULTS
 from ringgossip.simulation.faults import ONE_PEER, Fault
 from ringgossip.simulation.faults import SOME_PEERS as SOME_PEERS
 from ringgossip.simulation.faults.builtin import (
-    LIES,
     BadWeather,
     BitRot,
     BlockUdp,
@@ -29,9 +28,7 @@ from ringgossip.simulation.faults.builtin import (
     DiskTrouble,
     Flap,
     HalfOpen,
-    Knocking,
     Leave,
-    Liar,
     LostWrites,
     Move,
     Partition,
@@ -45,7 +42,7 @@ from ringgossip.simulation.faults.builtin import (
     TornWrites,
     WallClockStep,
 )
-from ringgossip.simulation.faults.builtin import Detour as Detour
+from ringgossip.simulation.faults.byzantine import LIES, Knocking, Liar
 
 if TYPE_CHECKING:
     from random import Random
