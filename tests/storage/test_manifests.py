@@ -3,15 +3,18 @@
 import random
 import sqlite3
 import tracemalloc
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 
 import pytest
+import stores
 from artifacts import manifest_of
+from games import large_games
 
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.manifest import Manifest
-from ringgossip.storage import manifests, tables
+from ringgossip.storage import holdings, manifests, tables
 from ringgossip.storage.disk import NoRoom, Signature
 from ringgossip.storage.store import Store
 from ringgossip.storage.tables import ChangesRow
@@ -258,3 +261,25 @@ def test_who_stores_a_large_manifest_hears_that_the_disk_is_full(tmp_path) -> No
             store._holdings.manifests.store(
                 Manifest(count * 4096, 4096, random.Random(6).randbytes(32 * count))
             )
+
+
+def test_author_and_receiver_store_the_next_version_of_a_database_as_deltas(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(manifests, "SPARSE_FROM", 1)
+    monkeypatch.setattr(holdings, "_AT_ONCE", 0)
+    games = large_games(tmp_path / "games.db", 300)
+
+    def deltas(store):
+        query = "SELECT count(*) FROM page_chains WHERE base IS NOT NULL"
+        return store._index.ask(lambda database: database.execute(query).fetchone()[0])
+
+    with Store.open(tmp_path / "author") as author, Store.open(tmp_path / "receiver") as receiver:
+        base = b""
+        for sequence in (1, 2):
+            record = stores.publish(author, games, "games", sequence=sequence)
+            data = stores.read_all(author, record)
+            receiver.reserve(record)
+            receiver.begin_partial(record, stores.manifest_of(data, record.chunk_size), base)
+            assert deltas(author) == deltas(receiver) == sequence - 1
+            base = record.root
+            with closing(sqlite3.connect(games)) as database, database:
+                database.execute("DELETE FROM games WHERE rowid = (SELECT max(rowid) FROM games)")

@@ -6,12 +6,14 @@ import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from threading import Event
 
 import pytest
 from games import create_games_db
 from stores import MIB, bits, content, fill, flip, manifest_of, publish, read_all, receive, record_of
 
 from ringgossip.errors import ArtifactRefused, StoreError, UsageError
+from ringgossip.storage import partial
 from ringgossip.storage.disk import Handle
 from ringgossip.storage.holdings import Place
 from ringgossip.storage.store import ChunkChanged, ChunkMissing, NoRoom, Store
@@ -655,3 +657,22 @@ def test_a_path_that_the_index_cannot_keep_is_refused_in_one_printable_line(
     with Store.open(tmp_path / "data") as store, pytest.raises(ArtifactRefused) as refused:
         store.prepare("models", tmp_path / name, "net.bin", {})
     assert str(refused.value).isprintable()
+
+
+def test_the_disk_is_given_chunks_before_a_sync_is_due(store, monkeypatch) -> None:
+    begun = Event()
+    monkeypatch.setattr(partial, "begin_to_write", lambda fd: begun.set())
+    monkeypatch.setattr(partial.Partial, "due", lambda self, now: False)
+    data = content(4 * MIB)
+    manifest = manifest_of(data)
+    fill(store, record_of(manifest), manifest, data, only=(0, 1))
+    assert begun.wait(10)
+
+
+def test_pages_of_another_version_are_found_without_the_index(store, monkeypatch) -> None:
+    receive(store, content(3 * MIB))
+    older, newer = manifest_of(content(3 * MIB)), manifest_of(content(3 * MIB, 1))
+    receive(store, content(3 * MIB, 1), sequence=2, keep_predecessor=True)
+    monkeypatch.setattr(store._index, "read", lambda work: {})
+    hash_ = older.identity(0, 0)
+    assert store.find_pages([(0, 0, hash_)], newer.root) == {hash_: older.page(0, 0)}
