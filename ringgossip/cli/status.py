@@ -153,7 +153,7 @@ def _left(seconds: float | None) -> str:
 _LABELS = {
     "uptime_seconds": "running for",
     "sync strategy": "strategy",
-    "sync interval_seconds": "interval",
+    "sync interval_seconds": "configured interval_seconds",
     "sync artifacts": "artifacts in the cluster",
     "sync held": "versions stored here",
     "sync missing": "wanted and not here yet",
