@@ -5,7 +5,8 @@ Every row is a cluster of its own: the time until all have a verified and synced
 all peers for each GB that was received, and how many copies the first one sent. With more peers a byte
 should cost no more; the least time is then their number over the cores, times what a copy costs in the first
 row. Beside it stand as many plain rsync clients of one daemon, all at once: neither encrypted nor verified
-nor synced, and all from the first.
+nor synced, and all from the first. And as many threads that only write and sync the same bytes: the share of
+the machine, whose one disk and memory all peers use.
 
 Every row receives as many bytes, so a small cluster has more rounds, and shows their mean. In a virtual
 machine a round costs twice as much when the host must first supply the memory of its page cache. That hits
@@ -22,6 +23,7 @@ import os
 import shutil
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from statistics import mean
 from typing import NamedTuple
@@ -54,6 +56,23 @@ def publish(peers: list[RunningPeer], source: Path) -> Round:
     cpu = [peer.cpu() - was for peer, was in zip(peers, before, strict=True)]
     sent = first.client.status()["counters"]["chunk_bytes_sent"] - sent
     return Round(seconds, sum(cpu) / (count * size / 1e9), mean(cpu[1:]), sent / size)
+
+
+def plain_write(folder: Path, count: int, size: int) -> tuple[float, float]:
+    """Return the seconds and CPU seconds in which `count` threads each write and sync a file."""
+    block = memoryview(os.urandom(2**20))
+
+    def write(number: int) -> None:
+        with (folder / f"plain-{number}").open("wb") as file:
+            for at in range(0, size, len(block)):
+                file.write(block[: size - at])
+            file.flush()
+            os.fsync(file.fileno())
+
+    start, cpu = time.monotonic(), time.process_time()
+    with ThreadPoolExecutor(count) as pool:
+        list(pool.map(write, range(count)))
+    return time.monotonic() - start, time.process_time() - cpu
 
 
 def wait_until_idle(peers: list[RunningPeer]) -> None:
@@ -92,6 +111,8 @@ def main() -> int:
                     random_file(source, size)
                     samples.append(publish(peers, source))
                     print(f"  {count}: {samples[-1]}", file=sys.stderr)
+                # Before the peers end: the memory that they free would be cheaper than any that they got.
+                write_seconds, write_cpu = plain_write(folder, count, size)
             usual, first = Round(*map(mean, zip(*samples, strict=True))), samples[0]
             fewest = fewest or usual.cpu_a_gb
             least = count * size / 1e9 * fewest / cores  # if no byte cost more than in the first row
@@ -107,6 +128,8 @@ def main() -> int:
                 "its CPU s/GB": f"{first.cpu_a_gb:.1f}",
                 "1 MB, s": f"{small.seconds:.1f}",
                 "its copies": f"{small.copies:.1f}",
+                "plain write, s": f"{write_seconds:.1f}",
+                "write, CPU s/GB": f"{write_cpu / (count * size / 1e9):.1f}",
             }
             if compare:
                 seconds, cpu = rsync(folder / "rsync", count, size)
