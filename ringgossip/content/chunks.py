@@ -156,7 +156,7 @@ _MAGIC: Final = bytes.fromhex("28b52ffd")
 _LEAST_BASE: Final = 8  # bytes; zstd takes no shorter dictionary
 _WINDOW_LOG: Final = 25  # the longest chunk, 16 MiB, and one before it
 _SAMPLES, _SAMPLE_BYTES = 16, 2048
-_LEAST_GAIN: Final = 16  # A frame must be a sixteenth shorter, or it is not worth to be opened.
+_LEAST_GAIN: Final = 1 / 16  # of a chunk's length; a frame that saves less is not worth opening
 
 
 def can_compress() -> bool:
@@ -169,11 +169,15 @@ def looks_compressed(body: memoryview) -> bool:
     return body[:4] == _MAGIC
 
 
-def compress(chunk: memoryview, base: memoryview | None = None) -> bytes | None:
-    """Return a frame that is clearly shorter than the chunk, or None; `base` is what the receiver has."""
+def compress(chunk: memoryview, base: memoryview | None = None, least_gain: float = 0.0) -> bytes | None:
+    """Return a frame that is clearly shorter than the chunk, or None; `base` is what the receiver has.
+
+    It saves at least the share `least_gain` of the chunk's length.
+    """
     if zstd is None or not chunk:
         return None
-    if base is None and len(chunk) >= _LARGE and not _may_shrink(chunk):
+    least_gain = max(least_gain, _LEAST_GAIN)
+    if base is None and len(chunk) >= _LARGE and not _may_shrink(chunk, least_gain):
         return None
     level = _LEVEL if len(chunk) < _LARGE else _LEVEL_OF_LARGE
     options = {zstd.CompressionParameter.compression_level: level}
@@ -181,14 +185,15 @@ def compress(chunk: memoryview, base: memoryview | None = None) -> bytes | None:
         options[zstd.CompressionParameter.min_match] = _LEAST_MATCH
     compressor = zstd.ZstdCompressor(options=options, zstd_dict=_prefix(base))
     frame: bytes = compressor.compress(chunk, zstd.ZstdCompressor.FLUSH_FRAME)
-    return frame if len(frame) <= len(chunk) - len(chunk) // _LEAST_GAIN - 1 else None
+    return frame if len(frame) < len(chunk) * (1 - least_gain) else None
 
 
-def _may_shrink(chunk: memoryview) -> bool:
+def _may_shrink(chunk: memoryview, least_gain: float) -> bool:
     """Tell from samples, at a tenth of the price: most large chunks are compressed already, or noise."""
     places = range(0, len(chunk), len(chunk) // _SAMPLES)
     sample = b"".join(chunk[at : at + _SAMPLE_BYTES] for at in places)
-    return len(zstd.compress(sample, _LEVEL)) < len(sample) - len(sample) // (4 * _LEAST_GAIN)
+    # Samples shrink less than the whole, which has matches further apart.
+    return len(zstd.compress(sample, _LEVEL)) < len(sample) * (1 - least_gain / 4)
 
 
 def decompress(frame: memoryview, length: int, base: memoryview | None = None) -> bytes:

@@ -224,7 +224,7 @@ class CompressedChunks:
     def make(self, chunk: SendChunk, content: memoryview, older: OlderChunks) -> bytes | None:
         """Compress a chunk, as a patch if the older one is here; None if that does not make it shorter."""
         base = older.find_chunk(chunk.base, chunk.root, chunk.index) if chunk.base else None
-        made = compress(content, base)
+        made = compress(content, base, chunk.least_gain)
         if made is not None:
             self.keep(chunk.root, chunk.index, chunk.base, made)
         return made

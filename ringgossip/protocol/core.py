@@ -139,8 +139,8 @@ class SendPages:
 class SendChunk:
     """Read one chunk (a user's file is hashed before it is sent) and send its body in pieces.
 
-    With `compress` it leaves as a zstd frame if that is shorter; `base` is the hash of an older chunk that
-    the peer has, which serves as dictionary if it is here too.
+    With `compress` it leaves as a zstd frame if that saves `least_gain` of its length; `base` is the hash of
+    an older chunk that the peer has, which serves as dictionary if it is here too.
     """
 
     peer: PeerId
@@ -150,6 +150,7 @@ class SendChunk:
     length: int
     compress: bool = False
     base: bytes = b""
+    least_gain: float = 0.0
 
 
 @frozen

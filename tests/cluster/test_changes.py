@@ -5,6 +5,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import numpy
 import pytest
 from cluster import Cluster, Node, until
 from games import add_games, create_games_db
@@ -99,3 +100,11 @@ def test_a_publisher_that_was_restarted_sends_what_changed_again(nodes: list[Nod
         came, spared = publish(nodes, "games", path)
     assert came < 0.1 * (came + spared)
     database.close()
+
+
+def test_new_weights_travel_as_they_are_on_a_line_that_is_not_slow(nodes: list[Node], tmp_path: Path) -> None:
+    fp32 = numpy.random.default_rng(0).normal(0, 0.02, 2 * MIB).astype("<f4")
+    path = tmp_path / "bf16.bin"
+    path.write_bytes(fp32.view("<u2")[1::2].tobytes())
+    came, spared = publish(nodes, "models", path)
+    assert (came >= 2 * path.stat().st_size, spared) == (True, 0)

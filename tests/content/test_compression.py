@@ -2,6 +2,7 @@
 
 import random
 
+import numpy
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -63,6 +64,16 @@ def test_a_frame_that_is_no_patch_opens_with_an_older_chunk_too() -> None:
     frame = compress(memoryview(chunk))
     assert frame is not None
     assert decompress(memoryview(frame), len(chunk), memoryview(words(64 * KIB, seed=5))) == chunk
+
+
+@pytest.mark.parametrize("length", [64 * KIB, 1024 * KIB])
+def test_weights_are_compressed_only_if_a_small_gain_will_do(length: int) -> None:
+    fp32 = numpy.random.default_rng(0).normal(0, 0.02, length // 2).astype("<f4")
+    bf16 = memoryview(fp32.view("<u2")[1::2].tobytes())
+    assert compress(bf16) is not None
+    assert compress(bf16, least_gain=1 / 3) is None
+    assert compress(memoryview(changed(bytes(bf16), 100)), bf16, least_gain=1 / 3) is not None
+    assert compress(memoryview(words(length)), least_gain=1 / 3) is not None
 
 
 def test_what_hardly_shrinks_is_left_as_it_is() -> None:

@@ -6,13 +6,15 @@ from artifacts import Origin, manifest_of, peer
 from puller import Puller
 from pytest import approx
 
+from ringgossip.config.settings import Budget
 from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.manifest import Manifest, page_changes
 from ringgossip.protocol.core import AcceptBody, BeginPartial, DiscardBody, LinkId, SendChunk, SendPages
 from ringgossip.protocol.rate_limits import TokenBucket
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.settings import UploadSettings
-from ringgossip.protocol.upload.compression import FASTER_THAN_US, Compression
+from ringgossip.protocol.timers import Lag
+from ringgossip.protocol.upload.compression import FASTER_THAN_US, SLOW_LINE, Compression
 from ringgossip.protocol.upload.serving import Out, Serving
 from ringgossip.wire.messages import GetChunks, GetPages, Page
 
@@ -30,10 +32,10 @@ RECORD = Origin().record(NEW)
 # --- giving ----------------------------------------------------------------------------------
 
 
-def serving(rate: float | None = None) -> Serving:
+def serving(rate: float | None = None, **more) -> Serving:
     inventory = Inventory()
     inventory.add(RECORD)
-    machine = Serving(UploadSettings(), inventory, Random(1), 0.0, rate=rate)
+    machine = Serving(UploadSettings(), inventory, Random(1), 0.0, rate=rate, **more)
     machine.link_opened(A, 0.0)
     return machine
 
@@ -123,6 +125,36 @@ def test_a_line_is_measured_by_how_long_it_takes_what_we_send() -> None:
         chunks += granted(machine.chunk_sent(A, chunk.request, chunk.index, CHUNK, 0.01 * step, 2.0**-15))
     machine.link_broken(B, 3.0)
     assert not any(sent.compress for sent in granted(ask(machine, 3, (0, 1), True))), "2 GiB a second"
+
+
+def least_gain_of(machine: Serving) -> float:
+    [chunk] = granted(ask(machine, 99, (0,), True))
+    assert chunk.compress
+    return chunk.least_gain
+
+
+def test_small_gains_are_taken_only_where_bytes_are_known_to_be_dear() -> None:
+    assert least_gain_of(serving()) == least_gain_of(serving(rate=2 * SLOW_LINE)) == approx(1 / 3)
+    assert least_gain_of(serving(rate=SLOW_LINE / 2)) == 0
+    assert least_gain_of(serving(budget=Budget(send_bytes_per_day=10**12))) == 0
+
+
+def test_a_slow_line_shows_within_a_second_unless_our_processors_are_short() -> None:
+    for slack, expected in ((0.0, 0.0), (0.5, 1 / 3)):
+        lag = Lag()
+        lag.slack = slack
+        machine = serving(lag=lag)
+        for request in range(1, 4):
+            ask(machine, request, (request,), False)
+            machine.chunk_sent(A, request, request, CHUNK, 0.4 * request, 0.4)
+        assert least_gain_of(machine) == approx(expected)
+
+
+def test_what_gains_too_little_for_a_fast_line_is_still_compressed_for_a_slow_one() -> None:
+    machine = Compression()
+    machine.grant((B, 1, 0), b"root", CHUNK, True, False, 0.0, 1 / 3)
+    machine.left((B, 1, 0), CHUNK)
+    assert tries(machine, 0.8, 10) == 10
 
 
 # --- taking -----------------------------------------------------------------------------------

@@ -5,6 +5,9 @@ whoever can open it, until the line has shown that it is faster than that; and o
 each content only while its chunks become shorter. If they do not, one is tried in
 a while. What an older chunk of the receiver's helps is a matter of its own:
 weights of a model hardly shrink, but two versions of them have much in common.
+
+Weights shrink by 7 % in fp32 and by a fifth in bf16, and that doubles what a model costs
+the processors of all nodes. So small gains are taken only where bytes are known to be dear.
 """
 
 from collections import OrderedDict
@@ -18,10 +21,15 @@ from ringgossip.protocol.core import SendPages
 from ringgossip.wire.messages import Page
 
 _Key = tuple[PeerId, int, int]  # peer, request, chunk
+_Content = tuple[bytes, bool, float]  # root, whether as patches, and the gain that is asked for
 
 # Bytes a second of a line that brings whole chunks as soon as a core has made shorter ones.
 FASTER_THAN_US = 750e6
-_SAMPLE = 16 * 2**20  # bytes; a shorter sample measures how fast the kernel copies
+# Bytes a second of a line on which a fifth of a chunk takes as long as to compress and to open it.
+SLOW_LINE = 50e6
+_LARGE_GAIN = 1 / 3  # of a chunk's length: more than weights shrink, less than games do
+_SAMPLE = 16 * 2**20  # bytes; a shorter sample measures how fast the kernel copies,
+_SAMPLE_SECONDS = 1.0  # unless it had to wait so long for the line
 _PAUSE = 0.25  # seconds
 _FIRST_REST = 32  # chunks that are sent as they are after one that did not shrink
 _LONGEST_REST = 1024
@@ -47,23 +55,32 @@ class Line:
     _seconds: float = 0.0
     _last: float = 0.0
 
-    def moved(self, length: int, seconds: float, now: float) -> None:
-        """Bytes left, and the line took so long for them."""
-        if now > self._last + _PAUSE:
+    def moved(self, length: int, seconds: float, now: float, lagging: bool = False) -> None:
+        """Bytes left, and the line took so long for them; or the processors did, if we are `lagging`."""
+        if now - seconds > self._last + _PAUSE:
             # The kernel has room again, and takes the first ones at once.
             self._bytes, self._seconds = 0, 0.0
         self._last = now
         self._bytes += length
         self._seconds += seconds
-        if self._bytes >= _SAMPLE and self._seconds:
+        if (self._bytes >= _SAMPLE and self._seconds) or self._seconds >= _SAMPLE_SECONDS:
             sample = self._bytes / self._seconds
-            self.rate = sample if not self.rate else 0.5 * (self.rate + sample)
+            if not lagging or sample > max(self.rate, SLOW_LINE):
+                self.rate = sample if not self.rate else 0.5 * (self.rate + sample)
             self._bytes, self._seconds = 0, 0.0
+
+
+def least_gain(rate: float, metered: bool) -> float:
+    """Return the share of a chunk that compressing must save; `metered`: we have a byte budget.
+
+    `rate` is that of the line or of a limit, whichever is slower, and 0 while it is unknown.
+    """
+    return 0.0 if metered or 0.0 < rate < SLOW_LINE else _LARGE_GAIN
 
 
 @frozen
 class _Granted:
-    content: tuple[bytes, bool]
+    content: _Content
     length: int
     expected: int
     tried: bool
@@ -85,19 +102,26 @@ class Compression:
     """Decides for each chunk that is granted, and learns from what left."""
 
     def __init__(self) -> None:
-        self._gains: OrderedDict[tuple[bytes, bool], _Gain] = OrderedDict()
+        self._gains: OrderedDict[_Content, _Gain] = OrderedDict()
         self._granted: dict[_Key, _Granted] = {}
 
     def grant(
-        self, key: _Key, root: bytes, length: int, wanted: bool, has_base: bool, rate: float
+        self,
+        key: _Key,
+        root: bytes,
+        length: int,
+        wanted: bool,
+        has_base: bool,
+        rate: float,
+        least: float = 0.0,
     ) -> tuple[bool, int]:
         """Return whether to compress a chunk, and how many bytes will probably leave.
 
-        `rate` is that of the line or of a limit, whichever is slower, and 0 while it is unknown.
+        `least` is what `least_gain` says of this `rate`.
         """
         if not wanted:
             return False, length
-        content = (root, has_base)
+        content = (root, has_base, least)
         gain = self._gains.get(content)
         if gain is None:
             gain = self._gains[content] = _Gain()

@@ -34,7 +34,7 @@ from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.settings import UploadSettings
 from ringgossip.protocol.timers import Lag
 from ringgossip.protocol.upload.budget import Account
-from ringgossip.protocol.upload.compression import Compression
+from ringgossip.protocol.upload.compression import Compression, least_gain
 from ringgossip.protocol.upload.upload_queue import CRITICAL, Asker, Referrals, UploadQueue, Wanted, order_of
 from ringgossip.wire.messages import (
     Busy,
@@ -345,22 +345,21 @@ class Serving:
             before, _ = asker.granted.get(place, (0, b""))
             asker.granted[place] = before + wanted.length, wanted.root
             asker.granted_bytes += wanted.length
+            rate = self._rate_to(asker)
+            least = least_gain(rate, metered=self.account.left() is not None)
             compress, length = self._compression.grant(
                 (asker.peer, *place),
                 wanted.root,
                 wanted.length,
                 wanted.compressed,
                 bool(wanted.base),
-                self._rate_to(asker),
+                rate,
+                least,
             )
             swarm = wanted.root in self._progress
             self._queue.granted(asker, wanted, chunks if swarm else None, now, length / wanted.length)
-            base = wanted.base if compress else b""
-            out.append(
-                SendChunk(
-                    asker.peer, wanted.request, wanted.root, wanted.index, wanted.length, compress, base
-                )
-            )
+            chunk = asker.peer, wanted.request, wanted.root, wanted.index, wanted.length
+            out.append(SendChunk(*chunk, True, wanted.base, least) if compress else SendChunk(*chunk))
             out += self._charge(asker, length, now)
             if self.account.left() == 0:
                 out += self._turn_away()
@@ -430,7 +429,7 @@ class Serving:
         more, saved = self._compression.left((peer, request, index), length)
         self.chunk_bytes_not_sent += saved
         out = self._charge(asker, more, now) if more else []
-        asker.line.moved(length, seconds, now)
+        asker.line.moved(length, seconds, now, self._lag.slack > 0)
         _, root = asker.granted.get((request, index), (0, b""))
         asker.sent[root] = asker.sent.pop(root, 0) + length + saved
         if len(asker.sent) > _LAST_SENT:
