@@ -58,6 +58,16 @@ def publish(peers: list[RunningPeer], source: Path) -> Round:
     return Round(seconds, sum(cpu) / (count * size / 1e9), mean(cpu[1:]), sent / size)
 
 
+def weights_file(path: Path, size: int) -> None:
+    """Write and sync random fp32 numbers with few exponents: like trained weights, they shrink by 7 %."""
+    data = bytearray(os.urandom(size))
+    data[3::4] = data[3::4].translate(bytes((0x3D, 0xBD, 0x3C, 0xBC, 0x3D, 0xBD, 0x3B, 0xBE)) * 32)
+    with path.open("wb") as file:
+        file.write(data)
+        file.flush()
+        os.fsync(file.fileno())
+
+
 def plain_write(folder: Path, count: int, size: int) -> tuple[float, float]:
     """Return the seconds and CPU seconds in which `count` threads each write and sync a file."""
     block = memoryview(os.urandom(2**20))
@@ -108,7 +118,7 @@ def main() -> int:
                 small = publish(peers, folder / "small.safetensors")
                 for number in range(rounds * max(counts) // count):
                     source = folder / f"model-{number}.safetensors"
-                    random_file(source, size)
+                    weights_file(source, size)
                     samples.append(publish(peers, source))
                     print(f"  {count}: {samples[-1]}", file=sys.stderr)
                 # Before the peers end: the memory that they free would be cheaper than any that they got.
