@@ -1,6 +1,7 @@
 """Chunks: hash them, cut files into them, and compress them for their way."""
 
 from collections.abc import Callable
+from functools import cache
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, NewType, Protocol
 
@@ -218,4 +219,17 @@ def decompress(frame: memoryview, length: int, base: memoryview | None = None) -
 
 
 def _prefix(base: memoryview | None) -> Any:
-    return None if base is None or len(base) < _LEAST_BASE else zstd.ZstdDict(base, is_raw=True).as_prefix
+    if base is None or len(base) < _LEAST_BASE:
+        return None
+    if len(base) >= _LARGE:
+        _keep_freed_memory()
+    return zstd.ZstdDict(base, is_raw=True).as_prefix
+
+
+@cache
+def _keep_freed_memory() -> None:
+    """Have glibc reuse the 4 MiB that a patch of a large chunk takes: fresh memory doubles its cost.
+
+    It keeps up to twice the largest block that was freed. Source: mallopt(3), "dynamic mmap threshold".
+    """
+    bytes(4 * 2**20)

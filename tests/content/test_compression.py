@@ -1,6 +1,9 @@
 """Does a chunk come back from its frame, and does a false frame cost no more than a wrong chunk?"""
 
+import platform
 import random
+import subprocess
+import sys
 
 import numpy
 import pytest
@@ -148,3 +151,24 @@ def test_large_noise_is_not_compressed_at_all_and_what_is_partly_empty_is(monkey
     assert len(compress(memoryview(noise[: 7 * 2**17] + bytes(2**17)))) < 0.9 * 2**20
     monkeypatch.setattr(chunks, "_prefix", None)  # fails if the whole chunk is tried
     assert compress(memoryview(noise)) is None
+
+
+OPEN_PATCHES = """
+import resource, sys
+from ringgossip.content.chunks import decompress
+before, frame = (memoryview(open(path, "rb").read()) for path in sys.argv[1:])
+for count in (3, 20):
+    faults = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+    for _ in range(count):
+        decompress(frame, len(before), memoryview(bytes(before)))
+print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - faults)
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="about the allocator of glibc")
+def test_patches_of_large_chunks_do_not_take_fresh_memory_each(tmp_path) -> None:
+    before = random.Random(3).randbytes(1024 * KIB)
+    (tmp_path / "before").write_bytes(before)
+    (tmp_path / "frame").write_bytes(compress(memoryview(changed(before, 100)), memoryview(before)))
+    command = [sys.executable, "-c", OPEN_PATCHES, tmp_path / "before", tmp_path / "frame"]
+    assert int(subprocess.run(command, capture_output=True, check=True).stdout) < 1000, "page faults"
