@@ -9,7 +9,7 @@ import sys
 import textwrap
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 from threading import Event
 
@@ -85,6 +85,17 @@ def test_a_host_that_closes_its_database_later_finds_it_whole(tmp_path: Path) ->
     assert verify_game_count(path, 7)
 
 
+@contextmanager
+def stopped_meanwhile(helper: SnapshotHelper):
+    pid = helper.pid
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        os.waitpid(pid, os.WUNTRACED)
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
 def test_who_closes_a_database_while_it_is_copied_has_every_game_in_its_file_at_once(
     helper: SnapshotHelper, tmp_path: Path
 ) -> None:
@@ -102,8 +113,9 @@ def test_who_closes_a_database_while_it_is_copied_has_every_game_in_its_file_at_
             assert not taking.done()
         host.close()
         assert not path.with_name("games.db-wal").exists()
-        path.rename(moved)
-        moved.rename(path)  # at once: a snapshot whose database is gone at its end is refused
+        with stopped_meanwhile(helper):  # a snapshot whose database is gone at its end is refused
+            path.rename(moved)
+            moved.rename(path)
         assert verify_game_count(path, 2)
         assert taking.result().games_total == 2
 
