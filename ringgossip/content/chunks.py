@@ -193,7 +193,7 @@ def _may_shrink(chunk: memoryview, least_gain: float) -> bool:
     """Tell from samples, at a tenth of the price: most large chunks are compressed already, or noise."""
     places = range(0, len(chunk), len(chunk) // _SAMPLES)
     sample = b"".join(chunk[at : at + _SAMPLE_BYTES] for at in places)
-    # Samples shrink less than the whole, which has matches further apart.
+    # A quarter will do: samples miss the matches that lie far apart.
     return len(zstd.compress(sample, _LEVEL)) < len(sample) * (1 - least_gain / 4)
 
 

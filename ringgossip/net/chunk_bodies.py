@@ -222,7 +222,7 @@ class CompressedChunks:
         return found
 
     def make(self, chunk: SendChunk, content: memoryview, older: OlderChunks) -> bytes | None:
-        """Compress a chunk, as a patch if the older one is here; None if that does not make it shorter."""
+        """Compress a chunk, as a patch if the older one is here; None if that saves too little."""
         base = older.find_chunk(chunk.base, chunk.root, chunk.index) if chunk.base else None
         made = compress(content, base, chunk.least_gain)
         if made is not None:

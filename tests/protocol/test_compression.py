@@ -14,7 +14,7 @@ from ringgossip.protocol.rate_limits import TokenBucket
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.settings import UploadSettings
 from ringgossip.protocol.timers import Lag
-from ringgossip.protocol.upload.compression import FASTER_THAN_US, SLOW_LINE, Compression
+from ringgossip.protocol.upload.compression import FASTER_THAN_US, SLOW_LINE, Compression, Line
 from ringgossip.protocol.upload.serving import Out, Serving
 from ringgossip.wire.messages import GetChunks, GetPages, Page
 
@@ -148,6 +148,22 @@ def test_a_slow_line_shows_within_a_second_unless_our_processors_are_short() -> 
             ask(machine, request, (request,), False)
             machine.chunk_sent(A, request, request, CHUNK, 0.4 * request, 0.4)
         assert least_gain_of(machine) == approx(expected)
+
+
+def test_a_fast_line_is_believed_also_while_our_processors_are_short() -> None:
+    line = Line()
+    line.moved(2**24, 2**24 / (4 * SLOW_LINE), 0.1, lagging=True)
+    assert line.rate == approx(4 * SLOW_LINE)
+
+
+def test_patches_go_on_soon_after_a_layer_that_is_all_new() -> None:
+    machine, together = Compression(), [(B, 1, index) for index in range(8)]
+    for key in together:
+        machine.grant(key, b"root", CHUNK, True, True, 0.0)
+    for key in together:
+        machine.left(key, CHUNK)
+    assert tries(machine, 0.02, 50, has_base=True) == 49
+    assert tries(Compression(), 1.0, 100, has_base=True) <= 7, "if all is new, few are tried"
 
 
 def test_what_gains_too_little_for_a_fast_line_is_still_compressed_for_a_slow_one() -> None:

@@ -6,8 +6,8 @@ each content only while its chunks become shorter. If they do not, one is tried 
 a while. What an older chunk of the receiver's helps is a matter of its own:
 weights of a model hardly shrink, but two versions of them have much in common.
 
-Weights shrink by 7 % in fp32 and by a fifth in bf16, and that doubles what a model costs
-the processors of all nodes. So small gains are taken only where bytes are known to be dear.
+Weights shrink by 7 % in fp32 and by a fifth in bf16, but compressing them doubles the CPU
+that a model costs. So small gains are taken only on a slow line, or with a byte budget.
 """
 
 from collections import OrderedDict
@@ -25,13 +25,14 @@ _Content = tuple[bytes, bool, float]  # root, whether as patches, and the gain t
 
 # Bytes a second of a line that brings whole chunks as soon as a core has made shorter ones.
 FASTER_THAN_US = 750e6
-# Bytes a second of a line on which a fifth of a chunk takes as long as to compress and to open it.
+# Bytes a second, an estimate: below it, a fifth fewer bytes saves more time than compressing takes.
 SLOW_LINE = 50e6
 _LARGE_GAIN = 1 / 3  # of a chunk's length: more than weights shrink, less than games do
 _SAMPLE = 16 * 2**20  # bytes; a shorter sample measures how fast the kernel copies,
 _SAMPLE_SECONDS = 1.0  # unless it had to wait so long for the line
 _PAUSE = 0.25  # seconds
 _FIRST_REST = 32  # chunks that are sent as they are after one that did not shrink
+_FIRST_REST_OF_PATCHES = 1  # beside a layer that is all new lies one that has hardly changed
 _LONGEST_REST = 1024
 _MOST_CONTENTS = 1024
 _WORTH_IT = 0.9  # of their length that chunks travel as, on average
@@ -41,9 +42,10 @@ _WORTH_IT = 0.9  # of their length that chunks travel as, on average
 class _Gain:
     """What compressing does to the chunks of one content."""
 
+    first_rest: int
     share: float = 1.0  # of its length that a chunk travels as
     resting: int = 0  # chunks to send before the next try
-    rest: int = _FIRST_REST
+    rest: int = 0  # how many that were the last time; it doubles while nothing shrinks
 
 
 @dataclass(slots=True)
@@ -124,7 +126,7 @@ class Compression:
         content = (root, has_base, least)
         gain = self._gains.get(content)
         if gain is None:
-            gain = self._gains[content] = _Gain()
+            gain = self._gains[content] = _Gain(_FIRST_REST_OF_PATCHES if has_base else _FIRST_REST)
             if len(self._gains) > _MOST_CONTENTS:
                 self._gains.popitem(last=False)
         tried = gain.resting == 0 and rate < FASTER_THAN_US
@@ -142,15 +144,15 @@ class Compression:
         if gain is not None and granted.tried:
             share = length / granted.length
             if share < 1.0:
-                gain.share, gain.rest = 0.75 * gain.share + 0.25 * share, _FIRST_REST
+                gain.share, gain.rest = 0.75 * gain.share + 0.25 * share, 0
                 if gain.share > 0.99:
                     gain.share = share
             elif gain.share < _WORTH_IT:
                 # Others became shorter: this one may be new altogether, as the end of a file that grew.
                 gain.share = 0.75 * gain.share + 0.25
-            else:
+            elif not gain.resting:  # chunks that were tried together count once
+                gain.rest = min(_LONGEST_REST, 2 * gain.rest or gain.first_rest)
                 gain.share, gain.resting = 1.0, gain.rest
-                gain.rest = min(_LONGEST_REST, 2 * gain.rest)
         return length - granted.expected, granted.length - length
 
     def forget(self, key: _Key) -> None:
