@@ -239,6 +239,7 @@ def test_a_live_database_is_written_while_it_is_collected(tmp_path: Path, mode: 
     with Merger(tmp_path / "collected", batch=2) as merger:
         steps = merger.merge(Source("node-1", "selfplay.db", 1, node.path, still=False))
         next(steps)
+        merger._reader.submit(lambda: None).result()  # The next batch is read: no lock may be left.
         with closing(sqlite3.connect(node.path, timeout=0, isolation_level=None)) as database:
             database.execute("UPDATE games SET winner = 1 WHERE game_id = 'g5'")
         list(steps)
