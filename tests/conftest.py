@@ -2,6 +2,7 @@
 
 import gc
 import os
+import signal
 import sys
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,6 +17,10 @@ sys.path.insert(0, str(Path(__file__).parent / "helpers"))
 # Where compiled modules go elsewhere than into the tree, peers may keep them: a start costs a third then.
 if os.environ.get("PYTHONPYCACHEPREFIX"):
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+
+# A script that starts `pytest &` has it ignore Ctrl-C. Commands that tests interrupt would inherit that.
+if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # No deadline: two cores shared with real processes make single examples slow by chance.
 settings.register_profile(
