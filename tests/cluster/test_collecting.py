@@ -145,4 +145,4 @@ def test_a_collecting_process_that_is_killed_is_started_again(cluster: Cluster, 
     node.play("g2", 2)
     trainer.client.publish("games", str(node.path))
     until(lambda: trainer.client.collected("hex8", 2).games == 2, "the second game")
-    assert any("it begins again" in line for line in trainer.lines)
+    assert trainer.logs("it begins again")

@@ -83,7 +83,7 @@ def test_a_graceful_leave_is_no_death(nodes: list[Node]) -> None:
     before = [told(others, kind, leaving.name) for kind in ("PeerLost", "PeerSuspected")]
     assert leaving.stop() < 3
     each(others, lambda node: node.states()[leaving.name] == "left", "to hear the goodbye", 5)
-    assert all(told(others, "PeerLeft", leaving.name))
+    assert all(node.event("PeerLeft", name=leaving.name) for node in others)
     # Longer than a probe would need to find out, and to suspect.
     time.sleep(3)
     assert [told(others, kind, leaving.name) for kind in ("PeerLost", "PeerSuspected")] == before

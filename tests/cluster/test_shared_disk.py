@@ -50,7 +50,7 @@ def test_one_pulls_and_the_other_reads_the_very_file(nodes: dict[str, Node], tmp
     assert other.counter("chunk_bytes_received") == before == 0
     assert not other.holds(artifact)
     assert set(shown.holders) == {"origin", puller.name}
-    assert [event["via"] for event in other.events("ArtifactShown")] == [puller.name]
+    assert [other.event("ArtifactShown", via=puller.name)] == other.events("ArtifactShown")
     told = other.client.explain(artifact.text, other.name)
     assert (told["code"], told["held"]) == ("storage_group", False) and shown.path in told["sentence"]
     # The one who pulled goes: the other has a copy of its own soon.

@@ -98,7 +98,7 @@ def test_a_copy_of_replaced_credentials_is_shut_out_and_its_blocked_name_goes_on
         assert node.catalog()[kept.text].root == kept.root, "a node that is enrolled again loses nothing"
     assert secret.text not in thief.catalog()
     assert others[0].counter("strangers_refused") > 2
-    refused = [line for line in others[0].lines if "refused a stranger" in line]
+    refused = others[0].logs("refused a stranger")
     assert len(refused) < 5 and "the name 'gpu' was enrolled again" in refused[0]
 
 

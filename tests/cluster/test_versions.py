@@ -111,8 +111,8 @@ def test_a_fresh_store_of_a_known_origin_undoes_no_history(
         # What it lost is still there, whole, under its own name, and somebody was told.
         kept = Path(f"{held.path}@{before.artifact.sequence}")
         assert look_into(kept) == ("ok", large)
-        assert node.events("ArtifactShrank", artifact=after.artifact.text)
-        assert any("does not continue the version before it" in line for line in node.lines)
+        assert node.event("ArtifactShrank", artifact=after.artifact.text)
+        assert node.logs("does not continue the version before it")
     # What others keep of it survives their restart, and many more versions.
     for seed in (10, 11, 12):
         last = origin.client.publish("games", games(path, 5, seed), copies=2, timeout=30)

@@ -170,13 +170,24 @@ class Node:
         return self._log("err").read_text(errors="replace").splitlines()
 
     def events(self, kind: str, /, **fields: object) -> list[dict[str, Any]]:
-        """Return the events of this kind with these fields that its present process told."""
+        """Return the events of this kind with these fields that its present process has printed so far.
+
+        A peer prints a moment after its client shows the change. To expect something, use `event` or `logs`.
+        """
         found = []
         for line in self._log("out").read_text().split("\n")[:-1]:
             event = json.loads(line)
             if event["event"] == kind and all(event[name] == value for name, value in fields.items()):
                 found.append(event)
         return found
+
+    def event(self, kind: str, /, **fields: object) -> dict[str, Any]:
+        """Wait for an event of this kind with these fields; return the first one."""
+        return until(lambda: self.events(kind, **fields), f"{self.name} to print {kind} {fields}")[0]
+
+    def logs(self, words: str) -> list[str]:
+        """Wait for a log line with these words; return all that have them."""
+        return until(lambda: [line for line in self.lines if words in line], f"{self.name} to log {words!r}")
 
     def story(self, stream: str) -> str:
         """Return what all its processes wrote on `out` or `err`, the last of it when it is long."""
