@@ -79,6 +79,13 @@ def test_weights_are_compressed_only_if_a_small_gain_will_do(length: int) -> Non
     assert compress(memoryview(words(length)), least_gain=1 / 3) is not None
 
 
+def test_samples_spare_the_work_on_weights_that_will_not_shrink_enough(monkeypatch) -> None:
+    fp32 = memoryview(numpy.random.default_rng(0).normal(0, 0.02, 256 * KIB).astype("<f4").tobytes())
+    assert compress(fp32) is not None
+    monkeypatch.setattr(chunks, "_prefix", lambda _: pytest.fail("all of the chunk is compressed"))
+    assert compress(fp32, least_gain=1 / 3) is None
+
+
 def test_what_hardly_shrinks_is_left_as_it_is() -> None:
     assert compress(memoryview(random.Random(0).randbytes(64 * KIB))) is None
     assert compress(memoryview(b"")) is None
