@@ -77,11 +77,6 @@ class Shape:
         """Return what hangs on the root first: a trigger may want to see a game's rows before the game."""
         return (*self.children, self.root)
 
-    def growing(self) -> "Shape":
-        """Return the same for a file to which rows come meanwhile: SQLite scans it for each statement."""
-        root, *children = (replace(table, scanned=False) for table in (self.root, *self.children))
-        return Shape(root, tuple(children))
-
     def rows(self, table: Table, schema: str) -> str:
         """Return SQL for rows of `table`, as `theirs`, that belong to what `temp.plan` has as `source_id`.
 

@@ -31,7 +31,7 @@ from ringgossip.collecting.games import (
 )
 from ringgossip.collecting.reading import database_name
 from ringgossip.collecting.target import Source, Target
-from ringgossip.content.kinds.games import reading_uri, uri_of
+from ringgossip.content.kinds.games import uri_of
 from ringgossip.errors import OperationFailed
 
 # --- progress ---------------------------------------------------------------------------------
@@ -478,7 +478,7 @@ class _Reading:
 
     def __init__(self, source: Source, rules: Rules) -> None:
         self.source = source
-        self._uri = f"{uri_of(source.path)}?mode=ro&immutable=1" if source.still else reading_uri(source.path)
+        self._uri = f"{uri_of(source.path)}?mode=ro&immutable=1"
         self._file = self._found()
         self.bytes_per_game = _BATCH_BYTES // 16
         # Used by one thread at a time.
@@ -494,8 +494,6 @@ class _Reading:
         self.refusal = shape if isinstance(shape, str) else rules.refusal(shape)
         if isinstance(shape, str) or self.refusal:
             return
-        if not self.source.still:
-            shape = shape.growing()
         self.shape: Shape = shape
         self._places = {column.name.lower(): at for at, column in enumerate(shape.root.columns, 1)}
         self._id = self._places[shape.root.link.lower()]

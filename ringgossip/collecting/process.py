@@ -48,10 +48,7 @@ class _Orders:
         """Listen until the input ends."""
         for line in sys.stdin:
             told = json.loads(line)["sources"]
-            self.sources = [
-                Source(origin, name, version, Path(path), still)
-                for origin, name, version, path, still in told
-            ]
+            self.sources = [Source(origin, name, version, Path(path)) for origin, name, version, path in told]
             self.changed.set()
         self.ended = True
         self.changed.set()

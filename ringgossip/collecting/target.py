@@ -63,13 +63,12 @@ _SEEN: Final = "INSERT OR REPLACE INTO collected_copies VALUES(?, ?, ?, ?)"
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """One version of an artifact that holds games, and where it can be read."""
+    """One version of an artifact that holds games, and its file, which nobody writes."""
 
     origin: str
     artifact: str
     version: int
     path: Path
-    still: bool = True  # nobody writes this file; else it is a user's live database
 
     @property
     def key(self) -> str:

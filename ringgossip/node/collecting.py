@@ -1,13 +1,15 @@
 """Keeps the collecting process of a peer running, and tells it which databases are here.
 
-Sources are all replicas of games, and what this node itself publishes. They are only read.
+Sources are all replicas of games, and the snapshots of what this node itself publishes. They are only read.
+A user's own file is never opened: a reader holds up commits, and keeps games in the `-wal` when it is closed.
 """
 
 import json
 import subprocess
 from collections.abc import Iterable
 from contextlib import suppress
-from pathlib import Path
+from functools import partial
+from threading import Event
 from typing import Any, Final
 
 import trio
@@ -15,6 +17,7 @@ import trio
 from ringgossip.collecting.reading import FOLDER
 from ringgossip.config.settings import Collect
 from ringgossip.content.record import Record
+from ringgossip.errors import OperationFailed
 from ringgossip.log import log
 from ringgossip.node.engine import Engine
 from ringgossip.node.event_listeners import Audience
@@ -24,9 +27,10 @@ _LOOK_SECONDS: Final = 2.0  # what no event tells is seen after so long
 _PAUSE: Final = 0.2  # events come in swarms
 _STOP_SECONDS: Final = 1.0
 _FIRST_PAUSE, _LONGEST_PAUSE = 1.0, 60.0  # until a process that ended is started again
+_RETRY_SECONDS: Final = 60.0  # after a snapshot could not be made whole
 _LINE: Final = 64 * 1024
 
-Row = tuple[str, str, int, str, bool]  # origin, name, version, path, and whether nobody writes it
+Row = tuple[str, str, int, str]  # origin, name, version, path
 
 
 class Collector:
@@ -37,7 +41,6 @@ class Collector:
         self._engine = engine
         self._audience = audience
         self._told: dict[str, Any] = {}
-        self._live: dict[str, str | None] = {}  # where our own live databases lie, by name
 
     def shape(self) -> dict[str, Any]:
         """Return what `status` says of it."""
@@ -56,8 +59,31 @@ class Collector:
 
     async def run(self) -> None:
         """Collect for ever, if this node is to."""
+        if self._settings.enabled:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._make_snapshots_whole)
+                nursery.start_soon(self._keep_process_running)
+
+    async def _make_snapshots_whole(self) -> None:
+        """Turn what was kept as changes before this node collected into files that SQLite can open."""
+        store, ended = self._engine.store, Event()
+        try:
+            while True:
+                for record in self._databases():
+                    if store.path_of(record) is not None:
+                        continue
+                    work = partial(store.make_whole, record, lambda: not ended.is_set())
+                    try:
+                        await self._engine.pools.copiers.call(work)
+                    except OperationFailed as problem:
+                        self._engine.trouble(f"the games of {record.name} are not collected yet: {problem}")
+                await trio.sleep(_RETRY_SECONDS)
+        finally:
+            ended.set()
+
+    async def _keep_process_running(self) -> None:
         pause = _FIRST_PAUSE
-        while self._settings.enabled:
+        while True:
             started = trio.current_time()
             code = await self._run_process()
             if trio.current_time() > started + _LONGEST_PAUSE:
@@ -104,7 +130,7 @@ class Collector:
             await orders.send_all(json.dumps(first).encode() + b"\n")
             told: list[Row] | None = None
             while True:
-                here = [row for record in self._databases() if (row := await self._row(record)) is not None]
+                here = self._sources()
                 if here != told:
                     await orders.send_all(json.dumps({"sources": here}).encode() + b"\n")
                     told = here
@@ -115,19 +141,12 @@ class Collector:
         found = [record for record in self._engine.core.versions.all_visible() if record.kind == "games"]
         return sorted(found, key=lambda record: (record.origin, record.name))
 
-    async def _row(self, record: Record) -> Row | None:
-        store = self._engine.store
-        path = store.path_of(record)
-        if path is None and record.origin == self._engine.core.name:
-            # Of a large live database only changes are kept here: it is read where it lies.
-            if record.name not in self._live:
-                ask = lambda: store.source_of("games", record.name)  # noqa: E731
-                self._live[record.name] = await self._engine.pools.index.call(ask)
-            told = self._live[record.name]
-            path = None if told is None else Path(told)
-        if path is None:
-            return None
-        return record.origin, record.name, record.sequence, str(path), path.is_relative_to(store.data)
+    def _sources(self) -> list[Row]:
+        return [
+            (record.origin, record.name, record.sequence, str(path))
+            for record in self._databases()
+            if (path := self._engine.store.path_of(record)) is not None
+        ]
 
     async def _hear(self, reports: trio.abc.ReceiveStream) -> None:
         """Keep the last thing that was said, until the process ends."""

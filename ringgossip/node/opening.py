@@ -109,6 +109,7 @@ async def _opened(config: PeerConfig | str | Path, embedded: bool) -> AsyncItera
                 settings.data,
                 # Members of a storage group read our files where they lie.
                 shared=settings.storage_group is not None,
+                whole=settings.collect.enabled,
                 on_trouble=relay.trouble,
                 on_lost=relay.lost,
             )

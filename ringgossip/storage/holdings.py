@@ -469,8 +469,11 @@ class Holdings:
         if place.base is not None and place not in self._leaners:
             self._leaners.append(place)
 
-    def replace(self, old: Place, new: Place) -> bool:
-        """In memory: the same bytes are now elsewhere; False if `old` went or must stay as it is."""
+    def replace(self, old: Place, new: Place, close: bool = True) -> bool:
+        """In memory: the same bytes are now elsewhere; False if `old` went or must stay as it is.
+
+        With `close` nobody can read `old` afterwards.
+        """
         with self._lock:
             known = self._contents.get(old.root, [])
             if old not in known or old in self._awaited:
@@ -483,7 +486,8 @@ class Holdings:
             new.records = list(old.records)
             for record in new.records:
                 self._versions[record.key][record] = new
-        self.files.forget(old)
+        if close:
+            self.files.forget(old)
         return True
 
     def drop(

@@ -527,6 +527,24 @@ class Publishing:
         self._remember(rules, path, row)
         return place, row, False, (taken.writer_stall, taken.seconds)
 
+    def make_whole(self, record: Record, wanted: Callable[[], bool]) -> None:
+        """Put a whole file in the place of a version that is kept as changes, while that is `wanted`."""
+        changes = self.holdings.version(record)
+        if changes is None or changes.kind is not PlaceKind.CHANGES:
+            return
+        whole = self.live.whole_copy(changes, lambda: wanted() and self.holdings.version(record) is changes)
+        if whole is None:
+            return
+        whole.pinned = changes.pinned
+        # The old files stay until the index names the new one: a crash finds one or the other.
+        self.live.keep_base(changes)
+        if not self.holdings.replace(changes, whole, close=False):  # A preparation may hold it.
+            self.live.settled(changes)
+            _clear(whole.path)
+            return
+        self.holdings.recognise(whole)
+        self._let_go(changes)
+
 
 def _files(listing: Listing) -> list[str]:
     return [entry.path for entry in listing.entries if entry.is_file]

@@ -84,7 +84,7 @@ class Store:
         self._space = Space(layout.data, min_free_bytes)
         self._spares = Spares(self._holdings, self._space, in_place=not shared)
         self._receiving = Receiving(self._holdings, self._space, self._spares, on_trouble)
-        live = LiveDatabases(self._holdings, self._space, helper, None if shared else changes_from)
+        live = LiveDatabases(self._holdings, self._space, helper, changes_from, in_place=not shared)
         self._publishing = Publishing(self._holdings, live)
         self._scrubber = Scrubber(self._holdings)
         self._boot, self._boot_written = 0, True
@@ -104,6 +104,7 @@ class Store:
         *,
         min_free_bytes: int = MIN_FREE_BYTES,
         shared: bool = False,
+        whole: bool = False,
         changes_from: int | None = CHANGES_FROM,
         helper: Callable[[], SnapshotHelper] = SnapshotHelper,
         on_trouble: Callable[[str], None] = _ignore,
@@ -112,7 +113,8 @@ class Store:
         """Lock and open the store in the folder `data`, made if missing.
 
         `shared`: other machines read our files where they lie.
-        From `changes_from` bytes on only changes of a live database are kept (`snapshots/keeping.py`).
+        From `changes_from` bytes on only changes of a live database are kept (`snapshots/keeping.py`),
+        unless the store is shared, or `whole` asks for snapshots that can be opened.
         Raises `StoreError` when another process has it, or the disk refuses. A
         damaged index is moved aside and a new store begins, as where it was lost:
         what lies in `replicas/` is then verified again as its records come back.
@@ -133,7 +135,7 @@ class Store:
                         helper(),
                         min_free_bytes,
                         shared,
-                        changes_from,
+                        None if shared or whole else changes_from,
                         on_trouble,
                         on_lost,
                     )
@@ -242,6 +244,13 @@ class Store:
         """Copy what was published and will be written over, unless the disk is nearly full."""
         if self._space.is_plenty():
             self._publishing.keep_copies()
+
+    def make_whole(self, record: Record, wanted: Callable[[], bool] = lambda: True) -> None:
+        """Let `path_of` find a database of ours that was kept as changes; stops when it is not `wanted`.
+
+        Raises `StoreError`, as when there is no room; the version then stays as it was.
+        """
+        self._publishing.make_whole(record, wanted)
 
     def discard(self, prepared: Prepared) -> None:
         """Let go of a source that nobody signs: refused, or unchanged."""

@@ -231,21 +231,6 @@ def test_a_source_that_was_to_follow_and_is_gone_holds_nothing_up(tmp_path: Path
     assert set(games(folder)) == {"g0", "g2", "later"}
 
 
-@pytest.mark.parametrize("mode", ["wal", "delete"])
-def test_a_live_database_is_written_while_it_is_collected(tmp_path: Path, mode: str) -> None:
-    node = Selfplay(tmp_path / "1.db", mode=mode)
-    for number in range(6):
-        node.play(f"g{number}", number)
-    with Merger(tmp_path / "collected", batch=2) as merger:
-        steps = merger.merge(Source("node-1", "selfplay.db", 1, node.path, still=False))
-        next(steps)
-        merger._reader.submit(lambda: None).result()  # The next batch is read: no lock may be left.
-        with closing(sqlite3.connect(node.path, timeout=0, isolation_level=None)) as database:
-            database.execute("UPDATE games SET winner = 1 WHERE game_id = 'g5'")
-        list(steps)
-    assert len(games(tmp_path / "collected")) == 6
-
-
 def test_a_database_that_was_deleted_is_built_again(tmp_path: Path) -> None:
     node = Selfplay(tmp_path / "1.db")
     node.play("a", 1)

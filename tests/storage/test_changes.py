@@ -1,9 +1,11 @@
 """Of a large live database only what changed is kept; every version stays whole for whoever asks."""
 
+import errno
 import os
 import random
 import signal
 import sqlite3
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -15,7 +17,7 @@ from stores import flip, publish, read_all, record_of
 
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
-from ringgossip.storage.disk import ChunkChanged, ChunkMissing
+from ringgossip.storage.disk import ChunkChanged, ChunkMissing, NoRoom
 from ringgossip.storage.snapshots.keeping import thin_superseded
 from ringgossip.storage.store import Store
 
@@ -239,6 +241,80 @@ def test_a_base_that_is_another_file_now_is_read_and_leant_on_as_before(
         assert_whole(store, record, tmp_path)
     with opened() as store:
         assert store.unsure() == (0, 0) and record in store.restored.holdings
+
+
+def two_versions(store: Store, source: Path) -> Record:
+    """Leave a version that is kept as changes of one that is gone."""
+    first = publish(store, source, "games")
+    commit(source, 7)
+    second = publish(store, source, "games", sequence=2)
+    assert store.drop(first) and store.path_of(second) is None
+    return second
+
+
+def test_changes_become_one_whole_file_without_their_source(
+    opened: Callable[[], Store], source: Path, tmp_path: Path
+) -> None:
+    with opened() as store:
+        record = two_versions(store, source)
+        body = read_all(store, record)
+        source.unlink()
+        store.make_whole(record)
+        path = store.path_of(record)
+        assert path is not None and path.read_bytes() == body
+        assert list(path.parent.iterdir()) == [path]
+    with opened() as store:
+        assert store.path_of(record) == path and store.unsure() == (0, 0)
+        assert_whole(store, record, tmp_path)
+
+
+@pytest.mark.parametrize("why", ["not wanted", "no room", "full disk"])
+def test_a_version_that_does_not_become_whole_stays_as_it_was(
+    store: Store, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why: str
+) -> None:
+    record = two_versions(store, source)
+    before = snapshots(store)
+
+    def full(*_: object) -> None:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    if why == "not wanted":
+        store.make_whole(record, iter([True, True, False]).__next__)
+    else:
+        if why == "no room":
+            monkeypatch.setattr(store._space, "min_free_bytes", 2**60)
+        else:
+            monkeypatch.setattr("ringgossip.storage.snapshots.keeping.write_at", full)
+        with pytest.raises(NoRoom):
+            store.make_whole(record)
+    assert store.path_of(record) is None and snapshots(store) == before
+    assert_whole(store, record, tmp_path)
+
+
+def test_changes_stay_until_the_index_names_the_whole_file(
+    opened: Callable[[], Store], source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with opened() as store:
+        record = two_versions(store, source)
+        monkeypatch.setattr(store._holdings, "recognise", lambda _: sys.exit())
+        with pytest.raises(SystemExit):
+            store.make_whole(record)
+    with opened() as store:
+        assert store.path_of(record) is None and len(snapshots(store)) == 2
+        assert_whole(store, record, tmp_path)
+
+
+def test_changes_that_wait_for_another_signature_outlast_their_whole_file(
+    store: Store, source: Path, tmp_path: Path
+) -> None:
+    second = two_versions(store, source)
+    assert not store.prepare("games", source, "games.db").read
+    store.make_whole(second)
+    same = {name: getattr(second, name) for name in ("kind", "size", "root", "metadata", "store")}
+    third = record_of(Manifest(0, second.chunk_size, b""), "games.db", 3, **same)
+    store.persist(third)
+    assert store.drop(second)
+    assert_whole(store, third, tmp_path)
 
 
 def work(data: Path, source: Path, log: int, seed: int) -> None:

@@ -58,13 +58,15 @@ class Author:
         return self.publish(**how)
 
 
-@pytest.mark.parametrize("large", [False, True])
+@pytest.mark.parametrize(("large", "whole"), [(False, False), (True, False), (True, True)])
 @pytest.mark.parametrize("seed", range(int(os.environ.get("RINGGOSSIP_SEEDS", 4))))
-def test_a_recycled_snapshot_is_byte_for_byte_a_fresh_one(tmp_path, seed, large):
+def test_a_recycled_snapshot_is_byte_for_byte_a_fresh_one(tmp_path, seed, large, whole):
     rng, helper = random.Random(seed), Helper(large)
     writer = RandomWriter(tmp_path / "games.db", rng)
     writer.play(300)
-    store = Store.open(tmp_path / "data", changes_from=0 if large else 2**40, helper=lambda: helper)
+    store = Store.open(
+        tmp_path / "data", changes_from=0 if large else 2**40, whole=whole, helper=lambda: helper
+    )
     with closing(writer.database), store, SnapshotHelper() as other:
         author, fresh = Author(store, writer.path), tmp_path / "fresh.db"
         for _ in range(14):

@@ -183,12 +183,12 @@ def open_reading(path: Path, timeout: float = BUSY_TIMEOUT) -> sqlite3.Connectio
     Raises `ArtifactRefused` if it cannot be read without making or changing a sidecar.
     """
     try:
-        return sqlite3.connect(reading_uri(path), uri=True, timeout=timeout, isolation_level=None)
+        return sqlite3.connect(_reading_uri(path), uri=True, timeout=timeout, isolation_level=None)
     except sqlite3.Error as problem:
         raise ArtifactRefused(str(problem)) from None
 
 
-def reading_uri(path: Path) -> str:
+def _reading_uri(path: Path) -> str:
     """Return the URI with which SQLite reads the database at `path` now; raises as `open_reading` does."""
     if not path.is_file():
         raise ArtifactRefused("no such file")

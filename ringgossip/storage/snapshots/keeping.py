@@ -3,8 +3,8 @@
 The first snapshot of a large database is kept whole; of those that follow only
 the chunks that differ from it, until these are half of it. Kept that way a
 version costs the disk 10 to 160 MB a GiB, and is published when those are
-synced. It is no file that could be opened, so where others read our files on a
-disk that is shared, and for what is small, snapshots are kept whole. Of a whole
+synced. It is no file that could be opened, so snapshots are kept whole where they are read
+(on a shared disk, on a node that collects games) and where they are small. Of a whole
 one that has a successor only what differs from that stays, as long as somebody
 still pulls it: a database of 1 GiB of which 1 % changed is then kept twice for 10
 to 160 MB more.
@@ -77,6 +77,7 @@ class LiveDatabases:
     space: Space
     helper: SnapshotHelper
     changes_from: int | None = CHANGES_FROM  # bytes; None: every snapshot is kept whole
+    in_place: bool = True  # old snapshots may be written over: no other machine reads them
     _leaning: dict[Place, Place] = field(default_factory=dict)  # what is no version's copy yet, and its base
     _spares: OrderedDict[Path, _Spare] = field(default_factory=OrderedDict)
     # Threads that want a whole spare, and its mark.
@@ -143,7 +144,7 @@ class LiveDatabases:
 
     def _can_recycle(self) -> bool:
         """Tell whether there is room for two versions, and the kernel knows all who read them."""
-        if self.changes_from is None or not self.space.is_plenty():
+        if not self.in_place or not self.space.is_plenty():
             return False
         folder = os.open(self.holdings.layout.snapshots, os.O_RDONLY | os.O_CLOEXEC)
         try:
@@ -178,24 +179,47 @@ class LiveDatabases:
     def keep(self, snapshot: Snapshot) -> Place:
         """Give a snapshot its name on the disk; return its place, of which no version is known yet."""
         manifest, base = snapshot.manifest, snapshot.base
-        path = snapshot.path.with_name(f"{manifest.root.hex()}.{snapshot.path.stem}.db")
         try:
-            snapshot.path.rename(path)
-            sync_folder(path.parent)
-            signature = Signature.of(path.lstat())
-        except OSError as problem:
-            for left in (snapshot.path, path):
-                with contextlib.suppress(OSError):
-                    remove(left)
+            place = _named(snapshot.path, manifest.root, manifest.chunk_size)
+        except StoreError:
             self._release(base)
-            raise trouble(problem, f"{path} cannot be kept") from None
-        place = Place(PlaceKind.SNAPSHOT, path, signature, manifest.root, manifest.chunk_size)
+            raise
         if base is not None:
             place.kind, place.base, place.own = PlaceKind.CHANGES, base.root, snapshot.own
             self._leaning[place] = base
         # What a disk spoils would be inherited for ever: it is hashed before it is sent.
         place.proven = snapshot.fresh
         return place
+
+    def whole_copy(self, place: Place, wanted: Callable[[], bool]) -> Place | None:
+        """Write all chunks of a snapshot into a new file; None if it is no longer `wanted` on the way."""
+        temporary = self.holdings.layout.snapshots / f"{token_hex(8)}.tmp"
+        promised = str(temporary).encode()
+        self.space.reserve(promised, place.size, temporary)
+        try:
+            with temporary.open("xb", buffering=0) as file:
+                buffer = memoryview(bytearray(place.chunk_size))
+                for index, offset in enumerate(range(0, place.size, place.chunk_size)):
+                    if not wanted():
+                        return None
+                    view = buffer[: place.size - offset]
+                    self.holdings.read(place.root, index, view)
+                    write_at(file.fileno(), view, offset)
+                os.fsync(file.fileno())
+            return _named(temporary, place.root, place.chunk_size)
+        except OSError as problem:
+            raise trouble(problem, f"{temporary} cannot be written") from None
+        finally:
+            with contextlib.suppress(OSError):
+                remove(temporary)
+            self.space.release(promised)
+
+    def keep_base(self, place: Place) -> None:
+        """Keep what these changes lean on until they are `settled`, also if no version has them."""
+        if place.base is not None and place not in self._leaning:
+            base = self.holdings.await_base(place.base)
+            if base is not None:
+                self._leaning[place] = base
 
     def forget(self, snapshot: Snapshot) -> None:
         """Delete a snapshot that was not kept."""
@@ -261,6 +285,20 @@ class LiveDatabases:
     def settled(self, place: Place) -> None:
         """A version has its copy there now, or never will: it keeps its base itself, or needs none."""
         self._release(self._leaning.pop(place, None))
+
+
+def _named(temporary: Path, root: bytes, chunk_size: int) -> Place:
+    """Give the synced file of a snapshot its name, or delete it and raise `StoreError`."""
+    path = temporary.with_name(f"{root.hex()}.{temporary.stem}.db")
+    try:
+        temporary.rename(path)
+        sync_folder(path.parent)
+        return Place(PlaceKind.SNAPSHOT, path, Signature.of(path.lstat()), root, chunk_size)
+    except OSError as problem:
+        for left in (temporary, path):
+            with contextlib.suppress(OSError):
+                remove(left)
+        raise trouble(problem, f"{path} cannot be kept") from None
 
 
 def _differing(manifest: Manifest, base: bytes) -> BitSet:

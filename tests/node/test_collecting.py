@@ -1,0 +1,78 @@
+"""Does a node collect the games that it publishes itself, without ever opening the user's database?"""
+
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+import pytest
+import trio
+from selfplay import Selfplay
+
+from ringgossip.config import PeerConfig
+from ringgossip.config.settings import Collect
+from ringgossip.identity import Address
+from ringgossip.node.opening import open_runtime_peer
+from ringgossip.node.peer import Peer
+from ringgossip.storage.store import Store
+
+pytestmark = pytest.mark.trio
+
+GAMES = 2000  # so many that one more changes less than half of the chunks
+
+
+@pytest.fixture
+def config(nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., PeerConfig]:
+    """Of a peer that takes every database for a large one."""
+    monkeypatch.setattr("ringgossip.node.opening.Store.open", partial(Store.open, changes_from=0))
+    return lambda collects: PeerConfig(
+        cluster="ringrift",
+        node="alice",
+        data=tmp_path / "data",
+        credentials=nodes.alice,
+        listen=Address("127.0.0.1", 0),
+        collect=Collect(enabled=collects, min_free_bytes=0),
+    )
+
+
+async def publish_twice_and_rotate(peer: Peer, path: Path) -> None:
+    """Publish GAMES + 1 games; another database, which nobody publishes, then takes that path."""
+    worker = Selfplay(path)
+    database = worker.open()
+    database.execute("BEGIN")
+    for number in range(GAMES):
+        worker.write(database, f"g{number}", number)
+    database.execute("COMMIT")
+    database.close()
+    await peer.publish("games", path)
+    worker.play("last", GAMES)
+    Selfplay(path.with_name("next.db")).play("private", GAMES + 1)
+    await peer.publish("games", path)
+    path.with_name("next.db").replace(path)
+
+
+async def collected(peer: Peer) -> set[str]:
+    """Wait for a game of the second version; return the ids of all."""
+    with trio.fail_after(90):
+        while True:
+            ids = {game.game_id for game in peer.collected("hex8", 2).since(0)}
+            if ids & {"last", "private"}:
+                return ids
+            await trio.sleep(0.05)
+
+
+PUBLISHED = {"last", *(f"g{number}" for number in range(GAMES))}
+
+
+async def test_the_published_version_is_collected_whatever_becomes_of_its_file(config, tmp_path) -> None:
+    async with open_runtime_peer(config(collects=True), embedded=False) as peer:
+        await publish_twice_and_rotate(peer, tmp_path / "games.db")
+        assert peer.artifacts("games")[0].path is not None
+        assert await collected(peer) == PUBLISHED
+
+
+async def test_so_is_one_that_was_kept_as_changes_before_the_node_collected(config, tmp_path) -> None:
+    async with open_runtime_peer(config(collects=False), embedded=False) as peer:
+        await publish_twice_and_rotate(peer, tmp_path / "games.db")
+        assert peer.artifacts("games")[0].path is None
+    async with open_runtime_peer(config(collects=True), embedded=False) as peer:
+        assert await collected(peer) == PUBLISHED
