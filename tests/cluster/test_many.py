@@ -34,7 +34,7 @@ def test_a_thousand_small_files_arrive_and_a_restart_hashes_none(cluster: Cluste
     folder = tmp_path / "small"
     folder.mkdir()
     for number in range(FILES):
-        write_npz(folder / f"{number:04}.npz", 10)
+        write_npz(folder / f"{number:04}.npz", 30)  # together far more than the index, which is read
     size = sum(path.stat().st_size for path in folder.iterdir())
     began = time.monotonic()
     with ThreadPoolExecutor(8) as programs:
