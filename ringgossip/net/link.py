@@ -48,7 +48,7 @@ class Way:
 
     route: Route
     dial: Dial
-    failed: Mapping[str, str] = field(default_factory=dict)  # ways that were tried before it, and why not
+    failed: Mapping[str, str] = field(default_factory=dict)  # ways that failed before it, now or lately; why
 
 
 class Link:

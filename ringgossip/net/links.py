@@ -486,7 +486,7 @@ class Links:
                     verdict = verdict or opened
                 failed[route.name] = opened.reason
                 continue
-            way = Way(route, dial, dict(failed))
+            way = Way(route, dial, self._ranking.passed_over(route, dial) | failed)
             if dial.peer in (None, opened.certificate.peer_id):
                 return opened, way
             # Private addresses are not unique: another machine of ours has it too. Its link is welcome.
@@ -524,7 +524,7 @@ class Links:
         while True:
             await trio.sleep(_SHORTEN_INTERVAL)
             for link in self.all():
-                if link.way is not None and link.way.failed and link is self.current(link.peer):
+                if link.way is not None and link is self.current(link.peer):
                     await self._contained(link.address, self._shorten, link, link.way)
 
     async def _shorten(self, link: Link, way: Way) -> None:
@@ -534,7 +534,8 @@ class Links:
                 continue
             if opened.certificate.peer_id == link.peer and not link.ended:
                 # The core ends the old link, and goes on with what was asked on it.
-                there, new = way.dial.address, Way(route, way.dial)
+                there = way.dial.address
+                new = Way(route, way.dial, self._ranking.passed_over(route, way.dial))
                 self._nursery.start_soon(self._contained, there, self._run_link, opened, there, new)
                 return
             opened.stream.say_goodbye()

@@ -230,7 +230,8 @@ class Engine:
         return None if member is None else https_port(member.facts.abilities)
 
     def _is_linked(self, node: str) -> bool:
-        return any(link.certificate.name == node for link in self.links.all())
+        """Tell whether ssh would gain nothing: it is shorter only than a way through a third member."""
+        return any(link.certificate.name == node and not link.bridged for link in self.links.all())
 
     async def _wake(self) -> None:
         while True:

@@ -114,6 +114,9 @@ def test_each_way_that_is_blocked_leaves_the_next(
         third.send(signal.SIGHUP)
         taker.client.wait_for("models", "late.pth", timeout=PATIENCE)
         assert third.client.status()["forwarding"]["bytes_today"] > 1_000_000
+        # Ways that this link's dial did not even try are named too.
+        [link] = [link for link in taker.client.status()["links"] if link["route"] == "relay"]
+        assert set(link["failed"]) == {"direct", "https", "proxy", "ssh"}
         # The shortest way is taken again when it is open.
         lan.open("giver")
         until(lambda: way() == "direct", PATIENCE)

@@ -106,7 +106,10 @@ async def test_a_proxy_of_no_use_costs_one_line_and_the_next_way_is_taken(
     monkeypatch.setattr(proxy_module, "CONNECT_TIMEOUT", 0.2)
     monkeypatch.setattr(ProxyRoute, "rank", lambda route, dial: 0)  # as if everybody were in Tailscale
 
+    tried = []
+
     async def serve(stream: trio.SocketStream) -> None:
+        tried.append(stream)
         if answer is None:
             await trio.sleep_forever()
         await stream.receive_some()
@@ -122,7 +125,8 @@ async def test_a_proxy_of_no_use_costs_one_line_and_the_next_way_is_taken(
             await alice.core.until("link_opened", links)
         first, second = alice.links.all()
         assert (first.way.route.name, list(first.way.failed)) == ("direct", ["proxy"])
-        assert (second.way.route.name, second.way.failed) == ("direct", {})
+        assert (second.way.route.name, second.way.failed) == ("direct", first.way.failed)
+        assert len(tried) == 1
         [event] = [event for event in alice.events if isinstance(event, RouteUnavailable)]
         assert event.route == "proxy" and event.reason == first.way.failed["proxy"]
         nursery.cancel_scope.cancel()

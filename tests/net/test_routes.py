@@ -96,6 +96,32 @@ def test_a_detour_ends_when_a_cheaper_way_is_due_again() -> None:
     assert [way.name for way in ranks.cheaper(dear, HERE, 1.0)] == ["middle"]
     assert ranks.cheaper(middle, HERE, 1.0) == []
     assert [way.name for way in ranks.cheaper(middle, HERE, 61.0)] == ["cheap"]
+    # A link stays on its way, also if another dial has failed there since.
+    ranks.failed(middle, HERE, "closed", 1.0)
+    assert ranks.cheaper(middle, HERE, 2.0) == []
+
+
+@pytest.mark.trio
+async def test_a_link_goes_back_way_by_way_also_if_its_dial_tried_none_of_them(nodes, monkeypatch) -> None:
+    monkeypatch.setattr("ringgossip.net.links._SHORTEN_INTERVAL", 0.02)
+    async with open_node(nodes.bob) as bob, trio.open_nursery() as nursery:
+        cheap, middle, dear = Detour("cheap", 1), Detour("middle", 2), Detour("dear", 3, bob.address)
+        async with open_node(nodes.alice, routes=[cheap, middle, dear]) as alice:
+            nursery.start_soon(alice.links.shorten)
+            dial, ranks = Dial(bob.address, bob.peer_id), alice.links._ranking
+            for route in (cheap, middle):
+                ranks.failed(route, dial, "it was closed", trio.current_time())
+            alice.perform([dial])
+            steps = [(dear, middle, ["cheap", "middle"]), (middle, cheap, ["cheap"]), (cheap, None, [])]
+            for count, (taken, opens, passed) in enumerate(steps, 1):
+                await alice.core.until("link_opened", count)
+                way = alice.links.current(bob.peer_id).way
+                assert (way.route, way.failed) == (taken, dict.fromkeys(passed, "it was closed"))
+                if opens is not None:
+                    assert not opens.opened
+                    opens.to = bob.address
+                    ranks._breakers[opens.name, bob.address].until = 0.0
+            nursery.cancel_scope.cancel()
 
 
 @pytest.mark.trio

@@ -1,10 +1,10 @@
 """Ways to a peer: each opens a socket to it, on which the same handshake follows."""
 
+import math
 import socket
 from collections import OrderedDict
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
-from itertools import takewhile
 from typing import Protocol
 
 from ringgossip.protocol.core import Dial
@@ -97,9 +97,23 @@ class Ranking:
         return [route for _, route in found]
 
     def cheaper(self, route: Route, dial: Dial, now: float) -> list[Route]:
-        """Return the ways that are due again, and would be tried before this one."""
-        ways = self.order(dial, now)
-        return list(takewhile(lambda each: each is not route and not any(self._held(each, dial, now)), ways))
+        """Return the ways that are cheaper than this one and due again, the cheapest first."""
+        return [each for each in self._below(route, dial) if not any(self._held(each, dial, now))]
+
+    def passed_over(self, route: Route, dial: Dial) -> dict[str, str]:
+        """Return the ways that are cheaper than this one and failed when they were last tried, and why."""
+        return {
+            each.name: breaker.reason
+            for each in self._below(route, dial)
+            for place in (each.place(dial), None)
+            if (breaker := self._breakers.get((each.name, place))) is not None
+        }
+
+    def _below(self, route: Route, dial: Dial) -> list[Route]:
+        def price(each: Route) -> float:
+            return math.inf if (rank := each.rank(dial)) is None else rank
+
+        return sorted((each for each in self._routes if price(each) < price(route)), key=price)
 
     def _held(self, route: Route, dial: Dial, now: float) -> tuple[bool, bool]:
         places = (None, route.place(dial))
