@@ -137,3 +137,8 @@ async def test_peers_exchange_by_ssh_where_no_other_way_leads(sshd: Sshd, nodes,
             [link] = [link for link in alice.status()["links"] if link["dialled"]]
             assert (link["peer"], link["route"]) == ("bob", "ssh")
             assert link["failed"] == {"direct": "nobody listens there"}
+            # No second login beside this link; beside one through a third member it would be the shorter way.
+            assert alice._engine._is_linked("bob")
+            for each in alice._engine.links.all():
+                each.bridged = True
+            assert not alice._engine._is_linked("bob")
