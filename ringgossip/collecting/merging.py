@@ -7,7 +7,7 @@ compared. What changed in older rows is found by `compare`, when there is time.
 
 import json
 import sqlite3
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -200,9 +200,20 @@ class SourceReplaced(OperationFailed):
 
 
 class Merger:
-    """Fills the collected databases in one folder, by one set of rules. For one thread."""
+    """Fills the collected databases in one folder, by one set of rules. For one thread.
 
-    def __init__(self, folder: Path, rules: Rules = Rules(), batch: int = BATCH) -> None:  # noqa: B008
+    `newest` gives the present version of a source. An older one is closed soon: while it is open, the peer
+    cannot write the next version into its file, and must write a whole new one.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        rules: Rules = Rules(),  # noqa: B008
+        batch: int = BATCH,
+        newest: Callable[[Source], Source] = lambda source: source,
+    ) -> None:
+        self._newest = newest
         self._folder = folder
         self._rules = rules
         self._batch = batch
@@ -257,6 +268,7 @@ class Merger:
     def merge(self, source: Source, following: Source | None = None) -> Iterator[int]:
         """Take what is new in a source; yields after each transaction how many games it looked at.
 
+        It ends early if a newer version comes, which goes on from there.
         `following` is merged after it: it is read already while the last games of this one are written.
         """
         begun, self._begun = self._begun, None
@@ -332,6 +344,9 @@ class Merger:
                     self._begun = self._begin(following)
             self._take(reading, batch, begun.was_read, begun.checked)
             yield batch.size
+            # Only after a batch with games, so that quick versions cannot keep all games out.
+            if batch.copies and begun.batch is not None and self._newest(source) != source:
+                return
         anchors = begun.anchors if reading.has_rowids else []
         self.progress.read(source.key, source.version, begun.checked, anchors)
 
@@ -350,6 +365,9 @@ class Merger:
                     self.progress.leave_out(source.key, game.id, CHANGED)
                     changed = True
                 yield len(rows)
+                if (newest := self._newest(source)) != reading.source:
+                    reading.close()
+                    reading = _Reading(newest, self._rules)
             was_read, _ = self.progress.versions(source.key)
             anchors = self.progress.anchors(source.key)
             self.progress.read(

@@ -41,19 +41,24 @@ class _Orders:
     """What we were told last; filled by a thread."""
 
     changed: threading.Event = field(default_factory=threading.Event)
-    sources: list[Source] = field(default_factory=list)
+    sources: dict[str, Source] = field(default_factory=dict)  # by key; replaced as a whole
     ended: bool = False
 
     def hear(self) -> None:
         """Listen until the input ends."""
         for line in sys.stdin:
             told = json.loads(line)["sources"]
-            self.sources = [Source(origin, name, version, Path(path)) for origin, name, version, path in told]
+            sources = (Source(origin, name, version, Path(path)) for origin, name, version, path in told)
+            self.sources = {source.key: source for source in sources}
             self.changed.set()
         self.ended = True
         self.changed.set()
         time.sleep(STOP_SECONDS)
         os._exit(0)
+
+    def newest(self, source: Source) -> Source:
+        """Return the version of a source that we were told last."""
+        return self.sources.get(source.key, source)
 
 
 class Collecting:
@@ -63,7 +68,7 @@ class Collecting:
         self._folder = folder
         self._least_free = int(settings["min_free_bytes"])
         rules = [Rules(), *(Rules(root, tuple(by)) for root, by in settings["tables"])]
-        self._mergers = [Merger(folder, each, settings["games_at_once"]) for each in rules]
+        self._mergers = [Merger(folder, each, settings["games_at_once"], orders.newest) for each in rules]
         self._orders = orders
         self._paused = ""
         self._troubles: dict[str, str] = {}
@@ -99,7 +104,7 @@ class Collecting:
     def _merge_all(self) -> None:
         due = [
             (merger, source)
-            for source in self._orders.sources
+            for source in self._orders.sources.values()
             for merger in self._mergers
             if merger.is_due(source)
         ]
@@ -107,7 +112,8 @@ class Collecting:
             for number, (merger, source) in enumerate(due):
                 # With several rules, each file is read for all of them before the next one.
                 following = next((other for each, other in due[number + 1 :] if each is merger), None)
-                if not self._work(source, merger.merge(source, following), len(due) - number):
+                steps = merger.merge(self._orders.newest(source), following)
+                if not self._work(source, steps, len(due) - number):
                     return
         finally:
             for merger in self._mergers:
@@ -116,7 +122,7 @@ class Collecting:
     def _compare_one(self) -> bool:
         """Look for late changes in one source; False if none is due."""
         now = time.monotonic()
-        for source in self._orders.sources:
+        for source in self._orders.sources.values():
             for merger in self._mergers:
                 key = f"{id(merger)} {source.key}"
                 if (
@@ -177,7 +183,7 @@ class Collecting:
         for each in progress:
             for reason, count in each.reasons().items():
                 left_out[reason] = left_out.get(reason, 0) + count
-        here = {source.key for source in self._orders.sources}
+        here = self._orders.sources
         names = sorted({name for each in progress for name in each.targets()})
         told = json.dumps(
             {

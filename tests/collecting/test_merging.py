@@ -5,6 +5,7 @@ import shutil
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from dataclasses import replace
 from itertools import count, zip_longest
 from pathlib import Path
 from typing import Any
@@ -229,6 +230,54 @@ def test_a_source_that_was_to_follow_and_is_gone_holds_nothing_up(tmp_path: Path
         assert sum(merger.merge(source(nodes[0], "node-0"))) == 1
         merger.let_go()
     assert set(games(folder)) == {"g0", "g2", "later"}
+
+
+def is_open(path: Path) -> bool:
+    return any(fd.resolve() == path.resolve() for fd in Path("/proc/self/fd").iterdir())
+
+
+def version_of(node: Selfplay, number: int) -> Source:
+    """Each version in a file of its own, as snapshots are."""
+    return Source("node-1", "selfplay.db", number, shutil.copy(node.path, node.path.with_stem(f"v{number}")))
+
+
+def test_a_newer_version_takes_over_after_a_batch_and_each_pass_brings_games(tmp_path: Path) -> None:
+    node, folder = Selfplay(tmp_path / "live.db"), tmp_path / "collected"
+    for number in range(4):
+        node.play(f"playing{number}", number, game_status="active")
+    for number in range(6):
+        node.play(f"g{number}", number)
+    found = []
+    with Merger(folder, batch=2, newest=lambda old: replace(old, version=old.version + 1)) as merger:
+        for number in (1, 2, 3):
+            version = version_of(node, number)
+            list(merger.merge(version))
+            merger.settle()
+            found.append((len(games(folder)), merger.is_due(version)))
+    assert found == [(2, True), (4, True), (6, False)]
+
+
+@pytest.mark.linux
+def test_a_comparison_goes_on_in_the_newer_version_and_closes_the_old_one(tmp_path: Path) -> None:
+    node, folder = Selfplay(tmp_path / "live.db"), tmp_path / "collected"
+    for number in range(6):
+        node.play(f"g{number}", number)
+    newest = first = version_of(node, 1)
+    with Merger(folder, batch=2, newest=lambda _: newest) as merger:
+        list(merger.merge(first))
+        steps = merger.compare(first)
+        assert next(steps) == 2 and is_open(first.path)
+        with closing(node.open()) as database:
+            database.execute("UPDATE games SET winner = 7")
+        newest = version_of(node, 2)
+        assert next(steps) == 2 and not is_open(first.path)
+        assert list(steps) == [2]
+        list(merger.merge(newest))
+        # The first two were compared before they changed.
+        assert merger.is_unchecked(newest)
+        list(merger.compare(newest))
+        list(merger.merge(newest))
+    assert ask(folder, "SELECT winner FROM games") == [(7,)] * 6
 
 
 def test_a_database_that_was_deleted_is_built_again(tmp_path: Path) -> None:
