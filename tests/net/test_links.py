@@ -381,6 +381,8 @@ async def test_a_peer_that_reads_nothing_is_cut_off(nodes, monkeypatch) -> None:
     monkeypatch.setattr("ringgossip.net.links._WATCH_INTERVAL", 0.05)
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         await alice.link(bob)
+        # Bob has as little patience, and could be the first to give up.
+        monkeypatch.setattr(bob.links.all()[0], "watch", lambda now: True)
         # Bob's buffers are all lent out, so he stops reading the body that arrives.
         hoard = await bob.receiving.take(8 << 20)
         alice.perform([alice.give(bob, 1, index, bytes(4 * MEGABYTE)) for index in range(8)])
