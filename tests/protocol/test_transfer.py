@@ -225,6 +225,44 @@ def test_why_a_holder_gives_nothing_is_told_at_once_unless_another_may_be_asked(
     assert puller.transfer.refusals(pull).count(why) == 1, "what comes speaks for itself"
 
 
+def test_chunks_that_a_refusal_overtook_are_taken_and_its_reason_stays() -> None:
+    why = "byte budget spent until 2026-12-01 00:00 UTC"
+    puller, _ = pulling(FORTY, A)
+
+    def refuse(asked) -> None:
+        for request in dict.fromkeys(number for _, number, _ in asked):
+            puller.hear(A, Busy(request, 30.0, why))
+        puller.check()
+
+    first = puller.asked()
+    puller.wake(0.1)
+    refuse(first)
+    assert puller.deliver(*first[0]) and puller.deliver(*first[-1])
+    puller.check()
+    assert puller.transfer.chunk_bytes_wasted == 0
+    assert why in puller.transfer.refusals(puller.pull)
+    # Later questions were refused whole: they do not pile up while the budget stays spent.
+    source = puller.transfer.scheduler.sources[A]
+    kept = set(source.asks)
+    for minute in (1, 2, 3):
+        before = len(puller.asked())
+        puller.wake(60.0 * minute)
+        assert len(puller.asked()) > before
+        refuse(puller.asked()[before:])
+    assert set(source.asks) == kept
+
+
+def test_a_chunk_that_a_refusal_overtook_counts_against_the_limit() -> None:
+    puller, _ = pulling(FORTY, A, rate=65536.0)
+    [(_, request, index)] = puller.asked()
+    puller.hear(A, Busy(request, 0.1, "byte budget spent"))
+    assert puller.deliver(A, request, index)
+    puller.wake(0.2)
+    assert len(puller.asked()) == 1
+    puller.wake(1.1)
+    assert len(puller.asked()) == 2
+
+
 def test_who_has_spent_its_budget_is_asked_at_once_for_what_becomes_critical() -> None:
     puller = Puller(1)
     puller.link(A)
@@ -717,7 +755,7 @@ def run(steps: list[int]) -> Puller:
             case 5:
                 puller.hear(who, HaveMore(record.root, (index, rng.randrange(40))))
             case 6:
-                puller.hear(who, Busy(request, rng.random()))
+                puller.hear(who, Busy(request, rng.random(), rng.choice(("", "byte budget spent"))))
             case 7:
                 puller.hear(who, NoChunks(request, record.root, (index,) * rng.randrange(2), "no"))
             case 8:

@@ -155,6 +155,22 @@ class RequestScheduler:
         else:
             pull.give_back(items)
 
+    def refused(self, source: Source, ask: Ask) -> None:
+        """The source is busy: the chunks of this request may be asked of others.
+
+        A byte budget can end in the middle of a request, and the refusal overtakes the chunks that were
+        granted until then. They are paid for, so they stay welcome.
+        """
+        pull = self._pulls.get(ask.root)
+        if pull is None or ask.pages or not source.busy_because or ask.asked_at > source.busy_since:
+            return self.give_back(source, ask)
+        items = list(ask.waiting)
+        self.refund(source, ask.root, sum(ask.waiting.values()))
+        for index in items:
+            source.cancel(ask, index)
+        source.release(ask, items)
+        return pull.give_back(items)
+
     def refund(self, source: Source, root: bytes, unused: int) -> None:
         """Bytes asked of `source` will not come: every limit against which they counted has them back."""
         for bucket in self._limits_on(source, root):

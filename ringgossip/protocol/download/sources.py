@@ -56,6 +56,7 @@ class Source:
     rate: float = 0.0  # bytes a second, smoothed; 0 while unknown
     busy_until: float = -NEVER
     busy_because: str = ""  # of what no waiting for a place will help
+    busy_since: float = -NEVER  # when it first gave that reason
     spent_until: float = -NEVER  # it gives only what is asked for as critical until then
     slow_until: float = -NEVER
     held_until: float = -NEVER  # by its breaker
@@ -87,10 +88,17 @@ class Source:
         self.outstanding += sum(ask.waiting.values())
         self.chunks += len(ask.waiting)
 
-    def progressed(self, now: float) -> None:
+    def progressed(self, ask: Ask, now: float) -> None:
         """It lives: something of what we asked began to arrive."""
         self.last_progress = self.heard_at = now
-        self.busy_because = ""
+        if ask.asked_at > self.busy_since:  # else it was on its way before the refusal
+            self.busy_because = ""
+
+    def refuses(self, reason: str, now: float) -> None:
+        """It says that it is busy; with a reason, for long."""
+        if reason and not self.busy_because:
+            self.busy_since = now
+        self.busy_because = reason
 
     def received(self, amount: int, now: float) -> None:
         """A chunk from it was stored; keep the rate up to date."""

@@ -509,12 +509,12 @@ class Transfer:
                 if ask is not None:
                     pause = min(max(message.retry_after, 0.05), 60.0)
                     until = now + pause * (1 + 0.5 * self._rng.random())
-                    giver.busy_because = message.reason
+                    giver.refuses(message.reason, now)
                     if message.reason and not ask.critical:
                         giver.spent_until = until
                     else:
                         giver.busy_until = until
-                    self.scheduler.give_back(giver, ask)
+                    self.scheduler.refused(giver, ask)
                     pull = self._pulls.get(ask.root)
                     if message.reason and pull is not None:
                         return (
@@ -572,7 +572,7 @@ class Transfer:
         place = (message.level, message.index)
         if ask is None or place not in ask.pages:
             return []
-        giver.progressed(now)
+        giver.progressed(ask, now)
         giver.answered(ask, ask.pages.index(place))
         out = self.scheduler.answered(giver)
         pull = self._pulls.get(ask.root)
@@ -626,7 +626,9 @@ class Transfer:
             expected = ask.waiting.get(index, ask.late.get(index))
             pull = self._pulls.get(ask.root)
             if expected is not None and (length == expected or (ask.compressed and length < expected)):
-                source.progressed(now)
+                source.progressed(ask, now)
+                if source.cancelled and source.cancelled.pop((request, index), None) is not None:
+                    self.scheduler.charge(source, ask.root, expected, now)
                 self.scheduler.refund(source, ask.root, expected - length)
                 if pull is not None and pull.proven and pull.manifest is not None and index not in pull.have:
                     hash_ = pull.manifest.chunk_hash(index)
