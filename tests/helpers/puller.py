@@ -193,7 +193,9 @@ class Puller:
         for source in self.transfer.scheduler.sources.values():
             assert source.outstanding == sum(sum(ask.waiting.values()) for ask in source.asks.values())
             assert source.chunks == sum(len(ask.waiting) for ask in source.asks.values())
-            total += source.outstanding
+            # A late chunk that begins to arrive counts again, whatever was asked meanwhile.
+            arriving = (ask.waiting.get(index, 0) for ask in source.asks.values() for index in ask.begun)
+            total += source.outstanding - sum(arriving)
         assert total <= self.transfer._settings.in_flight
         for pull in self.transfer.pulls():
             if not pull.proven:
