@@ -111,6 +111,11 @@ class Puller:
                     seen.append(effect)
                 case _:
                     seen.append(effect)
+        if any(isinstance(effect, Send) and isinstance(effect.message, GetChunks) for effect in seen):
+            # Whenever it asks, what is arriving counts too. Only a single chunk may be larger than the limit.
+            scheduler = self.transfer.scheduler
+            alone = sum(source.chunks for source in scheduler.sources.values()) == 1
+            assert alone or scheduler.outstanding() <= self.transfer._settings.in_flight
         self.log += seen
         return seen
 
