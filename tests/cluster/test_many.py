@@ -65,7 +65,7 @@ def test_a_thousand_small_files_arrive_and_a_restart_hashes_none(cluster: Cluste
             programs.map(lambda path: origin.client.publish("npz", path), sorted(folder.iterdir())[:200])
         )
     assert all(receipt.unchanged for receipt in again)
-    assert proc_io(origin) - before < size // 4
+    assert proc_io(origin) - before < size * len(again) // FILES // 4
 
 
 def shape(node: Node) -> tuple[int, int, int]:
