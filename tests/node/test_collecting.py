@@ -10,9 +10,11 @@ from selfplay import Selfplay
 
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import Collect
+from ringgossip.events import StorageTrouble
 from ringgossip.identity import Address
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
+from ringgossip.storage.disk import NoRoom
 from ringgossip.storage.store import Store
 
 pytestmark = pytest.mark.trio
@@ -75,4 +77,24 @@ async def test_so_is_one_that_was_kept_as_changes_before_the_node_collected(conf
         await publish_twice_and_rotate(peer, tmp_path / "games.db")
         assert peer.artifacts("games")[0].path is None
     async with open_runtime_peer(config(collects=True), embedded=False) as peer:
+        assert await collected(peer) == PUBLISHED
+
+
+async def test_without_room_for_that_it_says_so_and_tries_again(config, tmp_path, monkeypatch) -> None:
+    def no_room(*_: object) -> None:
+        raise NoRoom("no room")
+
+    async with open_runtime_peer(config(collects=False), embedded=False) as peer:
+        await publish_twice_and_rotate(peer, tmp_path / "games.db")
+    monkeypatch.setattr("ringgossip.node.collecting._RETRY_SECONDS", 0.1)
+    make_whole = Store.make_whole
+    monkeypatch.setattr(Store, "make_whole", no_room)
+    async with open_runtime_peer(config(collects=True), embedded=False) as peer:
+        with trio.fail_after(90):
+            async with peer.listen(opening=True) as events:
+                async for event in events:
+                    if isinstance(event, StorageTrouble) and "games.db" in event.reason:
+                        break
+        assert event.reason == "the games of games.db are not collected yet: no room"
+        monkeypatch.setattr(Store, "make_whole", make_whole)
         assert await collected(peer) == PUBLISHED
