@@ -13,7 +13,7 @@ import errno
 import os
 import sqlite3
 import stat
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -79,6 +79,7 @@ class _Waiting:
     place: Place
     source: str
     users: int = 1  # preparations of these very bytes under this name
+    overwritten: bool = False  # Saving this version destroyed the previous one; expect the same again.
 
 
 @dataclass(slots=True)
@@ -89,8 +90,7 @@ class Publishing:
     live: LiveDatabases
     _waiting: OrderedDict[tuple[str, str, bytes], _Waiting] = field(default_factory=OrderedDict)
     _in_hand: dict[int, Place] = field(default_factory=dict)  # what a thread found, and will wait with
-    _written_over: list[Record] = field(default_factory=list)
-    _rewritten: set[bytes] = field(default_factory=set)  # folders some of whose files were written over
+    _written_over: deque[Record] = field(default_factory=lambda: deque(maxlen=_PENDING))
     _cloneless: set[int] = field(default_factory=set)  # devices of which a file could not be cloned
     _unwritten: WeakValueDictionary[str, Pending[None]] = field(default_factory=WeakValueDictionary)
     _lock: Lock = field(default_factory=Lock)
@@ -117,19 +117,20 @@ class Publishing:
         # Not resolved: a link that is pointed elsewhere is the same source with new content.
         path = path.absolute()
         _require_plain_path(path)
+        taken, overwritten = (0.0, 0.0), False
         try:
             if is_folder_name(name):
-                place, row, known = self._folder(rules, path, progress, inside)
-                taken = (0.0, 0.0)
+                place, row, known, overwritten = self._folder(rules, path, progress, inside)
             elif rules.live:
                 place, row, known, taken = self._snapshot(rules, path, progress, inside, recycle)
             else:
-                place, row, known = self._steady(rules, path, progress, inside)
-                taken = (0.0, 0.0)
+                place, row, known, overwritten = self._steady(rules, path, progress, inside)
             key = (kind, name, place.root)
             with self._lock:
                 before = self._waiting.pop(key, None)
-                self._waiting[key] = _Waiting(place, str(path), 1 + (0 if before is None else before.users))
+                users = 1 + (0 if before is None else before.users)
+                overwritten = overwritten or (before is not None and before.overwritten)
+                self._waiting[key] = _Waiting(place, str(path), users, overwritten)
                 stale = [self._waiting.popitem(last=False)[1] for _ in range(len(self._waiting) - _PENDING)]
         except OSError as problem:
             raise trouble(problem, f"{path} cannot be prepared") from None
@@ -204,20 +205,19 @@ class Publishing:
         committed.result()
         if place is None:
             return None
-        over = place.root in self._rewritten
-        self._rewritten.discard(place.root)
-        if over or any(place.is_written_over(older) for older in self.holdings.versions(record.key)):
-            self._written_over.append(record)
         self.holdings.link(record, place)
+        if waiting is not None and waiting.overwritten:
+            self._written_over.append(record)
         self.live.settled(place)
         with self._lock:
             self._waiting.pop(key, None)
         return place.path if place.own is None else None
 
     def keep_copies(self) -> None:
-        """Copy users' files that were written over the version before, as the next one will be over them.
+        """Make private copies of sources that their writer saves in place.
 
-        Of that only what changed can be sent then. A file that changes meanwhile is not kept.
+        The next save destroys the source. The copy lets slow receivers finish, and is the delta base
+        of the next version. A source that changes during the copy is not kept.
         """
         while self._written_over:
             record = self._written_over.pop()
@@ -257,7 +257,8 @@ class Publishing:
 
     def _steady(
         self, rules: Kind, path: Path, progress: Progress | None, inside: Path | None
-    ) -> tuple[Place, tables.SourceRow, bool]:
+    ) -> tuple[Place, tables.SourceRow, bool, bool]:
+        """Return the file's place and row, whether it was known, and whether it was saved in place."""
         flags = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC | os.O_NOCTTY
         try:
             fd = os.open(path, flags) if inside is None else open_inside(inside, path, flags)
@@ -269,13 +270,16 @@ class Publishing:
             if not stat.S_ISREG(found.st_mode):
                 raise ArtifactRefused(f"{path} is not a regular file")
             before = Signature.of(found)
-            known = self._known(rules, path, before.pack())
-            if known is not None:
-                place = self._held(known.root, path, before)
+            last = self._source(rules, path)
+            if last is not None and last.signature == before.pack():
+                place = self._held(last.root, path, before)
                 if place is not None:
                     handle.close()
-                    return place, known, True
-            return (*self._read(rules, path, fd, handle, before, progress), False)
+                    return place, last, True, False
+            place, row = self._read(rules, path, fd, handle, before, progress)
+            # From the index, not the holdings: a pull that notices the overwrite drops the old version.
+            same_inode = last is not None and Signature.unpack(last.signature).inode == before.inode
+            return place, row, False, same_inode and last is not None and last.root != row.root
         except OSError as problem:
             handle.close()
             raise _unreadable(path, problem) from None
@@ -413,7 +417,8 @@ class Publishing:
 
     def _folder(
         self, rules: Kind, top: Path, progress: Progress | None, inside: Path | None
-    ) -> tuple[Place, tables.SourceRow, bool]:
+    ) -> tuple[Place, tables.SourceRow, bool, bool]:
+        """Like `_steady`, for a folder."""
         if rules.live:
             raise ArtifactRefused(f"{top} is a folder: of {rules.name} publish each file")
         _lies_inside(inside, top)
@@ -423,8 +428,8 @@ class Publishing:
             known = self._known(rules, top, before.pack())
             place = None if known is None else self._held(known.root, top, before)
             if known is not None and place is not None:
-                return place, known, True
-            unchanged, is_rewritten = self._unchanged(rules, top, listing, looks)
+                return place, known, True, False
+            unchanged, overwritten = self._unchanged(rules, top, listing, looks)
             inspection = inspect_folder(rules.name, top, listing, unchanged)
             files = FolderFiles(top, listing)
             handle = Handle(files)
@@ -449,18 +454,17 @@ class Publishing:
         place = Place(PlaceKind.USER, top, before, manifest.root, rules.chunk_size, listing=listing)
         self.holdings.files.put(place, handle)
         self._refresh(place)
-        if is_rewritten:
-            self._rewritten.add(manifest.root)
         row = tables.SourceRow(before.pack(), manifest.root, dict(inspection.facts), inspection.warnings)
         self._remember(rules, top, row)
-        return place, row, False
+        return place, row, False, overwritten
 
     def _unchanged(
         self, rules: Kind, top: Path, listing: Listing, looks: list[Signature]
     ) -> tuple[dict[str, bytes], bool]:
         """Return the files that are as they were when this folder was published last, with their chunks.
 
-        These are the hashes, joined, of the chunks that each fills. Also tell whether one was written over.
+        These are the hashes, joined, of the chunks that each fills. Also return whether a large file
+        was rewritten or replaced: a folder's files are opened by name, so either destroys the old version.
         """
         before = self._source(rules, top)
         row = None if before is None else self.holdings.index.read(partial(tables.folder, root=before.root))
@@ -477,7 +481,7 @@ class Publishing:
             for path, (first, count) in both.items()
             if now[path] == there[path]
         }
-        return unchanged, any(path not in unchanged and now[path].inode == there[path].inode for path in both)
+        return unchanged, len(unchanged) < len(both)
 
     # --- live databases ------------------------------------------------------------------------------
 
