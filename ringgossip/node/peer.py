@@ -641,6 +641,15 @@ class Peer:
         """Return an artifact that no holder may be asked for now, and why."""
         return self._engine.core.explainer.held_back(trio.current_time())
 
+    def blocked(self) -> str:
+        """Say why the download queue does not move; empty if it does."""
+        return self._engine.core.explainer.blocked()
+
+    def only_here(self) -> tuple[int, str, float] | None:
+        """Return how many of our artifacts have long had no other copy, the oldest, and for how long."""
+        found = self._engine.core.repair.only_here(trio.current_time())
+        return (len(found), found[0][0].key.text, found[0][1]) if found else None
+
     def flowing(self) -> list[str]:
         """Return the artifacts whose chunks come in just now."""
         return self._engine.core.transfer.flowing()

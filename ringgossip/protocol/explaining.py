@@ -13,9 +13,9 @@ from ringgossip.errors import OperationFailed
 from ringgossip.identity import PeerId
 from ringgossip.protocol.breakers import Breakers
 from ringgossip.protocol.connections import Dialing
-from ringgossip.protocol.core import BY_DIALLING
+from ringgossip.protocol.core import BY_DIALLING, NEVER
 from ringgossip.protocol.download.pull import ASKING, Pull
-from ringgossip.protocol.download.transfer import Transfer
+from ringgossip.protocol.download.transfer import NO_HOLDER, STALLED, Transfer
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.eligibility import No, Verdict, may_receive
 from ringgossip.protocol.policy.rules import Rules
@@ -151,16 +151,28 @@ class Explainer:
 
     def held_back(self, now: float) -> tuple[str, str] | None:
         """Return an artifact wanted here that nobody may be asked for; why, and what a person can do."""
-        for pull in self._transfer.pulls():
-            text = pull.record.key.text
-            if sentence := self._held_back(pull.record, now):
+        waiting = [(pull.record, pull.stall_told) for pull in self._transfer.pulls()]
+        waiting += [(one.record, now > one.since + STALLED) for one in islice(self._transfer.unserved, 64)]
+        for record, stalled in waiting:
+            text = record.key.text
+            if sentence := self._held_back(record, now):
                 return text, f"{sentence} Check that its port is open"
-            if pull.stall_told and (sentence := self._all_gone(pull.record)):
+            if stalled and (sentence := self._all_gone(record)):
                 return (
                     text,
                     f"{sentence} Start one of them again; if it is gone for good, `ringgossip retire` it",
                 )
         return None
+
+    def blocked(self) -> str:
+        """Say why the download queue does not move; empty if it does, or is empty."""
+        found = self._transfer.blocked()
+        if found is None:
+            return ""
+        queued, pull = found
+        names = names_text(sorted(map(self._name_of, pull.holders)))
+        why = self._transfer.refusals(pull) or (f"no answer from {names}" if names else NO_HOLDER)
+        return f"{queued} queued behind {len(self._transfer.pulls())} stalled ({pull.record.key.text}: {why})"
 
     # --- what is so --------------------------------------------------------------------------------
 
@@ -316,26 +328,31 @@ class Waiting:
     def _all(self, now: float) -> Iterator[WaitingView]:
         for pull in self._transfer.pulls():
             if _waits(pull):
-                reason, seconds = self._why(pull, now)
+                reason, seconds = self._why(pull.record, self._transfer.refusals(pull), pull.look_at, now)
                 yield WaitingView(
                     pull.record.key.text, pull.record.sequence, pull.record.size, reason, seconds
                 )
+        for record, _, _, refusals in self._transfer.unserved:
+            reason, seconds = self._why(record, refusals, self._transfer.unserved.check_at, now)
+            yield WaitingView(record.key.text, record.sequence, record.size, reason, seconds)
         for due, record, reason in self._transfer.refused():
             seconds = max(0.0, due - now)
             yield WaitingView(record.key.text, record.sequence, record.size, reason, seconds)
         for record in self._transfer.queued():
             yield WaitingView(record.key.text, record.sequence, record.size, _TURN, None)
 
-    def _why(self, pull: Pull, now: float) -> tuple[str, float | None]:
+    def _why(self, record: Record, refusals: str, due: float, now: float) -> tuple[str, float | None]:
         """Return why nobody gives it, and in how many seconds somebody is tried again."""
         name_of = self._membership.name_of
-        sources = self._placement.sources(pull.record)
+        sources = self._placement.sources(record)
+        if not sources:
+            return NO_HOLDER, None
         here = [peer for peer in sources if self._is_here(peer)]
         if not here:
             names = names_text(sorted(map(name_of, sources)))
             return f"{names} left or is lost" if len(sources) == 1 else f"{names} left or are lost", None
         if any(map(self._dialing.linked, here)):
-            return self._transfer.refusals(pull) or "nobody answers", max(0.0, pull.look_at - now)
+            return refusals or "nobody answers", None if due == NEVER else max(0.0, due - now)
         views = self._breakers.views(now)
         reasons = {view.peer: view.reason for view in views if view.route == BY_DIALLING}
         # An open breaker says no more than how long others wait: see `PeerCore._not_dialled_until`.

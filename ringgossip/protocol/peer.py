@@ -308,6 +308,8 @@ class PeerCore:
             now,
             {key: number for key, flag, number in restored.flags if flag == TRIES},
             self.lag,
+            lambda peer: peer in membership.alive(),
+            replica_map.has_copy,
         )
 
         # What is said about records.
@@ -524,7 +526,7 @@ class PeerCore:
 
     def _is_awaited(self, peer: PeerId) -> bool:
         """Tell whether it has what we want, and nobody who has that is linked with us."""
-        return any(
+        return self.transfer.unserved.awaits(self.membership.name_of(peer)) or any(
             not pull.holders and peer in self.placement.sources(pull.record) for pull in self.transfer.pulls()
         )
 
@@ -572,6 +574,7 @@ class PeerCore:
                 self.dialing.member_up(notice.peer, now)
                 self.overlay.member_up(notice.peer, notice.boot, now)
                 self.rules.member_up(notice.peer, now)
+                self.transfer.member_up(notice.peer, now)
                 return self._try_again(notice.peer, now)
             case MemberDown():
                 self.anti_entropy.member_down(notice.peer)
@@ -855,6 +858,7 @@ class PeerCore:
         for entry in entries:
             record = self.catalog.with_key_hash(entry[:32])
             if record is not None:
+                out += self.transfer.copy_confirmed(record.key, holder, now)
                 out += self.repair.copied(record.key, now)
         return out + self.shared_storage.copied(holder, entries, now)
 

@@ -77,6 +77,8 @@ class Facts:
     skipped: int  # files of shared folders that are not published
     stopped: str  # why the peer ended; empty: it runs
     checking: int = 0  # copies of a moved or restored data folder that are still to be read again
+    blocked: str = ""  # why the download queue does not move
+    only_here: tuple[int, str, float] | None = None  # own artifacts without a copy: count, oldest, seconds
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +120,16 @@ def judge(facts: Facts) -> Judgement:
     if facts.held_back:
         artifact, why = facts.held_back
         return Judgement(DEGRADED, f"{artifact} cannot be received: {why}")
+    if facts.blocked:
+        return Judgement(DEGRADED, f"downloads are blocked: {facts.blocked}; check the nodes that hold them")
+    if facts.only_here:
+        count, artifact, seconds = facts.only_here
+        what = f"{artifact} and {count - 1} more have" if count > 1 else f"{artifact} has"
+        return Judgement(
+            DEGRADED,
+            f"{what} had no other copy for {seconds / 60:.0f} min although a member could hold one; "
+            f"`ringgossip explain {artifact} NODE` says why",
+        )
     quiet = facts.now - (facts.started if facts.last_completed is None else facts.last_completed)
     if facts.missing and not facts.moving and quiet > patience:
         why = f"{facts.stalled[0]}: {facts.stalled[1]}" if facts.stalled else "nobody reachable serves them"
@@ -279,6 +291,8 @@ class Watch:
             budget=peer.budget_spent(),
             deferred=tally.deferral(),
             held_back=peer.held_back(),
+            blocked=peer.blocked(),
+            only_here=peer.only_here(),
             storage=None if tally.storage is None else (tally.storage.text, tally.storage.at),
             skipped=len(peer.skipped.files()),
             stopped="it was closed" if peer.closed else "",

@@ -34,6 +34,7 @@ LINK_ID = LinkId(1)
 
 
 ME = PeerId(bytes(16))
+ORIGIN = PeerId(b"\xff" * 16)  # alive and never linked: the source of what has no known holder
 
 
 class Puller:
@@ -67,7 +68,7 @@ class Puller:
             self.rules,
             breakers or Breakers(BreakerSettings(), rng, lambda peer: peer.hex()[:2]),
             rng,
-            lambda record: list(self.known.get(record.root, ())),
+            lambda record: list(self.known.get(record.root) or [ORIGIN]),
             lambda record: False,
             lambda peer: peer.hex()[:2],
             suspected.__contains__,

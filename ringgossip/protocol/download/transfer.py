@@ -7,8 +7,9 @@ a free place goes to is decided again for every request, so a checkpoint never
 waits behind a database. Everything under way at one time is bounded in bytes.
 
 - What `rules` ranks first goes first, then the scarcest, then chance as the drain
-  urgency of its sources says. So many are pulled at one time; what nobody serves
-  takes nobody's place.
+  urgency of its sources says. At most `active` are pulled at one time.
+- A version that no peer serves is parked (`unserved`): it holds no slot and no reserved
+  space, keeps its verified chunks, and is queued again when a source appears.
 - A chunk is asked twice only when nothing else is left to ask that holder for.
 - A holder that stays silent loses its requests, not its right to answer late.
 - A version that became old while it was pulled is finished while somebody
@@ -30,6 +31,7 @@ from ringgossip.kinds import files_text, kinds_by_rank
 from ringgossip.protocol.breakers import Breakers
 from ringgossip.protocol.core import (
     BY_ASKING,
+    BY_DIALLING,
     LINK,
     NEVER,
     Abandon,
@@ -40,6 +42,7 @@ from ringgossip.protocol.core import (
     Finalise,
     FindPages,
     LinkId,
+    NeedLink,
     Out,
     Reserve,
     RouteFailed,
@@ -51,6 +54,7 @@ from ringgossip.protocol.download.download_queue import DownloadQueue, Entry, Re
 from ringgossip.protocol.download.pull import ALL, ASKING, Phase, Pull
 from ringgossip.protocol.download.request_scheduler import RequestScheduler
 from ringgossip.protocol.download.sources import HolderSearch, Source
+from ringgossip.protocol.download.unserved import Unserved
 from ringgossip.protocol.policy.eligibility import No
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.rate_limits import TokenBucket
@@ -75,7 +79,8 @@ _OVERTAKING = 4  # places beyond `active` for what is more urgent than something
 # 32 bytes of memory for each chunk: with tiny ones a file that fits on a disk may take more than there is.
 _SMALL_CHUNK, _MOST_SMALL = 2**16, 2**21
 _BACKLOG = 32  # versions that wait, from which on tiny ones share places
-_ROOM = 4  # times `active`: so many pulls, most of which nobody serves now, may hold room on our disk
+_ROOM = 4  # times `active`: max pulls that reserve space, including those whose holder is silent
+STALLED = 30.0  # seconds without progress until a download is reported as stalled
 
 
 class Transfer:
@@ -96,9 +101,12 @@ class Transfer:
         now: float,
         tries: Mapping[ArtifactKey, int] | None = None,
         lag: Lag | None = None,
+        alive: Callable[[PeerId], bool] = lambda peer: True,
+        confirmed: Callable[[PeerId, Record], bool] = lambda peer, record: True,
     ) -> None:
-        """`holders` names peers known to have all of a record, linked or not.
+        """`holders` names peers that may have all of a record, linked or not: its origin is always one.
 
+        `confirmed`: the peer itself said that it holds the record.
         `suspected`: somebody says that a peer is down. It is asked last, not refused.
         """
         self._settings = settings
@@ -106,6 +114,9 @@ class Transfer:
         self._rules = rules
         self._inventory = inventory
         self._holders = holders
+        self._alive = alive
+        self._confirmed = confirmed
+        self._breakers = breakers
         self._keep_predecessor = keep_predecessor
         self._name_of = name_of
         self._pulls: dict[bytes, Pull] = {}  # by root
@@ -118,6 +129,7 @@ class Transfer:
         self._kinds = kinds_by_rank()
         self._queued = DownloadQueue(self._kinds, rng)
         self._backoff = RetryBackoff(settings.retry, settings.longest_retry, rng, tries or {})
+        self.unserved = Unserved()
         self._hopeless: dict[bytes, str] = {}  # record hash -> why its content was rejected
         self._active: dict[str, int] = {}
         self._ranks: Counter[int] = Counter()  # of the pulls under way
@@ -154,6 +166,11 @@ class Transfer:
             if waiting == record:
                 self._enqueue(waiting, now)  # perhaps it is more urgent now
             return self._advance(now) if self._has_place(record.kind) else []
+        parked = self.unserved.get(record.key)
+        if parked is not None and parked.record.sequence > record.sequence:
+            return []
+        if parked is not None and parked.record == record and not insist:
+            return []
         refused = self._backoff.get(record.key)
         if refused is not None and not insist and (refused == record or refused.sequence > record.sequence):
             return []
@@ -171,6 +188,7 @@ class Transfer:
         """Stop pulling an artifact; what is verified stays. Not `running`: only what has no room yet."""
         self._queued.leave(key)
         self._backoff.leave(key)
+        self.unserved.pop(key)
         self.scheduler.limit(key, None)
         pull = self._keys.get(key)
         if pull is None or (not running and pull.phase is not Phase.RESERVING):
@@ -184,6 +202,7 @@ class Transfer:
         """This version came by another way (we published it): nothing older is pulled any more."""
         self._queued.leave(record.key)  # `want` brings back what is newer
         self._backoff.leave(record.key)
+        self.unserved.pop(record.key)
         pull = self._keys.get(record.key)
         if pull is None or pull.record.sequence >= record.sequence:
             return []
@@ -205,8 +224,17 @@ class Transfer:
 
     def _enqueue(self, record: Record, now: float) -> None:
         holders = list(self._holders(record))
-        urgency = self._rules.urgency(record, holders, now)
-        self._queued.put(record, self._rules.rank(record), min(_PLENTY, len(holders)), urgency)
+        if not self._is_served(record, holders, now):
+            self._queued.leave(record.key)
+            self._await_source(record, holders, now)
+            return
+        self.unserved.pop(record.key)
+        # A linked origin that has not confirmed its copy has probably deleted it: those go last.
+        likely = not holders or any(self._is_likely(peer, record) for peer in holders)
+        scarcity = min(_PLENTY, len(holders)) if likely else _PLENTY + 1
+        self._queued.put(
+            record, self._rules.rank(record), scarcity, self._rules.urgency(record, holders, now)
+        )
 
     def _has_place(self, kind: str) -> bool:
         most, taken = self._settings.active, len(self._pulls)
@@ -233,6 +261,9 @@ class Transfer:
             while self._queued.first_rank(kind) is not None and self._has_place(kind) and len(postponed) < 64:
                 entry = self._queued.take(kind)
                 record = entry[-1]
+                if not self._is_served(record, holders := list(self._holders(record)), now):
+                    self._await_source(record, holders, now)
+                    continue
                 rival = self._pulls.get(record.root)
                 if rival is not None and not self._gives_way(rival, record, now):
                     postponed.append(entry)  # the same content under another name comes first
@@ -295,6 +326,100 @@ class Transfer:
         if pull.newer is not None:
             self._enqueue(pull.newer, now)
         return out
+
+    # --- versions that no peer serves ------------------------------------------------
+
+    def _is_served(self, record: Record, holders: list[PeerId], now: float) -> bool:
+        """Return whether a download could make progress now."""
+        if any(self._may_serve(peer, now, record) for peer in holders):
+            return True
+        return not record.size or self._inventory.complete(record.root) is not None
+
+    def _may_serve(self, peer: PeerId, now: float, record: Record | None = None) -> bool:
+        """Return whether a peer can be sent requests, or is worth dialling. A full queue is no refusal."""
+        source = self.scheduler.sources.get(peer)
+        if source is None:
+            return self._alive(peer) and now >= self._breakers.held_until(peer, BY_DIALLING, now)
+        if now < self._breakers.held_until(peer, BY_ASKING, now):
+            return False
+        if not source.busy_because:
+            return True
+        critical = record is not None and self._rules.priority_of(record) == "critical"
+        return now >= source.busy_until and (critical or now >= source.spent_until)
+
+    def _is_likely(self, peer: PeerId, record: Record) -> bool:
+        """Return whether a source may hold the version; a linked peer would have told us."""
+        return peer not in self.scheduler.sources or self._confirmed(peer, record)
+
+    def _await_source(self, record: Record, holders: list[PeerId], now: float, since: float = NEVER) -> None:
+        """Park a version until one of `holders` serves again, or any peer confirms a copy."""
+        before = self.unserved.get(record.key)
+        since = min(since, now if before is None else before.since)
+        names = [self._name_of(peer) for peer in holders]
+        if record.origin not in map(self._name_of, self._holders(record)):
+            names.append(record.origin)  # not a member yet
+        self.unserved.put(record, since, names, self._refusals(holders))
+        for peer in holders:
+            if peer in self.scheduler.sources or self._alive(peer):
+                self.unserved.watch(peer, now + self._settings.look_interval)
+
+    def _park_if_unserved(self, pull: Pull, now: float, patience: float) -> Out:
+        """Free the slot and space of a pull that no peer serves; after `patience` if others are queued."""
+        if pull.phase not in ASKING or pull.asked or pull.pages_asked or pull.copying or pull.newer:
+            return []
+        if now < pull.last_progress + (patience if self._queued else STALLED):
+            return []
+        record = pull.record
+        for peer, chunks in pull.holders.items():
+            useful = not pull.proven or chunks & pull.needed
+            if useful and self._may_serve(peer, now, record):
+                return []
+        holders = [peer for peer in self._holders(record) if self._is_likely(peer, record)]
+        # A peer that is being dialled, or refers us to others, gets the whole timeout.
+        if now < pull.last_progress + STALLED and any(self._may_serve(peer, now, record) for peer in holders):
+            return []
+        # Only a request shows whether a linked holder serves again. Until another download needs the slot or
+        # the space, keeping the pull is cheaper than reopening its file for every retry.
+        if not self._queued and not self._backoff and any(peer in self.scheduler.sources for peer in holders):
+            return []
+        out = self._report_stall(pull) + self._stop(pull, True, now)
+        self._await_source(record, holders, now, since=pull.last_progress)
+        return out + self._advance(now)
+
+    def _resume(self, peer: PeerId, now: float) -> None:
+        """Queue what waits for this peer."""
+        for record in self.unserved.waiting_for(self._name_of(peer)):
+            self._enqueue(record, now)
+
+    def _check_sources(self, now: float) -> Out:
+        """Dial the living peers that parked versions wait for; resume with those that serve again."""
+        out: Out = []
+        for peer in self.unserved.take_watched(now):
+            linked = peer in self.scheduler.sources
+            if not self.unserved.awaits(self._name_of(peer)) or not (linked or self._alive(peer)):
+                continue
+            self.unserved.watch(peer, now + self._settings.look_interval)
+            if not linked:
+                out.append(NeedLink(peer))
+            elif self._may_serve(peer, now):
+                self._resume(peer, now)
+        return out
+
+    def member_up(self, peer: PeerId, now: float) -> None:
+        """A member joined or came back."""
+        if self.unserved.awaits(self._name_of(peer)):
+            self.unserved.watch(peer, now)
+
+    def copy_confirmed(self, key: ArtifactKey, peer: PeerId, now: float) -> Out:
+        """A peer confirmed some version of an artifact that may be parked or queued here."""
+        parked = self.unserved.get(key)
+        record = self._queued.get(key) if parked is None else parked.record
+        if record is None or not self._confirmed(peer, record):
+            return []
+        if parked is None and self._name_of(peer) != record.origin:
+            return []  # only the origin's confirmation changes its position in the queue
+        self._enqueue(record, now)
+        return self._advance(now) if self._has_place(record.kind) else []
 
     # --- our own disk answers ------------------------------------------------------
 
@@ -448,7 +573,8 @@ class Transfer:
                 out.append(Send(peer, Interest(pull.root, True), LINK))
             if holds:
                 pull.set_holder(peer, ALL)
-        return out + self.scheduler.fill(now)
+        self._resume(peer, now)
+        return out + self._advance(now)
 
     def link_broken(self, peer: PeerId, now: float, replaced: bool = False) -> Out:
         """What was asked of it goes to others; `replaced`: a newer link took its place."""
@@ -533,7 +659,10 @@ class Transfer:
             peer in self.scheduler.sources and self.scheduler.sources[peer].may_be_asked(now)
             for peer in pull.holders
         )
-        if pull.stall_told or others or pull.asked:
+        return [] if others or pull.asked else self._report_stall(pull)
+
+    def _report_stall(self, pull: Pull) -> Out:
+        if pull.stall_told:
             return []
         pull.stall_told = True
         return [Tell(TransferStalled(pull.record.key.text, pull.record.sequence, self._why_stalled(pull)))]
@@ -551,7 +680,7 @@ class Transfer:
             pull.set_holder(giver.peer, ALL)
         elif message.state == 0:
             pull.drop_holder(giver.peer)
-            return self.scheduler.fill(now) + self._leave_unserved(pull, now, patience=0.0)
+            return self._declined(pull, now)
         elif not pull.proven:
             pull.hear_some(giver.peer, 0)
         elif message.offset % 8 == 0 and message.offset < pull.count:
@@ -614,7 +743,12 @@ class Transfer:
             return out + self.scheduler.fill(now)
         # Soon, but not for ever once a second while nobody has it.
         pull.look_at = min(pull.look_at, now + 1.0 + 0.1 * max(0.0, now - pull.last_progress))
-        return self.scheduler.fill(now) + self._leave_unserved(pull, now, patience=0.0)
+        return self._declined(pull, now)
+
+    def _declined(self, pull: Pull, now: float) -> Out:
+        """A peer does not have what we hoped for: go on with other peers, or with another version."""
+        out = self.scheduler.fill(now)
+        return out + (self._park_if_unserved(pull, now, 0.0) or self._leave_unserved(pull, now, 0.0))
 
     # --- bodies -------------------------------------------------------------------------
 
@@ -732,22 +866,24 @@ class Transfer:
                 out += self.scheduler.silent(source, now)
         for record in self._backoff.take(due=now):
             self._enqueue(record, now)
+        out += self._check_sources(now)
+        patience = self._settings.look_interval
         for pull in list(self._pulls.values()):
-            out += self._leave_unserved(pull, now, patience=self._settings.look_interval)
+            if self._pulls.get(pull.root) is pull:
+                out += self._park_if_unserved(pull, now, patience) or self._leave_unserved(
+                    pull, now, patience
+                )
             if self._pulls.get(pull.root) is not pull:
                 continue
             out += self._search.look(pull, now)
-            waited = now - pull.last_progress
-            if not pull.stall_told and pull.phase in ASKING and waited > 30.0:
-                pull.stall_told = True
-                why = self._why_stalled(pull)
-                out.append(Tell(TransferStalled(pull.record.key.text, pull.record.sequence, why)))
+            if pull.phase in ASKING and now > pull.last_progress + STALLED:
+                out += self._report_stall(pull)
         self._stalled = sum(pull.stall_told for pull in self._pulls.values())
         return out + self._advance(now)
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
-        due = self.scheduler.ask_at
+        due = min(self.scheduler.ask_at, self.unserved.check_at)
         if self._backoff.waiting:
             due = min(due, self._backoff.next_wakeup())
         if not self._pulls:
@@ -785,7 +921,13 @@ class Transfer:
 
     def waiting(self) -> int:
         """Return how many wanted versions have no place yet."""
-        return len(self._queued) + len(self._backoff)
+        return len(self._queued) + len(self._backoff) + len(self.unserved)
+
+    def blocked(self) -> tuple[int, Pull] | None:
+        """Return how many versions are queued while every slot is stalled, and the oldest of those pulls."""
+        if self._queued and self._pulls and all(pull.stall_told for pull in self._pulls.values()):
+            return len(self._queued), next(iter(self._pulls.values()))
+        return None
 
     def refused(self) -> list[tuple[float, Record, str]]:
         """Return what our disk refused: when it is tried again, the version, and why."""
@@ -801,6 +943,8 @@ class Transfer:
             yield pull.record, pull.record.size - pull.bytes_done()
         for record in (*self._queued.records(), *self._backoff.records()):
             yield record, record.size
+        for parked in self.unserved:
+            yield parked.record, parked.record.size
 
     def bytes_done(self, key: ArtifactKey) -> int:
         """Return how many bytes of what is being pulled are here."""
@@ -819,6 +963,9 @@ class Transfer:
                 return f"{done}, but nobody who has the rest can be reached now."
             left = _time_left(pull.record.size - pull.bytes_done(), pull.rate)
             return f"It is coming from {names}{left}: {done}.{refused}"
+        parked = self.unserved.get(key)
+        if parked is not None:
+            return f"It waits for a source: {parked.refusals or NO_HOLDER}."
         record = self._queued.get(key)
         if record is None:
             refusal = self._backoff.refusal(key)
@@ -834,7 +981,11 @@ class Transfer:
 
     def refusals(self, pull: Pull) -> str:
         """Say which holders told us why they give nothing now, and what they told."""
-        found = [(self._name_of(peer), self.scheduler.sources[peer].busy_because) for peer in pull.holders]
+        return self._refusals(pull.holders)
+
+    def _refusals(self, peers: Iterable[PeerId]) -> str:
+        sources = self.scheduler.sources
+        found = [(self._name_of(peer), sources[peer].busy_because) for peer in peers if peer in sources]
         return "; ".join(f"{name}: {reason}" for name, reason in sorted(found) if reason)
 
     def set_limits(self, total: float | None, now: float) -> Out:

@@ -41,6 +41,7 @@ from ringgossip.strategies import Plan
 # Source: reference, "Sync Strategies" (write-through, ephemeral); field notes, incidents 13 and 15.
 
 _IN_ONE_CYCLE = 200  # offers
+_ONLY_HERE = 600.0  # seconds without another copy until our own artifact degrades the health verdict
 # Cycles after which others than the chosen holders are asked. A guess: longer than a restart,
 # shorter than the wait until somebody looks at the alarm.
 _OUT_OF_REACH_ALONE = 0.5
@@ -61,6 +62,7 @@ class _Item:
     tried: dict[PeerId, None] = field(default_factory=dict)
     declined: dict[PeerId, None] = field(default_factory=dict)  # of those that were tried
     offered_at: float = -NEVER
+    copied_at: float = -NEVER  # when another node last had, or confirmed, any version of the artifact
 
     def begin_round(self) -> None:
         """Everybody may be asked again, and may decline again."""
@@ -120,6 +122,7 @@ class Repair:
         item = self._items.get(key)
         if item is None:
             return []
+        item.copied_at = now
         self._look(item.record, now)
         return self._quiet(item.record.kind) + self._drain_on(now)
 
@@ -151,6 +154,8 @@ class Repair:
             return None
         copies = placement.copies(record)
         if item is not None:
+            if item.copies:
+                item.copied_at = now
             item.copies = copies
         if copies >= placement.wanted(record):
             self._items.pop(key, None)
@@ -159,7 +164,8 @@ class Repair:
             quality = record.metadata.get("quality")
             known = quality if isinstance(quality, int | float) and not isinstance(quality, bool) else None
             # A newer version of what was never safe has been unsafe for as long.
-            item = self._items[key] = _Item(record, now if item is None else item.since, copies, known)
+            since, copied_at = (now, now) if item is None else (item.since, item.copied_at)
+            item = self._items[key] = _Item(record, since, copies, known, copied_at=copied_at)
         return item
 
     # --- the cycle --------------------------------------------------------------------------------
@@ -251,6 +257,26 @@ class Repair:
             return []
         del self._alarmed[kind]
         return [Tell(CopiesComplete(kind))]
+
+    def only_here(self, now: float) -> list[tuple[Record, float]]:
+        """Return our own artifacts that have long had no other copy although a member could hold one.
+
+        Each comes with the seconds since it last had one, the longest first.
+        """
+        name = self._rules.myself().name
+        found = [
+            (item.record, now - item.copied_at)
+            for item in self._items.values()
+            if not item.copies
+            and now >= item.copied_at + _ONLY_HERE
+            and item.record.origin == name
+            and self._rules.plan(item.record.kind).interval != NEVER
+        ]
+        # Which members may receive an artifact depends only on its set of the catalog.
+        set_of = self._rules.catalog.set_of
+        samples = {set_of(record): record for record, _ in found}
+        possible = {set_: self._placement.attainable(record) for set_, record in samples.items()}
+        return sorted((one for one in found if possible[set_of(one[0])]), key=lambda one: -one[1])
 
     def below(self, now: float) -> list[Short]:
         """Return what is missing copies, the most endangered first."""

@@ -3,8 +3,9 @@
 A pledge is a holder's own word, on its link, that it keeps its verified copy
 for ten minutes. Holders that are evicting the same version themselves refuse,
 so two never rely on each other. What a user made here is never evicted, nor
-what somebody pulls from us just now. Of what is listed no more nobody counts
-copies: beyond `keep` it goes without pledges, and within it stays.
+what somebody pulls from us just now. What its author withdrew, or had no right to
+publish, needs no pledges. The artifacts of a retired or revoked node do: ending a
+node's credentials says nothing about the value of its data.
 
 Versions that are kept beside a newer one (`name@sequence`) count like any other:
 else one origin could fill every disk with them. No later version stands for
@@ -113,7 +114,7 @@ class Retention:
             entry = entry_of(record)
             if entry in self._leaving or entry in self._pledges:
                 continue
-            if self._catalog.is_over(record.key):
+            if self._is_disposable(record.key):
                 out.append(LetGo(record, reason, ()))
                 continue
             exact = self._versions.visible(record.key) != record
@@ -124,6 +125,13 @@ class Retention:
             self._leaving[entry] = _Leaving(record, reason, now + _PATIENCE, dict.fromkeys(holders))
             out += [Send(peer, PledgeWanted(entry, exact), LINK) for peer in holders]
         return out
+
+    def _is_disposable(self, key: ArtifactKey) -> bool:
+        """Return whether the last copy of an artifact may be evicted."""
+        newest = self._catalog.get(key)
+        return newest is not None and (
+            newest.withdrawn or self._catalog.unlisted(newest) not in ("", "retired")
+        )
 
     def _evictable(self, kind: str) -> list[Record]:
         """Return the versions of a kind that no user made here and nobody pulls."""
