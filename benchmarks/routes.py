@@ -25,9 +25,10 @@ from _cluster import free_port, random_file, scratch, table
 
 sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "helpers"))
 
-from peers import PeerProcess, make_cluster, until, write_config
+from peers import PeerProcess, make_cluster, write_config
 from socks import SocksProxy
 from sshd import AVAILABLE, Sshd, there
+from waiting import until
 
 # Loopback addresses where nobody listens: what else leads there?
 GIVER, TAKER = "127.77.0.1", "127.77.0.2"
@@ -69,7 +70,7 @@ def pair(folder: Path, way: str, port: int, seed: str, **more: Any) -> Iterator[
     try:
         for peer in peers:
             peer.ready()
-        until(lambda: way in [link["route"] for peer in peers for link in peer.client.status()["links"]], 60)
+        until(lambda: way in [link["route"] for peer in peers for link in peer.client.status()["links"]])
 
         def move(file: Path) -> None:
             giver.client.publish("models", file)

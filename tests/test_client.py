@@ -13,7 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from peers import PeerProcess, make_cluster, until, write_config
+from peers import PeerProcess, make_cluster, write_config
+from waiting import TIMEOUT, until
 
 import ringgossip
 from ringgossip.client import Client
@@ -63,12 +64,12 @@ def test_what_one_publishes_the_other_waits_for_and_reads(
         board_type="hex8",
         num_players=2,
         copies=1,
-        timeout=30,
+        timeout=TIMEOUT,
         progress=lambda *said: heard.append(said),
     )
     assert (receipt.copies, receipt.holders, receipt.missing, receipt.fulfilled) == (1, ("bob",), (), True)
     assert receipt.artifact.text == "models/alice/a.pth"
-    artifact = bob.wait_for("models", "a.pth", timeout=10)
+    artifact = bob.wait_for("models", "a.pth", timeout=TIMEOUT)
     assert artifact.path is not None
     assert Path(artifact.path).read_bytes() == path.read_bytes()
     assert artifact.root == receipt.artifact.root

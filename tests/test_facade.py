@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 import trio
-from peers import CLUSTER, PeerProcess, make_cluster, until, write_config
+from peers import CLUSTER, PeerProcess, make_cluster, write_config
+from waiting import until
 
 import ringgossip
 from ringgossip.errors import UsageError

@@ -23,7 +23,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -32,6 +31,7 @@ from typing import Any
 import pytest
 from games import add_games, create_games_db
 from manual import REPOSITORY, TEXTS, table_rows
+from waiting import until
 
 from ringgossip.simulation.stories.schema import read_story
 
@@ -251,10 +251,8 @@ class Machines:
                 stderr=subprocess.STDOUT,
             )
         self.running.append(process)
-        end = time.monotonic() + 60  # a busy machine starts a peer slowly
-        while "ready: " not in said.read_text():
-            assert process.poll() is None and time.monotonic() < end, f"{place}: {said.read_text()}"
-            time.sleep(0.02)
+        until(lambda: "ready: " in said.read_text() or process.poll() is not None, place)
+        assert process.poll() is None, f"{place}: {said.read_text()}"
 
     def end(self) -> None:
         for process in self.running:

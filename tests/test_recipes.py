@@ -10,7 +10,8 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from peers import make_cluster, until, write_config
+from peers import make_cluster, write_config
+from waiting import TIMEOUT, until
 
 import ringgossip
 from ringgossip.errors import ArtifactRefused
@@ -121,7 +122,7 @@ def test_a_new_kind_is_replicated_between_real_peers_beside_one_that_lacks_it(
             until(lambda peer=peer: peer.status()["members"]["alive"] == 3)
 
         began = time.monotonic()
-        receipt = a.publish("replay", tmp_path / "final.txt", copies=1, timeout=30)
+        receipt = a.publish("replay", tmp_path / "final.txt", copies=1, timeout=TIMEOUT)
         assert time.monotonic() - began < 20, "a fresh peer waits for one comparison, which must succeed"
         assert receipt.holders == ("b",)
         [held] = b.artifacts("replays")
@@ -131,7 +132,7 @@ def test_a_new_kind_is_replicated_between_real_peers_beside_one_that_lacks_it(
             a.publish("replays", tmp_path / "torn.txt")
 
         # All three agree about what they share, and say where they differ.
-        assert len(old.publish("models", tmp_path / "any.pth", copies=2, timeout=30).holders) == 2
+        assert len(old.publish("models", tmp_path / "any.pth", copies=2, timeout=TIMEOUT).holders) == 2
         status = old.status()
         assert status["kinds"] == {"unknown_here": {"replays": ["a", "b"]}, "unknown_at": {}}
         assert a.status()["kinds"] == {"unknown_here": {}, "unknown_at": {"replays": ["old"]}}
@@ -172,4 +173,4 @@ def test_a_new_strategy_makes_its_copies_on_real_peers_and_status_shows_it(tmp_p
         assert peers[0].status()["sync"]["plans"]["models"] == {
             "plan": "careful", "interval_seconds": 3.0, "told_at_once": 0, "copies_at_once": 2
         }  # fmt: skip
-        assert len(peers[0].publish("models", tmp_path / "any.pth", copies=2, timeout=30).holders) == 2
+        assert len(peers[0].publish("models", tmp_path / "any.pth", copies=2, timeout=TIMEOUT).holders) == 2

@@ -16,7 +16,8 @@ import pytest
 import trio
 from cluster import free_port
 from games import add_games, create_games_db
-from peers import PeerProcess, make_cluster, until, write_config
+from peers import PeerProcess, make_cluster, write_config
+from waiting import TIMEOUT, until
 
 from ringgossip import events, facade
 from ringgossip.config import load_config
@@ -140,9 +141,9 @@ def test_integrity_checks(tmp_path: Path) -> None:
 
 def test_the_status_endpoint(cluster: dict[str, PeerProcess]) -> None:
     status = load_config(cluster["node-1"].config).status
-    with urllib.request.urlopen(f"http://{status}/status", timeout=30) as page:
+    with urllib.request.urlopen(f"http://{status}/status", timeout=TIMEOUT) as page:
         assert json.load(page)["sync"]["strategy"] == "auto"
-    with urllib.request.urlopen(f"http://{status}/health", timeout=30) as page:
+    with urllib.request.urlopen(f"http://{status}/health", timeout=TIMEOUT) as page:
         assert json.load(page)["healthy"]
 
 

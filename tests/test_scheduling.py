@@ -8,6 +8,7 @@ import sys
 import threading
 
 import pytest
+from waiting import TIMEOUT
 
 from ringgossip.scheduling import TIME_SLICE, quick_turns
 
@@ -74,13 +75,13 @@ def test_the_programs_own_interval_comes_back_when_the_last_has_left() -> None:
     def other() -> None:
         with quick_turns():
             entered.set()
-            leave.wait(10)
+            leave.wait(TIMEOUT)
 
     thread = threading.Thread(target=other)
     with quick_turns():
         assert sys.getswitchinterval() < before / 10
         thread.start()
-        entered.wait(10)
+        entered.wait(TIMEOUT)
     assert sys.getswitchinterval() < before / 10
     leave.set()
     thread.join()

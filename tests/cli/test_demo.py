@@ -15,7 +15,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from peers import until
+from waiting import TIMEOUT, until
 
 import ringgossip
 from ringgossip.cli.demo import cluster as demo_cluster
@@ -175,13 +175,13 @@ def test_an_interrupted_demo_leaves_nothing_running(folder: Path, number: signal
         until(lambda: len(processes_of(folder)) >= 4)
         time.sleep(0.5)
         process.send_signal(number)
-        _, err = process.communicate(timeout=30)
+        _, err = process.communicate(timeout=TIMEOUT)
     finally:
         process.kill()
     assert process.returncode == 130
     assert "Traceback" not in err
     assert err.splitlines()[-1] == "error: stopped"
-    until(lambda: processes_of(folder) == [], 5)
+    until(lambda: processes_of(folder) == [])
 
 
 def test_whoever_is_slow_to_start_is_told_with_a_log_that_will_be_there(
@@ -208,20 +208,20 @@ def test_the_demo_says_at_once_what_it_does_and_stays_with_its_page_open(folder:
         threading.Thread(target=process.stderr.read, daemon=True).start()
         verdict = next(line for line in process.stdout if "Ctrl-C ends it" in line)
         page = verdict.split(" and ")[1].split()[0]
-        with urllib.request.urlopen(page, timeout=30) as shown:
+        with urllib.request.urlopen(page, timeout=TIMEOUT) as shown:
             assert b"<html" in shown.read()
         assert len(processes_of(folder)) >= 4
         process.send_signal(signal.SIGINT)
-        assert process.wait(30) == 0
+        assert process.wait(TIMEOUT) == 0
     finally:
         process.kill()
-    until(lambda: processes_of(folder) == [], 5)
+    until(lambda: processes_of(folder) == [])
 
 
 def test_a_folder_that_is_in_use_is_not_touched(tmp_path: Path) -> None:
     (tmp_path / "mine").write_text("x")
     process = demo(folder=tmp_path)
-    _, err = process.communicate(timeout=30)
+    _, err = process.communicate(timeout=TIMEOUT)
     assert process.returncode == 2
     assert err == f"error: {tmp_path} is there already: give --keep a new folder\n"
     assert (tmp_path / "mine").read_text() == "x"

@@ -7,8 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from peers import PeerProcess, make_cluster, until, write_config
+from peers import PeerProcess, make_cluster, write_config
 from socks import SocksProxy
+from waiting import until
 
 from ringgossip.cli import main
 from ringgossip.cli.doctor import (

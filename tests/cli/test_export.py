@@ -16,7 +16,8 @@ from typing import Any
 import pytest
 import yaml
 from cluster import free_port
-from peers import PeerProcess, make_cluster, until, write_config
+from peers import PeerProcess, make_cluster, write_config
+from waiting import TIMEOUT, until
 
 from ringgossip.cli import main
 from ringgossip.cli.export import TARGETS
@@ -115,7 +116,7 @@ def metrics(tmp_path_factory: pytest.TempPathFactory) -> set[str]:
     status = f"127.0.0.1:{free_port('127.0.0.1')}"
     peer = PeerProcess(write_config(folder, "alice", status=status)).ready()
     try:
-        with urllib.request.urlopen(f"http://{status}/metrics", timeout=30) as page:
+        with urllib.request.urlopen(f"http://{status}/metrics", timeout=TIMEOUT) as page:
             text = page.read().decode()
     finally:
         peer.kill()
@@ -194,11 +195,11 @@ def test_a_rented_machine_joins_survives_a_crash_and_ends_when_asked(
     script: subprocess.Popen[bytes], tmp_path: Path
 ) -> None:
     data = tmp_path / "data"
-    first = until(lambda: pid_of_peer(data), 60.0)
+    first = until(lambda: pid_of_peer(data))
     assert Client(data).status()["node"].startswith("vast-")
     os.kill(first, signal.SIGKILL)
-    second = until(lambda: pid_of_peer(data, but=first), 60.0)
+    second = until(lambda: pid_of_peer(data, but=first))
     assert second != first
     script.send_signal(signal.SIGTERM)
-    assert script.wait(60) == 0
+    assert script.wait(TIMEOUT) == 0
     assert pid_of_peer(data) == 0

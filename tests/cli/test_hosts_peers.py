@@ -8,7 +8,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from peers import PeerProcess, make_cluster, until
+from peers import PeerProcess, make_cluster
+from waiting import TIMEOUT, until
 
 MB = 1_000_000
 HOSTS = """\
@@ -57,7 +58,7 @@ class Fleet:
         (self.folder / file).write_bytes(os.urandom(size))
         began = time.monotonic()
         self.peers["train-1"].client.publish("models", self.folder / file)
-        self.peers[name].client.wait_for("models", file, timeout=40)
+        self.peers[name].client.wait_for("models", file, timeout=TIMEOUT)
         return time.monotonic() - began
 
 
@@ -81,7 +82,7 @@ def test_hosts_of_one_file_meet_keep_its_limits_and_say_what_they_leave(fleet: F
     train, thin, vast = (fleet.peers[name] for name in NAMES)
     # No seed is written anywhere: they are the file's ready hosts.
     for peer in fleet.peers.values():
-        until(lambda peer=peer: alive(peer) == sorted(NAMES), 40.0)
+        until(lambda peer=peer: alive(peer) == sorted(NAMES))
     # The first glob that fits is meant, though a later one and the limit for everybody allow more.
     slow = fleet.seconds_to("thin-1", 12 * MB, "limited.pth")
     assert slow > 12 * 0.8 / 2, "2 MB/s, but for what may come at once"
@@ -98,13 +99,13 @@ def test_hosts_of_one_file_meet_keep_its_limits_and_say_what_they_leave(fleet: F
     # Two copies are wanted: of this one there can be one, of the next one none.
     thin.kill()
     (fleet.folder / "once.pth").write_bytes(os.urandom(MB))
-    vast.client.publish("models", fleet.folder / "once.pth", copies=1, timeout=20)
+    vast.client.publish("models", fleet.folder / "once.pth", copies=1, timeout=TIMEOUT)
     train.kill()
     (fleet.folder / "never.pth").write_bytes(os.urandom(MB))
     vast.client.publish("models", fleet.folder / "never.pth")
     began = time.monotonic()
     vast.send(signal.SIGTERM)
-    assert vast.end(20.0) == 0
+    assert vast.end(TIMEOUT) == 0
     assert time.monotonic() - began < 8.0 + 8.0
     said = vast.err.read_text()
     assert "nobody else holds models/vast-1/never.pth: keep" in said, said

@@ -17,7 +17,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from peers import PeerProcess, make_cluster, until, write_config
+from peers import PeerProcess, make_cluster, write_config
+from waiting import TIMEOUT, until
 
 from ringgossip.artifacts import Artifact
 from ringgossip.cli import main
@@ -87,7 +88,7 @@ def test_top_says_what_the_peer_says_once_or_live(
     while shown.count(verdict.encode()) < 2:  # it is drawn again
         shown += os.read(terminal, 4096)
     process.send_signal(signal.SIGINT)
-    assert process.wait(30) == 0
+    assert process.wait(TIMEOUT) == 0
     os.close(terminal)
 
 
@@ -225,7 +226,7 @@ def test_transfers_are_shown_while_they_last(
         )
     finally:
         alice.send(signal.SIGCONT)
-    bob.client.wait_for("models", "stopped.pth", timeout=30)
+    bob.client.wait_for("models", "stopped.pth", timeout=TIMEOUT)
 
 
 def test_who_sends_sees_to_whom_and_how_fast(
@@ -247,7 +248,7 @@ def test_who_sends_sees_to_whom_and_how_fast(
         assert re.fullmatch(r"models/alice/sent\.pth +[\d.]+ MB/s  bob", lines[3])
     finally:
         bob.send(signal.SIGCONT)
-    bob.client.wait_for("models", "sent.pth", timeout=30)
+    bob.client.wait_for("models", "sent.pth", timeout=TIMEOUT)
     until(lambda: not alice.client.uploads())
 
 

@@ -15,7 +15,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from peers import PeerProcess, make_cluster, until, write_config
+from peers import PeerProcess, make_cluster, write_config
+from waiting import TIMEOUT, until
 
 from ringgossip import events
 from ringgossip.cli.event_text import level
@@ -93,7 +94,7 @@ def test_a_second_signal_ends_a_draining_peer_at_once(start: Start, folder: Path
     alice = start("alice").ready()
     peer = start("bob", ephemeral=True, drain_seconds=30.0, seeds=[alice.address]).ready()
     (folder / "a.pth").write_bytes(os.urandom(1000))
-    peer.client.publish("models", folder / "a.pth", copies=1, timeout=20)
+    peer.client.publish("models", folder / "a.pth", copies=1, timeout=TIMEOUT)
     # From now on nobody pulls.
     alice.send(signal.SIGSTOP)
     (folder / "b.pth").write_bytes(os.urandom(1000))
@@ -220,7 +221,7 @@ def test_systemd_hears_when_the_peer_is_ready_and_when_it_ends(
 ) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(str(tmp_path / "notify"))
-        manager.settimeout(60)
+        manager.settimeout(TIMEOUT)
         monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
         peer = start("alice")
         assert manager.recv(1000).decode() == f"READY=1\nSTATUS=alice at {peer.ready().address}"

@@ -5,7 +5,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from peers import PeerProcess, make_cluster, until
+from peers import PeerProcess, make_cluster
+from waiting import until
 
 from ringgossip.cli.demo.data import write_npz
 from ringgossip.kinds import FIRST_KINDS, KINDS

@@ -6,7 +6,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from peers import PeerProcess, make_cluster, until, write_config
+from peers import PeerProcess, make_cluster, write_config
+from waiting import until
 
 from ringgossip.cli import main
 

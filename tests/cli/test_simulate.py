@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 import yaml
+from waiting import TIMEOUT
 
 from ringgossip.cli import main
 from ringgossip.identity import PeerId
@@ -274,7 +275,7 @@ def test_ctrl_c_stops_a_sweep_at_once_and_the_printed_command_does_the_rest(
     for _ in range(2 * 3):  # two lines for each
         assert "seed" in sweep.stderr.readline()
     os.killpg(sweep.pid, signal.SIGINT)  # as a terminal does: the workers hear it too
-    out, err = sweep.communicate(timeout=20)
+    out, err = sweep.communicate(timeout=TIMEOUT)
     said = json.loads(out)
     assert sweep.returncode == 130
     assert 3 <= said["finished"] < 200 and len(said["hashes"]) == said["finished"]

@@ -5,7 +5,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from peers import PeerProcess, make_cluster, until, write_config
+from peers import PeerProcess, make_cluster, write_config
+from waiting import until
 
 from ringgossip.client import Client
 from ringgossip.identity.authority import enroll

@@ -3,7 +3,8 @@
 import os
 from pathlib import Path
 
-from cluster import Cluster, until
+from cluster import Cluster
+from waiting import until
 
 MB = 1_000_000
 

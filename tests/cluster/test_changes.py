@@ -7,8 +7,9 @@ from pathlib import Path
 
 import numpy
 import pytest
-from cluster import Cluster, Node, until
+from cluster import Cluster, Node
 from games import add_games, create_games_db
+from waiting import until
 
 from ringgossip.content import chunks
 

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 from browser import Browser, browsing
-from cluster import Cluster, free_port, until
+from cluster import Cluster, free_port
+from waiting import until
 
 from ringgossip.text import bytes_text, estimate_text, printable, rate_text
 

@@ -12,9 +12,10 @@ from pathlib import Path
 
 import pytest
 import selfplay
-from cluster import Cluster, Node, until
+from cluster import Cluster, Node
 from manual import TEXTS
 from selfplay import moves_of
+from waiting import until
 
 from ringgossip.collecting.reading import Collected
 from ringgossip.errors import UsageError

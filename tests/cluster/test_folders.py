@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 from checkpoints import checkpoint, tree
-from cluster import Cluster, until
+from cluster import Cluster
+from waiting import until
 
 
 def test_a_folder_appears_whole_on_other_peers(cluster: Cluster, tmp_path: Path) -> None:

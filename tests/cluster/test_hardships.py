@@ -10,9 +10,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node, each, everywhere, free_port, until
+from cluster import Cluster, Node, each, everywhere, free_port
 from games import add_games, count_committed, create_games_db
 from tcp_only import TcpOnly
+from waiting import TIMEOUT, until
 
 from ringgossip.cli.demo.data import write_checkpoint
 from ringgossip.cli.demo.story import file_hash, look_into
@@ -67,7 +68,7 @@ def test_where_udp_is_blocked_everything_goes_over_links(cluster: Cluster, tmp_p
             node.ready()
         cluster.meet(*nodes)
         write_checkpoint(tmp_path / "over-links.pth", 8 * MIB)
-        receipt = nodes[1].client.publish("models", tmp_path / "over-links.pth", copies=2, timeout=30)
+        receipt = nodes[1].client.publish("models", tmp_path / "over-links.pth", copies=2, timeout=TIMEOUT)
         assert receipt.fulfilled, receipt
         until(lambda: any(node.events("DatagramsBlocked") for node in nodes), "somebody to say so")
         # Longer than a suspicion lasts here: nobody is thought dead for want of datagrams.
@@ -104,7 +105,7 @@ def test_a_receiver_without_room_says_so_and_takes_it_when_there_is_room(
     assert len([line for line in small.lines if "room" in line]) <= 2
     # Smaller things still find their place.
     write_checkpoint(tmp_path / "narrow.pth", 4 * MIB)
-    assert origin.client.publish("models", tmp_path / "narrow.pth", copies=2, timeout=30).fulfilled
+    assert origin.client.publish("models", tmp_path / "narrow.pth", copies=2, timeout=TIMEOUT).fulfilled
     (small_disk / "ballast").unlink()
     everywhere([small], receipt.artifact)
 
@@ -152,7 +153,7 @@ def test_a_full_disk_is_survived_by_a_restart_too(cluster: Cluster, small_disk: 
     small.start()
     cluster.meet(origin, small)
     write_checkpoint(tmp_path / "first.pth", 4 * MIB)
-    assert origin.client.publish("models", tmp_path / "first.pth", copies=1, timeout=30).fulfilled
+    assert origin.client.publish("models", tmp_path / "first.pth", copies=1, timeout=TIMEOUT).fulfilled
     fill_completely(small_disk / "ballast")
     write_checkpoint(tmp_path / "second.pth", 4 * MIB)
     second = origin.client.publish("models", tmp_path / "second.pth", copies=1, timeout=2)
@@ -182,7 +183,7 @@ def test_readers_of_a_replica_keep_what_they_opened(cluster: Cluster, tmp_path: 
     database = create_games_db(tmp_path / "g.db", "wal")
     rng = random.Random(1)
     add_games(database, 100, rng)
-    first = origin.client.publish("games", tmp_path / "g.db", copies=1, timeout=30)
+    first = origin.client.publish("games", tmp_path / "g.db", copies=1, timeout=TIMEOUT)
     committed = count_committed(database)
     path = reader.catalog()[first.artifact.text].path
     assert path is not None
@@ -193,7 +194,7 @@ def test_readers_of_a_replica_keep_what_they_opened(cluster: Cluster, tmp_path: 
         before = plain.read(100_000)
         for _ in range(5):
             add_games(database, 50, rng)
-            last = origin.client.publish("games", tmp_path / "g.db", copies=1, timeout=30)
+            last = origin.client.publish("games", tmp_path / "g.db", copies=1, timeout=TIMEOUT)
             assert last.fulfilled
             # A program that opens it now sees the new version, at the same path.
             assert reader.catalog()[first.artifact.text].path == path

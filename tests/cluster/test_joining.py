@@ -9,8 +9,9 @@ import time
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node, Program, each, everywhere, free_port, until
+from cluster import Cluster, Node, Program, each, everywhere, free_port
 from games import large_games
+from waiting import until
 
 from ringgossip.errors import OperationFailed
 from ringgossip.identity.authority import GOSSIP_KEYS
@@ -129,7 +130,6 @@ def test_a_token_in_the_environment_makes_machines_members_until_it_is_revoked(
         until(
             lambda node=node: {node.states()[joined.name] for joined in (machine, other)} <= {"left"},
             f"{node.name} to shut both out",
-            10,
         )
     each((machine, other), lambda node: node.events("CertificateExpires", not_after=0), "to hear of it")
     # With a new token it is who it was, and its games are back.
@@ -146,7 +146,7 @@ def test_a_token_in_the_environment_makes_machines_members_until_it_is_revoked(
     command("revoke", cluster.authority, machine.name, "--data", one.data)
     told = until(lambda: machine.events("CertificateExpires", not_after=0), "it to hear that it is out")
     assert "without the folder `credentials` in its data it joins anew" in told[0]["reason"]
-    until(lambda: two.states()[machine.name] == "left", "the others to shut it out", 10)
+    until(lambda: two.states()[machine.name] == "left", "the others to shut it out")
 
     late = Machine(cluster, str(token["token"]), 3).start()
     until(

@@ -12,9 +12,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node, until
+from cluster import Cluster, Node
 from games import add_games, count_committed, create_games_db, read_committed, start_writer
 from remains import was_committed
+from waiting import TIMEOUT, until
 
 from ringgossip.cli.demo.story import look_into
 from ringgossip.client import Artifact
@@ -49,7 +50,7 @@ def test_every_copy_of_a_live_database_is_a_committed_moment(
     shared_cluster.others.append(writer)
     seen: set[tuple[int, int]] = set()
     for _ in range(PUBLICATIONS):
-        receipt = nodes[0].client.publish("games", database, copies=2, timeout=30)
+        receipt = nodes[0].client.publish("games", database, copies=2, timeout=TIMEOUT)
         assert receipt.fulfilled, receipt
         for node in nodes[1:]:
             path = replica(node, receipt.artifact)
@@ -94,7 +95,7 @@ os.kill(os.getpid(), 9)
     subprocess.run([sys.executable, "-c", dying], check=False, env={"PYTHONPATH": ":".join(sys.path)})
     sidecar = database.with_name(database.name + ("-wal" if mode == "wal" else "-journal"))
     assert sidecar.stat().st_size > 0
-    receipt = nodes[0].client.publish("games", database, copies=2, timeout=30)
+    receipt = nodes[0].client.publish("games", database, copies=2, timeout=TIMEOUT)
     assert receipt.fulfilled, receipt
     path = replica(nodes[1], receipt.artifact)
     integrity, count = look_into(path)
@@ -108,12 +109,12 @@ os.kill(os.getpid(), 9)
 def test_only_changed_chunks_of_the_next_snapshot_travel(nodes: list[Node], tmp_path: Path) -> None:
     database = create_games_db(tmp_path / "changes.db", "wal")
     add_games(database, 2000, random.Random(1))
-    first = nodes[0].client.publish("games", tmp_path / "changes.db", copies=2, timeout=30)
+    first = nodes[0].client.publish("games", tmp_path / "changes.db", copies=2, timeout=TIMEOUT)
     assert first.fulfilled
     assert first.artifact.size > 40 * 64 * 1024
     before = nodes[1].counter("chunk_bytes_received")
     database.execute("UPDATE games SET parity_status = 'ok' WHERE rowid = 1000")
-    second = nodes[0].client.publish("games", tmp_path / "changes.db", copies=2, timeout=30)
+    second = nodes[0].client.publish("games", tmp_path / "changes.db", copies=2, timeout=TIMEOUT)
     assert second.fulfilled
     assert second.artifact.sequence == first.artifact.sequence + 1
     travelled = nodes[1].counter("chunk_bytes_received") - before

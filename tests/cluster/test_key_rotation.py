@@ -5,7 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from cluster import Cluster, Node, Program, each, everywhere, until
+from cluster import Cluster, Node, Program, each, everywhere
+from waiting import until
 
 from ringgossip.identity.authority import GOSSIP_KEYS
 from ringgossip.identity.keyring import KeyRing

@@ -13,13 +13,13 @@ from pathlib import Path
 
 import pytest
 from netns import Lan, missing
-from peers import PeerProcess, make_cluster, until, write_config
+from peers import PeerProcess, make_cluster, write_config
 from sshd import AVAILABLE, Sshd, there
+from waiting import TIMEOUT, until
 
 WHY_NOT = "OpenSSH is not installed" if not AVAILABLE else missing()
 pytestmark = [pytest.mark.slow, pytest.mark.linux, pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT)]
 
-PATIENCE = 240.0  # seconds, on a machine that does ten things at once
 PORT, WEB, SOCKS = 7946, 443, 1080
 PROXY = """
 import sys, time
@@ -87,11 +87,11 @@ def test_each_way_that_is_blocked_leaves_the_next(
             return links[-1]["route"] if links else None
 
         def arrives_by(expected: str) -> None:
-            until(lambda: way() == expected, PATIENCE)
+            until(lambda: way() == expected)
             file = tmp_path / f"{expected}.pth"
             file.write_bytes(os.urandom(5_000_000))
             giver.client.publish("models", file)
-            got = taker.client.wait_for("models", file.name, timeout=PATIENCE)
+            got = taker.client.wait_for("models", file.name, timeout=TIMEOUT)
             assert Path(got.path).read_bytes() == file.read_bytes()
             assert way() == expected
 
@@ -107,16 +107,16 @@ def test_each_way_that_is_blocked_leaves_the_next(
         file = tmp_path / "late.pth"
         file.write_bytes(os.urandom(1_000_000))
         giver.client.publish("models", file)
-        [waiting] = until(lambda: taker.client.status()["queue"]["first"], PATIENCE)
+        [waiting] = until(lambda: taker.client.status()["queue"]["first"])
         assert waiting["artifact"] == "models/giver/late.pth"
         assert waiting["reason"].startswith("giver cannot be reached")
         write_config(tmp_path, "third", listen=f"{third_at}:{PORT}", **said["third"] | {"forward": True})
         third.send(signal.SIGHUP)
-        taker.client.wait_for("models", "late.pth", timeout=PATIENCE)
+        taker.client.wait_for("models", "late.pth", timeout=TIMEOUT)
         assert third.client.status()["forwarding"]["bytes_today"] > 1_000_000
         # Ways that this link's dial did not even try are named too.
         [link] = [link for link in taker.client.status()["links"] if link["route"] == "relay"]
         assert set(link["failed"]) == {"direct", "https", "proxy", "ssh"}
         # The shortest way is taken again when it is open.
         lan.open("giver")
-        until(lambda: way() == "direct", PATIENCE)
+        until(lambda: way() == "direct")

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from cluster import Cluster, Node, each, everywhere
 from games import add_games, create_games_db
+from waiting import TIMEOUT
 
 from ringgossip.cli.demo.data import write_npz
 
@@ -40,7 +41,7 @@ def test_a_thousand_small_files_arrive_and_a_restart_hashes_none(cluster: Cluste
     with ThreadPoolExecutor(8) as programs:
         list(programs.map(lambda path: origin.client.publish("npz", path), sorted(folder.iterdir())))
     published = time.monotonic() - began
-    each(others, lambda node: complete(node) == FILES, "to hold all", 120)
+    each(others, lambda node: complete(node) == FILES, "to hold all")
     replicated = time.monotonic() - began
     print(f"{FILES} files: published in {published:.1f} s, on all in {replicated:.1f} s")
     for node in (origin, others[0]):
@@ -96,8 +97,8 @@ def test_descriptors_threads_and_memory_stay_flat_while_much_is_published(
             write_npz(tmp_path / "n.npz", 100)
             origin = nodes[published % 2]
             # The same names again and again, from two origins, and every member holds them each time.
-            assert origin.client.publish("npz", tmp_path / "n.npz", copies=2, timeout=30).fulfilled
-            last = nodes[0].client.publish("games", tmp_path / "g.db", copies=2, timeout=30)
+            assert origin.client.publish("npz", tmp_path / "n.npz", copies=2, timeout=TIMEOUT).fulfilled
+            last = nodes[0].client.publish("games", tmp_path / "g.db", copies=2, timeout=TIMEOUT)
             assert last.fulfilled
             published += 1
 
@@ -109,9 +110,9 @@ def test_descriptors_threads_and_memory_stay_flat_while_much_is_published(
     count = published - count
     everywhere(nodes, nodes[0].catalog()[f"games/{nodes[0].name}/g.db"])
     at_first = dict(zip((node.name for node in nodes), before))
-    each(nodes, lambda node: shape(node)[0] <= at_first[node.name][0] + 3, "to close what it opened", 10)
+    each(nodes, lambda node: shape(node)[0] <= at_first[node.name][0] + 3, "to close what it opened")
     # trio keeps a thread that has nothing to do for ten seconds.
-    each(nodes, lambda node: shape(node)[1] <= at_first[node.name][1] + 2, "to end idle threads", 20)
+    each(nodes, lambda node: shape(node)[1] <= at_first[node.name][1] + 2, "to end idle threads")
     for node, (files, threads, memory) in zip(nodes, before):
         now = shape(node)
         print(f"{node.name}: {count} rounds, {(files, threads, memory)} -> {now}")

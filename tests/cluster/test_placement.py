@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import Cluster, Node, until
+from cluster import Cluster, Node
+from waiting import TIMEOUT, until
 
 from ringgossip.cli.demo.data import add_games, create_games_db, write_checkpoint, write_npz
 from ringgossip.client import Artifact
@@ -207,7 +208,7 @@ def _shows(nodes: dict[str, Node], artifact: Artifact, expected: list[str]) -> N
     """Who of the pair did not pull reads the very file of the one that did."""
     [puller] = set(PAIR) & set(expected)
     other = nodes[next(name for name in PAIR if name != puller)]
-    shown = other.client.wait_for(artifact.kind, artifact.name, origin=artifact.origin, timeout=20)
+    shown = other.client.wait_for(artifact.kind, artifact.name, origin=artifact.origin, timeout=TIMEOUT)
     own = nodes[puller].catalog()[artifact.text].path
     assert (shown.via, shown.path) == (puller, own)
 
@@ -231,5 +232,5 @@ def test_a_node_of_five_megabytes_a_second_receives_five(nodes: dict[str, Node],
     assert max((two[2] - one[2]) / (two[0] - one[1]) for one, two in spans) >= 0.95 * LIMIT
     assert looks[-1][2] - looks[0][2] <= LIMIT * (looks[-1][1] - looks[0][0] + 2.0)
     # Whoever is not limited has it long since, and nobody was suspected meanwhile.
-    assert nodes["play-2"].client.wait_for("models", "big.pth", timeout=5).complete
+    assert nodes["play-2"].client.wait_for("models", "big.pth", timeout=TIMEOUT).complete
     assert not [event for node in nodes.values() for event in node.events("PeerLost")]

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from cluster import Cluster, Node, each, everywhere
 from remains import read_index
+from waiting import TIMEOUT
 
 from ringgossip.cli.demo.data import write_checkpoint, write_npz
 
@@ -18,7 +19,7 @@ def nodes(shared_cluster: Cluster) -> Iterator[list[Node]]:
 
 def test_copies_are_on_disk_when_the_call_returns(nodes: list[Node], tmp_path: Path) -> None:
     write_checkpoint(tmp_path / "synced.pth", 8 * 2**20)
-    receipt = nodes[0].client.publish("models", tmp_path / "synced.pth", copies=4, timeout=30)
+    receipt = nodes[0].client.publish("models", tmp_path / "synced.pth", copies=4, timeout=TIMEOUT)
     assert receipt.copies == 4
     assert sorted(receipt.holders) == [node.name for node in nodes[1:]]
     assert receipt.missing == ()
@@ -51,7 +52,7 @@ def test_a_dead_holder_is_never_counted_and_the_answer_is_in_time(
     assert receipt.missing == (dead.name,)
     each(nodes[:4], lambda node: node.states()[dead.name] == "dead", "to notice")
     write_npz(tmp_path / "fewer.npz", 200)
-    receipt = nodes[0].client.publish("npz", tmp_path / "fewer.npz", copies=3, timeout=30)
+    receipt = nodes[0].client.publish("npz", tmp_path / "fewer.npz", copies=3, timeout=TIMEOUT)
     assert receipt.fulfilled
     assert dead.name not in (*receipt.holders, *receipt.missing)
     dead.start()
@@ -63,11 +64,11 @@ def test_a_holder_that_died_after_its_receipt_counts_again_when_it_is_back(
 ) -> None:
     shared_cluster.meet(*nodes)
     write_npz(tmp_path / "again.npz", 200)
-    first = nodes[1].client.publish("npz", tmp_path / "again.npz", copies=4, timeout=30)
+    first = nodes[1].client.publish("npz", tmp_path / "again.npz", copies=4, timeout=TIMEOUT)
     assert first.fulfilled
     nodes[3].kill()
     nodes[3].start()
-    again = nodes[1].client.publish("npz", tmp_path / "again.npz", copies=4, timeout=30)
+    again = nodes[1].client.publish("npz", tmp_path / "again.npz", copies=4, timeout=TIMEOUT)
     assert again.unchanged
     assert again.artifact.sequence == first.artifact.sequence
     assert again.fulfilled

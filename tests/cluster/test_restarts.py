@@ -11,7 +11,8 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node, each, everywhere, free_port, until
+from cluster import Cluster, Node, each, everywhere, free_port
+from waiting import TIMEOUT, until
 
 from ringgossip.cli.demo.data import write_checkpoint
 
@@ -71,10 +72,10 @@ def test_what_is_published_after_a_move_reaches_the_one_that_moved(
     moved.kill()
     moved.start(listen=f"{shared_cluster.host}:{free_port(shared_cluster.host)}")
     write_checkpoint(tmp_path / "after-the-move.pth", 2**20)
-    receipt = nodes[0].client.publish("models", tmp_path / "after-the-move.pth", copies=4, timeout=30)
+    receipt = nodes[0].client.publish("models", tmp_path / "after-the-move.pth", copies=4, timeout=TIMEOUT)
     assert receipt.fulfilled, receipt
     write_checkpoint(tmp_path / "from-the-new-place.pth", 2**20)
-    receipt = moved.client.publish("models", tmp_path / "from-the-new-place.pth", copies=4, timeout=30)
+    receipt = moved.client.publish("models", tmp_path / "from-the-new-place.pth", copies=4, timeout=TIMEOUT)
     assert receipt.fulfilled, receipt
 
 
@@ -82,7 +83,7 @@ def test_a_graceful_leave_is_no_death(nodes: list[Node]) -> None:
     *others, leaving = nodes
     before = [told(others, kind, leaving.name) for kind in ("PeerLost", "PeerSuspected")]
     assert leaving.stop() < 3
-    each(others, lambda node: node.states()[leaving.name] == "left", "to hear the goodbye", 5)
+    each(others, lambda node: node.states()[leaving.name] == "left", "to hear the goodbye")
     assert all(node.event("PeerLeft", name=leaving.name) for node in others)
     # Longer than a probe would need to find out, and to suspect.
     time.sleep(3)
@@ -94,7 +95,7 @@ def test_a_crash_is_noticed_and_a_return_heals_it(nodes: list[Node]) -> None:
     crashed.kill()
     each(others, lambda node: node.states()[crashed.name] == "dead", "to notice the crash")
     crashed.start()
-    each(others, lambda node: node.states()[crashed.name] == "alive", "to see the return", 5)
+    each(others, lambda node: node.states()[crashed.name] == "alive", "to see the return")
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])

@@ -8,7 +8,8 @@ import time
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node, until
+from cluster import Cluster, Node
+from waiting import until
 
 from ringgossip.client import Artifact
 from ringgossip.errors import TimedOut

@@ -7,7 +7,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node, Program, each, everywhere, until
+from cluster import Cluster, Node, Program, each, everywhere
+from waiting import until
 
 from ringgossip.errors import OperationFailed
 from ringgossip.identity.authority import enroll

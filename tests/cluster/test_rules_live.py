@@ -11,7 +11,8 @@ from threading import Thread
 from typing import Any
 
 import pytest
-from cluster import Cluster, Node, everywhere, until
+from cluster import Cluster, Node, everywhere
+from waiting import until
 
 from ringgossip.cli.demo.data import add_games, create_games_db, write_npz
 from ringgossip.client import Artifact

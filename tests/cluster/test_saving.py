@@ -14,8 +14,9 @@ from pathlib import Path
 
 import pytest
 import trio
-from cluster import Cluster, Node, until
+from cluster import Cluster, Node
 from manual import TEXTS
+from waiting import until
 
 import ringgossip.torch
 from ringgossip.errors import OperationFailed, UsageError

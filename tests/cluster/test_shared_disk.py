@@ -4,7 +4,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node, until
+from cluster import Cluster, Node
+from waiting import TIMEOUT, until
 
 from ringgossip.cli.demo.data import write_checkpoint
 
@@ -36,12 +37,12 @@ def nodes(shared_cluster: Cluster) -> Iterator[dict[str, Node]]:
 def test_one_pulls_and_the_other_reads_the_very_file(nodes: dict[str, Node], tmp_path: Path) -> None:
     model = tmp_path / "best.pth"
     write_checkpoint(model, 3 * MB)
-    artifact = nodes["origin"].client.publish("models", model, copies=1, timeout=30).artifact
+    artifact = nodes["origin"].client.publish("models", model, copies=1, timeout=TIMEOUT).artifact
     pair = [nodes["nfs-1"], nodes["nfs-2"]]
     until(lambda: any(node.holds(artifact) for node in pair), "one of the pair to hold it")
     puller, other = sorted(pair, key=lambda node: not node.holds(artifact))
     before = other.counter("chunk_bytes_received")
-    shown = other.client.wait_for("models", "best.pth", timeout=20)
+    shown = other.client.wait_for("models", "best.pth", timeout=TIMEOUT)
     assert (shown.complete, shown.via) == (True, puller.name)
     assert shown.path is not None and f"mount-of-{other.name}/{puller.name}/replicas" in shown.path
     assert Path(shown.path).read_bytes() == model.read_bytes()

@@ -11,7 +11,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node, Program, each, everywhere, free_port, until
+from cluster import Cluster, Node, Program, each, everywhere, free_port
+from waiting import until
 
 from ringgossip.identity.authority import enroll
 
@@ -85,7 +86,7 @@ def test_a_copy_of_replaced_credentials_is_shut_out_and_its_blocked_name_goes_on
     enroll(cluster.authority, "gpu", Path(gpu.keys["credentials"]))
     gpu.start()
     cluster.meet(gpu, *others)
-    until(lambda: thief.client.status()["members"]["alive"] == 1, "the thief to be alone", 10)
+    until(lambda: thief.client.status()["members"]["alive"] == 1, "the thief to be alone")
     evil = thief.client.publish("models", model(tmp_path, "evil.pth")).artifact
     again = gpu.client.publish("models", model(tmp_path, "blocked.pth"), copies=2, timeout=60)
     assert again.fulfilled and again.artifact.root != blocked.root
@@ -112,13 +113,13 @@ def test_one_command_shuts_a_node_out_everywhere_also_where_nobody_was_at_home(
     away.kill()
     said = command("revoke", cluster.authority, "gpu", "--data", here.data)
     assert (said["node"], said["handed"]) == ("gpu", True)
-    until(lambda: is_out(here), "the node to be out", 10)
+    until(lambda: is_out(here), "the node to be out")
     away.start()
-    each(others, is_out, "to see the node out", 20)
-    each(others, lambda node: not node.catalog(), "to list nothing of it", 20)
+    each(others, is_out, "to see the node out")
+    each(others, lambda node: not node.catalog(), "to list nothing of it")
     secret = here.client.publish("models", model(tmp_path, "secret.pth"), copies=1, timeout=60).artifact
     assert secret.text not in gpu.catalog()
-    until(lambda: not gpu.client.status()["healthy"], "the node to know it", 10)
+    until(lambda: not gpu.client.status()["healthy"], "the node to know it")
     assert "the authority retired the name 'gpu'" in gpu.client.status()["verdict"]
     # Enrolled again, it is a member like any other; what lies in its folders is published anew.
     gpu.kill()

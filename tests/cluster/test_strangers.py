@@ -14,7 +14,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node, Program, each, until
+from cluster import Cluster, Node, Program, each
+from waiting import TIMEOUT, until
 
 from ringgossip.cli.demo.data import write_npz
 from ringgossip.identity.authority import enroll
@@ -60,7 +61,7 @@ def they_go_on(nodes: list[Node], tmp_path: Path) -> Iterator[None]:
     each(nodes, lambda node: node.sees(other.name for other in nodes), "to see all others")
     name = f"after-{random.getrandbits(40):x}.npz"
     write_npz(tmp_path / name, 10)
-    assert nodes[0].client.publish("npz", tmp_path / name, copies=2, timeout=30).fulfilled
+    assert nodes[0].client.publish("npz", tmp_path / name, copies=2, timeout=TIMEOUT).fulfilled
 
 
 def refused(node: Node, reason: str) -> list[str]:
@@ -78,7 +79,7 @@ def test_plain_text_is_refused_in_one_line_however_often_it_comes(nodes: list[No
     node = nodes[0]
     before = node.counter("strangers_refused")
     for _ in range(8):
-        with socket.create_connection(place(node), timeout=10) as stranger:
+        with socket.create_connection(place(node), timeout=TIMEOUT) as stranger:
             stranger.sendall(b"hello, is anybody there?\r\n\r\n" * 10)
             with contextlib.suppress(OSError):
                 stranger.recv(100)
@@ -90,14 +91,16 @@ def test_plain_text_is_refused_in_one_line_however_often_it_comes(nodes: list[No
 def test_silent_connections_neither_keep_members_out_nor_stay(nodes: list[Node], tmp_path: Path) -> None:
     node = nodes[1]
     with contextlib.ExitStack() as stack:
-        silent = [stack.enter_context(socket.create_connection(place(node), timeout=10)) for _ in range(40)]
+        silent = [
+            stack.enter_context(socket.create_connection(place(node), timeout=TIMEOUT)) for _ in range(40)
+        ]
         nodes[2].kill()
         nodes[2].start()
         until(lambda: node.sees(["node-3"]), "a member to come in beside silent strangers")
         write_npz(tmp_path / "beside.npz", 10)
-        assert nodes[2].client.publish("npz", tmp_path / "beside.npz", copies=2, timeout=30).fulfilled
+        assert nodes[2].client.publish("npz", tmp_path / "beside.npz", copies=2, timeout=TIMEOUT).fulfilled
         for stranger in silent[:8]:
-            stranger.settimeout(30)
+            stranger.settimeout(TIMEOUT)
             with contextlib.suppress(ConnectionError):
                 assert stranger.recv(1) == b""
 
@@ -137,7 +140,7 @@ def test_an_expired_certificate_is_refused_and_said_so(
     context.set_alpn_protocols([ALPN])
     with (
         pytest.raises((ssl.SSLError, ConnectionError)),
-        socket.create_connection(place(nodes[0]), timeout=10) as plain,
+        socket.create_connection(place(nodes[0]), timeout=TIMEOUT) as plain,
         context.wrap_socket(plain, server_hostname=shown) as tls,
     ):
         tls.sendall(b"\0\0\0\1x")

@@ -10,9 +10,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import Cluster, Node, _environment, until
+from cluster import Cluster, Node, _environment
 from games import add_games, create_games_db
 from manual import TEXTS
+from waiting import TIMEOUT, until
 
 from ringgossip.torch import latest
 
@@ -93,7 +94,7 @@ def test_a_spot_instance_ends_only_when_its_last_checkpoint_is_elsewhere(
     until(lambda: "training" in programs.said("spot") or process.poll() is not None, "the program to train")
     assert process.poll() is None, programs.said("spot")
     notice.touch()
-    assert process.wait(120) == 0, programs.said("spot")
+    assert process.wait(TIMEOUT) == 0, programs.said("spot")
     assert re.search(r"\d+ steps are safe on safe\n", programs.said("spot"))
     assert safe.catalog()["models/spot/last.pth"].complete
 
@@ -111,7 +112,7 @@ def test_a_trainer_learns_from_each_game_that_arrives(
             player.client.publish("games", tmp_path / "selfplay.db", board_type="hex8", num_players=2)
             line = f"{total} games\n"
             until(lambda line=line: line in programs.said("learn") or learning.poll() is not None, line)
-    assert learning.wait(60) == 0, programs.said("learn")
+    assert learning.wait(TIMEOUT) == 0, programs.said("learn")
 
 
 def test_an_actor_plays_with_the_last_weights_of_a_learner(cluster: Cluster, programs: Programs) -> None:

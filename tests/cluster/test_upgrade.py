@@ -7,6 +7,7 @@ import pytest
 from checkpoints import checkpoint
 from cluster import Cluster, everywhere
 from games import large_games
+from waiting import TIMEOUT
 
 RELEASED = os.environ.get("RINGGOSSIP_RELEASED")
 
@@ -40,7 +41,7 @@ def test_old_and_new_peers_replicate_in_both_directions_and_upgrade_in_place(
     assert old.client.status()["counters"].keys() and "faults" not in old.client.status()
     # The first of a fresh peer, which waits until it has compared its catalog with somebody's.
     (tmp_path / "first.pth").write_bytes(os.urandom(1000))
-    assert new.client.publish("models", tmp_path / "first.pth", copies=2, timeout=30).copies == 2
+    assert new.client.publish("models", tmp_path / "first.pth", copies=2, timeout=TIMEOUT).copies == 2
     for node in (old, new):
         # Large enough for the second, faster connection.
         (tmp_path / f"{node.name}.pth").write_bytes(os.urandom(30 * 2**20))

@@ -10,9 +10,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node, each, everywhere, free_port, until
+from cluster import Cluster, Node, each, everywhere, free_port
 from games import add_games, count_committed, create_games_db
 from remains import read_index
+from waiting import TIMEOUT, until
 
 from ringgossip.cli.demo.data import write_checkpoint, write_npz
 from ringgossip.cli.demo.story import look_into
@@ -38,13 +39,13 @@ def test_another_file_under_a_name_needs_replace(nodes: list[Node], tmp_path: Pa
     write_checkpoint(tmp_path / "m.pth", 2**20)
     write_checkpoint(tmp_path / "other" / "m.pth", 2**20)
     client = nodes[0].client
-    first = client.publish("models", tmp_path / "m.pth", copies=2, timeout=30)
+    first = client.publish("models", tmp_path / "m.pth", copies=2, timeout=TIMEOUT)
     with pytest.raises(OperationFailed) as refusal:
         client.publish("models", tmp_path / "other" / "m.pth")
     assert str(tmp_path / "m.pth") in str(refusal.value)
     assert "replace" in str(refusal.value)
     assert nodes[0].catalog()[first.artifact.text].root == first.artifact.root
-    second = client.publish("models", tmp_path / "other" / "m.pth", replace=True, copies=2, timeout=30)
+    second = client.publish("models", tmp_path / "other" / "m.pth", replace=True, copies=2, timeout=TIMEOUT)
     assert second.fulfilled
     assert second.artifact.sequence == first.artifact.sequence + 1
     # From now on the name belongs to the other path; that, too, survives a restart.
@@ -57,7 +58,7 @@ def test_another_file_under_a_name_needs_replace(nodes: list[Node], tmp_path: Pa
 def test_names_that_differ_only_in_case_are_refused(nodes: list[Node], tmp_path: Path) -> None:
     write_npz(tmp_path / "Case.npz", 10)
     # Everybody has it before the next test counts what moves.
-    nodes[0].client.publish("npz", tmp_path / "Case.npz", copies=2, timeout=30)
+    nodes[0].client.publish("npz", tmp_path / "Case.npz", copies=2, timeout=TIMEOUT)
     with pytest.raises(OperationFailed, match=r"Case\.npz"):
         nodes[0].client.publish("npz", tmp_path / "Case.npz", name="case.npz")
 
@@ -65,10 +66,10 @@ def test_names_that_differ_only_in_case_are_refused(nodes: list[Node], tmp_path:
 def test_unchanged_content_is_the_same_version_and_moves_nothing(nodes: list[Node], tmp_path: Path) -> None:
     write_checkpoint(tmp_path / "same.pth", 4 * 2**20)
     client = nodes[1].client
-    first = client.publish("models", tmp_path / "same.pth", board_type="hex8", copies=2, timeout=30)
+    first = client.publish("models", tmp_path / "same.pth", board_type="hex8", copies=2, timeout=TIMEOUT)
     until(lambda: not any(node.client.transfers() for node in nodes), "transfers to end")
     moved = [node.counter("chunk_bytes_received") for node in nodes]
-    again = client.publish("models", tmp_path / "same.pth", board_type="hex8", copies=2, timeout=30)
+    again = client.publish("models", tmp_path / "same.pth", board_type="hex8", copies=2, timeout=TIMEOUT)
     assert again.unchanged
     assert (again.artifact.sequence, again.copies) == (first.artifact.sequence, 2)
     # The same bytes in a new file, as a program that saves again writes them.
@@ -76,7 +77,7 @@ def test_unchanged_content_is_the_same_version_and_moves_nothing(nodes: list[Nod
     (tmp_path / "beside").replace(tmp_path / "same.pth")
     assert client.publish("models", tmp_path / "same.pth", board_type="hex8").unchanged
     # Only what is said of it changes: a new version with the same root.
-    said = client.publish("models", tmp_path / "same.pth", board_type="square8", copies=2, timeout=30)
+    said = client.publish("models", tmp_path / "same.pth", board_type="square8", copies=2, timeout=TIMEOUT)
     assert said.fulfilled
     assert said.artifact.sequence == first.artifact.sequence + 1
     assert said.artifact.root == first.artifact.root
@@ -91,7 +92,7 @@ def test_a_fresh_store_of_a_known_origin_undoes_no_history(
     *others, origin = nodes
     path = games(tmp_path / "games.db", 300)
     for seed in (2, 3, 4):
-        before = origin.client.publish("games", games(path, 50, seed), copies=2, timeout=30)
+        before = origin.client.publish("games", games(path, 50, seed), copies=2, timeout=TIMEOUT)
         assert before.fulfilled
     large = look_into(path)[1]
     assert before.artifact.sequence == 3
@@ -101,7 +102,7 @@ def test_a_fresh_store_of_a_known_origin_undoes_no_history(
     path.unlink()
     games(path, 5, seed=9)
     origin.start()
-    after = origin.client.publish("games", path, copies=2, timeout=40)
+    after = origin.client.publish("games", path, copies=2, timeout=TIMEOUT)
     assert after.fulfilled, after
     assert after.artifact.sequence > before.artifact.sequence
     for node in others:
@@ -115,7 +116,7 @@ def test_a_fresh_store_of_a_known_origin_undoes_no_history(
         assert node.logs("does not continue the version before it")
     # What others keep of it survives their restart, and many more versions.
     for seed in (10, 11, 12):
-        last = origin.client.publish("games", games(path, 5, seed), copies=2, timeout=30)
+        last = origin.client.publish("games", games(path, 5, seed), copies=2, timeout=TIMEOUT)
     others[0].kill()
     others[0].start()
     everywhere(nodes, last.artifact)
@@ -128,7 +129,7 @@ def test_a_fresh_store_gets_its_own_artifacts_back(
 ) -> None:
     origin = nodes[1]
     write_npz(tmp_path / "lost.npz", 500)
-    before = origin.client.publish("npz", tmp_path / "lost.npz", copies=2, timeout=30)
+    before = origin.client.publish("npz", tmp_path / "lost.npz", copies=2, timeout=TIMEOUT)
     assert before.fulfilled
     origin.kill()
     shutil.rmtree(origin.data)
@@ -137,7 +138,7 @@ def test_a_fresh_store_gets_its_own_artifacts_back(
     restored = origin.catalog()[before.artifact.text]
     assert restored.path is not None
     assert Path(restored.path).read_bytes() == (tmp_path / "lost.npz").read_bytes()
-    again = origin.client.publish("npz", tmp_path / "lost.npz", copies=2, timeout=30)
+    again = origin.client.publish("npz", tmp_path / "lost.npz", copies=2, timeout=TIMEOUT)
     assert again.artifact.sequence >= before.artifact.sequence
     assert again.fulfilled
 
@@ -178,7 +179,7 @@ def test_a_higher_generation_takes_the_name_over_at_once(
 ) -> None:
     *others, old = nodes
     write_npz(tmp_path / "before.npz", 10)
-    before = old.client.publish("npz", tmp_path / "before.npz", copies=2, timeout=30)
+    before = old.client.publish("npz", tmp_path / "before.npz", copies=2, timeout=TIMEOUT)
     assert before.fulfilled
     keys = dict(old.keys)
     keys["credentials"] = str(enroll(shared_cluster.authority, old.name, tmp_path / "again"))
@@ -191,13 +192,13 @@ def test_a_higher_generation_takes_the_name_over_at_once(
     errors = [line for line in old.lines if line.startswith("error: ")]
     assert len(errors) == 1
     assert "generation" in errors[0]
-    each(others, lambda node: node.events("NameTakenOver", name=old.name), "to be told", 10)
+    each(others, lambda node: node.events("NameTakenOver", name=old.name), "to be told")
     for node in others:
         assert [member["name"] for member in node.client.members()].count(old.name) == 1
     # The new one has a new key, and its predecessor's artifacts are still believed.
     everywhere([new], before.artifact)
     write_npz(tmp_path / "before.npz", 20)
-    after = new.client.publish("npz", tmp_path / "before.npz", copies=2, timeout=30)
+    after = new.client.publish("npz", tmp_path / "before.npz", copies=2, timeout=TIMEOUT)
     assert after.fulfilled
     assert after.artifact.sequence > before.artifact.sequence
 
@@ -212,7 +213,7 @@ def test_a_publisher_killed_at_any_instant_never_goes_back(cluster: Cluster, tmp
         add_games(path, 50, rng)
         # In a process of its own, as a trainer would; it dies with its peer.
         publishing = cluster.publish(origin, "games", tmp_path / "g.db")
-        until(lambda: publishing.poll() is not None or rng.random() < 0.02, "a random instant", 5)  # noqa: B023
+        until(lambda: publishing.poll() is not None or rng.random() < 0.02, "a random instant")  # noqa: B023
         origin.kill()
         publishing.wait()
         held = max(
@@ -224,7 +225,7 @@ def test_a_publisher_killed_at_any_instant_never_goes_back(cluster: Cluster, tmp
         assert known >= highest
         highest = known
         origin.start()
-    after = origin.client.publish("games", tmp_path / "g.db", copies=2, timeout=30)
+    after = origin.client.publish("games", tmp_path / "g.db", copies=2, timeout=TIMEOUT)
     assert after.fulfilled
     assert after.artifact.sequence >= highest
     committed = count_committed(path)

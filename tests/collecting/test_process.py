@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 from selfplay import Selfplay
+from waiting import TIMEOUT
 
 from ringgossip.collecting.process import Collecting, _Orders
 from ringgossip.collecting.target import Source
@@ -20,7 +21,7 @@ def test_it_ends_in_silence_when_its_peer_was_killed(tmp_path):
         settings = {"folder": str(tmp_path), "min_free_bytes": 0, "games_at_once": 100, "tables": []}
         process.stdin.write(json.dumps(settings).encode() + b"\n")
         process.stdin.flush()
-        assert process.wait(30) == 0
+        assert process.wait(TIMEOUT) == 0
         assert process.stderr.read() == b""
 
 

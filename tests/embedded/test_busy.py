@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from peers import PeerProcess, until, write_config
+from peers import PeerProcess, write_config
+from waiting import TIMEOUT, until
 
 import ringgossip
 from ringgossip.client.connection import who_has
@@ -77,7 +78,7 @@ def test_what_a_killed_program_has_published_still_reaches_others(
     assert host.hear() == "published"
     host.process.kill()
     with ringgossip.connect(tmp_path / "other") as client:
-        assert client.wait_for("models", "a.safetensors", timeout=30).complete
+        assert client.wait_for("models", "a.safetensors", timeout=TIMEOUT).complete
 
 
 def test_three_busy_threads_publish_to_another_node(

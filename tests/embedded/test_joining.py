@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from peers import PeerProcess, make_cluster, until, write_config
+from peers import PeerProcess, make_cluster, write_config
+from waiting import TIMEOUT, until
 
 import ringgossip
 from ringgossip.config import environment
@@ -56,7 +57,7 @@ def test_one_variable_makes_a_program_a_member(seed: PeerProcess, token: str, tm
     with ringgossip.run_in_thread() as peer:
         name = peer.name
         assert name.startswith("spot-")
-        assert peer.wait_for("models", "best.pth", timeout=30).complete
+        assert peer.wait_for("models", "best.pth", timeout=TIMEOUT).complete
         assert not secret_in_processes(token, peer.status()["pid"])
         # What this program starts inherits nothing either, and uses the same peer.
         code = (

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from peers import until
+from waiting import until
 
 import ringgossip
 from ringgossip.client.connection import who_has

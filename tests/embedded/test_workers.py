@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 import trio
-from peers import PeerProcess, until
+from peers import PeerProcess
+from waiting import until
 
 import ringgossip
 from ringgossip.client.connection import who_has

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from waiting import TIMEOUT
 
 
 class Browser:
@@ -76,4 +77,4 @@ def browsing(profile: Path) -> Iterator[Browser]:
             browser._call("DELETE", browser._session)
     finally:
         process.terminate()
-        process.wait(10)
+        process.wait(TIMEOUT)

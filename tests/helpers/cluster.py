@@ -16,43 +16,27 @@ import time
 from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
+
+from waiting import TIMEOUT, until
 
 import ringgossip
 from ringgossip.client import Artifact, Client
 from ringgossip.identity.authority import create_cluster, enroll
 
 CLUSTER = "ringrift"
-# The machine may be shared with others: long, and polled, so that a fast one is fast.
-PATIENCE = 90.0
-_POLL = 0.02
 
 Program = tuple[str, ...]
 _PEER: Program = ("-m", "ringgossip")
-
-_T = TypeVar("_T")
 
 # Every cluster that runs: their logs are shown when a test fails.
 running: list["Cluster"] = []
 
 
-def until(true: Callable[[], _T], what: str, seconds: float = PATIENCE) -> _T:
-    """Return the first true answer; fail with `what` was waited for when none comes in time."""
-    end = time.monotonic() + seconds
-    while True:
-        answer = true()
-        if answer:
-            return answer
-        assert time.monotonic() < end, f"waited {seconds:g} s for {what}"
-        time.sleep(_POLL)
-
-
-def each(
-    nodes: Iterable["Node"], true: Callable[["Node"], object], what: str, seconds: float = PATIENCE
-) -> None:
-    """Wait until it is true of every node, `seconds` for each."""
+def each(nodes: Iterable["Node"], true: Callable[["Node"], object], what: str) -> None:
+    """Wait until `true` holds for every node."""
     for node in nodes:
-        until(partial(true, node), f"{node.name} {what}", seconds)
+        until(partial(true, node), f"{node.name} {what}")
 
 
 def _environment(ours: bool = True) -> dict[str, str]:
@@ -146,7 +130,7 @@ class Node:
                 self.process.kill()
             self.process.wait()
 
-    def end(self, seconds: float = PATIENCE) -> int:
+    def end(self, seconds: float = TIMEOUT) -> int:
         """Wait for its end; return its exit code."""
         assert self.process is not None
         return self.process.wait(seconds)
@@ -306,6 +290,6 @@ class Cluster:
         ]
 
 
-def everywhere(nodes: Iterable[Node], artifact: Artifact, seconds: float = PATIENCE) -> None:
+def everywhere(nodes: Iterable[Node], artifact: Artifact) -> None:
     """Wait until all of these hold a verified copy of this or a later version."""
-    each(nodes, lambda node: node.holds(artifact), f"to hold {artifact.text}@{artifact.sequence}", seconds)
+    each(nodes, lambda node: node.holds(artifact), f"to hold {artifact.text}@{artifact.sequence}")

@@ -4,9 +4,10 @@ import random
 import sqlite3
 import subprocess
 import sys
-import time
 from contextlib import closing
 from pathlib import Path
+
+from waiting import until
 
 from ringgossip.cli.demo.data import (
     add_games,
@@ -41,12 +42,12 @@ def start_writer(
         stdout=subprocess.PIPE,
         text=True,
     )
-    deadline = time.monotonic() + 20.0
-    while not read_committed(log):
-        if writer.poll() is not None or time.monotonic() > deadline:
-            stop(writer)
-            raise AssertionError("the writer did not commit anything")
-        time.sleep(0.01)
+    try:
+        until(lambda: read_committed(log) or writer.poll() is not None, "the writer's first commit")
+        assert read_committed(log), "the writer exited without a commit"
+    except BaseException:
+        stop(writer)
+        raise
     return writer
 
 

@@ -5,10 +5,11 @@ import os
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
+
+from waiting import TIMEOUT, until
 
 import ringgossip
 from ringgossip.client import Client
@@ -39,17 +40,6 @@ def write_config(folder: Path, name: str, **more: Any) -> Path:
     path = folder / f"{name}.yaml"
     path.write_text("".join(f"{key}: {json.dumps(value)}\n" for key, value in keys.items()))
     return path
-
-
-def until(true: Callable[[], Any], seconds: float = 30.0) -> Any:
-    """Return the first true answer; fail when none comes in time."""
-    end = time.monotonic() + seconds
-    while True:
-        answer = true()
-        if answer:
-            return answer
-        assert time.monotonic() < end, "it did not become true in time"
-        time.sleep(0.02)
 
 
 class PeerProcess:
@@ -90,7 +80,7 @@ class PeerProcess:
     def send(self, number: signal.Signals) -> None:
         os.kill(self.process.pid, number)
 
-    def end(self, seconds: float = 30.0) -> int:
+    def end(self, seconds: float = TIMEOUT) -> int:
         """Wait for its end and return its exit code."""
         return self.process.wait(seconds)
 

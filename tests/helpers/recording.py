@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import trio
+from waiting import until_async
 
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.events import Event
@@ -143,11 +144,9 @@ class RecordingCore:
     def told(self, name: str) -> list[tuple[Any, ...]]:
         return [told[1:] for told in self.inputs if told[0] == name]
 
-    async def until(self, name: str, count: int = 1, seconds: float = 5.0) -> list[tuple[Any, ...]]:
+    async def until(self, name: str, count: int = 1) -> list[tuple[Any, ...]]:
         """Wait for the world to have told `count` inputs of a name."""
-        with trio.fail_after(seconds):
-            while len(self.told(name)) < count:
-                await trio.sleep(0.002)
+        await until_async(lambda: len(self.told(name)) >= count, f"{count} x {name}")
         return self.told(name)
 
 

@@ -6,9 +6,10 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Sequence
 from pathlib import Path
+
+from waiting import TIMEOUT, until
 
 import ringgossip
 
@@ -76,17 +77,8 @@ class Sshd:
         self.known.write_text(f"[{self.host}]:{self.port} {kind} {text}\n")
 
     def _wait(self) -> None:
-        end = time.monotonic() + 20
-        while True:
-            try:
-                if self.host != "127.0.0.1":
-                    assert "Server listening" in self.log
-                else:
-                    socket.create_connection((self.host, self.port), timeout=5).close()
-                return
-            except (OSError, AssertionError):
-                assert self._process.poll() is None and time.monotonic() < end, self._log.read_text()
-                time.sleep(0.02)
+        until(lambda: "Server listening" in self.log or self._process.poll() is not None, "sshd to listen")
+        assert self._process.poll() is None, self.log
 
     @property
     def log(self) -> str:
@@ -96,4 +88,4 @@ class Sshd:
         """End it, with every session that it serves."""
         if self._process.poll() is None:
             self._process.send_signal(signal.SIGTERM)
-        self._process.wait(10)
+        self._process.wait(TIMEOUT)

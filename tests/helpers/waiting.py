@@ -4,31 +4,37 @@
 time belong in virtual time: the sans-I/O core, the simulator, or trio's `MockClock`.
 """
 
+import itertools
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import TypeVar
 
 import trio
 
 TIMEOUT = 120.0
-_POLL_INTERVAL = 0.02
 
 _T = TypeVar("_T")
 
 
+def _pauses() -> Iterator[float]:
+    """Yield the pauses between polls: short at first, so that a brief state is not missed."""
+    yield from (0.001, 0.002, 0.004, 0.008)
+    yield from itertools.repeat(0.02)
+
+
 def until(condition: Callable[[], _T], what: str = "the condition") -> _T:
     """Poll `condition` and return its first true result. `what` names it in the failure."""
-    deadline = time.monotonic() + TIMEOUT
+    deadline, pauses = time.monotonic() + TIMEOUT, _pauses()
     while not (result := condition()):
         assert time.monotonic() < deadline, f"waited {TIMEOUT:g} s for {what}"
-        time.sleep(_POLL_INTERVAL)
+        time.sleep(next(pauses))
     return result
 
 
 async def until_async(condition: Callable[[], _T], what: str = "the condition") -> _T:
     """Like `until`, for trio tests: other tasks run between the polls."""
-    deadline = trio.current_time() + TIMEOUT
+    deadline, pauses = trio.current_time() + TIMEOUT, _pauses()
     while not (result := condition()):
         assert trio.current_time() < deadline, f"waited {TIMEOUT:g} s for {what}"
-        await trio.sleep(_POLL_INTERVAL)
+        await trio.sleep(next(pauses))
     return result

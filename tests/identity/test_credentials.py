@@ -14,6 +14,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 from cryptography.x509.oid import NameOID
+from waiting import TIMEOUT
 
 from ringgossip.errors import CredentialsError, PeerMisbehaved
 from ringgossip.identity.authority import create_cluster, enroll
@@ -116,7 +117,7 @@ def test_a_clock_far_in_the_past_is_suspected(cluster) -> None:
 
 def test_importing_identity_loads_no_cryptography() -> None:
     program = "import sys, ringgossip.identity; sys.exit(bool({'cryptography', 'ssl'} & set(sys.modules)))"
-    assert subprocess.run([sys.executable, "-c", program], timeout=20).returncode == 0
+    assert subprocess.run([sys.executable, "-c", program], timeout=TIMEOUT).returncode == 0
 
 
 # --- TLS, with real sockets ----------------------------------------------------
@@ -129,8 +130,8 @@ def shake_hands(
 ) -> tuple[object, object]:
     """Let `client` talk to a TLS server; return what each side saw: a result or an exception."""
     left, right = socket.socketpair()
-    left.settimeout(5)
-    right.settimeout(5)
+    left.settimeout(TIMEOUT)
+    right.settimeout(TIMEOUT)
     seen: list[object] = []
 
     def serve() -> None:
@@ -151,7 +152,7 @@ def shake_hands(
         result = error
     finally:
         right.close()
-    thread.join(10)
+    thread.join(TIMEOUT)
     return seen[0], result
 
 

@@ -12,6 +12,7 @@ import trio
 import trio.testing
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM, AESOCB3
 from recording import Node, open_node
+from waiting import TIMEOUT, until_async
 
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.net import link as link_module
@@ -86,7 +87,7 @@ async def link_with_bulk(monkeypatch, alice: Node, bob: Node) -> None:
     monkeypatch.setattr("ringgossip.net.link._SAMPLE", 1e-6)
     await alice.link(bob)
     number = 0
-    with trio.fail_after(10):
+    with trio.fail_after(TIMEOUT):
         while not (alice.links.all()[0]._bulk and bob.links.all()[0]._bulk):
             number += 1
             alice.perform([alice.give(bob, 1, number, bytes(65536))])
@@ -108,8 +109,7 @@ async def test_only_a_near_peer_gets_a_bulk_connection_before_the_first_body(
         puller, holder = (alice, bob) if dialler_pulls else (bob, alice)
         puller.perform([Send(holder.peer_id, Interest(bytes(32), True), LINK)])
         with trio.move_on_after(10 if near else 0.3):
-            while not bob.links.all()[0]._bulk:
-                await trio.sleep(0.01)
+            await until_async(lambda: bob.links.all()[0]._bulk)
         assert bool(bob.links.all()[0]._bulk) == near
 
 
@@ -121,12 +121,10 @@ async def test_a_lagging_peer_does_not_wait_for_the_network_during_a_turn(nodes,
         turn, in_turn, go_on = alice.links._bulk.sending._lock, [], threading.Event()
         read, borrow = alice.chunks.read_chunk, bob.links._inbox.borrow
         monkeypatch.setattr(alice.chunks, "read_chunk", lambda *a: in_turn.append(turn.locked()) or read(*a))
-        monkeypatch.setattr(bob.links._inbox, "borrow", lambda *a: go_on.wait(20) and borrow(*a))
+        monkeypatch.setattr(bob.links._inbox, "borrow", lambda *a: go_on.wait(TIMEOUT) and borrow(*a))
         body = os.urandom(16 * MEGABYTE)  # more than the kernel takes
         alice.perform([alice.give(bob, 2, 1000, body)])
-        with trio.fail_after(4):
-            while not in_turn or turn.locked():
-                await trio.sleep(0.01)
+        await until_async(lambda: in_turn and not turn.locked())
         go_on.set()
         await bob.core.until("chunk_stored", before + 1)
         assert in_turn == [True] and bob.chunks.written[1000] == body
@@ -138,7 +136,7 @@ def test_waiting_for_a_whole_body_takes_nothing_and_leaves_the_socket_as_it_was(
     with far, near:
         far.sendall(b"half")
         assert not wait_for_bytes(near, 8, 0.05)
-        near.settimeout(5)
+        near.settimeout(TIMEOUT)
         assert near.recv(1) == b"h"
         rest = threading.Timer(0.05, far.sendall, [b"-more"])
         rest.start()
@@ -156,7 +154,7 @@ def test_turns_follow_each_other_but_nobody_waits_for_one_that_hangs() -> None:
         with lock.turn():
             threading.Thread(target=work, args=(lock,)).start()
             assert done.wait(5 if passes else 0.2) == passes
-        assert done.wait(5)
+        assert done.wait(TIMEOUT)
 
 
 @pytest.mark.trio
@@ -210,7 +208,7 @@ async def test_bodies_go_over_the_link_until_there_is_a_bulk_connection(nodes) -
         outbox.bulk = way
         for index in (1, 2):
             outbox.add(SendChunk(alice.peer_id, 1, bytes(32), index, 6))
-        with trio.fail_after(5):
+        with trio.fail_after(TIMEOUT):
             await ready.wait()
         plain = outbox.take()
         assert (plain.chunk.index, outbox.take()) == (0, None)
@@ -309,10 +307,11 @@ async def test_unreadable_dropped_and_unwanted_bodies_do_not_stop_the_others(nod
         del bob.core.wanted[5, 2000]
         alice.perform([unwanted, unreadable, alice.give(bob, 6, 2002, b"last")])
         await alice.core.until("chunk_unreadable")
-        with trio.fail_after(5):
+        with trio.fail_after(TIMEOUT):
             # It is written in a thread; its buffer is given back here, a moment later.
-            while 2002 not in bob.chunks.written or bob.receiving.used or alice.sending.used:
-                await trio.sleep(0.002)
+            await until_async(
+                lambda: 2002 in bob.chunks.written and not bob.receiving.used and not alice.sending.used
+            )
         assert bob.core.told("discarded") == [(5, 2000)]
         assert alice.sending.used == bob.receiving.used == 0
 
@@ -363,8 +362,7 @@ async def test_a_body_that_was_written_as_its_link_ended_is_told_all_the_same(
             await bob.core.until("chunk_stored", before + 1)
             assert bob.core.told("chunk_stored")[-1][:2] == (8, 5000)
         else:  # of a wrong chunk nobody says that it is here
-            while link.end_reason is None:
-                await trio.sleep(0.01)
+            await until_async(lambda: link.end_reason is not None)
             await trio.testing.wait_all_tasks_blocked(0.1)
             assert len(bob.core.told("chunk_stored")) == before
         assert not bob.core.told("discarded") and bob.receiving.used == 0
@@ -433,15 +431,13 @@ async def test_a_body_that_trickles_does_not_hold_a_buffer_for_ever(nodes, monke
         await link_with_bulk(monkeypatch, alice, bob)
         bulk = alice.links.all()[0]._bulk
         bulk._socket.sendall(bulk.sealer.head(bulk.sealer.reserve(), 9, 9, MEGABYTE))
-        with trio.fail_after(10):
+        with trio.fail_after(TIMEOUT):
             while not bob.core.told("link_broken"):
                 with contextlib.suppress(OSError):
                     bulk._socket.sendall(b".")
                 await trio.sleep(0.05)
         assert bob.core.told("link_broken") == [(1, "its connection for chunks does not move")]
-        with trio.fail_after(5):
-            while bob.receiving.used:
-                await trio.sleep(0.01)
+        await until_async(lambda: not bob.receiving.used)
 
 
 @pytest.mark.trio

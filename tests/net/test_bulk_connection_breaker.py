@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 import trio
 from peers import CLUSTER, make_cluster
+from waiting import TIMEOUT, until_async
 
 from ringgossip.config import PeerConfig
 from ringgossip.events import BulkConnectionFailed
@@ -68,16 +69,14 @@ async def test_a_bulk_connection_that_failed_five_times_in_a_row_is_not_tried_a_
             file = tmp_path / f"{number}.pth"
             file.write_bytes(os.urandom(300_000))
             await alice.publish("models", file)
-            await bob.wait_for("models", file.name, timeout=10)
+            await bob.wait_for("models", file.name, timeout=TIMEOUT)
             if breaks:
-                while sum(map(failed, (alice, bob))) == before:
-                    await trio.sleep(0.01)
+                await until_async(lambda: sum(map(failed, (alice, bob))) != before)
                 for link in bob._engine.links.all():
                     link.break_off("the test breaks it")
-                while not (bob._engine.links.all() and alice._engine.links.all()):
-                    await trio.sleep(0.01)
+                await until_async(lambda: bob._engine.links.all() and alice._engine.links.all())
 
-        with trio.fail_after(30):
+        with trio.fail_after(TIMEOUT):
             for number in range(9):  # one of two fails five times in at most nine
                 await round_of(number)
                 seen = [*alice.breakers(), *bob.breakers()]
@@ -92,14 +91,12 @@ async def test_a_bulk_connection_that_failed_five_times_in_a_row_is_not_tried_a_
                 number += 1
                 for link in blocked._engine.links.all():
                     link.break_off("the test breaks it")
-                while not blocked._engine.links.all():
-                    await trio.sleep(0.01)
+                await until_async(lambda: blocked._engine.links.all())
                 await round_of(number, breaks=False)
                 [link] = blocked._engine.links.all()
                 if link.dialled:
                     break
-            while link not in decided:
-                await trio.sleep(0.01)
+            await until_async(lambda: link in decided)
         assert failed(blocked) == 5
 
 
@@ -134,9 +131,9 @@ async def test_where_sealing_fails_in_use_bodies_go_over_tls_and_everybody_is_to
         # Long enough for the bulk connection to open in the middle of it.
         file = tmp_path / "model.pth"
         file.write_bytes(os.urandom(30 * 2**20))
-        receipt = await alice.publish("models", file, copies=1, timeout=30)
+        receipt = await alice.publish("models", file, copies=1, timeout=TIMEOUT)
         assert receipt.copies == 1
-        with trio.fail_after(10):
+        with trio.fail_after(TIMEOUT):
             async for event in heard:
                 if isinstance(event, BulkConnectionFailed):
                     break

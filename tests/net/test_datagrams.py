@@ -6,6 +6,7 @@ import time
 import pytest
 import trio
 from recording import open_node
+from waiting import TIMEOUT
 
 from ringgossip.identity import Address
 from ringgossip.protocol.core import DATAGRAM, Send
@@ -125,7 +126,7 @@ async def test_a_message_too_long_for_a_packet_is_counted_and_not_sent(nodes) ->
 
 async def test_a_flood_does_not_keep_other_tasks_from_their_turn(nodes) -> None:
     async with open_node(nodes.bob) as bob:
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as stranger, trio.fail_after(5):
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as stranger, trio.fail_after(TIMEOUT):
             for _ in range(2000):
                 stranger.sendto(b"noise", ("127.0.0.1", bob.address.port))
             await bob.core.until("packet_refused", 200)

@@ -4,9 +4,9 @@ import os
 from pathlib import Path
 
 import pytest
-import trio
 from peers import CLUSTER
 from recording import open_node
+from waiting import until_async
 
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import Forward
@@ -68,9 +68,7 @@ async def test_the_https_port_is_the_next_way_when_the_peer_port_is_closed(confi
         open_runtime_peer(config("bob", carol.address, chunks=ANY, advertise=closed)) as bob,
         open_runtime_peer(config("alice", carol.address, advertise=closed)) as alice,
     ):
-        with trio.fail_after(60):
-            while "bob" not in [link["peer"] for link in alice.status()["links"]]:
-                await trio.sleep(0.02)
+        await until_async(lambda: "bob" in [link["peer"] for link in alice.status()["links"]])
         [link] = [link for link in alice.status()["links"] if link["peer"] == "bob"]
         assert (link["route"], link["failed"]) == ("https", {"direct": "nobody listens there"})
         assert bob.status()["counters"]["strangers_refused"] == 0
@@ -84,9 +82,7 @@ async def test_where_somebody_else_has_the_peer_port_the_next_way_is_tried(confi
             open_runtime_peer(config("bob", carol.address, chunks=ANY, advertise=there)),
             open_runtime_peer(config("alice", carol.address, advertise=there)) as alice,
         ):
-            with trio.fail_after(60):
-                while "bob" not in [link["peer"] for link in alice.status()["links"]]:
-                    await trio.sleep(0.02)
+            await until_async(lambda: "bob" in [link["peer"] for link in alice.status()["links"]])
             [link] = [link for link in alice.status()["links"] if link["peer"] == "bob"]
             assert (
                 link["route"] == "https" and "certificate is not of this cluster" in link["failed"]["direct"]

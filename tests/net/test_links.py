@@ -11,6 +11,7 @@ import pytest
 import trio
 import trio.testing
 from recording import Node, open_node
+from waiting import TIMEOUT, until_async
 
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.identity import Address
@@ -79,7 +80,7 @@ async def test_a_flood_of_short_messages_leaves_everybody_else_their_turn(nodes)
             nursery.start_soon(take_turns)
             before = len(bob.core.told("receive"))
             await trio.lowlevel.checkpoint()
-            await bob.core.until("receive", 2000, seconds=20)
+            await bob.core.until("receive", 2000)
             nursery.cancel_scope.cancel()
         assert before < 1000 and turns > 20
 
@@ -229,14 +230,15 @@ async def test_silent_strangers_are_cut_off_and_members_still_get_in(nodes, monk
     monkeypatch.setattr("ringgossip.net.links.HANDSHAKE_TIMEOUT", 0.2)
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         strangers = [await trio.open_tcp_stream("127.0.0.1", alice.address.port) for _ in range(60)]
-        with trio.fail_after(5):
-            while (
-                len(alice.core.told("packet_refused")) + alice.counters.get("connections_turned_away", 0) < 60
-            ):
-                await trio.sleep(0.01)
+        await until_async(
+            lambda: (
+                len(alice.core.told("packet_refused")) + alice.counters.get("connections_turned_away", 0)
+                >= 60
+            )
+        )
         assert alice.counters["connections_turned_away"] > 0
         # Who is turned away hears it at once, also the last of them.
-        with trio.fail_after(5):
+        with trio.fail_after(TIMEOUT):
             while await strangers[-1].receive_some():
                 pass
         await bob.link(alice)
@@ -336,9 +338,7 @@ async def test_closing_the_newer_link_falls_back_to_the_older(nodes) -> None:
         alice.perform([CloseLink(LinkId(2), "one is enough")])
         await bob.core.until("link_broken")
         alice.perform([Send(bob.peer_id, CatalogRoot(b"still on"), LINK)])
-        with trio.fail_after(5):
-            while (CatalogRoot(b"still on"), alice.peer_id, 1) not in bob.core.told("receive"):
-                await trio.sleep(0.002)
+        await until_async(lambda: (CatalogRoot(b"still on"), alice.peer_id, 1) in bob.core.told("receive"))
 
 
 async def raw_words(alice: Node, bob: Node, words: bytes) -> str:
@@ -394,7 +394,7 @@ def handshake(at: Address, server_name: str | None) -> bytes | None:
     """Begin TLS as a stranger; return the certificate that was shown."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    with socket.create_connection(tuple(at), timeout=10) as plain:
+    with socket.create_connection(tuple(at), timeout=TIMEOUT) as plain:
         try:
             with context.wrap_socket(plain, server_hostname=server_name) as tls:
                 return tls.getpeercert(binary_form=True)

@@ -11,6 +11,7 @@ from peers import CLUSTER
 from recording import Node, open_node
 from socks import SocksProxy
 from tcp_only import TcpOnly
+from waiting import TIMEOUT, until_async
 
 from ringgossip.cli.status import _text
 from ringgossip.config import PeerConfig
@@ -70,7 +71,7 @@ async def test_a_link_and_its_second_connection_go_through_the_proxy(nodes, host
             bodies = {index: os.urandom(2 << 20) for index in range(40)}
             for index, body in bodies.items():
                 alice.perform([alice.give(bob, 1, index, body)])
-            await bob.core.until("chunk_stored", len(bodies), seconds=30)
+            await bob.core.until("chunk_stored", len(bodies))
             assert bob.chunks.written == bodies
             assert set(proxy.asked) == {tuple(place)}
 
@@ -156,7 +157,7 @@ async def test_peers_meet_through_a_proxy_say_so_and_go_back_to_the_direct_way(
             async with open_runtime_peer(config("alice", seeds=(place,), proxy=way)) as alice:
                 file = tmp_path / "model.pth"
                 file.write_bytes(os.urandom(3 << 20))
-                receipt = await alice.publish("models", file, copies=1, timeout=30)
+                receipt = await alice.publish("models", file, copies=1, timeout=TIMEOUT)
                 assert receipt.holders == ("bob",)
                 [link] = alice.status()["links"]
                 assert (link["route"], link["failed"]) == ("proxy", {"direct": "nobody listens there"})
@@ -165,11 +166,11 @@ async def test_peers_meet_through_a_proxy_say_so_and_go_back_to_the_direct_way(
                 assert told.endswith("bob is reached by proxy (direct: nobody listens there).")
                 opening = TcpOnly(place.host, place.port, ("127.0.0.1", place.port))
                 try:
-                    with trio.fail_after(30):
-                        while [link["route"] for link in alice.status()["links"]] != ["direct"]:
-                            await trio.sleep(0.02)
+                    await until_async(
+                        lambda: [link["route"] for link in alice.status()["links"]] == ["direct"]
+                    )
                     file.write_bytes(os.urandom(3 << 20))
-                    receipt = await alice.publish("models", file, copies=1, timeout=30)
+                    receipt = await alice.publish("models", file, copies=1, timeout=TIMEOUT)
                     assert receipt.holders == ("bob",)
                 finally:
                     await trio.to_thread.run_sync(opening.close)

@@ -8,6 +8,7 @@ import pytest
 import trio
 from peers import CLUSTER
 from recording import Node, open_node
+from waiting import TIMEOUT, until_async
 
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import Forward
@@ -39,7 +40,7 @@ async def test_a_member_that_cannot_or_may_not_connect_two_says_so_at_once(nodes
         open_node(nodes.carol) as carol,
     ):
         await alice.link(bob)
-        with trio.fail_after(4):  # less than a leg may take
+        with trio.fail_after(TIMEOUT):  # less than a leg may take
             assert not await ask(alice, bob, carol), "there is no link to her"
             # Bob dials her and is dialled by alice: both ways to open a leg.
             await bob.link(carol)
@@ -75,9 +76,10 @@ async def test_who_opts_out_connects_nobody_and_is_not_asked(nodes, tmp_path: Pa
             member = engine.core.membership.peer_named("bob")
             return None if member is None else relay.rank(Dial(bob.address, member, last_resort=True))
 
-        with trio.fail_after(60):
-            while engine.core.membership.peer_named("bob") is None or not alice.status()["links"]:
-                await trio.sleep(0.02)
+        with trio.fail_after(TIMEOUT):
+            await until_async(
+                lambda: engine.core.membership.peer_named("bob") is not None and alice.status()["links"]
+            )
             assert rank() is None
             assert carol.status()["forwarding"] == {
                 "enabled": False,
@@ -89,8 +91,7 @@ async def test_who_opts_out_connects_nobody_and_is_not_asked(nodes, tmp_path: Pa
             # Read again, the file lets her.
             changed, waiting = carol.reload(replace(settings, forward=Forward()))
             assert (changed, waiting) == (("forward",), ())
-            while "bob" not in {link["peer"] for link in alice.status()["links"]}:
-                await trio.sleep(0.02)
+            await until_async(lambda: "bob" in {link["peer"] for link in alice.status()["links"]})
         assert rank() is not None
         assert carol.status()["forwarding"]["connections"] == 1
         assert carol.status()["forwarding"]["bytes_today"] > 0
@@ -129,6 +130,6 @@ async def test_peers_without_open_ports_exchange_through_a_third_that_takes_noth
         assert counted["bridges_built"] >= 1 and counted["bytes_forwarded"] > 5 << 20
         assert not carol.artifacts()[0].complete
         # Each sees the copy of the other.
-        with trio.fail_after(30):
-            while any(peer.artifacts()[0].holders != ("alice", "bob") for peer in (alice, bob)):
-                await trio.sleep(0.02)
+        await until_async(
+            lambda: all(peer.artifacts()[0].holders == ("alice", "bob") for peer in (alice, bob))
+        )

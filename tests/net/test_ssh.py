@@ -9,6 +9,7 @@ import pytest
 import trio
 from peers import CLUSTER
 from sshd import AVAILABLE, Sshd, there
+from waiting import TIMEOUT, until_async
 
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import SshHost
@@ -99,9 +100,7 @@ async def test_a_login_that_fails_is_one_line_and_leaves_nothing(sshd: Sshd, tmp
             sshd.known.write_text("")
             with pytest.raises(OSError, match="Host key verification failed"):
                 await route_of(host_of(sshd), nursery).open(dial)
-            with trio.fail_after(10):
-                while nursery.child_tasks:
-                    await trio.sleep(0.01)
+            await until_async(lambda: not nursery.child_tasks)
 
 
 @pytest.mark.trio
@@ -132,7 +131,7 @@ async def test_peers_exchange_by_ssh_where_no_other_way_leads(sshd: Sshd, nodes,
             for number, origin in enumerate((alice, bob)):
                 file = tmp_path / f"model-{number}.pth"
                 file.write_bytes(os.urandom(3 << 20))
-                receipt = await origin.publish("models", file, copies=1, timeout=30)
+                receipt = await origin.publish("models", file, copies=1, timeout=TIMEOUT)
                 assert len(receipt.holders) == 1
             [link] = [link for link in alice.status()["links"] if link["dialled"]]
             assert (link["peer"], link["route"]) == ("bob", "ssh")

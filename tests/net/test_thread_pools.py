@@ -8,6 +8,7 @@ import time
 import pytest
 import trio
 import trio.testing
+from waiting import TIMEOUT, until_async
 
 from ringgossip.errors import OperationFailed
 from ringgossip.identity import Address
@@ -36,10 +37,10 @@ async def test_what_nobody_waits_for_any_more_is_handed_over_to_be_undone(mailbo
         heard.set()
 
     with trio.move_on_after(0.05) as scope:
-        await workers.call(lambda: go.wait(5) and "made", undo)
+        await workers.call(lambda: go.wait(TIMEOUT) and "made", undo)
     assert scope.cancelled_caught and not undone
     go.set()
-    with trio.fail_after(5):
+    with trio.fail_after(TIMEOUT):
         await heard.wait()
     assert undone == ["made"]
     assert await workers.call(lambda: "wanted", undo) == "wanted" and undone == ["made"]
@@ -82,7 +83,7 @@ async def test_results_come_back_in_trios_thread_and_in_order(mailbox) -> None:
 
     for number in range(100):
         workers.submit(lambda number=number: number, note, pytest.fail)
-    with trio.fail_after(5):
+    with trio.fail_after(TIMEOUT):
         await done.wait()
     assert got == [(number, True) for number in range(100)]
     assert workers.waiting == 0
@@ -123,9 +124,7 @@ async def test_a_thread_waits_in_line_for_a_buffer_or_until_it_is_no_longer_want
     got = []
     async with trio.open_nursery() as nursery:
         nursery.start_soon(lambda: trio.to_thread.run_sync(lambda: got.append(borrow())))
-        with trio.fail_after(5):
-            while not pool._line:
-                await trio.sleep(0.001)
+        await until_async(lambda: pool._line)
         assert got == []
         pool.give(first)
     assert [len(buffer) for buffer in got] == [256 * 1024 + SPARE_BYTES]
@@ -256,14 +255,12 @@ def test_idle_time_is_not_slowness() -> None:
 async def test_only_so_many_wait_for_one_name(mailbox) -> None:
     workers = Workers("test", 1, mailbox)
     stuck = threading.Event()
-    resolver = Resolver(workers, lambda host: "127.0.0.1" if stuck.wait(5) else "")
+    resolver = Resolver(workers, lambda host: "127.0.0.1" if stuck.wait(TIMEOUT) else "")
     answers: list[object] = []
     taken = [resolver.resolve("slow.example", answers.append) for _ in range(MOST_WAITING + 3)]
     assert taken == [True] * MOST_WAITING + [False] * 3
     stuck.set()
-    with trio.fail_after(5):
-        while len(answers) < MOST_WAITING:
-            await trio.sleep(0.001)
+    await until_async(lambda: len(answers) >= MOST_WAITING)
     assert set(answers) == {"127.0.0.1"}
     assert resolver.known("slow.example") == "127.0.0.1"
     workers.close()
@@ -305,18 +302,16 @@ async def test_what_comes_while_a_batch_is_under_way_is_the_next_and_each_gets_i
 
     def work(jobs):
         sizes.append(len(jobs))
-        go.wait(5)
+        go.wait(TIMEOUT)
         return one_by_one(jobs)
 
     batches = Batches(workers, work)
-    with trio.fail_after(10):
+    with trio.fail_after(TIMEOUT):
         for divisor in (1, 2, 0, 4):
             batches.submit(
                 lambda by=divisor: 8 // by, results.append, lambda error: results.append(type(error))
             )
-            while not sizes:
-                await trio.sleep(0.01)
+            await until_async(lambda: sizes)
         go.set()
-        while len(results) < 4:
-            await trio.sleep(0.01)
+        await until_async(lambda: len(results) >= 4)
     assert (sizes, results) == ([1, 3], [8, 4, ZeroDivisionError, 2])

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 import trio
 from selfplay import Selfplay
+from waiting import TIMEOUT
 
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import Collect
@@ -54,7 +55,7 @@ async def publish_twice_and_rotate(peer: Peer, path: Path) -> None:
 
 async def collected(peer: Peer) -> set[str]:
     """Wait for a game of the second version; return the ids of all."""
-    with trio.fail_after(90):
+    with trio.fail_after(TIMEOUT):
         while True:
             ids = {game.game_id for game in peer.collected("hex8", 2).since(0)}
             if ids & {"last", "private"}:
@@ -90,7 +91,7 @@ async def test_without_room_for_that_it_says_so_and_tries_again(config, tmp_path
     make_whole = Store.make_whole
     monkeypatch.setattr(Store, "make_whole", no_room)
     async with open_runtime_peer(config(collects=True), embedded=False) as peer:
-        with trio.fail_after(90):
+        with trio.fail_after(TIMEOUT):
             async with peer.listen(opening=True) as events:
                 async for event in events:
                     if isinstance(event, StorageTrouble) and "games.db" in event.reason:

@@ -5,6 +5,7 @@ import os
 import pytest
 import trio
 from peers import CLUSTER, make_cluster
+from waiting import TIMEOUT, until_async
 
 from ringgossip.config import PeerConfig, ShareFolder
 from ringgossip.errors import OperationFailed
@@ -48,7 +49,7 @@ async def test_a_bug_in_one_link_ends_that_link_and_is_counted(tmp_path, monkeyp
         failing_once(monkeypatch, Link, "_limit_unsent")
         async with open_runtime_peer(config(tmp_path, "bob", alice.address)):
             (tmp_path / "model.pth").write_bytes(os.urandom(300_000))
-            receipt = await alice.publish("models", tmp_path / "model.pth", copies=1, timeout=20)
+            receipt = await alice.publish("models", tmp_path / "model.pth", copies=1, timeout=TIMEOUT)
             assert receipt.copies == 1
         faults = alice.status()["faults"]
         assert faults == {"count": 1, "last": "the link to bob: KeyError('a bug')"}
@@ -64,9 +65,7 @@ async def test_a_bug_in_one_publication_leaves_the_other_files_of_its_folder(tmp
     failing_once(monkeypatch, Publisher, "_outcome")
     share = ShareFolder(kind="models", folder=folder, settle_seconds=0.1)
     async with open_runtime_peer(config(tmp_path, "alice", share=(share,))) as alice:
-        with trio.fail_after(15):
-            while len(alice.artifacts()) < 2 or not alice.status()["faults"]["count"]:
-                await trio.sleep(0.05)
+        await until_async(lambda: len(alice.artifacts()) >= 2 and alice.status()["faults"]["count"])
         assert alice.status()["faults"]["last"].startswith(f"the publication of {folder}")
 
 
@@ -74,9 +73,7 @@ async def test_a_chore_that_fails_begins_again(tmp_path, monkeypatch) -> None:
     make_cluster(tmp_path, "alice")
     failing_once(monkeypatch, Housekeeping, "run")
     async with open_runtime_peer(config(tmp_path, "alice")) as alice:
-        with trio.fail_after(10):
-            while not alice.status()["faults"]["count"]:
-                await trio.sleep(0.02)
+        await until_async(lambda: alice.status()["faults"]["count"])
         await alice.publish("models", __file__, name="still.pth")
 
 

@@ -2,15 +2,15 @@
 
 import os
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
-import trio
 from peers import CLUSTER
 from sshd import AVAILABLE, Sshd
+from waiting import until_async
 
 from ringgossip.config import PeerConfig, ShareFolder
 from ringgossip.config.settings import SshHost
@@ -46,12 +46,6 @@ def config(nodes: Any, tmp_path: Path, name: str, **more: Any) -> PeerConfig:
     )
 
 
-async def until(true: Callable[[], Any]) -> None:
-    with trio.fail_after(90):
-        while not true():
-            await trio.sleep(0.02)
-
-
 @pytest.mark.trio
 async def test_files_of_a_machine_without_a_peer_reach_others_under_our_name(
     sshd: Sshd, nodes: Any, tmp_path: Path
@@ -78,7 +72,7 @@ async def test_files_of_a_machine_without_a_peer_reach_others_under_our_name(
         assert alice.skipped.files() == {}
         # What went wrong is told, and nothing is lost.
         shutil.rmtree(there)
-        await until(alice.skipped.files)
+        await until_async(alice.skipped.files)
         [(what, why)] = alice.skipped.files().items()
         assert what == share.fetch
         assert why.startswith("it cannot be fetched: ") and "No such file or directory" in why
@@ -105,7 +99,7 @@ async def test_a_file_that_is_still_written_over_there_is_not_published(
 
             for _ in range(3):
                 inode = aside.stat().st_ino if aside.exists() else 0
-                await until(partial(looked_again, inode))
+                await until_async(partial(looked_again, inode))
                 assert alice.artifacts() == []
         whole = (there / "a.pth").read_bytes()
         got = await alice.wait_for("models", "a.pth", timeout=90)

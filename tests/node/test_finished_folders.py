@@ -4,8 +4,8 @@ import time
 from pathlib import Path
 
 import pytest
-import trio
 from checkpoints import checkpoint, tree, write
+from waiting import until_async
 
 from ringgossip.config import PeerConfig, ShareFolder
 from ringgossip.errors import UsageError
@@ -124,7 +124,5 @@ async def test_each_version_arrives_and_a_restart_publishes_nothing_again(
     monkeypatch.setattr(Store, "prepare", noted)
     write(shared / "checkpoint-2", {"a.pth": b"1"})
     async with open_runtime_peer(config("alice", share=(share,)), embedded=False) as alice:
-        with trio.fail_after(60):
-            while len(alice.artifacts("models")) < 2:
-                await trio.sleep(0.05)
+        await until_async(lambda: len(alice.artifacts("models")) >= 2)
     assert opened == ["checkpoint-2"]

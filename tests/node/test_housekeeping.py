@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 import trio
+from waiting import TIMEOUT, until_async
 
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import DiskRules, Scrub
@@ -51,12 +52,6 @@ async def gather(peer: Peer, heard: list[Event], task_status=trio.TASK_STATUS_IG
             heard.append(event)
 
 
-async def until(true, seconds: float = 10.0) -> None:
-    with trio.fail_after(seconds):
-        while not true():
-            await trio.sleep(0.02)
-
-
 async def test_a_copy_that_rotted_is_found_moved_aside_and_pulled_again(
     config, tmp_path, monkeypatch
 ) -> None:
@@ -71,15 +66,15 @@ async def test_a_copy_that_rotted_is_found_moved_aside_and_pulled_again(
         trio.open_nursery() as nursery,
     ):
         await nursery.start(gather, bob, heard)
-        await alice.publish("models", path, copies=1, timeout=20)
+        await alice.publish("models", path, copies=1, timeout=TIMEOUT)
         replica = Path(bob.artifacts("models")[0].path)
         with replica.open("r+b") as file:
             file.seek(2_500_000)
             byte = file.read(1)
             file.seek(2_500_000)
             file.write(bytes([byte[0] ^ 1]))
-        await until(lambda: bob.counters.get("damaged_copies"))
-        await until(lambda: [a.complete for a in bob.artifacts("models")] == [True])
+        await until_async(lambda: bob.counters.get("damaged_copies"))
+        await until_async(lambda: [a.complete for a in bob.artifacts("models")] == [True])
         assert replica.read_bytes() == path.read_bytes()
         [trouble] = [event for event in heard if isinstance(event, StorageTrouble)]
         assert "is not what was signed; moved to" in trouble.reason
@@ -93,7 +88,7 @@ async def test_copies_are_never_read_again_if_that_is_what_the_owner_wants(confi
         open_runtime_peer(config("alice", scrub=Scrub(bytes_per_second=0))) as alice,
         open_runtime_peer(config("bob")) as bob,
     ):
-        await until(lambda: bob.counters.get("scrub_rounds"))
+        await until_async(lambda: bob.counters.get("scrub_rounds"))
         assert "scrub_rounds" not in alice.counters
 
 
@@ -106,16 +101,16 @@ async def test_a_certificate_that_ends_is_told_before_and_ends_the_links(config,
         trio.open_nursery() as nursery,
     ):
         await nursery.start(gather, carol, heard)
-        await until(lambda: alice.status()["links"])
+        await until_async(lambda: alice.status()["links"])
 
         def told() -> list[str]:
             return [event.reason for event in heard if isinstance(event, CertificateExpires)]
 
-        await until(told)
+        await until_async(told)
         assert "certificate of carol expires in less than a day; run `ringgossip enroll" in told()[0]
-        await until(lambda: len(told()) > 1)
+        await until_async(lambda: len(told()) > 1)
         assert "has expired: nobody links with this peer any more; run" in told()[1]
-        await until(lambda: not alice.status()["links"])
+        await until_async(lambda: not alice.status()["links"])
         assert alice.counters["strangers_refused"] >= 1
         nursery.cancel_scope.cancel()
     with pytest.raises(CredentialsError, match="has expired: run `ringgossip enroll DIR --node carol"):
@@ -133,15 +128,15 @@ async def test_a_membership_by_a_token_ends_with_the_token(nodes, config, tmp_pa
         heard: list[Event] = []
         async with open_runtime_peer(config("carol", alice.address, node=name, credentials=folder)) as spot:
             await nursery.start(gather, spot, heard)
-            await until(lambda: alice.status()["links"])
+            await until_async(lambda: alice.status()["links"])
 
             def told() -> list[str]:
                 return [event.reason for event in heard if isinstance(event, CertificateExpires)]
 
-            await until(told)
+            await until_async(told)
             assert "expires in less than a day; make a new token with `ringgossip token`" in told()[0]
-            await until(lambda: "has expired" in told()[-1])
-            await until(lambda: not alice.status()["links"])
+            await until_async(lambda: "has expired" in told()[-1])
+            await until_async(lambda: not alice.status()["links"])
             nursery.cancel_scope.cancel()
     with pytest.raises(CredentialsError, match="has expired: join again with a new token"):
         Credentials.load(folder)
@@ -163,12 +158,14 @@ async def test_a_data_folder_that_was_removed_under_the_peer_is_told(config, mon
         assert not any(isinstance(event, StorageTrouble) for event in heard)
         data = alice.config.data
         data.rename(data.with_name("elsewhere"))
-        await until(lambda: any("restart this peer" in getattr(event, "reason", "") for event in heard))
+        await until_async(lambda: any("restart this peer" in getattr(event, "reason", "") for event in heard))
         data.mkdir()
         (data / "lock").touch()
         await trio.sleep(0.2)
         heard.clear()  # what was seen before the lock was there
-        await until(lambda: any("another lies there" in getattr(event, "reason", "") for event in heard))
+        await until_async(
+            lambda: any("another lies there" in getattr(event, "reason", "") for event in heard)
+        )
         nursery.cancel_scope.cancel()
 
 
@@ -183,5 +180,7 @@ async def test_a_disk_that_fills_up_while_the_peer_runs_stops_what_it_takes(conf
     ):
         await nursery.start(gather, alice, heard)
         use[0] = DiskUse(95 * 10**8, 5 * 10**8)
-        await until(lambda: any(isinstance(event, ReceivingChanged) and event.reason for event in heard))
+        await until_async(
+            lambda: any(isinstance(event, ReceivingChanged) and event.reason for event in heard)
+        )
         nursery.cancel_scope.cancel()

@@ -4,6 +4,7 @@ import os
 
 import pytest
 import trio
+from waiting import TIMEOUT, until_async
 
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import Bandwidth, DiskRules
@@ -44,17 +45,15 @@ async def test_pages_and_chunks_come_from_a_peer_that_is_still_pulling_when_the_
     def done(peer) -> int:
         return sum(transfer.done for transfer in peer.transfers())
 
-    with trio.fail_after(20):
+    with trio.fail_after(TIMEOUT):
         async with open_runtime_peer(config("alice"), embedded=False) as alice:
             bob_config = config("bob", alice.address, bandwidth=slow)
             async with open_runtime_peer(bob_config, embedded=False) as bob:
                 await alice.publish("models", path)
-                while not done(bob):
-                    await trio.sleep(0.01)
+                await until_async(lambda: done(bob))
                 await alice.close(graceful=False)
                 held = done(bob)
                 assert held < 8 * MB
                 async with open_runtime_peer(config("carol", bob.address), embedded=False) as carol:
-                    while done(carol) < held:
-                        await trio.sleep(0.02)
+                    await until_async(lambda: done(carol) >= held)
                     assert not any(artifact.complete for artifact in carol.artifacts())

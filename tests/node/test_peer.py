@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 import trio
 from games import large_games
+from waiting import TIMEOUT, until_async
 
 from ringgossip.cli.status import _text
 from ringgossip.config import PeerConfig
@@ -68,10 +69,10 @@ async def two_peers(config):
 
 
 async def know_each_other(*peers: Peer) -> None:
-    with trio.fail_after(10):
-        for peer in peers:
-            while sum(member.state == "alive" for member in peer.members()) < len(peers):
-                await trio.sleep(0.01)
+    def alive(peer: Peer) -> int:
+        return sum(member.state == "alive" for member in peer.members())
+
+    await until_async(lambda: all(alive(peer) >= len(peers) for peer in peers))
 
 
 def model(folder: Path, size: int = 3_000_000, name: str = "canonical_hex8_2p.pth") -> Path:
@@ -84,7 +85,7 @@ async def test_a_model_that_is_published_is_held_by_the_other_byte_for_byte(conf
     async with two_peers(config) as (alice, bob):
         path = model(tmp_path)
         receipt = await alice.publish(
-            "checkpoint", path, board_type="hex8", num_players=2, copies=1, timeout=20
+            "checkpoint", path, board_type="hex8", num_players=2, copies=1, timeout=TIMEOUT
         )
         assert (receipt.holders, receipt.missing, receipt.fulfilled) == (("bob",), (), True)
         [artifact] = bob.artifacts("models", board_type="hex8")
@@ -100,7 +101,7 @@ async def test_status_names_a_member_that_reached_a_limit(config, tmp_path, monk
     async with two_peers(config) as (alice, bob):
         assert bob.status()["limits"] == []
         await alice.publish("models", model(tmp_path, 1000))
-        with trio.fail_after(10):
+        with trio.fail_after(TIMEOUT):
             while not (limits := bob.status()["limits"]):
                 await trio.sleep(0.05)
         assert (limits[0]["member"], limits[0]["limit"]) == ("alice", "copies that it says it holds")
@@ -127,7 +128,7 @@ async def test_a_database_that_is_locked_is_published_when_its_writer_has_commit
                 writer.execute("COMMIT")
 
             nursery.start_soon(commit_later)
-            receipt = await alice.publish("games", source, timeout=20)
+            receipt = await alice.publish("games", source, timeout=TIMEOUT)
             assert receipt.artifact.metadata["games_total"] == 1
 
 
@@ -138,10 +139,10 @@ async def test_a_live_database_arrives_as_a_whole_snapshot(config, tmp_path) -> 
         writer.execute("PRAGMA journal_mode=WAL")
         writer.execute("CREATE TABLE games(game_id TEXT PRIMARY KEY, game_status TEXT)")
         writer.executemany("INSERT INTO games VALUES (?, 'completed')", [(str(n),) for n in range(500)])
-        await alice.publish("games", source, copies=1, timeout=20)
+        await alice.publish("games", source, copies=1, timeout=TIMEOUT)
         writer.execute("INSERT INTO games VALUES ('one more', 'completed')")
         await alice.publish("games", source)
-        artifact = await bob.wait_for("games", "games.db", newer_than=1, timeout=20)
+        artifact = await bob.wait_for("games", "games.db", newer_than=1, timeout=TIMEOUT)
         with sqlite3.connect(artifact.path) as replica:
             assert replica.execute("PRAGMA integrity_check").fetchone() == ("ok",)
             assert replica.execute("SELECT count(*) FROM games").fetchone() == (501,)
@@ -171,7 +172,7 @@ async def test_unchanged_bytes_are_the_same_version_and_other_metadata_a_new_one
 async def test_a_name_belongs_to_one_source_unless_replaced(config, tmp_path) -> None:
     async with two_peers(config) as (alice, _):
         one, other = model(tmp_path, 1000, "one.pth"), model(tmp_path, 1000, "other.pth")
-        await alice.publish("models", one, name="best.pth", timeout=20)
+        await alice.publish("models", one, name="best.pth", timeout=TIMEOUT)
         with pytest.raises(OperationFailed, match="was published from"):
             await alice.publish("models", other, name="best.pth")
         receipt = await alice.publish("models", other, name="best.pth", replace=True)
@@ -197,9 +198,9 @@ async def test_events_are_told_in_order_and_listening_ends_with_the_peer(config,
                 await bob.close()
                 told = [type(event) async for event in events]
         assert ArtifactCompleted in told
-        with trio.fail_after(5):
-            while [member.state for member in alice.members() if member.name == "bob"] != ["left"]:
-                await trio.sleep(0.01)
+        await until_async(
+            lambda: [member.state for member in alice.members() if member.name == "bob"] == ["left"]
+        )
     assert PeerJoined not in told
 
 
@@ -231,9 +232,9 @@ async def test_after_a_restart_nothing_is_fetched_again(config, tmp_path) -> Non
     async with open_runtime_peer(config("alice"), embedded=False) as alice:
         async with open_runtime_peer(config("bob", alice.address), embedded=False) as bob:
             await know_each_other(alice, bob)
-            await alice.publish("models", model(tmp_path), copies=1, timeout=20)
+            await alice.publish("models", model(tmp_path), copies=1, timeout=TIMEOUT)
         async with open_runtime_peer(config("bob", alice.address), embedded=False) as bob:
-            artifact = await bob.wait_for("models", "canonical_hex8_2p.pth", timeout=5)
+            artifact = await bob.wait_for("models", "canonical_hex8_2p.pth", timeout=TIMEOUT)
             await know_each_other(alice, bob)
             assert artifact.complete
             assert bob.status()["counters"]["chunk_bytes_received"] == 0
@@ -242,11 +243,9 @@ async def test_after_a_restart_nothing_is_fetched_again(config, tmp_path) -> Non
 async def test_a_late_comer_learns_of_everything_and_pulls_it(config, tmp_path) -> None:
     async with two_peers(config) as (alice, _):
         for number in range(30):
-            await alice.publish("models", model(tmp_path, 5000, f"{number}.pth"), timeout=20)
+            await alice.publish("models", model(tmp_path, 5000, f"{number}.pth"), timeout=TIMEOUT)
         async with open_runtime_peer(config("carol", alice.address), embedded=False) as carol:
-            with trio.fail_after(20):
-                while sum(artifact.complete for artifact in carol.artifacts()) < 30:
-                    await trio.sleep(0.05)
+            await until_async(lambda: sum(artifact.complete for artifact in carol.artifacts()) >= 30)
 
 
 async def test_one_store_has_one_peer(config) -> None:
@@ -311,16 +310,12 @@ async def test_a_member_whose_certificate_ends_is_none_any_more_and_its_files_st
             open_runtime_peer(replace(settings[2], seeds=seeds), embedded=False) as carol,
         ):
             await know_each_other(alice, bob, carol)
-            assert (await carol.publish("models", model(tmp_path), copies=2, timeout=10)).fulfilled
+            assert (await carol.publish("models", model(tmp_path), copies=2, timeout=TIMEOUT)).fulfilled
             async with alice.listen() as events:
-                with trio.fail_after(10):
-                    while {state(peer, "carol") for peer in (alice, bob)} != {"left"}:
-                        await trio.sleep(0.05)
+                await until_async(lambda: {state(peer, "carol") for peer in (alice, bob)} == {"left"})
                 # Carol goes on to probe: each packet is refused and counted, one line tells of it.
                 before = alice.counters["strangers_refused"]
-                with trio.fail_after(10):
-                    while alice.counters["strangers_refused"] < before + 3:
-                        await trio.sleep(0.05)
+                await until_async(lambda: alice.counters["strangers_refused"] >= before + 3)
                 reasons = []
                 with trio.move_on_after(0.2):
                     async for event in events:
@@ -344,9 +339,7 @@ async def test_strangers_at_many_addresses_cost_two_lines_and_are_counted(config
             with socket.create_connection(tuple(alice.address)) as stranger:
                 stranger.sendall(b"GET / HTTP/1.1\r\n\r\n")
             await trio.sleep(0.05)
-        with trio.fail_after(20):
-            while alice.counters["strangers_refused"] < 303:
-                await trio.sleep(0.02)
+        await until_async(lambda: alice.counters["strangers_refused"] >= 303)
         told = []
         with trio.move_on_after(3):
             async for event in events:
@@ -365,7 +358,7 @@ async def test_strangers_learn_no_name_once_all_members_know_how_to_show_themsel
     def shown(address: Address) -> bytes:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-        with socket.create_connection(tuple(address), timeout=10) as plain:
+        with socket.create_connection(tuple(address), timeout=TIMEOUT) as plain:
             try:
                 with context.wrap_socket(plain) as tls:
                     return tls.getpeercert(binary_form=True) or b""
@@ -378,7 +371,7 @@ async def test_strangers_learn_no_name_once_all_members_know_how_to_show_themsel
         for _ in range(2):
             async with open_runtime_peer(config("bob", alice.address), embedded=False) as bob:
                 await know_each_other(alice, bob)
-                with trio.fail_after(10):
+                with trio.fail_after(TIMEOUT):
                     while await trio.to_thread.run_sync(shown, alice.address):
                         await trio.sleep(0.05)
         assert not await trio.to_thread.run_sync(shown, alice.address)
@@ -406,7 +399,7 @@ async def test_a_receipt_counts_holders_with_which_no_link_is_possible(config, t
         open_runtime_peer(config("carol", alice.address), embedded=False) as carol,
     ):
         await know_each_other(alice, bob, carol)
-        receipt = await bob.publish("models", model(tmp_path), copies=2, timeout=10)
+        receipt = await bob.publish("models", model(tmp_path), copies=2, timeout=TIMEOUT)
         assert receipt.holders == ("alice", "carol")
         assert {link.peer for link in bob._engine.links.all()} == {alice._engine.core.me}
 

@@ -7,6 +7,7 @@ import pytest
 import trio
 import trio.testing
 from peers import CLUSTER, make_cluster
+from waiting import TIMEOUT
 
 from ringgossip.config import PeerConfig
 from ringgossip.identity import Address
@@ -56,7 +57,9 @@ async def test_who_gives_up_waiting_lets_nobody_overtake(tmp_path):
     go_on = threading.Event()
     async with publishing(tmp_path) as (peer, publish):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(publish, model(tmp_path, "best", b"1", progress=lambda *_: go_on.wait(30)))
+            nursery.start_soon(
+                publish, model(tmp_path, "best", b"1", progress=lambda *_: go_on.wait(TIMEOUT))
+            )
             await trio.testing.wait_all_tasks_blocked()
             with trio.move_on_after(0.05):
                 await publish(model(tmp_path, "best", b"22", replace=True))

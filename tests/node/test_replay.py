@@ -11,6 +11,7 @@ from collections import Counter
 import pytest
 import trio
 from replaying import RecordedCore, differences, recorder
+from waiting import TIMEOUT, until_async
 
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import DiskRules
@@ -66,21 +67,18 @@ async def test_what_real_peers_were_given_gives_fresh_cores_the_same_history(
             for round_ in range(2):
                 model.write_bytes(bytes([round_]) * 100 + bytes(range(256)) * 10_000)
                 async with open_runtime_peer(config("carol", *seeds), embedded=False):
-                    with trio.fail_after(20):
-                        while sum(member.state == "alive" for member in alice.members()) < 3:
-                            await trio.sleep(0.02)
+                    await until_async(lambda: sum(member.state == "alive" for member in alice.members()) >= 3)
                     for peer, kind, path in ((alice, "models", model), (bob, "games", games)):
-                        assert (await peer.publish(kind, path, copies=2, timeout=20)).fulfilled
+                        assert (await peer.publish(kind, path, copies=2, timeout=TIMEOUT)).fulfilled
                 with sqlite3.connect(games) as database:
                     database.execute(
                         "INSERT INTO games VALUES (?, 'completed', randomblob(9000))", [f"later {round_}"]
                     )
             bob._engine.links.all()[0].break_off("cut by the test")
-            with trio.fail_after(20):
+            with trio.fail_after(TIMEOUT):
                 async with await trio.open_tcp_stream("127.0.0.1", alice.address.port) as stranger:
                     await stranger.send_all(b"hello\n")
-                    while not alice.counters.get("strangers_refused"):
-                        await trio.sleep(0.02)
+                    await until_async(lambda: alice.counters.get("strangers_refused"))
     assert [core.name for core in cores] == ["alice", "bob", "carol", "carol"]
     seen = Counter(step.method for core in cores for step in core.steps)
     assert SEEN - set(seen) == set()

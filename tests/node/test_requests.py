@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 import trio
 from peers import CLUSTER, make_cluster
+from waiting import TIMEOUT, until_async
 
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import Termination
@@ -44,12 +45,12 @@ def config(enrolled: Path, tmp_path: Path) -> Make:
 
 
 async def met(one: Peer, two: Peer) -> None:
-    with trio.fail_after(15):
-        while not all(
+    await until_async(
+        lambda: all(
             sum(member.state == "alive" for member in peer.members()) == 2 and peer.status()["links"]
             for peer in (one, two)
-        ):
-            await trio.sleep(0.02)
+        )
+    )
 
 
 async def test_sync_moves_what_is_missing_and_says_so(config: Make, tmp_path: Path) -> None:
@@ -108,12 +109,11 @@ async def test_a_signal_about_another_node_reaches_it(config: Make) -> None:
     ):
         await met(alice, bob)
         alice.notify("TRAINING_STARTED", host="bob", config_key="hex8_2p")
-        with trio.fail_after(10):
+        with trio.fail_after(TIMEOUT):
             async for event in events:
                 if isinstance(event, TrainingStarted):
                     break
-            while not next(m for m in alice.members() if m.name == "bob").facts.training:
-                await trio.sleep(0.02)
+            await until_async(lambda: next(m for m in alice.members() if m.name == "bob").facts.training)
 
 
 async def test_a_notice_of_the_provider_starts_a_drain(config: Make, tmp_path: Path) -> None:
@@ -129,7 +129,7 @@ async def test_a_notice_of_the_provider_starts_a_drain(config: Make, tmp_path: P
         await alice.publish("models", model)
         notice.touch()
         told = []
-        with trio.fail_after(10):
+        with trio.fail_after(TIMEOUT):
             async for event in events:
                 told.append(event)
                 if isinstance(event, DrainCompleted):

@@ -15,6 +15,7 @@ from artifacts import manifest_of, peer
 from cores import core
 from peers import CLUSTER, make_cluster
 from puller import Puller
+from waiting import until_async
 
 from ringgossip.config import PeerConfig, ShareFolder, load_config
 from ringgossip.content.catalog import Catalog
@@ -184,9 +185,9 @@ async def test_a_sync_gives_up_after_its_timeout_and_the_node_is_called_what_the
         assert alice.name == "alice"
         slow = f"node: bob\nbandwidth: {{receive_bytes_per_second: 20000}}\nseeds: ['{alice.address}']\n"
         async with open_runtime_peer(config("bob", slow)) as bob:
-            with trio.fail_after(20):
-                while len(alice.members()) < 2 or not alice.status()["links"] or not bob.status()["links"]:
-                    await trio.sleep(0.02)
+            await until_async(
+                lambda: len(alice.members()) >= 2 and alice.status()["links"] and bob.status()["links"]
+            )
             await alice.publish("models", model)
             began = trio.current_time()
             result = await alice.sync("models", ["bob"])

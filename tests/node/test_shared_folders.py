@@ -14,6 +14,7 @@ import pytest
 import trio
 from artifacts import CLUSTER, Origin, manifest_of
 from games import create_games_db
+from waiting import TIMEOUT, until_async
 
 from ringgossip import run_in_thread
 from ringgossip.config import PeerConfig, ShareFolder
@@ -180,7 +181,7 @@ async def test_a_file_renamed_into_a_shared_folder_arrives_at_the_other_peer(con
         (shared / "best.tmp").write_bytes(os.urandom(100_000))
         await trio.sleep(0.02)
         (shared / "best.tmp").rename(shared / "best.pth")
-        artifact = await bob.wait_for("models", "best.pth", timeout=15)
+        artifact = await bob.wait_for("models", "best.pth", timeout=TIMEOUT)
         assert artifact.metadata["board_type"] == "hex8"
         assert Path(artifact.path).read_bytes() == (shared / "best.pth").read_bytes()
 
@@ -194,9 +195,7 @@ async def test_what_a_folder_skips_is_in_the_status_until_it_is_mended(configs, 
     share = (ShareFolder(kind="models", folder=shared, match="*.pth", settle_seconds=0.1),)
 
     async def skipped(peer, count: int) -> dict[str, str]:
-        with trio.fail_after(20):
-            while peer.status()["shared"]["skipped"] != count:
-                await trio.sleep(0.05)
+        await until_async(lambda: peer.status()["shared"]["skipped"] == count)
         return {Path(file["path"]).name: file["reason"] for file in peer.status()["shared"]["files"]}
 
     async with open_runtime_peer(configs("alice", share=share)) as peer:
@@ -219,7 +218,7 @@ async def test_a_folder_whose_link_leads_in_a_circle_is_told_and_ends_nothing(co
         open_runtime_peer(configs("alice", share=(share,)), embedded=False) as alice,
         alice.listen() as told,
     ):
-        with trio.fail_after(5):
+        with trio.fail_after(TIMEOUT):
             async for event in told:
                 if isinstance(event, StorageTrouble):
                     assert "circle cannot be read" in event.reason
@@ -243,9 +242,7 @@ async def test_what_our_disk_refused_is_published_when_it_takes_it(configs, tmp_
         open_runtime_peer(configs("alice", share=(share,), seeds=(bob.address,)), embedded=False) as alice,
     ):
         (shared / "best.pth").write_bytes(os.urandom(100_000))
-        with trio.fail_after(15):
-            while not alice.artifacts("models", name="best.pth"):
-                await trio.sleep(0.05)
+        await until_async(lambda: alice.artifacts("models", name="best.pth"))
         assert not refusals
 
 
@@ -266,7 +263,7 @@ async def test_a_folder_whose_file_server_does_not_answer_holds_up_no_other(
     def hangs(*given):
         if any(str(away) in str(each) for each in given):
             waiting.append(given)
-            answers.wait(30)
+            answers.wait(TIMEOUT)
         return real(*given)
 
     monkeypatch.setattr(owner, hung, hangs)
@@ -276,13 +273,11 @@ async def test_a_folder_whose_file_server_does_not_answer_holds_up_no_other(
         open_runtime_peer(configs("alice", share=shares, seeds=(bob.address,)), embedded=False) as alice,
     ):
         try:
-            with trio.fail_after(15):
-                while not waiting:
-                    await trio.sleep(0.02)
+            with trio.fail_after(TIMEOUT):
+                await until_async(lambda: waiting)
                 await trio.sleep(0.2)
                 (shared / "best.pth").write_bytes(os.urandom(1000))
-                while not alice.artifacts("models", name="best.pth"):
-                    await trio.sleep(0.05)
+                await until_async(lambda: alice.artifacts("models", name="best.pth"))
         finally:
             answers.set()
 
@@ -301,11 +296,10 @@ async def test_a_restart_opens_only_what_changed_in_a_folder(configs, tmp_path, 
         return prepare(self, kind, path, *more)
 
     async def all_are(sequence: int) -> None:
-        with trio.fail_after(20):
-            while [one.sequence for one in alice.artifacts("models", name="3.pth")] != [sequence]:
-                await trio.sleep(0.05)
-            while len(alice.artifacts("models")) < 4:
-                await trio.sleep(0.05)
+        await until_async(
+            lambda: [one.sequence for one in alice.artifacts("models", name="3.pth")] == [sequence]
+        )
+        await until_async(lambda: len(alice.artifacts("models")) >= 4)
 
     async with open_runtime_peer(configs("alice", share=(share,)), embedded=False) as alice:
         await all_are(1)
@@ -317,8 +311,7 @@ async def test_a_restart_opens_only_what_changed_in_a_folder(configs, tmp_path, 
     assert opened == ["3.pth"]
     async with open_runtime_peer(configs("alice", share=(other,)), embedded=False) as alice:
         await all_are(3)
-        while len(opened) < 5:
-            await trio.sleep(0.05)
+        await until_async(lambda: len(opened) >= 5)
     assert sorted(opened[1:]) == ["0.pth", "1.pth", "2.pth", "3.pth"]
 
 
@@ -328,7 +321,7 @@ async def test_an_index_that_does_not_answer_ends_no_folder(configs, tmp_path, m
     monkeypatch.setattr(Store, "published_sources", lambda *_: _refuse("the disk reports an I/O error"))
     share = ShareFolder(kind="models", folder=tmp_path, match="*.pth", settle_seconds=0.1)
     async with open_runtime_peer(configs("alice", share=(share,)), embedded=False) as alice:
-        await alice.wait_for("models", "a.pth", timeout=15)
+        await alice.wait_for("models", "a.pth", timeout=TIMEOUT)
 
 
 def _refuse(reason: str) -> None:
@@ -344,7 +337,7 @@ async def test_a_publication_that_is_taken_back_leaves_no_copy_behind(configs, t
     def slowly(*given):
         prepared = prepare(*given)
         made.set()
-        go.wait(5)
+        go.wait(TIMEOUT)
         return prepared
 
     monkeypatch.setattr(Store, "prepare", slowly)
@@ -359,9 +352,7 @@ async def test_a_publication_that_is_taken_back_leaves_no_copy_behind(configs, t
             assert len(list(snapshots.iterdir())) == 1
             nursery.cancel_scope.cancel()
         go.set()
-        with trio.fail_after(5):
-            while list(snapshots.iterdir()):
-                await trio.sleep(0.02)
+        await until_async(lambda: not list(snapshots.iterdir()))
         receipt = await alice.publish("games", tmp_path / "games.db")
         assert receipt.artifact.complete and len(list(snapshots.iterdir())) == 1
 
@@ -374,9 +365,9 @@ def test_a_program_without_trio_has_a_peer_in_a_thread(configs, tmp_path) -> Non
         run_in_thread(configs("bob", seeds=(alice.address,))) as bob,
         bob.listen() as events,
     ):
-        receipt = alice.publish("models", path, copies=1, timeout=20)
+        receipt = alice.publish("models", path, copies=1, timeout=TIMEOUT)
         assert receipt.holders == ("bob",)
-        assert bob.wait_for("models", "model.pth", timeout=5).complete
+        assert bob.wait_for("models", "model.pth", timeout=TIMEOUT).complete
         assert any(isinstance(event, ArtifactCompleted) for event in events)
         assert alice.status()["healthy"]
 

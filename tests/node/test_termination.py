@@ -8,6 +8,7 @@ from threading import Thread
 
 import pytest
 import trio
+from waiting import TIMEOUT, until_async
 
 from ringgossip.config.settings import Termination
 from ringgossip.errors import OperationFailed
@@ -165,22 +166,20 @@ async def test_every_new_notice_is_told_once_and_a_silent_provider_once(metadata
     async def noticed(source: str, seconds: float | None) -> None:
         told.append(source)
 
-    async def until(count: int) -> None:
+    async def expect(count: int) -> None:
         asked = len(metadata.asked)
-        with trio.fail_after(10):
-            while len(told) < count or len(metadata.asked) < asked + 5:
-                await trio.sleep(0.01)
+        await until_async(lambda: len(told) >= count and len(metadata.asked) >= asked + 5)
         assert len(told) == count
 
     async with trio.open_nursery() as nursery:
         going = Termination(provider="gcp", endpoint=metadata.url, every_seconds=0.01)
         nursery.start_soon(watch_termination, going, noticed, told.append, 0.0)
-        await until(1)
+        await expect(1)
         metadata.said[f"{instance}/maintenance-event"] = "TERMINATE_ON_HOST_MAINTENANCE"
         metadata.said[f"{instance}/preempted"] = "FALSE"
-        await until(2)
+        await expect(2)
         metadata.said[f"{instance}/preempted"] = "TRUE"
-        await until(3)
+        await expect(3)
         nursery.cancel_scope.cancel()
     assert isinstance(told[0], TerminationNoticesUnavailable)
     assert told[1:] == ["gcp: TERMINATE_ON_HOST_MAINTENANCE", "gcp: preempted"]
@@ -188,5 +187,5 @@ async def test_every_new_notice_is_told_once_and_a_silent_provider_once(metadata
 
 @pytest.mark.trio
 async def test_who_names_no_place_is_asked_for_nothing() -> None:
-    with trio.fail_after(5):
+    with trio.fail_after(TIMEOUT):
         await watch_termination(Termination(), None, None)  # type: ignore[arg-type]

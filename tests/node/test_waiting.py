@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 import trio
 from peers import CLUSTER
+from waiting import until_async
 
 from ringgossip.cli.status import _text, waiting_table
 from ringgossip.config import PeerConfig
@@ -49,9 +50,7 @@ async def test_what_waits_is_told_with_the_reason_and_the_next_try(
             async with open_runtime_peer(config("bob", alice.address)) as bob:
                 assert bob.status()["queue"] == {"waiting": 0, "first": []}
                 await alice.publish("models", file)
-                with trio.fail_after(60):
-                    while not bob.status()["queue"]["first"]:
-                        await trio.sleep(0.02)
+                await until_async(lambda: bob.status()["queue"]["first"])
                 queue = bob.status()["queue"]
                 [entry] = queue["first"]
                 assert queue["waiting"] == 1
@@ -68,9 +67,7 @@ async def test_what_waits_is_told_with_the_reason_and_the_next_try(
     # Nobody has it: it still waits, and says for whom.
     async with open_runtime_peer(config("bob")) as bob:
         bob._engine.perform(bob._engine.core.transfer.retry(trio.current_time()))
-        with trio.fail_after(60):
-            while "alice" not in str(bob.status()["queue"]["first"]):
-                await trio.sleep(0.02)
+        await until_async(lambda: "alice" in str(bob.status()["queue"]["first"]))
         [entry] = bob.status()["queue"]["first"]
         assert entry["artifact"] == "models/alice/model.pth"
         address = bob.address

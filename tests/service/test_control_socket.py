@@ -12,6 +12,7 @@ from typing import Any, cast
 import pytest
 import trio
 import trio.testing
+from waiting import TIMEOUT
 
 from ringgossip.config import PeerConfig
 from ringgossip.node.peer import Peer
@@ -42,7 +43,7 @@ class Program:
 
     async def hear(self) -> dict[str, Any]:
         """Return the next message; an empty one when the peer hung up."""
-        with trio.fail_after(10):
+        with trio.fail_after(TIMEOUT):
             while b"\n" not in self._buffer:
                 data = await self.stream.receive_some()
                 if not data:
@@ -142,7 +143,7 @@ async def test_busy_connections_are_bounded_and_a_hang_up_ends_its_call(config: 
         refused = await program(peer.config.data)
         assert "try again when some have ended" in (await refused.hear())["error"]["text"]
         await programs[0].stream.aclose()
-        with trio.fail_after(5):
+        with trio.fail_after(TIMEOUT):
             while True:
                 newcomer = await program(peer.config.data)
                 if "result" in await newcomer.ask("status"):
@@ -154,7 +155,7 @@ async def test_a_program_that_floods_during_its_call_is_hung_up_on(config: Make)
     async with opened(config()) as peer:
         vandal = await program(peer.config.data)
         await vandal.say("wait_for", kind="models", name="never.pth", timeout=600)
-        with pytest.raises(trio.BrokenResourceError), trio.fail_after(5):
+        with pytest.raises(trio.BrokenResourceError), trio.fail_after(TIMEOUT):
             while True:
                 await vandal.stream.send_all(b"x" * 65536)
 
@@ -200,7 +201,7 @@ async def test_a_long_list_comes_in_parts(tmp_path: Path) -> None:
 
 @pytest.mark.trio
 async def test_a_program_that_takes_no_answer_does_not_keep_the_peer_from_closing(tmp_path: Path) -> None:
-    with trio.fail_after(5):
+    with trio.fail_after(TIMEOUT):
         async with odd_program(tmp_path) as asker:
             await asker.stream.send_all(b'{"call": "artifacts"}\n' * 500)
             await trio.testing.wait_all_tasks_blocked(0.05)
@@ -277,7 +278,7 @@ async def test_a_program_that_hangs_up_while_it_is_told_of_progress_is_no_bug(ca
 
     # Nothing looks whether it hung up: whoever tells of progress meets it first.
     talk._watch = lambda scope: trio.sleep_forever()  # type: ignore[method-assign]
-    with pytest.raises(HangUp), trio.fail_after(5):
+    with pytest.raises(HangUp), trio.fail_after(TIMEOUT):
         await talk.during(publish, cast(Peer, None), {})
     assert not caplog.records
 

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 import trio
+from waiting import TIMEOUT, until_async
 
 import ringgossip
 from ringgossip.cli.demo.data import write_npz
@@ -35,7 +36,7 @@ def free_address() -> Address:
 async def fetch(
     address: Address, path: str, host: str = "localhost", method: str = "GET"
 ) -> tuple[int, bytes]:
-    with trio.fail_after(10):
+    with trio.fail_after(TIMEOUT):
         async with await trio.open_tcp_stream(address.host, address.port) as stream:
             await stream.send_all(
                 f"{method} {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n".encode()
@@ -124,23 +125,19 @@ async def test_it_is_said_since_when_something_is_missing(config: Make, tmp_path
     ):
         write_npz(path, 1000)
         await alice.publish("npz", path)
-        with trio.fail_after(20):
+        with trio.fail_after(TIMEOUT):
             while (status := bob.status()["sync"])["missing_seconds"] < 0.5:
                 await trio.sleep(0.1)
         assert status["missing"] == 1
         await bob.wait_for("npz", "large.npz")
-        with trio.fail_after(5):
-            while bob.status()["sync"]["missing_seconds"]:
-                await trio.sleep(0.1)
+        await until_async(lambda: not bob.status()["sync"]["missing_seconds"])
 
 
 async def test_a_peer_whose_only_seed_is_itself_waits_for_none(config: Make) -> None:
     address = free_address()
     settings = replace(config(), listen=address, seeds=(Address("localhost", address.port),))
     async with ringgossip.open_peer(settings) as peer:
-        with trio.fail_after(10):
-            while "alone, with no seeds to ask" not in peer.health_check().message:
-                await trio.sleep(0.05)
+        await until_async(lambda: "alone, with no seeds to ask" in peer.health_check().message)
 
 
 async def test_an_embedded_peer_is_seen_from_the_command_line_too(config: Make) -> None:

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 import trio
 import trio.testing
+from waiting import TIMEOUT
 
 from ringgossip.errors import OperationFailed
 from ringgossip.identity import Address
@@ -36,7 +37,7 @@ async def served(where: Address = ANY, **options: Any) -> AsyncIterator[Address]
 
 async def ask(address: Address, sent: bytes) -> bytes:
     """Send bytes and return everything that comes until the other side hangs up."""
-    with trio.fail_after(5):
+    with trio.fail_after(TIMEOUT):
         async with await trio.open_tcp_stream(address.host, address.port) as stream:
             await stream.send_all(sent)
             await stream.send_eof()
@@ -131,7 +132,7 @@ async def test_whoever_holds_all_places_makes_room_for_one_more() -> None:
         for _ in range(3):
             assert b"200 " in await ask(address, get("/health"))
         # The one that said nothing for longest went, the latest did not.
-        with trio.fail_after(5):
+        with trio.fail_after(TIMEOUT):
             assert await silent[0].receive_some(1) == b""
             await silent[-1].send_all(get("/health"))
             assert b"200 " in await silent[-1].receive_some(1000)

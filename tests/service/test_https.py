@@ -18,7 +18,8 @@ from typing import Any
 import pytest
 import trio
 from browser import browsing
-from peers import CLUSTER, until
+from peers import CLUSTER
+from waiting import until
 
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import Budget
@@ -139,7 +140,7 @@ async def test_a_browser_finds_a_file_and_downloads_it(published, tmp_path: Path
                 until(lambda step=step: browser.run("return document.title").endswith(step))
             assert artifact.root in browser.run("return document.body.innerText")
             browser.run("document.querySelector('a[href=\"model.pth\"]').click()")
-            until(lambda: (there / "model.pth").exists(), 60)
+            until(lambda: (there / "model.pth").exists())
             assert (there / "model.pth").read_bytes() == file.read_bytes()
 
     await trio.to_thread.run_sync(visit)

@@ -5,6 +5,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from waiting import TIMEOUT
 
 from ringgossip.errors import StoreError
 from ringgossip.storage.disk import NoRoom
@@ -65,7 +66,7 @@ def test_what_nobody_waits_for_is_committed_a_moment_later(index, monkeypatch):
     for number in range(3):
         committed.clear()
         index.call(write(number))
-        assert committed.wait(10)
+        assert committed.wait(TIMEOUT)
 
 
 def test_closing_keeps_what_any_thread_has_written(index, tmp_path):

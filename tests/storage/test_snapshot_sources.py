@@ -15,6 +15,7 @@ from threading import Event
 
 import pytest
 from games import add_games, create_games_db, stop
+from waiting import TIMEOUT
 
 from ringgossip.content.kinds.games import check_arrival, check_sqlite_integrity
 from ringgossip.errors import ArtifactRefused, SnapshotPostponed, StoreError
@@ -391,6 +392,6 @@ def test_a_pipe_in_the_place_of_a_file_is_refused_and_holds_nobody_up(source: Pa
         refused = caller.submit(one.fingerprint, source)
         try:
             with pytest.raises(ArtifactRefused, match="not a regular file"):
-                refused.result(timeout=10)
+                refused.result(timeout=TIMEOUT)
         finally:
             one.close()

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 from games import read_committed, start_writer, stop
+from waiting import TIMEOUT
 
 import ringgossip
 from ringgossip.content.chunks import hash_stream
@@ -213,7 +214,7 @@ def test_a_helper_whose_peer_was_killed_in_the_middle_of_work_ends_without_a_wor
     helper.stdin.write(b"{}\n")
     helper.stdin.flush()
     with helper.stderr, helper.stdin:
-        assert helper.wait(30) == 0
+        assert helper.wait(TIMEOUT) == 0
         assert helper.stderr.read() == b""
 
 
@@ -300,7 +301,7 @@ def test_a_helper_that_hangs_keeps_no_peer_from_ending(tmp_path: Path) -> None:
     thread = threading.Thread(target=ask)
     thread.start()
     helper.close()
-    thread.join(10.0)
+    thread.join(TIMEOUT)
     assert not thread.is_alive() and len(failures) == 1
 
 

@@ -11,6 +11,7 @@ from threading import Event
 import pytest
 from games import create_games_db
 from stores import MIB, bits, content, fill, flip, manifest_of, publish, read_all, receive, record_of
+from waiting import TIMEOUT
 
 from ringgossip.errors import ArtifactRefused, StoreError, UsageError
 from ringgossip.storage import partial
@@ -62,7 +63,7 @@ def test_a_second_process_is_told_who_has_the_store(store: Store) -> None:
         "Store.open(pathlib.Path(sys.argv[1]))"
     )
     ran = subprocess.run(
-        [sys.executable, "-c", code, str(store.data)], capture_output=True, text=True, timeout=30
+        [sys.executable, "-c", code, str(store.data)], capture_output=True, text=True, timeout=TIMEOUT
     )
     assert ran.returncode and f"in use by process {os.getpid()}" in ran.stderr
     with pytest.raises(StoreError, match="in use"):
@@ -666,7 +667,7 @@ def test_the_disk_is_given_chunks_before_a_sync_is_due(store, monkeypatch) -> No
     data = content(4 * MIB)
     manifest = manifest_of(data)
     fill(store, record_of(manifest), manifest, data, only=(0, 1))
-    assert begun.wait(10)
+    assert begun.wait(TIMEOUT)
 
 
 def test_pages_of_another_version_are_found_without_the_index(store, monkeypatch) -> None:
