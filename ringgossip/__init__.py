@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from ringgossip.embedded.peer import open_peer, run_in_thread
     from ringgossip.errors import RinggossipError
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 
 # name -> the module that defines it; a name that is itself a module stands with itself.
 _HOMES = {

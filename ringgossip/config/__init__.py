@@ -21,12 +21,21 @@ from ringgossip.config.settings import (
     Termination,
     knobs,
 )
+from ringgossip.kinds import FIRST_KINDS, normalise_kind
+from ringgossip.strategies import strategy_words
+
+# Public since 0.1.0. The registries in `kinds` and `strategies` also list what programs add later.
+KINDS = FIRST_KINDS
+STRATEGIES = strategy_words()
+plural_kind = normalise_kind
 
 __all__ = [
     "DEFAULT_PORT",
+    "KINDS",
     "PRIORITIES",
     "ROLES",
     "STATES",
+    "STRATEGIES",
     "Bandwidth",
     "Budget",
     "DiskRules",
@@ -38,4 +47,5 @@ __all__ = [
     "Termination",
     "knobs",
     "load_config",
+    "plural_kind",
 ]

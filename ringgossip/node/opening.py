@@ -118,8 +118,11 @@ async def _opened(config: PeerConfig | str | Path, embedded: bool) -> AsyncItera
         pools = ThreadPools(mailbox)
         web = None
         try:
+            warnings: list[str] = []
             if settings.chunks is not None:
-                web = await trio.to_thread.run_sync(_open_https, settings, settings.chunks, credentials)
+                web = await trio.to_thread.run_sync(
+                    _open_https, settings, settings.chunks, credentials, warnings.append
+                )
             boot = await trio.to_thread.run_sync(boot_of, store)
             audience = Audience()
             engine = Engine(
@@ -136,6 +139,8 @@ async def _opened(config: PeerConfig | str | Path, embedded: bool) -> AsyncItera
             )
             collector = Collector(settings.collect, engine, audience)
             peer = Peer(engine, audience, collector)
+            for warning in warnings:
+                peer.warn(warning)
             failure: list[Exception] = []
             async with trio.open_nursery() as nursery:
                 await nursery.start(_guard, engine, peer, failure, nursery.cancel_scope)
@@ -183,11 +188,19 @@ async def _opened(config: PeerConfig | str | Path, embedded: bool) -> AsyncItera
         ports.close()
 
 
-def _open_https(config: PeerConfig, address: Address, credentials: Credentials) -> HttpsPort:
+def _open_https(
+    config: PeerConfig, address: Address, credentials: Credentials, warn: Callable[[str], None]
+) -> HttpsPort | None:
+    """Open the `chunks:` port, or warn and return None: replication works without it."""
     names = [config.node, socket.gethostname(), *(place.host for place in config.advertise)]
     names += [place.host for place in own_addresses(address)]
     web = load_web_identity(config.data, credentials.authority, names)
-    return HttpsPort(open_tcp(address, "chunks"), address.host, web, credentials)
+    try:
+        sock = open_tcp(address, "chunks")
+    except OperationFailed as error:
+        warn(f"{error}; this peer runs without its HTTPS port until it is restarted")
+        return None
+    return HttpsPort(sock, address.host, web, credentials)
 
 
 async def _opened_by_now(audience: Audience) -> None:

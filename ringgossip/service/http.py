@@ -6,7 +6,8 @@ and no way to change anything. A `Feed` goes on telling what is new, as server-s
 
 A web page can make a browser on this machine ask us, under a name of the page's own
 that leads here (DNS rebinding), and would then read the answer. So a request is
-answered only if it names us as we are called: see `HostCheck`.
+answered only if it names us as we are called: see `HostCheck`. The exception is
+`MONITOR_PAGES` on a port that other machines can reach: monitors use DNS names that we cannot know.
 """
 
 import ipaddress
@@ -26,6 +27,7 @@ from ringgossip.errors import OperationFailed
 from ringgossip.identity import Address
 from ringgossip.log import log
 
+MONITOR_PAGES = ("/health", "/metrics")
 MOST_CONNECTIONS = 32
 _LONGEST_HEAD = 16 * 1024
 _LONGEST_BODY = 64 * 1024  # Nobody needs to send one; what is longer is hung up on.
@@ -97,8 +99,10 @@ class HostCheck:
         self._local = local
         self._names = {"localhost", *(_plain_name(name) for name in names)}
 
-    def refusal(self, headers: Iterable[tuple[bytes, bytes]]) -> "Page | None":
+    def refusal(self, path: str, headers: Iterable[tuple[bytes, bytes]]) -> "Page | None":
         """Return what is answered to a request that is not for us; None: it is."""
+        if path in MONITOR_PAGES and not self._local:
+            return None
         for header, status in ((b"host", 421), (b"origin", 403)):
             for name, value in headers:
                 text = value.decode("ascii", "replace")
@@ -292,7 +296,7 @@ async def _request(http: h11.Connection, stream: Stream) -> h11.Request | None:
 async def _answer(request: h11.Request, site: _Site) -> Page | Feed | Download:
     """Return the page that is asked for."""
     path, _, query = request.target.decode("ascii", "replace").partition("?")
-    refusal = site.check.refusal(request.headers)
+    refusal = site.check.refusal(path, request.headers)
     if refusal is not None:
         return refusal
     page = site.pages.get(path)

@@ -111,7 +111,9 @@ async def test_an_open_status_address_is_warned_of_and_knows_the_names_of_its_no
             ("peer.example", 200),
             ("other.example", 421),
         ):
-            assert (await fetch(here, "/health", host))[0] == code, host
+            assert (await fetch(here, "/status", host))[0] == code, host
+            for page in ("/health", "/metrics"):
+                assert (await fetch(here, page, host))[0] == 200, (page, host)
     async with ringgossip.open_peer(config(status=here)) as peer:
         assert peer.status()["warnings"] == []
 

@@ -199,9 +199,10 @@ async def test_an_address_that_others_reach_answers_monitors_and_says_that_it_is
     said: list[str] = []
     async with served(EVERYWHERE, names=["status.example"], outside=["gpu-1"], warn=said.append) as address:
         for host in (*LOCAL, "10.0.0.7:8790", "[2001:db8::1]", "gpu-1:8790", "Status.Example"):
-            assert b"200 " in await ask(address, named(host)), host
+            assert b" 503 " in await ask(address, named(host).replace(b"/health", b"/broken")), host
         for host in NO_NAMES:
-            assert b" 421 " in await ask(address, named(host)), host
+            assert b"200 " in await ask(address, named(host)), host
+            assert b" 421 " in await ask(address, named(host).replace(b"/health", b"/broken")), host
     [warning] = said
     assert "answers everybody who can reach it" in warning
 

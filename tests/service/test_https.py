@@ -23,7 +23,7 @@ from waiting import until
 
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import Budget
-from ringgossip.errors import CredentialsError, OperationFailed
+from ringgossip.errors import CredentialsError
 from ringgossip.identity import Address
 from ringgossip.identity.authority import create_cluster, enroll, retire
 from ringgossip.node.peer import Peer
@@ -369,12 +369,13 @@ async def test_who_comes_into_a_crowd_is_told_to_come_again(config: Make, monkey
         assert (status, body) == (503, b"too many connections: try again soon\n")
 
 
-async def test_a_port_that_is_taken_is_told(config: Make) -> None:
+async def test_taken_port_is_a_warning(config: Make) -> None:
     async with open_peer(config(chunks=ANY)) as peer:
         taken = Address("127.0.0.1", Visitor(peer).port)
-        with pytest.raises(OperationFailed, match=r"chunks: cannot listen on .*choose another `chunks:`"):
-            async with open_peer(config("bob", chunks=taken)):
-                pass
+        async with open_peer(config("bob", chunks=taken)) as bob:
+            [warning] = bob.status()["warnings"]
+            assert warning.startswith(f"chunks: cannot listen on {taken}") and "without its HTTPS" in warning
+            assert bob.status()["https"] is None
 
 
 async def test_a_node_that_was_retired_gets_nothing_more(config: Make, tmp_path: Path) -> None:
