@@ -25,6 +25,7 @@ TOPICS = {
     "kinds": "games, models and npz: what is checked, how live databases are copied",
     "collecting": "one database of all games, and how to read what is new",
     "publishing": "versions, shared folders, withdrawing, nodes that are gone",
+    "lifecycle": "retention, expiry, rollback, and what is deleted by whom",
     "folders": "a whole folder as one version: checkpoints in shards",
     "placement": "who gets which artifact, and in which order",
     "networks": "ports, NAT, firewalls, rented machines",

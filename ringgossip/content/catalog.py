@@ -24,7 +24,8 @@ withdrawal is not, nor what was signed under a name that the authority retired
 (with a certificate of that generation or an earlier one). Its records stay, so
 that catalogs agree; `unlisted` is a function of the record, its certificate
 and the authority's orders, which are replicated among the certificates. Nor is anything listed that
-its author had no right to publish: a certificate may name kinds and names.
+its author had no right to publish: a certificate may name kinds and names. Expiry by age is the one
+exception: it depends on `expired_until`, which each peer advances by its own clock.
 
 Credentials end in two ways: the name was enrolled again, and somebody has met the new
 certificate; or the authority retired it, or the token by which the node joined. `ended`
@@ -142,6 +143,7 @@ class Catalog:
         self._joined: dict[str, int] = {}  # how many certificates each token has brought
         self._limited = False  # there is a certificate that does not allow everything
         self._counts: dict[str, int] = {}
+        self.expired_until = 0  # Unix seconds; records that expire by then are unlisted
         # Of origins at their limit only: inverted key hash and kind of every record.
         self._full: dict[str, list[tuple[bytes, str]]] = {}
 
@@ -239,14 +241,23 @@ class Catalog:
 
     def unlisted(self, record: Record) -> str:
         """Return why this newest record of an artifact is not listed, a word; empty: it is."""
-        if not self._orders and not self._limited:  # as in most clusters, and asked of all records
-            return "withdrawn" if record.withdrawn else ""
-        signer = self._certificates.get(record.signer)
-        if signer is not None and signer.may is not None and not allows(signer.may, record.kind, record.name):
-            return "not_permitted"
-        if signer is not None and self._order_against(signer):
-            return "retired"
+        # Most clusters have neither orders nor limited certificates, and this is asked of all records.
+        if (self._orders or self._limited) and (signer := self._certificates.get(record.signer)):
+            if signer.may is not None and not allows(signer.may, record.kind, record.name):
+                return "not_permitted"
+            if self._order_against(signer) and self._own_end(record) != "expired":
+                return "retired"
+        return self._own_end(record) if record.withdrawn or record.expires_at else ""
+
+    def _own_end(self, record: Record) -> str:
+        """Return how the record itself ends its artifact: `expired`, `withdrawn`, or empty."""
+        if 0 < record.expires_at <= self.expired_until or (record.withdrawn and record.life.expired):
+            return "expired"
         return "withdrawn" if record.withdrawn else ""
+
+    def _is_retired(self, record: Record) -> bool:
+        signer = self._certificates.get(record.signer)
+        return signer is not None and self._order_against(signer) is not None
 
     def is_over(self, key: ArtifactKey) -> bool:
         """Tell whether an artifact was listed and is no more: nobody counts on any copy of it."""
@@ -296,10 +307,14 @@ class Catalog:
     def stamp_after(self, kind: str, name: str) -> int:
         """Return the stamp of the next publication of this name: above all seen, but at most 2**48.
 
-        What was withdrawn counts. What a retired node signed, or one without the right to, does not:
-        else it could take the last stamp for good.
+        What was withdrawn or expired counts. What a retired node signed, or one without the right to,
+        does not: else it could take the last stamp for good.
         """
-        stamps = (one.stamp for one in self.named(kind, name) if self.unlisted(one) in ("", "withdrawn"))
+        stamps = (
+            one.stamp
+            for one in self.named(kind, name)
+            if self.unlisted(one) in ("", "withdrawn", "expired") and not self._is_retired(one)
+        )
         return min(next(stamps, 0) + 1, MAX_STAMP)
 
     def sequence_after(self, key: ArtifactKey) -> int:

@@ -5,7 +5,7 @@ it. Relays forward both unchanged, so what was signed is what everybody sees.
 
     body   = msgpack [kind, origin, name, sequence, stamp, store, size, chunk_size,
                       root, metadata, signer, ...]      metadata = bin(msgpack map)
-           and, when its origin withdraws the artifact, a twelfth field: true
+           then: withdrawn (a bool, since 0.2.0), life (an array, see `Life`, since 0.3.0)
     packed = msgpack [bin(body), bin(signature)]        at most 1,000 bytes
 
 A withdrawal says again what it ends, so that who does not know the field sees
@@ -54,12 +54,14 @@ MAX_RECORD_BYTES: Final = 1000
 MAX_METADATA_BYTES: Final = 512
 MAX_SEQUENCE: Final = 2**53 - 1  # What JSON carries exactly.
 MAX_STAMP: Final = 2**48
+MAX_VERSIONS: Final = 1000  # of one artifact that its author can ask holders to keep
 STORE_BYTES: Final = 8
 SIGNATURE_BYTES: Final = 64
 
 _DOMAIN: Final = b"ringgossip record 1\0"
 _KEY_CONTEXT: Final = "ringgossip artifact key"
 _FIELDS: Final = 11
+_LIFE: Final = 12  # the index of that field
 _TRIES: Final = 4096  # some 10 ms, for a name whose last sequence somebody took
 
 
@@ -97,6 +99,40 @@ class ArtifactKey(NamedTuple):
         return cls(*parts)
 
 
+class Life(NamedTuple):
+    """When a version was made and how long it stays. Records of 0.1.0 and 0.2.0 have the defaults."""
+
+    published_at: int = 0  # Unix milliseconds; 0: unknown
+    modified_ns: int = 0  # mtime of the source, or of a folder's newest file; 0: unknown
+    versions: int = 1  # how many versions of the artifact each holder keeps
+    lifetime: int = 0  # seconds from `published_at` until the artifact expires; 0: never
+    pinned: bool = False  # The author exempts the artifact from expiry.
+    expired: bool = False  # of a withdrawal: the author expired the artifact, so replicas are removed
+    since: int = 0  # the sequence of the last withdrawal or expiry; versions up to it are over
+
+    @property
+    def expires_at(self) -> int:
+        """When the artifact expires, in Unix seconds; 0: never."""
+        if self.pinned or not self.lifetime or not self.published_at:
+            return 0
+        return -(-self.published_at // 1000) + self.lifetime
+
+
+NO_LIFE: Final = Life()
+
+
+def _life(fields: tuple[Any, ...]) -> Life:
+    """Read the `Life` of a body. A malformed one is ignored: older peers admit the record, so we must too."""
+    if len(fields) <= _LIFE or type(fields[_LIFE]) is not tuple:
+        return NO_LIFE
+    values = fields[_LIFE][: len(NO_LIFE)]
+    valid = all(type(value) is type(usual) and 0 <= value < 2**63 for value, usual in zip(values, NO_LIFE))
+    if not valid:
+        return NO_LIFE
+    life = Life(*values)
+    return life if 1 <= life.versions <= MAX_VERSIONS else NO_LIFE
+
+
 @frozen
 class Record:
     """What an origin says of one version of an artifact; made by `make_record` or `unpack_record` only."""
@@ -115,6 +151,7 @@ class Record:
     body: bytes
     signature: bytes
     withdrawn: bool = False  # its origin says that there is no such artifact any more
+    expires_at: int = 0  # `life.expires_at`, decoded once because every listing checks it
     key: ArtifactKey = field(init=False, repr=False, compare=False)
     hash: bytes = field(init=False, repr=False, compare=False)  # of the body: its value in a digest
 
@@ -133,6 +170,11 @@ class Record:
         """What the kind says of the content; decoded at each call, since most records are never asked."""
         decoded: dict[str, Scalar] = msgpack.unpackb(self.packed_metadata)
         return decoded
+
+    @property
+    def life(self) -> Life:
+        """Its times and retention terms; decoded at each call, like `metadata`."""
+        return _life(msgpack.unpackb(self.body, use_list=False, strict_map_key=False))
 
     @property
     def is_folder(self) -> bool:
@@ -163,6 +205,7 @@ def make_record(
     sign: Callable[[bytes], bytes],
     withdrawn: bool = False,
     above: Record | None = None,
+    life: Life = NO_LIFE,
 ) -> Record:
     """Pack and sign a record; raise `UsageError` for what no member would admit.
 
@@ -177,22 +220,32 @@ def make_record(
         fields: tuple[Any, ...] = (
             kind, origin, name, sequence, stamp, store, size, chunk_size, root, packed_metadata, signer,
         )  # fmt: skip
-        fields = (*fields, True) if withdrawn else fields
+        extended = (*fields, withdrawn, tuple(life))
+        # Times alone are no reason to refuse a name and metadata that fitted in 0.2.0.
+        only_times = life._replace(published_at=0, modified_ns=0, since=0) == NO_LIFE
+        if life == NO_LIFE or (only_times and _length(msgpack.packb(extended)) > MAX_RECORD_BYTES):
+            extended = (*fields, withdrawn)
+        fields = extended if withdrawn or len(extended) > _LIFE else fields
         body: bytes = msgpack.packb(fields)
         if above is not None:
-            body = _smaller((*fields, withdrawn)[: _FIELDS + 1], above.hash) or body
+            body = _smaller(extended, above.hash) or body
     except (OverflowError, UnicodeEncodeError) as error:
         raise UsageError(f"this cannot be written in a record: {error}") from None
     problem = _unknown_kind(kind) or _problem(fields)
     if problem is not None:
         raise UsageError(f"cannot publish {kind}/{origin}/{name}: {problem}")
-    length = len(msgpack.packb((body, bytes(SIGNATURE_BYTES))))
+    length = _length(body)
     if length > MAX_RECORD_BYTES:
         raise UsageError(
             f"the name and metadata of {name!r} make a record of {length} bytes: "
             f"shorten them, at most {MAX_RECORD_BYTES} are allowed"
         )
     return _record(fields, body, sign(record_signed_bytes(cluster, body)))
+
+
+def _length(body: bytes) -> int:
+    """Return the size of the packed record with this body."""
+    return len(msgpack.packb((body, bytes(SIGNATURE_BYTES))))
 
 
 def _smaller(fields: tuple[Any, ...], limit: bytes) -> bytes | None:
@@ -294,6 +347,7 @@ def _record(fields: tuple[Any, ...], body: bytes, signature: bytes) -> Record:
         signature,
         # What is no `true` there is a field that we do not know: never a reason to refuse.
         len(fields) > _FIELDS and fields[_FIELDS] is True,
+        _life(fields).expires_at,
     )
 
 

@@ -488,6 +488,6 @@ def today() -> int:
 async def watch_calendar(core: PeerCore, perform: Callable[[list[Effect]], None]) -> None:
     """Tell the core what time it is, for ever."""
     while True:
-        perform(core.clock_read(int(time.time()), trio.current_time()))
+        perform(core.clock_read(time.time(), trio.current_time()))
         perform(core.day_changed(today(), trio.current_time()))
         await trio.sleep(_CALENDAR_LOOK)

@@ -14,7 +14,7 @@ import trio
 
 from ringgossip.collecting.reading import FOLDER
 from ringgossip.content.metadata import fold_name, require_artifact_name
-from ringgossip.content.record import ArtifactKey, Record, Scalar
+from ringgossip.content.record import ArtifactKey, Life, Record, Scalar
 from ringgossip.errors import OperationFailed, StoreError, TimedOut, UsageError
 from ringgossip.frozen import frozen
 from ringgossip.net.thread_pools import Workers, one_by_one
@@ -38,6 +38,8 @@ class Publication:
     progress: Progress | None = None
     revive: bool = True  # False: what was withdrawn stays so until its content or metadata change
     inside: Path | None = None  # `source` must lie below this folder, wherever links lead
+    versions: int = 1  # how many versions holders keep; 1: as `retention:` says
+    lifetime: int = 0  # seconds until it expires; 0: as `retention:` says
 
 
 Outcome = tuple[Published, Prepared] | Exception
@@ -61,7 +63,7 @@ class Publisher:
             read = await readers.call(partial(one_by_one, [jobs[place] for place in ready]), self._discard)
             found = dict(enumerate(jobs)) | dict(zip(ready, read, strict=True))
             prepared = {place: one for place, one in found.items() if isinstance(one, Prepared)}
-            questions = [(partial(self._sign, one, batch[at].revive), one) for at, one in prepared.items()]
+            questions = [(partial(self._sign, one, batch[at]), one) for at, one in prepared.items()]
             for place, answer in zip(prepared, await self._ask(questions, deadline), strict=True):
                 found[place] = self._outcome(prepared[place], answer)
             return list(found.values())
@@ -123,9 +125,11 @@ class Publisher:
             )
         return store.prepare(kind, what.source, name, what.metadata, what.progress, what.inside, recycle)
 
-    def _sign(self, one: Prepared, revive: bool, ticket: int, now: float) -> list[Effect]:
+    def _sign(self, one: Prepared, what: Publication, ticket: int, now: float) -> list[Effect]:
         content = (one.size, one.chunk_size, one.root, one.metadata)
-        return self._engine.core.publish(Draft(ticket, one.kind, one.name, *content, revive=revive), now)
+        life = Life(modified_ns=one.modified_ns, versions=what.versions, lifetime=what.lifetime)
+        draft = Draft(ticket, one.kind, one.name, *content, revive=what.revive, life=life)
+        return self._engine.core.publish(draft, now)
 
     async def _ask(
         self, questions: Sequence[tuple[_Question, Prepared | None]], deadline: float

@@ -51,7 +51,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, NamedTuple, NewType, Protocol, get_args
 
 from ringgossip.content.manifest import Manifest
-from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.record import NO_LIFE, ArtifactKey, Life, Record
 from ringgossip.events import Event
 from ringgossip.frozen import frozen
 from ringgossip.identity import Address, PeerId
@@ -626,6 +626,9 @@ class Draft:
     metadata: Mapping[str, str | int | float | bool | None]
     withdrawn: bool = False  # no content at all: the artifact is to end
     revive: bool = True  # what was withdrawn is published again although nothing of it has changed
+    life: Life = NO_LIFE  # Without `published_at` it gets the present time.
+    # Changes only the terms in `life` of our newest version, whose content, times and stamp stay.
+    amends: bool = False
 
 
 @frozen

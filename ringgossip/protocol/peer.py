@@ -54,6 +54,7 @@ from ringgossip.protocol.catalog.admission import Admission, Offered
 from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
 from ringgossip.protocol.catalog.authorship import Authorship
 from ringgossip.protocol.catalog.rumors import Rumors
+from ringgossip.protocol.cluster_clock import ClusterClock
 from ringgossip.protocol.connections import Dialing, Overlay, Unsent
 from ringgossip.protocol.core import (
     BY_BULK,
@@ -169,6 +170,7 @@ from ringgossip.wire.messages import (
     SignalTold,
     SyncDone,
     SyncWanted,
+    WallClock,
 )
 
 if TYPE_CHECKING:
@@ -273,6 +275,7 @@ class PeerCore:
         self.overlay = Overlay(settings.links, self.me, rng, membership.alive, dialing.linked, now, boot)
         unsent = self.unsent = Unsent(dialing.linked)
         self.reachability = Reachability(self.me, membership, dialing, rng)
+        self.clock = ClusterClock(notary.certificate.grant is None, membership, dialing)
 
         # Copies, here and elsewhere.
         self.serving = serving = Serving(
@@ -333,6 +336,7 @@ class PeerCore:
             inventory,
             lambda: len(membership.alive()) <= 1,
             now,
+            self.clock.wall,
         )
 
         # Looking after copies.
@@ -1030,10 +1034,11 @@ class PeerCore:
         self.forwarding.day_changed(day)
         return self._settle(self.serving.account.day_changed(day), now)
 
-    def clock_read(self, wall: int, now: float) -> list[Effect]:
+    def clock_read(self, wall: float, now: float) -> list[Effect]:
         """The world tells the wall clock, in Unix seconds: members whose certificates expired are none."""
         self.reports.count_traffic(now)
-        return self._settle(self.membership.clock_read(wall, now) + self._showing.look(wall), now)
+        out = self.membership.clock_read(int(wall), now) + self._showing.look(int(wall))
+        return self._settle(out + self.clock.read(wall, now), now)
 
     def hides_names(self) -> bool:
         """Tell whether our certificate is only for those who show that they know the cluster."""
@@ -1293,8 +1298,12 @@ class PeerCore:
                 if message.version < 1:
                     raise PeerMisbehaved(f"speaks protocol version {message.version}")
                 self.dialing.greeted(sender)
-                out = self.membership.card_heard(message.card, sender, now)
+                out = self.membership.card_heard(message.card, sender, now) + self.clock.greeted(sender, now)
                 return out + self.anti_entropy.greeted(sender) + self.key_rotation.greeted(sender)
+            case WallClock():
+                certificate = self._valid_certificate(sender)
+                if certificate is not None and certificate.grant is None:
+                    self.clock.heard(sender, message, now)
             case NewGossipKey():
                 return self.key_rotation.ordered(message.order, sender, now)
             case DialMe():
@@ -1434,7 +1443,8 @@ class PeerCore:
         if self.catalog.get(record.key) != record:
             return self._settle(self.authorship.again(ticket, record), now)
         out: Out = []
-        if record.withdrawn:
+        amended = before is not None and (before.root, before.stamp) == (record.root, record.stamp)
+        if record.withdrawn or (amended and not self.inventory.holds_content(record)):
             out += self._admitted(record, before, None, now)
         else:
             out += self._became_visible(record, now)

@@ -72,6 +72,7 @@ class Prepared:
     read: bool = True  # False: known to be unchanged, nothing was read.
     writer_stall: float = 0.0  # Seconds for which a database's writer could not have committed.
     snapshot_seconds: float = 0.0
+    modified_ns: int = 0  # mtime of the source; 0: unknown
 
 
 @dataclass(slots=True)
@@ -150,6 +151,7 @@ class Publishing:
             (*row.warnings, *_stall_note(taken[0])),
             not known,
             *taken,
+            _modified_ns(path, place, rules.live),
         )
 
     def discard(self, prepared: Prepared) -> None:
@@ -629,3 +631,18 @@ def _whole_size(path: Path) -> int:
         return size_with_wal(path)
     except OSError as problem:
         raise _unreadable(path, problem) from None
+
+
+def _modified_ns(path: Path, place: Place, live: bool) -> int:
+    """Return the mtime of a source: of a folder's newest file, or the later of a database and its WAL."""
+    if place.listing is not None:
+        files = [f"{path}/{entry.path}" for entry in place.listing.entries if entry.is_file]
+    elif place.kind is PlaceKind.USER:
+        return max(0, place.signature.mtime)
+    else:
+        files = [str(path), f"{path.resolve()}-wal"] if live else [str(path)]
+    newest = 0
+    for file in files:
+        with contextlib.suppress(OSError):
+            newest = max(newest, os.stat(file).st_mtime_ns)  # noqa: PTH116  A folder may have 100,000 files.
+    return min(newest, 2**63 - 1)

@@ -386,6 +386,13 @@ class Placed(Message):
     place: Annotated[str, Text(4096)]
 
 
+@frozen
+class WallClock(Message):
+    """The sender's wall clock in Unix seconds; enrolled members send it to those with `lifecycle`."""
+
+    seconds: Count
+
+
 # --- how members are doing (links only, and only while somebody looks) ----------------------------
 
 # Kind, how many artifacts of it, and how many bytes.
@@ -700,6 +707,7 @@ MESSAGES: dict[int, type[Message]] = {
     72: Knocked,
     73: BridgeWanted,
     74: BridgeOffered,
+    75: WallClock,
 }
 
 TAGS: dict[type[Message], int] = {message: tag for tag, message in MESSAGES.items()}

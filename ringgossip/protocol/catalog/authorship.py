@@ -7,7 +7,8 @@ own record it has seen; should an older, higher one turn up later, what this
 store published is published again above it.
 
 A withdrawal is numbered and signed like a publication, and a publication after
-it is one more. What the authority retired publishes nothing any more.
+it is one more. So is an amendment, which changes the retention terms of a version but keeps its stamp,
+so that it never changes which version counts. What the authority retired publishes nothing any more.
 """
 
 from collections import deque
@@ -15,7 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from ringgossip.content.catalog import Catalog
-from ringgossip.content.record import ArtifactKey, Record, make_record
+from ringgossip.content.record import ArtifactKey, Life, Record, make_record
 from ringgossip.errors import UsageError
 from ringgossip.identity.certificate import allows
 from ringgossip.protocol.core import (
@@ -55,7 +56,10 @@ class Authorship:
         inventory: Inventory,
         alone: Callable[[], bool],
         now: float,
+        wall: Callable[[float], float] = lambda now: 0.0,
     ) -> None:
+        """`wall` converts `now` to Unix seconds."""
+        self._wall = wall
         self._cluster = cluster
         self._notary = notary
         self._store = store
@@ -81,13 +85,26 @@ class Authorship:
                 return [PublishRefused(draft.ticket, reason, again=True)]
             self._held_back.append(draft)
             return self.wake(now)
+        if not draft.life.published_at:
+            draft = replace(draft, life=draft.life._replace(published_at=int(1000 * self._wall(now))))
         key = ArtifactKey(draft.kind, self._notary.certificate.name, draft.name)
         line = self._lines.setdefault(key, _Line())
         line.waiting.append(draft)
         return self._write_next(key, line)
 
-    def withdraw(self, ticket: int, key: ArtifactKey, now: float) -> Out:
-        """End an artifact of ours: its last record says so, and a later publication begins anew."""
+    def amend(self, ticket: int, record: Record, life: Life, now: float) -> Out:
+        """Give our newest version of an artifact the `versions`, `lifetime` and `pinned` of `life`."""
+        return self.publish(replace(_draft_of(ticket, record), life=life, amends=True), now)
+
+    def is_busy(self, key: ArtifactKey) -> bool:
+        """Return whether a record of this artifact is being written."""
+        return key in self._lines
+
+    def withdraw(self, ticket: int, key: ArtifactKey, now: float, expired: bool = False) -> Out:
+        """End an artifact of ours: its last record says so, and a later publication begins anew.
+
+        `expired`: holders also remove their replicas.
+        """
         known = self._catalog.get(key)
         if key.origin != self._notary.certificate.name:
             reason = f"only {key.origin} may withdraw {key.text}; if it is gone, `ringgossip retire` it"
@@ -96,7 +113,7 @@ class Authorship:
             return [PublishRefused(ticket, f"nobody has published {key.text}: see `ringgossip artifacts`")]
         draft = Draft(
             ticket, key.kind, key.name, known.size, known.chunk_size, known.root, known.metadata,
-            withdrawn=True,
+            withdrawn=True, life=Life(expired=expired),
         )  # fmt: skip
         return self.publish(draft, now)
 
@@ -105,6 +122,8 @@ class Authorship:
         while line.waiting and line.writing is None:
             draft = line.waiting.popleft()
             known = self._catalog.get(key)
+            if known is not None:
+                draft = _following(known, draft, self._catalog.unlisted(known))
             if known is not None and self._same(known, draft):
                 out.append(Published(draft.ticket, known, unchanged=True))
                 continue
@@ -120,17 +139,13 @@ class Authorship:
                 reason = f"{key.origin} may publish only {may}: {renewal}, with other rights (--may)"
                 out.append(PublishRefused(draft.ticket, reason))
                 continue
-            if draft.withdrawn and known is not None:
-                # It says again what it ends, whatever came between the question and now.
-                draft = replace(
-                    draft, size=known.size, chunk_size=known.chunk_size, root=known.root,
-                    metadata=known.metadata,
-                )  # fmt: skip
             if not self._catalog.room_for(key):
                 reason = f"{key.origin} has as many artifacts as one origin may have"
                 out.append(PublishRefused(draft.ticket, reason))
                 continue
             stamp = self._catalog.stamp_after(draft.kind, draft.name)
+            if draft.amends and known is not None:
+                stamp = known.stamp
             if not self._catalog.would_follow(key, stamp, self._notary.certificate.generation):
                 # Somebody had our key, and meant it.
                 remedy = f"`ringgossip revoke` {key.origin}, and enroll it again"
@@ -157,6 +172,7 @@ class Authorship:
                     sign=self._notary.sign,
                     withdrawn=draft.withdrawn,
                     above=known if last else None,
+                    life=draft.life,
                 )
             except UsageError as error:
                 out.append(PublishRefused(draft.ticket, str(error)))
@@ -170,9 +186,14 @@ class Authorship:
     def _same(self, known: Record, draft: Draft) -> bool:
         if draft.withdrawn:
             return known.withdrawn
+        if draft.amends:
+            return known.life == draft.life or bool(self._catalog.unlisted(known))
         equal = known.root == draft.root and known.metadata == dict(draft.metadata)
-        if known.withdrawn:
+        if known.withdrawn or self._catalog.unlisted(known) == "expired":
             return equal and not draft.revive
+        terms = known.life
+        if draft.revive and (terms.versions, terms.lifetime) != (draft.life.versions, draft.life.lifetime):
+            return False
         if self._catalog.unlisted(known):
             return False  # signed with credentials that were ended: with those of today it is listed again
         return equal and known.store == self._store and self._inventory.holds(known)
@@ -246,9 +267,29 @@ class Authorship:
         return min(self._alone_since + ALONE, self._started + UNHEARD)
 
 
+def _following(known: Record, draft: Draft, unlisted: str) -> Draft:
+    """Complete a draft with what it inherits from our newest record, which may be newer than the draft."""
+    before = known.life
+    life = draft.life._replace(since=known.sequence if unlisted in ("withdrawn", "expired") else before.since)
+    if draft.amends:
+        published_at = before.published_at or life.published_at
+        life = life._replace(published_at=published_at, modified_ns=before.modified_ns)
+    elif not known.withdrawn:
+        life = life._replace(pinned=before.pinned)
+        if draft.withdrawn and not life.expired and known.expires_at:
+            # A withdrawal does not postpone the removal of replicas.
+            life = life._replace(published_at=before.published_at, lifetime=before.lifetime)
+    if not (draft.amends or draft.withdrawn):
+        return replace(draft, life=life)
+    return replace(
+        draft, size=known.size, chunk_size=known.chunk_size, root=known.root, metadata=known.metadata,
+        life=life,
+    )  # fmt: skip
+
+
 def _draft_of(ticket: int, record: Record) -> Draft:
     """Return what says once more what this record says."""
     return Draft(
         ticket, record.kind, record.name, record.size, record.chunk_size, record.root, record.metadata,
-        record.withdrawn,
+        record.withdrawn, life=record.life,
     )  # fmt: skip

@@ -62,6 +62,8 @@ from ringgossip.results import MemberFacts as MemberFacts
 #
 # `reports` says that a member answers who asks how it is doing.
 #
+# `lifecycle` says that a member knows expiry and older versions, and the messages that go with them.
+#
 # `https:<port>` says that a member has an HTTPS port, at which links are accepted too.
 
 TOKENS = "tokens"
@@ -75,6 +77,7 @@ REPORTS = "reports"
 BRIDGES = "bridges"
 LEAF = "leaf"
 FOLDERS = "folders"
+LIFECYCLE = "lifecycle"
 _KIND = "kind:"
 _HTTPS = "https:"
 
@@ -85,7 +88,7 @@ def our_abilities(joined: bool = False, https: int | None = None) -> frozenset[s
     `joined`: it is a member by a token. `https`: the number of its HTTPS port.
     """
     others = (JOINED if joined else HEARS_KEYS, REFERRALS)
-    words = (TOKENS, SHOWS_ITSELF, REPORTS, KNOCKS, BRIDGES, FOLDERS, *others)
+    words = (TOKENS, SHOWS_ITSELF, REPORTS, KNOCKS, BRIDGES, FOLDERS, LIFECYCLE, *others)
     optional: tuple[str, ...] = (COMPRESSION,) if can_compress() else ()
     optional += () if https is None else (f"{_HTTPS}{https}",)
     return frozenset((*words, *optional, *[_KIND + kind.name for kind in added_kinds()]))

@@ -82,6 +82,7 @@ CODES = {
     "evicted": "its `keep:` rules let it go, and nobody there asked for it since",
     "not_wanted": "nobody there asked for it, and other nodes hold enough copies",
     "withdrawn": "its origin withdrew it",
+    "expired": "it has expired",
     "retired": "the cluster's authority retired the node that published it",
     "not_permitted": "the certificate of the node that published it does not allow that",
 }

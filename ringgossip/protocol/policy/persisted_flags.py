@@ -16,6 +16,7 @@ ASKED = "asked"
 EVICTED = "evicted"
 EXPECTED = "expected"  # asked for before anybody published it; the origin may be empty: anybody's
 URGENCY = "priority"  # its place in `PRIORITIES`, plus one
+PINNED = "pinned"  # exempt from expiry and `keep:` on this node; its number is always 1
 TRIES = "tries"  # how often our disk refused it; `transfer` writes it
 
 # As many as one origin may have artifacts: a peer that offers more is not believed.
@@ -30,7 +31,7 @@ class PersistedFlags:
 
     def __init__(self, restored: Iterable[tuple[ArtifactKey, str, int]] = ()) -> None:
         self._tables: dict[str, dict[ArtifactKey, int]] = {
-            flag: {} for flag in (ASKED, EVICTED, EXPECTED, URGENCY, TRIES)
+            flag: {} for flag in (ASKED, EVICTED, EXPECTED, URGENCY, TRIES, PINNED)
         }
         for key, flag, sequence in restored:
             if flag in self._tables:
@@ -43,6 +44,16 @@ class PersistedFlags:
     def is_evicted(self, record: Record) -> bool:
         """Tell whether this version, or a later one, left this store by its rules."""
         return self._tables[EVICTED].get(record.key, 0) >= record.sequence
+
+    def is_pinned(self, key: ArtifactKey) -> bool:
+        """Return whether a user pinned this artifact on this node."""
+        return key in self._tables[PINNED]
+
+    def pin(self, key: ArtifactKey, pinned: bool) -> list[Effect | Notice]:
+        """Set or clear a pin. A pin cancels an earlier eviction."""
+        if not pinned:
+            return self._forget(PINNED, key)
+        return [*self._put(PINNED, key, 1), *self._forget(EVICTED, key)]
 
     def ask(self, record: Record, priority: str = "normal") -> list[Effect | Notice]:
         """Somebody asks for this or a later version: an earlier eviction counts no more."""

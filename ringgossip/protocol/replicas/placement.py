@@ -101,6 +101,27 @@ class Placement:
         """Return at how many other places this or a later version is."""
         return len(self._places(record))
 
+    def is_lasting(self, peer: PeerId) -> bool:
+        """Return whether a member is known and not ephemeral."""
+        candidate = self._rules.candidate(peer)
+        return candidate is not None and not candidate.ephemeral
+
+    def is_safe(self, record: Record) -> bool:
+        """Return whether one lasting or any two living nodes hold this or a later version.
+
+        Copies on the author's disk do not count, and nodes that share a disk count once.
+        """
+        origin, alive = self._origin(record), self._membership.alive()
+        places: dict[object, None] = {}
+        for peer in self.holders(record):
+            holder = self._rules.candidate(peer) if peer in alive else None
+            if holder is None or (origin is not None and holder.place == origin.place):
+                continue
+            if not holder.ephemeral:
+                return True
+            places[holder.place] = None
+        return len(places) >= 2
+
     def wanted(self, record: Record) -> int:
         """Return how many copies at other places are wanted."""
         copies = self._rules.settings.copies_of(record.kind)
