@@ -212,12 +212,12 @@ def _compile(message: type[Message], shapes: dict[str, Shape]) -> Callable[[tupl
     required = [f.name for f in fields(message) if f.default is MISSING and f.default_factory is MISSING]
     if required != list(shapes)[: len(required)]:
         raise TypeError(f"{name}: fields with a default come last")
-    lines = ["def build(values):", " count = len(values)"]
-    lines += [f" if count < {1 + len(required)}: fail_short(count)"]
+    lines = ["def build(values):", " _length = len(values)"]
+    lines += [f" if _length < {1 + len(required)}: fail_short(_length)"]
     for number, (field, shape) in enumerate(shapes.items(), 1):
         if number > len(required):
             arguments = ", ".join(list(shapes)[: number - 1])
-            lines += [f" if count == {number}: return message({arguments})"]
+            lines += [f" if _length == {number}: return message({arguments})"]
         lines += [f" {field} = values[{number}]", f" if {_wrong(shape, field)}: fail({number - 1}, {field})"]
         if isinstance(shape.limits, Text):
             # Reasons and words end up on terminals and in logs, where a sign can do harm or forge a line.

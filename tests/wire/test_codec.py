@@ -154,6 +154,12 @@ def test_the_wire_form_does_not_change(message: type[Message]) -> None:
     assert golden[message.__name__] == packed.hex(), f"older peers would not understand: {line}"
 
 
+@pytest.mark.parametrize("count", range(8))
+def test_field_named_count_is_not_taken_for_the_number_of_fields(count: int) -> None:
+    sent = Holding(b"", b"", count, bytes(16))
+    assert decode(encode(sent)) == sent
+
+
 def test_no_message_was_forgotten_or_dropped() -> None:
     assert set(json.loads(GOLDEN.read_text())) == {message.__name__ for message in MESSAGES.values()}
     assert len(TAGS) == len(MESSAGES)
