@@ -15,13 +15,15 @@ one after the other.
 """
 
 import copy
+import io
 import os
 import pickle
+import re
 import threading
 import time
 import zipfile
 from collections import deque
-from collections.abc import AsyncIterator, Generator, Iterator
+from collections.abc import AsyncIterator, Generator, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
@@ -46,6 +48,7 @@ FOLDER: Final = "saved"  # in the peer's data folder
 _MOST_UNDER_WAY: Final = 2  # copies of a state in memory: one is written, one waits
 # So often we ask whether another node publishes this name now: its versions have numbers of their own.
 _LOOK_SECONDS: Final = 5.0
+_ANSI_STYLE: Final = re.compile(r"\x1b\[[0-9;]*m")
 
 
 # --- saving ----------------------------------------------------------------------------------
@@ -114,7 +117,8 @@ def save(
     try:
         line.room.acquire()
         try:
-            state = [_copied(state_dict, {})]
+            is_flat = path.suffix == ".safetensors"
+            state = [_copied_for_safetensors(state_dict, name) if is_flat else _copied(state_dict)]
             line.worker.submit(_save, saving, line, state, path, publish)
         except BaseException:
             line.room.release()
@@ -212,30 +216,78 @@ def _write(state: Any, path: Path) -> None:
         raise
 
 
-def _copied(value: Any, storages: dict[Any, Any]) -> Any:
-    """Return the same with tensors of its own, in the memory of the CPU; those that share memory still do."""
+def _copied(state: Any) -> Any:
+    """Return a deep copy of anything that can be pickled, with its tensors in CPU memory.
+
+    Pickling finds the tensors wherever `torch.save` will: in named tuples, dataclasses and modules too.
+    """
     import torch
 
-    if isinstance(value, torch.Tensor):
-        value = value.detach()
-        plain = type(value) is torch.Tensor and value.layout is torch.strided and not value.is_quantized
-        if not plain or value.is_meta or value.is_conj() or value.is_neg():
-            made = copy.deepcopy(value)
-            return made if value.is_meta else made.cpu()
+    tensors: dict[int, tuple[Any, Any]] = {}  # id -> original, which keeps that id in use, and copy
+    storages: dict[Any, Any] = {}
+
+    class Pickler(pickle.Pickler):
+        def persistent_id(self, value: Any) -> int | None:
+            if not isinstance(value, torch.Tensor):
+                return None
+            if id(value) not in tensors:
+                tensors[id(value)] = value, _copied_tensor(value, storages)
+            return id(value)
+
+    pickled = io.BytesIO()
+    Pickler(pickled, pickle.HIGHEST_PROTOCOL).dump(state)
+    pickled.seek(0)
+    try:
+        return _Unpickler(pickled, {key: made for key, (_, made) in tensors.items()}).load()
+    finally:
+        # A class is only freed by the cycle collector, and this one refers to both.
+        tensors.clear()
+        storages.clear()
+
+
+class _Unpickler(pickle.Unpickler):
+    """Reads what `_copied` has just pickled in this process."""
+
+    def __init__(self, file: io.BytesIO, tensors: dict[int, Any]) -> None:
+        super().__init__(file)
+        self._tensors = tensors
+
+    def persistent_load(self, key: int) -> Any:
+        return self._tensors[key]
+
+
+def _copied_tensor(tensor: Any, storages: dict[Any, Any]) -> Any:
+    """Return a copy in CPU memory, whatever the default device is. Copies of views share one storage."""
+    import torch
+
+    value = tensor.detach()
+    if type(value) is not torch.Tensor or value.is_meta:
+        made = copy.deepcopy(value)
+        return made if value.is_meta else made.cpu()
+    special = value.is_quantized or value.is_nested or value.is_conj() or value.is_neg()
+    if special or value.layout is not torch.strided:
+        made = value.clone() if value.device.type == "cpu" else value.cpu()
+    else:
         storage = value.untyped_storage()
-        key = (storage.device, storage.data_ptr(), storage.nbytes())
+        key = (storage.device, storage.data_ptr(), storage.nbytes(), None if storage.nbytes() else id(tensor))
         if key not in storages:
-            storages[key] = storage.clone() if storage.device.type == "cpu" else storage.cpu()
-        empty = torch.empty(0, dtype=value.dtype)
-        return empty.set_(storages[key], value.storage_offset(), value.size(), value.stride())
-    if isinstance(value, dict):
-        made = copy.copy(value)  # with its type, and the notes that `state_dict()` puts on it
-        for name, entry in value.items():
-            made[name] = _copied(entry, storages)
-        return made
-    if type(value) in (list, tuple):
-        return type(value)(_copied(entry, storages) for entry in value)
-    return copy.deepcopy(value)
+            storages[key] = torch.UntypedStorage(storage.nbytes(), device="cpu").copy_(storage)
+        made = torch.empty(0, dtype=value.dtype, device="cpu")
+        made.set_(storages[key], value.storage_offset(), value.size(), value.stride())
+    return torch.nn.Parameter(made, tensor.requires_grad) if type(tensor) is torch.nn.Parameter else made
+
+
+def _copied_for_safetensors(state: Any, name: str) -> dict[str, Any]:
+    """Return a contiguous CPU copy of each tensor: the format has no strides and no shared storage."""
+    import torch
+
+    advice = "safetensors stores only dense tensors by name; save it as .pth instead"
+    if not isinstance(state, Mapping):
+        raise UsageError(f"{name} cannot hold a {type(state).__name__}: {advice}")
+    for key, value in state.items():
+        if not (isinstance(key, str) and isinstance(value, torch.Tensor) and value.layout is torch.strided):
+            raise UsageError(f"{name} cannot hold the entry {key!r}: {advice}")
+    return {key: value.detach().to("cpu", copy=True).contiguous() for key, value in state.items()}
 
 
 def _blocking(peer: Any) -> Client | BackgroundPeer:
@@ -344,10 +396,11 @@ class Latest:
                 return Version(state, artifact) if same and _root(file, artifact) == artifact.root else None
         except FileNotFoundError:
             return None
-        except (OSError, pickle.UnpicklingError, RuntimeError) as problem:
-            first = str(problem).strip().partition("\n")[0]
+        except Exception as problem:  # torch and safetensors raise many types for a bad file
+            # All of it: torch's first line is general advice, and the cause comes later.
+            reason = " ".join(_ANSI_STYLE.sub("", str(problem)).split()) or type(problem).__name__
             raise OperationFailed(
-                f"{artifact.text}, version {artifact.sequence}, cannot be loaded: {first}"
+                f"{artifact.text}, version {artifact.sequence}, cannot be loaded: {reason}"
             ) from problem
 
 
@@ -355,7 +408,7 @@ def _read(path: Path, map_location: Any) -> Any:
     if path.suffix == ".safetensors":
         from safetensors.torch import load_file
 
-        return load_file(path, device=str(map_location))
+        return load_file(path, device=str("cpu" if map_location is None else map_location))
     import torch
 
     # Old formats cannot be mapped.
