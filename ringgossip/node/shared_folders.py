@@ -17,7 +17,6 @@ With `folders: true` whole folders are published instead.
 """
 
 import os
-import re
 import shlex
 import stat
 import subprocess
@@ -37,7 +36,8 @@ from ringgossip.config import ShareFolder
 from ringgossip.config.settings import SshHost
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.chunks import TINY_BYTES
-from ringgossip.content.folders import Listing
+from ringgossip.content.folders import Entry
+from ringgossip.content.kinds.distcp import METADATA
 from ringgossip.content.metadata import check_artifact_name
 from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import (
@@ -65,15 +65,13 @@ from ringgossip.storage.store import Store
 # Find the folders below a shared one that are whole, so that each can be published as one version.
 #
 # Every folder whose path matches is looked at with all its files. It is finished when it was renamed into
-# place, when a mark of its framework says so, or after it lay still for the settle time. Marks are
-# `.metadata`, which torch.distributed.checkpoint writes last, and an index of Hugging Face whose shards are
-# all there. What a writer adds later is the next version.
+# place, when its newest file is the top-level `.metadata` of torch.distributed.checkpoint, or after the
+# settle time. A complete Hugging Face index or a `.metadata` in a subfolder is not enough: the Trainer writes
+# the optimizer state after them. What a writer adds later is the next version.
 
 Look = tuple[int, ...]  # size, mtime, ctime, inode; for a database those of its WAL too
 # A rename gives the folder and the one above their times one after the other, by a clock that ticks.
 _ONE_INSTANT: Final = 10_000_000  # nanoseconds
-
-_SHARD: Final = re.compile(r"(?P<before>.*)-[0-9]{5}-of-(?P<count>[0-9]{5})(?P<ending>\.[a-z]+)")
 
 
 class FoundFolders:
@@ -145,26 +143,15 @@ class FoundFolders:
         last_written = max(max(file.mtime, file.ctime) for file in looks)
         # A rename is the last thing that happened to it, and the folder above has the same time.
         renamed = state.st_ctime_ns > max(state.st_mtime_ns, last_written)
-        if (renamed and abs(state.st_ctime_ns - changed) < _ONE_INSTANT) or _is_marked(listing):
+        if (renamed and abs(state.st_ctime_ns - changed) < _ONE_INSTANT) or _is_marked(found):
             self.whole[name] = look
         return look
 
 
-def _is_marked(listing: Listing) -> bool:
-    """Tell whether the names of its files say that a framework has written all of them."""
-    names = {entry.path for entry in listing.entries}
-    if any(name.endswith(".distcp") for name in names):
-        return ".metadata" in {name.rpartition("/")[2] for name in names}
-    for name in names:
-        shard = _SHARD.fullmatch(name)
-        if shard is None or f"{shard['before']}{shard['ending']}.index.json" not in names:
-            continue
-        count = int(shard["count"])
-        of_model = (
-            f"{shard['before']}-{number:05}-of-{count:05}{shard['ending']}" for number in range(1, count + 1)
-        )
-        return count <= len(names) and all(one in names for one in of_model)
-    return False
+def _is_marked(files: Mapping[Entry, os.stat_result]) -> bool:
+    """Return whether this is a torch.distributed.checkpoint folder whose `.metadata` was written last."""
+    times = {entry.path: state.st_mtime_ns for entry, state in files.items() if entry.is_file}
+    return times.get(METADATA) == max(times.values()) and any(name.endswith(".distcp") for name in times)
 
 
 # --- shared folders ---------------------------------------------------------------------------

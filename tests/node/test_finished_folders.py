@@ -1,5 +1,6 @@
 """Whole folders below a shared one are published when their writer is done, and not before."""
 
+import os
 import time
 from pathlib import Path
 
@@ -53,23 +54,34 @@ def test_a_folder_renamed_into_place_is_finished_at_the_second_look(tmp_path: Pa
     assert watched.ready(0.5) == ["run1/"]
 
 
-@pytest.mark.parametrize(
-    ("files", "last"),
-    [
-        (["__0_0.distcp", "__1_0.distcp"], ".metadata"),
-        ([INDEX, "model-00001-of-00002.safetensors"], "model-00002-of-00002.safetensors"),
-        (["model-00001-of-00002.safetensors", "model-00002-of-00002.safetensors"], INDEX),
-    ],
-)
-def test_a_mark_of_its_framework_makes_it_finished_sooner(
-    tmp_path: Path, files: list[str], last: str
-) -> None:
+def written_in_order(folder: Path, names: list[str]) -> None:
+    for number, name in enumerate(names):
+        write(folder, {name: b"{}"})
+        os.utime(folder / name, (number, number))
+
+
+def test_metadata_written_last_ends_the_settle_time(tmp_path: Path) -> None:
     watched = Watched(tmp_path)
-    write(tmp_path / "checkpoint-1", dict.fromkeys(files, b"{}"))
+    written_in_order(tmp_path / "checkpoint-1", ["__0_0.distcp", "__1_0.distcp"])
     assert watched.ready(0) == watched.ready(1) == []
-    write(tmp_path / "checkpoint-1", {last: b"{}"})
+    write(tmp_path / "checkpoint-1", {".metadata": b"{}"})
     assert watched.ready(2) == []
     assert watched.ready(2.5) == ["checkpoint-1/"]
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        pytest.param(["model-00001-of-00001.safetensors", INDEX], id="optimizer comes later"),
+        pytest.param(["model_fsdp_0/__0_0.distcp", "model_fsdp_0/.metadata"], id="other parts come later"),
+        pytest.param([".metadata", "__0_0.distcp"], id="saved over"),
+    ],
+)
+def test_possibly_incomplete_checkpoint_waits_for_the_settle_time(tmp_path: Path, names: list[str]) -> None:
+    watched = Watched(tmp_path)
+    written_in_order(tmp_path / "checkpoint-1", names)
+    assert watched.ready(0) == watched.ready(1) == watched.ready(4.9) == []
+    assert watched.ready(5) == ["checkpoint-1/"]
 
 
 def test_folders_are_found_where_they_match_and_told_where_they_cannot_be_published(tmp_path: Path) -> None:

@@ -1,6 +1,7 @@
 """Check a folder: each file by the checks of its kind, and that no index names a missing shard.
 
-A checkpoint has other files too, settings and vocabularies: these are taken as they are.
+A zip archive is checked whatever its name. Other files, such as settings and vocabularies, are
+taken as they are. Checks that older publishers do not make are not made on arrival either.
 """
 
 import json
@@ -9,7 +10,8 @@ from pathlib import Path, PurePosixPath
 from typing import Final
 
 from ringgossip.content.folders import Listing
-from ringgossip.content.kinds import Inspection, check_arrival, inspect_source
+from ringgossip.content.kinds import Inspection, check_arrival, distcp, inspect_source
+from ringgossip.content.kinds.models import inspect_if_zip
 from ringgossip.content.metadata import Value
 from ringgossip.errors import ArtifactRefused
 from ringgossip.kinds import KINDS
@@ -29,7 +31,8 @@ def inspect_folder(kind: str, top: Path, listing: Listing, unchanged: Collection
     if (reason := _missing(top, listing)) is not None:
         raise ArtifactRefused(f"{top} is not a complete checkpoint: {reason}")
     facts: Mapping[str, Value] = {}
-    warnings: list[str] = []
+    sizes = {one.path: one.size if one.is_file else None for one in listing.entries if not one.is_folder}
+    warnings = list(distcp.check_shards(top, sizes))
     checked = _checked(kind, listing)
     for path in checked:
         if path in unchanged:
@@ -38,6 +41,11 @@ def inspect_folder(kind: str, top: Path, listing: Listing, unchanged: Collection
         warnings += found.warnings
         if len(checked) == 1:
             facts = found.facts
+    skipped = {*checked, *unchanged}
+    for path, size in sizes.items():
+        # A .distcp shard begins like a zip, but is many of them joined.
+        if size is not None and path not in skipped and not path.endswith(".distcp"):
+            warnings += inspect_if_zip(top / path)
     if len(warnings) > _MOST_WARNINGS:
         more = len(warnings) - _MOST_WARNINGS
         warnings = [*warnings[:_MOST_WARNINGS], f"{more} more of its files have such notes"]
@@ -69,8 +77,7 @@ def _missing(top: Path, listing: Listing) -> str | None:
             for shard in _shards(top / path):
                 if str(PurePosixPath(path).parent / shard) not in names:
                     return f"{path} names {shard!r}, which is missing"
-        elif path.endswith(".distcp") and str(PurePosixPath(path).parent / ".metadata") not in names:
-            # torch.distributed.checkpoint writes that last.
+        elif path.endswith(".distcp") and not distcp.has_metadata(path, names):
             return f"{path} has no .metadata beside it: publish it when its writer is done"
     return None
 

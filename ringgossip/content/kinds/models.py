@@ -14,6 +14,7 @@ from ringgossip.content.kinds.zips import check_members, read_directory
 from ringgossip.errors import ArtifactRefused
 
 _ZIP = b"PK\x03\x04"
+_ZIP_SUFFIXES = (".zip", ".npz", ".keras", ".pt2")
 
 
 def inspect_source(path: Path) -> Inspection:
@@ -27,7 +28,7 @@ def inspect_source(path: Path) -> Inspection:
         head = file.read(9)
         try:
             if head.startswith(_ZIP):
-                return Inspection(warnings=_check_zip(file, size, path.name))
+                return Inspection(warnings=_check_zip(file, size, path.name, from_torch=True))
             if looks_like_safetensors(head):
                 check_size(file, size)
                 return Inspection()
@@ -35,6 +36,17 @@ def inspect_source(path: Path) -> Inspection:
             raise ArtifactRefused(f"{path} is not a complete checkpoint: {refusal}") from None
     expected = "safetensors file" if path.suffix == ".safetensors" else "zip"
     return Inspection(warnings=(f"{path.name} is not a {expected}: accepted unchecked, it may be torn",))
+
+
+def inspect_if_zip(path: Path) -> tuple[str, ...]:
+    """Check `path` if it is a zip archive, and return warnings. Raises `ArtifactRefused`."""
+    with open_steady(path) as (file, size):
+        if size == 0 and path.suffix in _ZIP_SUFFIXES:
+            raise ArtifactRefused(f"{path} is empty: publish it when it is written")
+        try:
+            return _check_zip(file, size, path.name, from_torch=False) if file.read(4) == _ZIP else ()
+        except ArtifactRefused as refusal:
+            raise ArtifactRefused(f"{path} is not a complete zip: {refusal}") from None
 
 
 def check_arrival(path: Path) -> str | None:
@@ -53,7 +65,7 @@ def check_arrival(path: Path) -> str | None:
     return None
 
 
-def _check_zip(file: BinaryIO, size: int, name: str) -> tuple[str, ...]:
+def _check_zip(file: BinaryIO, size: int, name: str, *, from_torch: bool) -> tuple[str, ...]:
     members = read_directory(file, size)
     # torch writes CRC 0 where it computed none (`compute_crc32=False`, `skip_data`), and reads no CRCs.
     summed = [member for member in members if member.crc or not member.size]
@@ -61,7 +73,7 @@ def _check_zip(file: BinaryIO, size: int, name: str) -> tuple[str, ...]:
     if len(summed) < len(members):
         without = f"{len(members) - len(summed)} of its {len(members)} members have no checksum"
         warnings = (*warnings, f"{name}: {without}: accepted, these are unchecked")
-    if not any(member.name.endswith("data.pkl") for member in members):
+    if from_torch and not any(member.name.endswith("data.pkl") for member in members):
         warnings = (*warnings, f"{name} is a whole zip, but not laid out as torch.save does")
     return warnings
 
