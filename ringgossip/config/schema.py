@@ -25,8 +25,10 @@ from pydantic import (
 from ringgossip.config.checks import did_you_mean, read_size, unquoted
 from ringgossip.config.settings import (
     CLOUDS,
+    CONGESTION_CONTROLS,
     DEFAULT_PORT,
     LONGEST_PATIENCE,
+    MAX_STREAMS_PER_PEER,
     ROLES,
     STATES,
     DiskRules,
@@ -293,6 +295,12 @@ class ForwardBlock(Block):
     bytes_per_day: _WholeBytes | None = None
 
 
+class StreamsBlock(Block):
+    per_peer: Annotated[Whole, Field(ge=1, le=MAX_STREAMS_PER_PEER)] | None = None
+    total: Annotated[Whole, Field(ge=1, le=10_000)] | None = None
+    congestion: Annotated[str, PlainValidator(one_of(CONGESTION_CONTROLS))] | None = None
+
+
 class MemoryBlock(Block):
     # Below two chunks of 1 MiB nothing could ever be on its way while another is being stored.
     in_flight_bytes: Annotated[_WholeBytes, Field(ge=2 * 1024 * 1024)] | None = None
@@ -398,6 +406,7 @@ class NodeFile(Block):
     bandwidth: BandwidthBlock | None = None
     budget: BudgetBlock | None = None
     forward: Annotated[ForwardBlock, BeforeValidator(_switched)] | None = None
+    streams: StreamsBlock | None = None
     memory: MemoryBlock | None = None
     scrub: ScrubBlock | None = None
     collect: Annotated[CollectBlock, BeforeValidator(_switched)] | None = None
@@ -426,6 +435,7 @@ _BLOCKS: dict[str | int, type[Block]] = {
     "bandwidth": BandwidthBlock,
     "budget": BudgetBlock,
     "forward": ForwardBlock,
+    "streams": StreamsBlock,
     "memory": MemoryBlock,
     "scrub": ScrubBlock,
     "collect": CollectBlock,

@@ -85,6 +85,8 @@ STATES = ("ready", "offline", "retired", "terminated", "archived", "setup", "sus
 PRIORITIES = ("background", "low", "normal", "high", "critical")
 # Providers whose notices of termination are understood.
 CLOUDS = ("aws", "gcp", "azure")
+CONGESTION_CONTROLS = ("bbr", "system")
+MAX_STREAMS_PER_PEER = 64
 
 Rates = tuple[tuple[str, float], ...]
 
@@ -193,6 +195,23 @@ class Forward:
         default=10**12,
         metadata=about("passed on in one UTC day at most", "bytes"),
     )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Streams:
+    """The TCP connections that carry chunks. Raises `UsageError` for an impossible value."""
+
+    per_peer: int = field(default=16, metadata=about("to one node at most", "connections"))
+    total: int = field(default=128, metadata=about("to all nodes together at most", "connections"))
+    congestion: str = field(default="bbr", metadata=about("congestion control on links that are not local"))
+
+    def __post_init__(self) -> None:
+        if not 1 <= self.per_peer <= MAX_STREAMS_PER_PEER:
+            raise UsageError(f"per_peer: must be from 1 to {MAX_STREAMS_PER_PEER}, not {self.per_peer!r}")
+        if self.total < 1:
+            raise UsageError(f"total: must be at least 1, not {self.total!r}")
+        if self.congestion not in CONGESTION_CONTROLS:
+            raise UsageError(f"congestion: {self.congestion!r} is none of {', '.join(CONGESTION_CONTROLS)}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -442,6 +461,7 @@ class PeerConfig:
     bandwidth: Bandwidth = field(default=Bandwidth(), metadata=about("limits; none: no limit"))
     budget: Budget = field(default=Budget(), metadata=about("bytes that may leave; none: no budget"))
     forward: Forward = field(default=Forward(), metadata=about("how far we connect others"))
+    streams: Streams = field(default=Streams(), metadata=about("connections that carry chunks"))
     memory: Memory = field(default=Memory(), metadata=about("what the process may hold"))
 
     scrub: Scrub = field(default=Scrub(), metadata=about("how stored copies are read again"))
@@ -507,6 +527,7 @@ BLOCKS: "dict[str, type[DataclassInstance]]" = {
     "bandwidth": Bandwidth,
     "budget": Budget,
     "forward": Forward,
+    "streams": Streams,
     "memory": Memory,
     "scrub": Scrub,
     "collect": Collect,

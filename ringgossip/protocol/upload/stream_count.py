@@ -1,0 +1,115 @@
+"""Decide over how many TCP connections chunks are sent to one peer: as few as fill the link.
+
+One connection is limited by its send buffer (4 MiB a round trip with the defaults of Linux) and, without
+BBR, by packet loss. Neither limit can be told from a full link except by trying, so this is a hill climb
+on the delivery rate:
+
+- **Startup.** As soon as data queues on a link that is not local, `FIRST` connections are used. With a
+  loss-based congestion control the number then doubles while the rate still grows.
+- **Probing.** From then on, half or twice as many are tried now and then. Half as many stay if the rate
+  holds; twice as many stay if it rises, and are tried only while the network is the limit. The cooldown
+  doubles with each probe that changes nothing.
+"""
+
+from ringgossip.protocol.core import NEVER
+
+LOCAL_RTT = 0.001  # seconds; below it one connection fills any link
+BACKLOG = 2**20  # bytes; less has left before further connections are open
+# At 100 ms and 1 Gbit/s, 8 BBR connections beat 4, and also 16, whose startups overflow the link's queue.
+FIRST = 8
+IDLE_TIMEOUT = 10.0  # seconds without data, after which all but one connection are closed
+
+_GAIN = 1.2  # the rate must rise by this factor to justify twice as many connections
+_HOLDS = 0.9  # half as many are enough if this share of the rate remains
+_STARTUP_ROUNDS, _MIN_STARTUP_SAMPLE = 2, 0.1  # length of a sample: round trips, seconds
+_PROBE_ROUNDS, _MIN_PROBE_SAMPLE = 10, 1.0
+_FIRST_PROBE = 3.0  # seconds; a shorter transfer gains nothing from probing
+_FIRST_COOLDOWN, _MAX_COOLDOWN = 10.0, 160.0
+
+
+class StreamCount:
+    """The number of connections for one direction of one link. The caller reads `wanted`."""
+
+    def __init__(self) -> None:
+        self._restart()
+        self._active_at = -NEVER
+
+    def _restart(self) -> None:
+        self.wanted = 1
+        self.rate = 0.0  # bytes a second in the last sample
+        self._started = self._startup = False
+        self._sample_start, self._bytes, self._limited_bytes = NEVER, 0, 0
+        self._settling = False  # the sample under way follows a change, and is discarded
+        self._before: tuple[int, float] | None = None  # count and rate before the probe under way
+        self._upward = True
+        self._probe_at, self._cooldown = NEVER, _FIRST_COOLDOWN
+
+    def backlog(self, now: float, rtt: float, limit: int, bbr: bool) -> None:
+        """More than `BACKLOG` bytes wait to be sent. `limit` is the most connections allowed."""
+        self._touch(now)
+        if not self._started and rtt >= LOCAL_RTT:
+            self._started, self._startup = True, not bbr
+            self.wanted = min(FIRST, limit)
+            self._settling, self._probe_at = True, now + _FIRST_PROBE
+
+    def delivered(self, length: int, limited: bool, now: float, rtt: float, limit: int) -> None:
+        """The peer has received `length` more bytes; `limited`: they had to wait for the network."""
+        self._touch(now)
+        self.wanted = min(self.wanted, limit)
+        if self._sample_start == NEVER:
+            self._sample_start = now
+            return
+        self._bytes += length
+        self._limited_bytes += length * limited
+        seconds = now - self._sample_start
+        if seconds < self._sample_length(rtt):
+            return
+        previous, self.rate = self.rate, self._bytes / seconds
+        limited = 2 * self._limited_bytes >= self._bytes
+        self._sample_start, self._bytes, self._limited_bytes = now, 0, 0
+        if self._settling or not self._started:
+            self._settling = False
+        elif self._before is not None:
+            self._judge_probe(*self._before, limited, now)
+        elif limited and self._startup:
+            self._startup = self.rate >= _GAIN * previous and self.wanted < limit
+            if self._startup:
+                self.wanted = min(2 * self.wanted, limit)
+        elif now >= self._probe_at and (limited or self.wanted > 1):
+            self._startup = False
+            self._upward &= limited
+            self._probe(now, limit)
+
+    def _touch(self, now: float) -> None:
+        if now > self._active_at + IDLE_TIMEOUT:
+            self._restart()
+        self._active_at = now
+
+    def _sample_length(self, rtt: float) -> float:
+        if self._startup or not self._started:
+            return max(_MIN_STARTUP_SAMPLE, _STARTUP_ROUNDS * rtt)
+        return max(_MIN_PROBE_SAMPLE, _PROBE_ROUNDS * rtt)
+
+    def _probe(self, now: float, limit: int) -> None:
+        count = min(2 * self.wanted, limit) if self._upward else max(1, self.wanted // 2)
+        if count == self.wanted:
+            self._turn_back(now)
+        else:
+            self._before, self._settling, self.wanted = (self.wanted, self.rate), True, count
+
+    def _judge_probe(self, count: int, rate: float, limited: bool, now: float) -> None:
+        self._before = None
+        if self._upward:
+            better = self.rate >= _GAIN * rate
+        else:
+            better = self.rate >= _HOLDS * rate or not limited
+        if better:
+            self._cooldown = _FIRST_COOLDOWN
+        else:
+            self.wanted = count
+            self._turn_back(now)
+
+    def _turn_back(self, now: float) -> None:
+        self._upward = not self._upward
+        self._probe_at = now + self._cooldown
+        self._cooldown = min(_MAX_COOLDOWN, 2 * self._cooldown)
