@@ -18,6 +18,7 @@ from ringgossip.config.settings import (
     Memory,
     PeerConfig,
     ShareFolder,
+    Streams,
     Termination,
     knobs,
 )
@@ -44,6 +45,7 @@ __all__ = [
     "Memory",
     "PeerConfig",
     "ShareFolder",
+    "Streams",
     "Termination",
     "knobs",
     "load_config",

@@ -27,7 +27,8 @@ def facts_of(
         storage_group=config.storage_group,
         patience=config.patience if embedded else 0.0,
         software=f"ringgossip {ringgossip.__version__}",
-        abilities=our_abilities(joined, https) | (frozenset() if config.forward.enabled else {LEAF}),
+        abilities=our_abilities(joined, https, config.streams.per_peer)
+        | (frozenset() if config.forward.enabled else {LEAF}),
         host=_host_name() if joined else "",
     )
 

@@ -110,6 +110,7 @@ from ringgossip.protocol.membership.node_metadata import (
     TOKENS,
     MemberFacts,
     kinds_of,
+    max_streams,
 )
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.policy.persisted_flags import TRIES, PersistedFlags
@@ -1186,6 +1187,20 @@ class PeerCore:
         self.breakers.tried(peer, BY_BULK, now)
         self._due = None
         return True
+
+    def max_streams(self, peer: PeerId) -> int:
+        """Return a member's limit of bulk connections; 0 for an older release, or an unknown member."""
+        member = self.membership.member(peer)
+        return 0 if member is None else max_streams(member.facts.abilities)
+
+    def backlog(self, peer: PeerId) -> int:
+        """Return how many bytes a peer has requested that have not left yet."""
+        return self.serving.backlog(peer)
+
+    def link_measured(self, peer: PeerId, rtt: float) -> None:
+        """Record the round-trip time of a peer's current link, in seconds."""
+        if (source := self.transfer.scheduler.sources.get(peer)) is not None:
+            source.rtt = rtt
 
     def may_bridge(self, peer: PeerId) -> bool:
         """Tell whether a member is there and knows what a bridge is (`wire/messages.py`)."""

@@ -168,6 +168,27 @@ class BodyLane(Message):
     acceptor_key: Annotated[bytes, Bytes(32, 32)]
 
 
+@frozen
+class StreamsWanted(Message):
+    """For links: the acceptor asks the dialler for this many bulk connections in all."""
+
+    count: Annotated[int, Whole(2**16, 1)]
+
+
+@frozen
+class SegmentsReceived(Message):
+    """For links: acknowledges segments that arrived on bulk connections, by their numbers."""
+
+    numbers: Indices
+
+
+@frozen
+class RoundTrip(Message):
+    """For links: measures the round-trip time from end to end, also through proxies."""
+
+    reply: bool
+
+
 # --- rumors -------------------------------------------------------------------------
 
 
@@ -708,6 +729,9 @@ MESSAGES: dict[int, type[Message]] = {
     73: BridgeWanted,
     74: BridgeOffered,
     75: WallClock,
+    90: StreamsWanted,
+    91: SegmentsReceived,
+    92: RoundTrip,
 }
 
 TAGS: dict[type[Message], int] = {message: tag for tag, message in MESSAGES.items()}

@@ -54,6 +54,7 @@ class Source:
     outstanding: int = 0  # bytes asked for and not yet stored, late ones aside
     chunks: int = 0  # the same in chunks and pages
     rate: float = 0.0  # bytes a second, smoothed; 0 while unknown
+    rtt: float = 0.0  # of its link without queues, in seconds; 0 while unknown
     busy_until: float = -NEVER
     busy_because: str = ""  # of what no waiting for a place will help
     busy_since: float = -NEVER  # when it first gave that reason

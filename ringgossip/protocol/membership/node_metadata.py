@@ -25,7 +25,7 @@ from typing import Any
 
 import msgpack
 
-from ringgossip.config.settings import LONGEST_PATIENCE
+from ringgossip.config.settings import LONGEST_PATIENCE, Streams
 from ringgossip.content.chunks import can_compress, hash_tagged
 from ringgossip.errors import PeerMisbehaved, UsageError
 from ringgossip.identity import PEER_ID_BYTES, Address, PeerId
@@ -64,6 +64,8 @@ from ringgossip.results import MemberFacts as MemberFacts
 #
 # `lifecycle` says that a member knows expiry and older versions, and the messages that go with them.
 #
+# `streams:<count>` says that a member takes chunks in segments, on up to so many bulk connections.
+#
 # `https:<port>` says that a member has an HTTPS port, at which links are accepted too.
 
 TOKENS = "tokens"
@@ -80,14 +82,18 @@ FOLDERS = "folders"
 LIFECYCLE = "lifecycle"
 _KIND = "kind:"
 _HTTPS = "https:"
+_STREAMS = "streams:"
 
 
-def our_abilities(joined: bool = False, https: int | None = None) -> frozenset[str]:
+def our_abilities(
+    joined: bool = False, https: int | None = None, streams: int = Streams().per_peer
+) -> frozenset[str]:
     """Return what a member of this version can do, with the kinds that are registered now.
 
-    `joined`: it is a member by a token. `https`: the number of its HTTPS port.
+    `joined`: it is a member by a token. `https`: the number of its HTTPS port. `streams`: its limit of bulk
+    connections per peer.
     """
-    others = (JOINED if joined else HEARS_KEYS, REFERRALS)
+    others = (JOINED if joined else HEARS_KEYS, REFERRALS, f"{_STREAMS}{streams}")
     words = (TOKENS, SHOWS_ITSELF, REPORTS, KNOCKS, BRIDGES, FOLDERS, LIFECYCLE, *others)
     optional: tuple[str, ...] = (COMPRESSION,) if can_compress() else ()
     optional += () if https is None else (f"{_HTTPS}{https}",)
@@ -96,9 +102,18 @@ def our_abilities(joined: bool = False, https: int | None = None) -> frozenset[s
 
 def https_port(abilities: Iterable[str]) -> int | None:
     """Return the number of a member's HTTPS port; None: it has none."""
-    said = (word.removeprefix(_HTTPS) for word in abilities if word.startswith(_HTTPS))
-    ports = [int(text) for text in said if text.isascii() and text.isdecimal() and len(text) <= 5]
-    return next((port for port in ports if 0 < port < 65536), None)
+    return _number(abilities, _HTTPS)
+
+
+def max_streams(abilities: Iterable[str]) -> int:
+    """Return a member's limit of bulk connections per peer; 0: an older release, which has one."""
+    return _number(abilities, _STREAMS) or 0
+
+
+def _number(abilities: Iterable[str], prefix: str) -> int | None:
+    said = (word.removeprefix(prefix) for word in abilities if word.startswith(prefix))
+    numbers = [int(text) for text in said if text.isascii() and text.isdecimal() and len(text) <= 5]
+    return next((number for number in numbers if 0 < number < 65536), None)
 
 
 def kinds_of(abilities: Iterable[str]) -> tuple[str, ...]:

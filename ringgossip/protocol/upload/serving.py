@@ -500,6 +500,11 @@ class Serving:
             if (roots := asker.pulled())
         ]
 
+    def backlog(self, peer: PeerId) -> int:
+        """Return how many bytes a peer has requested that have not left yet."""
+        asker = self._askers.get(peer)
+        return 0 if asker is None else asker.granted_bytes + sum(wanted.length for wanted in asker.queue)
+
     def sent_to(self, peer: PeerId, root: bytes) -> int:
         """Return how many bytes of a content a peer has been sent, if that was lately."""
         asker = self._askers.get(peer)
