@@ -476,6 +476,13 @@ class WantChanged:
 
 
 @frozen
+class OlderVersionKnown:
+    """The record of an older version that a living member holds was verified; see `replicas/history.py`."""
+
+    record: Record
+
+
+@frozen
 class PulseHeard:
     """A probe or its answer carried the root of the sender's catalog (8 bytes)."""
 
@@ -544,6 +551,7 @@ Notice = (
     | RouteWorked
     | CardChanged
     | WantChanged
+    | OlderVersionKnown
     | PulseHeard
     | NeedCertificate
     | CertificateHeard
@@ -652,3 +660,4 @@ class Restored:
         KeyStep.END,
     )  # the last order for a gossip key, and how far it was done
     disk: DiskUse | None = None  # as it is when the peer starts; None: it cannot be told
+    unpinned: frozenset[Record] = frozenset()  # of the older `holdings`, those that stay only as history

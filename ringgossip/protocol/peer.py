@@ -117,6 +117,7 @@ from ringgossip.protocol.policy.persisted_flags import TRIES, PersistedFlags
 from ringgossip.protocol.policy.rules import DISK_STOPPED, OUR_DISK, Rules
 from ringgossip.protocol.rate_limits import TOO_MANY, Guests, LimitsHit, Strangers, Troubles
 from ringgossip.protocol.reachability import Reachability
+from ringgossip.protocol.replicas.history import History
 from ringgossip.protocol.replicas.inventory import Inventory, Versions
 from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.replicas.repair import Pushes, Repair
@@ -171,6 +172,7 @@ from ringgossip.wire.messages import (
     SignalTold,
     SyncDone,
     SyncWanted,
+    VersionsWanted,
     WallClock,
 )
 
@@ -293,7 +295,7 @@ class PeerCore:
             self.lag,
         )
         self.forwarding = Forwarding(settings.rules.forward, now)
-        self.versions = versions = Versions(inventory, serving.is_pulled)
+        self.versions = versions = Versions(inventory, serving.is_pulled, restored.store)
         self.replica_map = replica_map = ReplicaMap(inventory, rng, settings.replicas.compare_interval)
         self.placement = placement = Placement(
             name, catalog, membership, dialing, unsent, rules, versions, replica_map, rng
@@ -327,7 +329,8 @@ class PeerCore:
             catalog.set_of,
         )
         self.anti_entropy = AntiEntropy(settings.anti_entropy, catalog, rng, now, self._shared_sets)
-        self.admission = Admission(catalog)
+        self.history = History(catalog, membership, dialing, unsent, rules, versions, replica_map, transfer)
+        self.admission = Admission(catalog, self.history.awaits)
         self.authorship = authorship = Authorship(
             cluster,
             notary,
@@ -451,7 +454,7 @@ class PeerCore:
             self.breakers, self.dialing, self.overlay, self.rules, self.serving,
             self.replica_map, self.transfer, self.rumors, self.anti_entropy, self.authorship, self.requests,
             self.pushes, self.repair, self.retention, self.relaying, self.shared_storage, self.key_rotation,
-            self._strangers,
+            self._strangers, self.history,
         )  # fmt: skip
         # When the first of them is due; None: ask them again. Probes, which come all the time, move none,
         # and what is said of chunks only those that move them.
@@ -472,7 +475,7 @@ class PeerCore:
                 self._count("certificates_not_restored")
         for record in restored.records:
             self.catalog.admit(record)
-        self.versions.restore(restored.holdings)
+        self.versions.restore(restored.holdings, restored.unpinned)
         self.replica_map.restore()
         self.membership.catalog_changed(lambda: self.catalog.root)
         for key, sequence, priority in self.flags.asked():
@@ -762,6 +765,8 @@ class PeerCore:
     def _admitted(self, record: Record, before: Record | None, sender: PeerId | None, now: float) -> Out:
         """A record is new in our catalog; `before` is what it replaced, `sender` who brought it."""
         out: Out = []
+        if before is not None:
+            self.history.replaced(before, record)
         ended = self.catalog.unlisted(record)
         listed = not ended
         if ended == "not_permitted":
@@ -869,6 +874,7 @@ class PeerCore:
 
     def _became_visible(self, record: Record, now: float) -> Out:
         """A whole version can be read here: it was pulled, or published here."""
+        self.history.arrived(record, now)
         self.shared_storage.forget(record.key)
         shrank, before = self.versions.shrinks(record), self.versions.visible(record.key)
         if record.origin != self.name:
@@ -885,7 +891,9 @@ class PeerCore:
         out += self.requests.held(self.me, record.key.hash, record.sequence, now)
         self.retention.arrived(record, now)
         self.relaying.held(record, now)
-        return out + self.repair.published(record, now) if record.origin == self.name else out
+        if record.origin == self.name and self.versions.visible(record.key) == record:
+            out += self.repair.published(record, now)
+        return out
 
     def _no_longer_held(self, record: Record, now: float) -> Out:
         """The inventory has let this version go: tell those who count on it."""
@@ -1061,6 +1069,14 @@ class PeerCore:
             return []
         _, out = self.fetching.fetch(record, PRIORITIES.index(priority), None, now)
         return self._settle(out, now)
+
+    def find_versions(self, key: ArtifactKey, now: float) -> list[Effect]:
+        """Query peers for the older versions of an artifact; `history.available` has the result."""
+        return self._settle(self.history.request(key, now), now)
+
+    def fetch_version(self, record: Record, now: float) -> list[Effect]:
+        """Download exactly this version, and keep it for a while; repeat the call until it is here."""
+        return self._settle(self.history.fetch(record, now), now)
 
     def expect(
         self, kind: str, name: str, origin: str | None, newer_than: int | None, now: float
@@ -1307,6 +1323,8 @@ class PeerCore:
                 return out + self._copies_confirmed(sender, added, now)
             case Records():
                 return self._offered(self.admission.offer(message.records, sender), sender, now)
+            case VersionsWanted():
+                return self.history.answer(message, sender)
             case Certificates():
                 return self._certificates_heard(message, sender, now)
             case Hello():
@@ -1411,6 +1429,8 @@ class PeerCore:
         for record, sender, before in admitted.records:
             out.append(Persist(record))
             out += self._admitted(record, before, sender, now)
+        for record in admitted.older:
+            out += self.history.verified(record)
         effects = self._settle(out, now)
         for sender, reason in admitted.refused:
             effects += self.misbehaved(sender, reason, now)

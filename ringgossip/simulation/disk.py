@@ -104,6 +104,7 @@ class Disk:
             tuple((key, flag, sequence) for (key, flag), sequence in self.flags.items()),
             self.spent,
             keys=self.keys,
+            unpinned=frozenset(holding.record for holding in held if not holding.pinned),
         )
 
     def sync(self) -> None:

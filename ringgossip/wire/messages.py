@@ -324,6 +324,16 @@ Entries = Annotated[bytes, Bytes(72 * 1000, multiple=72)]
 Entry = Annotated[bytes, Bytes(72, 72, multiple=72)]
 
 
+MAX_VERSIONS_WANTED = 500  # as many as one `Records` carries
+
+
+@frozen
+class VersionsWanted(Message):
+    """Requests the records of these older versions. The reply is `Records`, or none if all are unknown."""
+
+    entries: Annotated[bytes, Bytes(72 * MAX_VERSIONS_WANTED, multiple=72)]
+
+
 @frozen
 class Offer(Message):
     """Please hold these versions; each is answered by `OfferAnswered`, and at the end by `Holding`.
@@ -729,6 +739,7 @@ MESSAGES: dict[int, type[Message]] = {
     73: BridgeWanted,
     74: BridgeOffered,
     75: WallClock,
+    76: VersionsWanted,
     90: StreamsWanted,
     91: SegmentsReceived,
     92: RoundTrip,

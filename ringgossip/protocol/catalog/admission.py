@@ -6,7 +6,8 @@ and a worker has checked the signature, and is then offered to the catalog,
 whose decision depends on nothing but the record.
 """
 
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from ringgossip.content.catalog import Catalog, Outcome
@@ -43,13 +44,16 @@ class Admitted:
     records: list[tuple[Record, PeerId, Record | None]]
     refused: list[tuple[PeerId, str]]
     effects: Out
+    older: list[Record] = field(default_factory=list)  # valid, but the catalog has a later one
 
 
 class Admission:
     """The machine at the catalog's door."""
 
-    def __init__(self, catalog: Catalog) -> None:
+    def __init__(self, catalog: Catalog, is_awaited: Callable[[Record], bool] = lambda _: False) -> None:
+        """`is_awaited`: whether to verify a record although the catalog has a later one."""
         self._catalog = catalog
+        self._is_awaited = is_awaited
         # By hash and signature: who brings a record with a false one must not keep out the true one.
         self._awaiting: dict[PeerId, dict[bytes, tuple[Record, PeerId]]] = {}  # by signer
         self._checking: dict[int, tuple[tuple[Record, PeerId], ...]] = {}
@@ -94,7 +98,9 @@ class Admission:
         held = self._catalog.get(record.key)
         if held is None:
             return False
-        if held.hash == hash_ or held.sequence > record.sequence:
+        if held.sequence > record.sequence:
+            return not self._is_awaited(record)
+        if held.hash == hash_:
             return True
         proof = self._catalog.proof(record.key)
         return proof is not None and proof.hash == hash_
@@ -152,6 +158,8 @@ class Admission:
             if crowded:
                 # Its origin's doing, and none of whoever brought it.
                 admitted.effects.append(LimitHit(record.signer, "artifacts that it publishes"))
+            if outcome is Outcome.OLDER:
+                admitted.older.append(record)
             if outcome is Outcome.EQUIVOCATION:
                 admitted.effects.append(Tell(OriginEquivocated(record.key.text, record.sequence)))
             if why is not None and not crowded:

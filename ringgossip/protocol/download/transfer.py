@@ -907,6 +907,16 @@ class Transfer:
         """Return the pulls under way, for `PeerCore` to make views of."""
         return list(self._pulls.values())
 
+    def under_way(self, key: ArtifactKey) -> Record | None:
+        """Return the version of an artifact that is being downloaded, or waits only for a slot."""
+        pull = self._keys.get(key)
+        return self._queued.get(key) if pull is None else pull.record
+
+    def wanted(self, key: ArtifactKey) -> Record | None:
+        """Return the version of an artifact that is under way, or waits for a source or a retry."""
+        parked = self.unserved.get(key)
+        return self.under_way(key) or self._backoff.get(key) or (None if parked is None else parked.record)
+
     def flowing(self) -> list[str]:
         """Return the artifacts whose chunks come in: nothing that went wrong with them before counts."""
         return [

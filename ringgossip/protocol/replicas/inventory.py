@@ -3,14 +3,18 @@
 The one table that serving, transfer and the replica map share. Roots are content:
 several versions, names or origins may have the same one.
 
-A superseded version is dropped once nobody pulls it, unless the newer one was lost
-meanwhile: then the old one is all there is. A version that does not
-follow from its predecessor (another store made it, or it has fewer completed
-games, or fewer games where none is told to be completed) does not replace it:
-the predecessor stays, pinned, under `name@sequence`.
+The newest version of an artifact is visible. An older one is dropped once no peer pulls it, unless it is
+kept, as `name@sequence`, for one of these reasons:
+
+- History: it is among the last `life.versions` versions that this peer received. An author's own
+  publications are not: they are the user's file, which the next version replaces.
+- Lease: a caller requested this very version in the last `LEASE` seconds.
+- Pinned: its successor does not follow from it (another store made it, or it has fewer completed games,
+  or fewer games where completed ones are not counted).
+- The visible version was lost, so the older one is all there is.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, field
 
 from ringgossip.content.record import ArtifactKey, Record
@@ -19,6 +23,7 @@ from ringgossip.protocol.core import NEVER, Drop, Effect, Notice
 from ringgossip.protocol.download.chunk_picker import ChunkSet
 
 MOST_SUPERSEDED = 2
+LEASE = 600.0
 _LOOK = 5.0
 
 
@@ -81,25 +86,33 @@ class Inventory:
 class Versions:
     """The machine that lets old versions go."""
 
-    def __init__(self, inventory: Inventory, is_pulled: Callable[[bytes], bool]) -> None:
+    def __init__(self, inventory: Inventory, is_pulled: Callable[[bytes], bool], store: bytes = b"") -> None:
+        """`store` identifies our own publications."""
         self._inventory = inventory
+        self._store = store
         self._is_pulled = is_pulled
         self._visible: dict[ArtifactKey, Record] = {}
-        self._superseded: dict[ArtifactKey, list[Record]] = {}
+        self._pinned: dict[ArtifactKey, list[Record]] = {}
+        self._superseded: dict[ArtifactKey, list[Record]] = {}  # all other older versions
+        self._unsettled: dict[ArtifactKey, None] = {}  # where one of those may have to be dropped
+        self._leases: dict[Record, float] = {}  # until when; the earliest first
         self._alone: dict[ArtifactKey, None] = {}  # of these, the newer one was lost
         self._look_at = NEVER
 
-    def restore(self, holdings: tuple[Record, ...]) -> None:
-        """What the store held when the peer started: the newest of a key is visible, others are pinned.
-
-        (A version that was only kept because somebody pulled it when we stopped
-        cannot be told from a pinned one here: the store drops it.)
-        """
+    def restore(self, holdings: tuple[Record, ...], unpinned: Container[Record] = ()) -> None:
+        """Take over what the store holds: older versions are pinned unless they are in `unpinned`."""
         for record in holdings:
             self._inventory.add(record)
             known = self._visible.get(record.key)
             if known is None or known.sequence < record.sequence:
                 self._visible[record.key] = record
+        for record in holdings:
+            if self._visible[record.key] is record:
+                continue
+            if record in unpinned:
+                self._supersede(record, 0.0)
+            else:
+                self._pinned.setdefault(record.key, []).append(record)
 
     def visible(self, key: ArtifactKey) -> Record | None:
         """Return the newest whole version here."""
@@ -109,25 +122,57 @@ class Versions:
         """Return the newest whole version of every artifact here."""
         return list(self._visible.values())
 
+    def pinned(self) -> list[Record]:
+        """Return the older versions that stay because their successor does not follow from them."""
+        return [record for records in self._pinned.values() for record in records]
+
     def kept(self) -> list[Record]:
-        """Return the versions that stay beside the newest, pinned."""
-        return [
+        """Return the older versions that stay beside the newest, pinned or as history, and are not leased."""
+        history = (record for key in self._superseded for record in self._history(key))
+        return [record for record in (*self.pinned(), *history) if record not in self._leases]
+
+    def held(self, key: ArtifactKey) -> list[Record]:
+        """Return the versions of an artifact that stay here: not those that only a peer's pull keeps."""
+        visible, history = self._visible.get(key), self._history(key)
+        older = [
             record
-            for record in self._inventory.versions()
-            if self._visible.get(record.key) != record and record not in self._superseded.get(record.key, ())
+            for record in self._superseded.get(key, ())
+            if record in history or record in self._leases or key in self._alone
         ]
+        return [*([] if visible is None else [visible]), *self._pinned.get(key, ()), *older]
+
+    def _history(self, key: ArtifactKey) -> list[Record]:
+        """Return the superseded versions that the visible version's `life.versions` keeps."""
+        visible = self._visible.get(key)
+        if visible is None or visible.life.versions <= 1:
+            return []
+        life, distinct = visible.life, {(visible.root, visible.stamp): visible}
+        for record in sorted(self._superseded.get(key, ()), key=lambda record: -record.sequence):
+            if record.store != self._store and record.sequence > life.since:
+                # An amendment (a pin, for example) takes the place of the version that it amends.
+                distinct.setdefault((record.root, record.stamp), record)
+        return list(distinct.values())[1 : life.versions]
+
+    def lease(self, record: Record, now: float) -> None:
+        """Keep an older version for `LEASE` seconds, also if it has yet to arrive."""
+        if record.store == self._store and self._inventory.holds(record) and record not in self._leases:
+            return  # its path is the user's file, which has other content by now
+        self._leases.pop(record, None)
+        self._leases[record] = now + LEASE
+        self._look_at = min(self._look_at, now + LEASE)
 
     def stays(self, entry: bytes) -> Record | None:
-        """Return the very version that an entry names, if it is here and not superseded."""
+        """Return the very version that an entry names, if it is here and not about to be dropped."""
         for record in self._inventory.with_content(entry[40:]):
             if (record.key.hash, record.sequence) == (entry[:32], int.from_bytes(entry[32:40])):
-                return None if record in self._superseded.get(record.key, ()) else record
+                passing = record in self._superseded.get(record.key, ())
+                return None if passing and record not in self._history(record.key) else record
         return None
 
     def shrinks(self, record: Record) -> str | None:
         """Return why this version does not follow from the visible one, or None if it does."""
         before = self._visible.get(record.key)
-        if before is None or before.root == record.root:
+        if before is None or before.root == record.root or before.sequence > record.sequence:
             return None
         if before.store != record.store:
             return "its origin published it from another data folder"
@@ -152,57 +197,67 @@ class Versions:
         if before == record:
             return None
         if before is not None and before.sequence > record.sequence:
-            # It took longer than a newer one: it is superseded already.
+            # It was requested, or took longer than a newer one: it is superseded already.
             self._supersede(record, now)
             return None
         self._visible[record.key] = record
         if record.key in self._alone:
             del self._alone[record.key]
-            self._look_at = now
+            self._check(record.key, now)
         if before is not None and before.sequence == record.sequence:
             self._inventory.remove(before)
             return before
-        if before is not None and not pinned:
+        if before is not None and pinned:
+            self._pinned.setdefault(record.key, []).append(before)
+        elif before is not None:
             self._supersede(before, now)
         return None
 
     def _supersede(self, record: Record, now: float) -> None:
         self._superseded.setdefault(record.key, []).append(record)
-        self._look_at = now
+        self._check(record.key, now)
+
+    def _check(self, key: ArtifactKey, when: float) -> None:
+        self._unsettled[key] = None
+        self._look_at = min(self._look_at, when)
 
     def lost(self, record: Record, *, let_go: bool = False) -> None:
         """The copy is damaged or gone; or we let it go, and older ones with it."""
         key = record.key
         self._inventory.remove(record)
-        superseded = self._superseded.get(key, [])
-        if record in superseded:
-            superseded.remove(record)
-            if not superseded:
-                del self._superseded[key]
-                self._alone.pop(key, None)
+        for older in (self._superseded, self._pinned):
+            if record in older.get(key, ()):
+                older[key].remove(record)
+                if not older[key]:
+                    del older[key]
+        if key not in self._superseded:
+            self._alone.pop(key, None)
         if self._visible.get(key) == record:
             del self._visible[key]
-            if superseded and not let_go:
+            if key in self._superseded and let_go:
+                self._check(key, 0.0)
+            elif key in self._superseded:
                 self._alone[key] = None
 
     def drop_unpulled(self, now: float) -> tuple[list[Effect | Notice], list[Record]]:
-        """Drop superseded versions that nobody pulls; return effects and what is no longer held."""
+        """Drop superseded versions that nothing keeps; return effects and what is no longer held."""
         if now < self._look_at:
             return [], []
-        self._look_at = NEVER
+        for record in [record for record, until in self._leases.items() if until <= now]:
+            del self._leases[record]
+            self._unsettled[record.key] = None
+        self._look_at = next(iter(self._leases.values()), NEVER)
         gone: list[Record] = []
-        for key, versions in list(self._superseded.items()):
-            if key in self._alone:
-                continue
-            keep = [record for record in versions if self._is_pulled(record.root)][-MOST_SUPERSEDED:]
-            gone += [record for record in versions if record not in keep]
-            if keep:
-                self._superseded[key] = keep
-                self._look_at = now + _LOOK
-            else:
-                del self._superseded[key]
+        keys, self._unsettled = self._unsettled, {}
+        for key in keys:
+            held = self.held(key)
+            passing = [record for record in self._superseded.get(key, ()) if record not in held]
+            pulled = [record for record in passing if self._is_pulled(record.root)][-MOST_SUPERSEDED:]
+            gone += [record for record in passing if record not in pulled]
+            if pulled:
+                self._check(key, now + _LOOK)
         for record in gone:
-            self._inventory.remove(record)
+            self.lost(record)
         return [Drop(record) for record in gone], gone
 
     def next_wakeup(self) -> float:

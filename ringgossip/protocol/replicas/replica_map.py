@@ -349,6 +349,10 @@ class ReplicaMap:
         """Return the peers that hold exactly this version."""
         return self._names(self._versions.get(entry_of(record), 0))
 
+    def versions_of(self, key_hash: bytes) -> dict[bytes, list[PeerId]]:
+        """Return the entries of all versions of an artifact that peers hold, each with those peers."""
+        return {entry: self._names(self._versions[entry]) for entry in self._by_key.get(key_hash, ())}
+
     def has_copy(self, peer: PeerId, record: Record) -> bool:
         """Tell whether a peer holds exactly this version."""
         book = self._books.get(peer)

@@ -1,0 +1,268 @@
+"""Older versions: which ones the cluster still holds, their signed records, and fetching one on request.
+
+The catalog has one record per artifact. The replica map also names the older versions that members hold,
+but only by key hash, sequence and root; a download needs the signed record. This peer remembers the records
+that its catalog replaced, and requests the others with `VersionsWanted`. The reply is an ordinary `Records`
+message, verified like any other. An older record never enters the catalog or a digest.
+
+- Holders are queried first, then other linked peers, which may have seen the record: peers without the
+  `LIFECYCLE` ability serve older content, but cannot be queried.
+- History ends at the last withdrawal or expiry of an artifact.
+- Nothing happens here unless a caller requests it, so an idle peer pays only for the bounded cache.
+"""
+
+from dataclasses import dataclass, field
+
+from ringgossip.content.catalog import Catalog
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.identity import PeerId
+from ringgossip.protocol.connections import Dialing, Unsent
+from ringgossip.protocol.core import LINK, NEVER, OlderVersionKnown, Out, Send, WantChanged
+from ringgossip.protocol.download.transfer import Transfer
+from ringgossip.protocol.membership.membership import Membership
+from ringgossip.protocol.membership.node_metadata import LIFECYCLE
+from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.replicas.inventory import Versions
+from ringgossip.protocol.replicas.replica_map import ReplicaMap, entries_of, entry_of, version_of
+from ringgossip.wire.messages import MAX_VERSIONS_WANTED, Records, VersionsWanted
+
+MAX_CACHED = 20_000  # records, about 1 kB each
+_RECENT = 4  # replaced records per artifact that are cached without a holder: one may still be downloading
+_TIMEOUTS = (1.0, 2.0, 4.0, 8.0)  # seconds, for each round of a query
+_FANOUT = 2  # peers per round and missing record
+_FETCH_LAPSES = 3.0  # seconds after the last `fetch` until the newest version is downloaded again
+
+
+@dataclass(slots=True)
+class _Query:
+    """The search for the missing records of one artifact."""
+
+    rounds: int = 0
+    retry_at: float = NEVER
+    queried: dict[PeerId, None] = field(default_factory=dict)
+
+
+class History:
+    """The machine that knows, finds and fetches older versions."""
+
+    def __init__(
+        self,
+        catalog: Catalog,
+        membership: Membership,
+        dialing: Dialing,
+        unsent: Unsent,
+        rules: Rules,
+        versions: Versions,
+        replica_map: ReplicaMap,
+        transfer: Transfer,
+    ) -> None:
+        self._catalog = catalog
+        self._membership = membership
+        self._dialing = dialing
+        self._unsent = unsent
+        self._rules = rules
+        self._versions = versions
+        self._replica_map = replica_map
+        self._transfer = transfer
+        self._cache: dict[ArtifactKey, list[Record]] = {}  # least recently changed first
+        self._cached = 0
+        # The last withdrawal that we saw, for authors too old to sign it into later records.
+        self._ended_at: dict[ArtifactKey, int] = {}
+        self._queries: dict[ArtifactKey, _Query] = {}
+        self._fetches: dict[ArtifactKey, tuple[Record, float]] = {}  # and when the request lapses
+        self._due = NEVER
+
+    # --- what is available ------------------------------------------------------------------------
+
+    def available(self, key: ArtifactKey) -> list[tuple[Record, list[PeerId]]]:
+        """Return the known versions that living members hold, newest first, each with those members."""
+        held, found = self._versions.held(key), []
+        holders = self._holders(key)
+        for entry, record in self._known(key).items():
+            peers = [*holders.get(entry, ()), *([self._membership.me] if record in held else ())]
+            if peers:
+                found.append((record, peers))
+        return sorted(found, key=lambda version: -version[0].sequence)
+
+    def _sequences(self, key: ArtifactKey) -> range:
+        """Return the sequences since the last withdrawal or expiry; none for an unlisted artifact."""
+        newest = self._catalog.get(key)
+        if newest is None or self._catalog.unlisted(newest):
+            return range(0)
+        return range(max(newest.life.since, self._ended_at.get(key, 0)) + 1, newest.sequence + 1)
+
+    def _known(self, key: ArtifactKey) -> dict[bytes, Record]:
+        """Return the verified records of an artifact's history, by entry."""
+        sequences, newest = self._sequences(key), self._catalog.get(key)
+        if newest is None:
+            return {}
+        older = [
+            record
+            for record in (*self._cache.get(key, ()), *self._versions.held(key))
+            # An older version's own lifetime does not count: the newest record decides on expiry.
+            if not record.withdrawn and self._catalog.unlisted(record) in ("", "expired")
+            if record.sequence < newest.sequence
+        ]
+        return {entry_of(record): record for record in (*older, newest) if record.sequence in sequences}
+
+    def _holders(self, key: ArtifactKey) -> dict[bytes, list[PeerId]]:
+        """Return the other living members that hold each version, by entry."""
+        alive, me = self._membership.alive(), self._membership.me
+        return {
+            entry: [peer for peer in peers if peer != me and peer in alive]
+            for entry, peers in self._replica_map.versions_of(key.hash).items()
+        }
+
+    def _missing(self, key: ArtifactKey) -> dict[bytes, list[PeerId]]:
+        """Return the older versions that living members hold and whose records we lack, newest first."""
+        older, known = self._sequences(key)[:-1], self._known(key)
+        missing = [
+            (entry, peers)
+            for entry, peers in self._holders(key).items()
+            if peers and entry not in known and version_of(entry)[0] in older
+        ]
+        return dict(sorted(missing, reverse=True)[:MAX_VERSIONS_WANTED])
+
+    # --- the cache --------------------------------------------------------------------------------
+
+    def replaced(self, before: Record, record: Record) -> None:
+        """The catalog replaced `before` by `record`."""
+        if before.withdrawn:
+            self._ended_at.pop(record.key, None)
+            if record.life.since < before.sequence:
+                self._ended_at[record.key] = before.sequence
+            if len(self._ended_at) > MAX_CACHED:
+                del self._ended_at[next(iter(self._ended_at))]
+        if before.withdrawn or record.withdrawn:
+            self._cached -= len(self._cache.pop(record.key, ()))
+        else:
+            self._remember(before)
+
+    def _remember(self, record: Record) -> None:
+        before = self._cache.pop(record.key, [])
+        records = [*(one for one in before if one != record), record]
+        held = self._replica_map.versions_of(record.key.hash) if len(records) > _RECENT else {}
+        records = [one for one in records[:-_RECENT] if entry_of(one) in held] + records[-_RECENT:]
+        self._cache[record.key] = records
+        self._cached += len(records) - len(before)
+        while self._cached > MAX_CACHED:
+            self._cached -= len(self._cache.pop(next(iter(self._cache))))
+
+    # --- queries ----------------------------------------------------------------------------------
+
+    def request(self, key: ArtifactKey, now: float) -> Out:
+        """Query peers for the records that `available` lacks; `OlderVersionKnown` follows for each."""
+        return [] if key in self._queries else self._query(key, _Query(), now)
+
+    def is_pending(self, key: ArtifactKey) -> bool:
+        """Return whether a query is under way, so that `available` may still grow."""
+        return key in self._queries
+
+    def _query(self, key: ArtifactKey, query: _Query, now: float) -> Out:
+        """Start the next round, or end the query if nothing is missing or no peer is left."""
+        self._queries.pop(key, None)
+        missing = self._missing(key) if query.rounds < len(_TIMEOUTS) else {}
+        wanted: dict[PeerId, list[bytes]] = {}
+        for entry, holders in missing.items():
+            capable = [peer for peer in holders if self._answers_queries(peer)]
+            capable.sort(key=lambda peer: not self._dialing.linked(peer))
+            others = (peer for peer in self._dialing.peers() if self._answers_queries(peer))
+            fresh = [peer for peer in dict.fromkeys((*capable, *others)) if peer not in query.queried]
+            # A holder's reply may have been lost with its link; other peers are silent if they lack it.
+            for peer in (fresh or capable)[:_FANOUT]:
+                wanted.setdefault(peer, []).append(entry)
+        if not wanted:
+            return []
+        query.queried.update(dict.fromkeys(wanted))
+        query.retry_at = now + _TIMEOUTS[query.rounds]
+        query.rounds += 1
+        self._queries[key] = query
+        self._due = min(self._due, query.retry_at)
+        out: Out = []
+        for peer, entries in wanted.items():
+            out += self._unsent.say(peer, VersionsWanted(b"".join(entries)))
+        return out
+
+    def _answers_queries(self, peer: PeerId) -> bool:
+        member = self._membership.member(peer)
+        return member is not None and LIFECYCLE in member.facts.abilities
+
+    def answer(self, message: VersionsWanted, sender: PeerId) -> Out:
+        """Reply with those of the requested records that we know."""
+        known: dict[bytes, dict[bytes, Record]] = {}
+        found: dict[bytes, bytes] = {}
+        for entry in entries_of(message.entries):
+            if entry[:32] not in known:
+                newest = self._catalog.with_key_hash(entry[:32])
+                known[entry[:32]] = {} if newest is None else self._known(newest.key)
+            if (record := known[entry[:32]].get(entry)) is not None:
+                found[entry] = record.packed
+        return [Send(sender, Records(tuple(found.values())), LINK)] if found else []
+
+    def awaits(self, record: Record) -> bool:
+        """Return whether a record that is older than the catalog's is worth verifying."""
+        return record.key in self._queries and bool(self._replica_map.holders(record))
+
+    def verified(self, record: Record) -> Out:
+        """The signature of an older record is valid."""
+        if not self.awaits(record) or entry_of(record) in self._known(record.key):
+            return []
+        self._remember(record)
+        if not self._missing(record.key):
+            del self._queries[record.key]
+        return [OlderVersionKnown(record)]
+
+    # --- fetching ---------------------------------------------------------------------------------
+
+    def fetch(self, record: Record, now: float) -> Out:
+        """Download exactly this version, and lease it. The caller repeats this until the version is here.
+
+        An artifact has one download at a time. This one goes ahead of the newest version, except where it
+        would then get the artifact's plain path and lose it moments later.
+        """
+        key, newest = record.key, self._catalog.get(record.key)
+        if record != newest:
+            self._versions.lease(record, now)
+        if newest is None or record in self._versions.held(key):
+            return []
+        if self._fetches.get(key, (record,))[0] != record:
+            return []  # another caller's version comes first
+        out: Out = []
+        visible = self._versions.visible(key)
+        if record != newest and (visible is None or visible.sequence < record.sequence):
+            if key not in self._fetches and self._rules.wanting(newest):
+                out += self._transfer.want(newest, now)
+            coming = self._transfer.under_way(key)
+            if coming is not None and coming.sequence > record.sequence:
+                return out
+        if self._transfer.wanted(key) not in (None, record):
+            out += self._transfer.unwant(key, now)
+        self._fetches[key] = record, now + _FETCH_LAPSES
+        self._due = min(self._due, now + _FETCH_LAPSES)
+        return out + self._transfer.want(record, now)
+
+    def arrived(self, record: Record, now: float) -> None:
+        """A version is complete here: if it was fetched, the artifact's download slot is free again."""
+        if self._fetches.get(record.key, (None,))[0] == record:
+            self._fetches[record.key], self._due = (record, now), now
+
+    # --- time -------------------------------------------------------------------------------------
+
+    def wake(self, now: float) -> Out:
+        """Retry queries; go back to the newest version where a fetch is over."""
+        out: Out = []
+        for key, query in list(self._queries.items()):
+            if now >= query.retry_at:
+                out += self._query(key, query, now)
+        for key in [key for key, (_, until) in self._fetches.items() if now >= until]:
+            del self._fetches[key]
+            newest = self._catalog.get(key)
+            if newest is not None and self._rules.wanting(newest):
+                out.append(WantChanged(newest, True))
+        retries = (query.retry_at for query in self._queries.values())
+        self._due = min((*retries, *(until for _, until in self._fetches.values())), default=NEVER)
+        return out
+
+    def next_wakeup(self) -> float:
+        """Return the nearest deadline."""
+        return self._due

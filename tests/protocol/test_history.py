@@ -1,0 +1,199 @@
+"""Older versions in a simulated cluster: holders keep them, and any peer can list and fetch them."""
+
+from dataclasses import replace
+from typing import Any
+
+from artifacts import Origin, manifest_of
+from cores import KB, core, told, world_of
+from pytest import MonkeyPatch
+
+from ringgossip.content.record import ArtifactKey, Life, Record
+from ringgossip.events import ArtifactShrank
+from ringgossip.protocol.core import LINK, Send
+from ringgossip.protocol.replicas import history
+from ringgossip.protocol.replicas.inventory import LEASE
+from ringgossip.protocol.replicas.replica_map import entry_of
+from ringgossip.protocol.settings import RuleSettings
+from ringgossip.simulation.world import PeerSpec, World
+from ringgossip.wire.messages import Records, VersionsWanted
+
+KEY = ArtifactKey("models", "n0", "best.pth")
+
+
+def cluster(*wants: bool, **more: Any) -> World:
+    """Start n0, the author, and a peer for each of `wants`: whether it takes models by itself."""
+    rules = [RuleSettings(want=("models",) if want else (), copies=0) for want in (False, *wants)]
+    return world_of(*(PeerSpec(f"n{index}", rules=one, **more) for index, one in enumerate(rules)))
+
+
+def publish(world: World, count: int, versions: int = 3, size: int = 100 * KB, pause: float = 8.0) -> None:
+    author = core(world, 0)
+    plain = author.publish
+    with MonkeyPatch.context() as patch:
+        life = Life(versions=versions)
+        patch.setattr(author, "publish", lambda draft, now: plain(replace(draft, life=life), now))
+        for _ in range(count):
+            world.publish(0, "models", KEY.name, size=size)
+            world.run(pause)
+
+
+def on_disk(world: World, index: int) -> list[int]:
+    return sorted(sequence for key, sequence in world.nodes[index].disk.holdings if key == KEY)
+
+
+def listed(world: World, index: int) -> dict[int, list[str]]:
+    """Return the holders of each version, as one peer finds them."""
+    peer = core(world, index)
+    world.nodes[index].give(3, 0, peer.find_versions, KEY)
+    world.run(0.1)
+    assert world.run_until(lambda: not peer.history.is_pending(KEY), 20.0) is not None
+    return {
+        record.sequence: sorted(map(peer.membership.name_of, holders))
+        for record, holders in peer.history.available(KEY)
+    }
+
+
+def version(world: World, index: int, sequence: int) -> Record:
+    listed(world, index)
+    return next(one for one, _ in core(world, index).history.available(KEY) if one.sequence == sequence)
+
+
+def fetch(world: World, index: int, record: Record) -> None:
+    peer = core(world, index)
+    for _ in range(120):
+        world.nodes[index].give(3, 0, peer.fetch_version, record)
+        world.run(0.5)
+        if record in peer.versions.held(KEY):
+            return
+    raise AssertionError(f"version {record.sequence} did not arrive")
+
+
+def restart(world: World, index: int) -> None:
+    world.crash(index)
+    world.restart(index)
+    world.run(10.0)
+
+
+def test_holders_keep_the_last_versions_across_a_restart_and_the_author_keeps_none() -> None:
+    world = cluster(True)
+    publish(world, 5)
+    assert (on_disk(world, 0), on_disk(world, 1)) == ([5], [3, 4, 5])
+    restart(world, 1)
+    assert on_disk(world, 1) == [3, 4, 5]
+    publish(world, 1)
+    assert on_disk(world, 1) == [4, 5, 6]
+    publish(world, 1, versions=1)
+    assert on_disk(world, 1) == [7]
+
+
+def test_a_peer_that_missed_versions_finds_them_without_changing_its_catalog() -> None:
+    world = cluster(True, True)
+    world.crash(2)
+    publish(world, 4)
+    world.restart(2)
+    world.run(20.0)
+    late = core(world, 2)
+    assert on_disk(world, 2) == [4], "older versions are not repaired"
+    assert [record.sequence for record, _ in late.history.available(KEY)] == [4]
+    root = late.catalog.root
+    assert listed(world, 2) == {4: ["n0", "n1", "n2"], 3: ["n1"], 2: ["n1"]}
+    assert late.catalog.root == root == core(world, 1).catalog.root
+
+
+def test_versions_of_a_dead_holder_are_not_listed() -> None:
+    world = cluster(True, False)
+    publish(world, 3)
+    assert list(listed(world, 2)) == [3, 2, 1]
+    world.crash(1)
+    world.run(60.0)
+    assert listed(world, 2) == {3: ["n0"]}
+
+
+def test_a_fetched_version_stays_beside_the_newest_until_its_lease_ends() -> None:
+    world = cluster(True, True)
+    world.crash(2)
+    publish(world, 3)
+    world.restart(2)
+    world.run(20.0)
+    for sequence in (2, 1):
+        fetch(world, 2, version(world, 2, sequence))
+    assert world.nodes[2].disk.holdings[KEY, 1].path.endswith("best.pth@1")
+    publish(world, 1)
+    assert (on_disk(world, 1), on_disk(world, 2)) == ([2, 3, 4], [1, 2, 3, 4])
+    assert not told(world, 2, ArtifactShrank)
+    world.run(LEASE)
+    assert on_disk(world, 2) == [2, 3, 4]
+
+
+def test_a_fetch_goes_ahead_of_the_newest_version_which_follows() -> None:
+    world = cluster(True, True, down=1e6)
+    world.crash(2)
+    publish(world, 2)
+    world.restart(2)
+    world.run(20.0)
+    publish(world, 1, size=40_000 * KB, pause=3.0)
+    assert core(world, 2).transfer.pulls()
+    fetch(world, 2, version(world, 2, 1))
+    assert on_disk(world, 2) == [1, 2]
+    world.run(90.0)
+    assert on_disk(world, 2) == [1, 2, 3]
+
+
+def test_a_peer_that_takes_no_models_fetches_only_the_requested_version() -> None:
+    world = cluster(True, False)
+    publish(world, 3)
+    fetch(world, 2, version(world, 2, 1))
+    world.run(30.0)
+    assert on_disk(world, 2) == [1]
+
+
+def test_history_ends_at_a_withdrawal_also_for_a_peer_that_never_saw_it() -> None:
+    world = cluster(True, False, False)
+    publish(world, 2)
+    fetch(world, 2, version(world, 2, 2))
+    for index in (1, 2, 3):
+        world.crash(index)
+    world.withdraw(0, "models", KEY.name)
+    world.run(1.0)
+    assert not listed(world, 0)
+    publish(world, 1)
+    for index in (1, 2, 3):
+        world.restart(index)
+    world.run(20.0)
+    assert (on_disk(world, 1), on_disk(world, 2)) == ([4], [2])
+    assert list(listed(world, 3)) == [4]
+
+
+def test_a_record_with_a_false_signature_is_refused() -> None:
+    world = cluster(True, False)
+    world.crash(2)
+    publish(world, 2)
+    world.restart(2)
+    world.run(20.0)
+    holder, late = core(world, 1), core(world, 2)
+    forged = replace(version(world, 1, 1), signature=bytes(64))
+    with MonkeyPatch.context() as patch:
+        for peer in (holder, core(world, 0)):
+            patch.setattr(peer.history, "answer", lambda _, to: [Send(to, Records((forged.packed,)), LINK)])
+        assert list(listed(world, 2)) == [2]
+    assert late.counters["protocol_errors"]
+    assert list(listed(world, 2)) == [2, 1]
+
+
+def test_a_request_for_unknown_versions_gets_no_reply() -> None:
+    world = cluster(True)
+    publish(world, 1)
+    unknown = entry_of(Origin().record(manifest_of(2, "unknown")))
+    wrong_root = entry_of(version(world, 1, 1))[:40] + bytes(32)
+    assert core(world, 1).history.answer(VersionsWanted(unknown + wrong_root), core(world, 0).me) == []
+
+
+def test_the_cache_of_records_is_bounded(monkeypatch: MonkeyPatch) -> None:
+    world = cluster(True, False)
+    publish(world, 30, pause=1.0)
+    assert len(core(world, 2).history._cache[KEY]) <= 5
+    monkeypatch.setattr(history, "MAX_CACHED", 8)
+    for number in (*range(20), *range(20)):
+        world.publish(0, "models", f"{number}.pth", size=KB)
+        world.run(0.2)
+    assert sum(map(len, core(world, 2).history._cache.values())) == 8
