@@ -1,5 +1,6 @@
 """Can a program talk to its peer from threads, forks and other processes, before and after restarts?"""
 
+import contextlib
 import multiprocessing
 import os
 import pickle
@@ -7,10 +8,10 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from peers import PeerProcess, make_cluster, write_config
@@ -113,17 +114,29 @@ def test_errors_come_with_their_class_and_one_line(pair: tuple[Client, Client], 
 
 
 def test_a_listener_hears_what_happens_and_ends_in_silence(
-    pair: tuple[Client, Client], tmp_path: Path
+    pair: tuple[Client, Client], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     alice, bob = pair
-    with bob.listen(10) as events:
+    with bob.listen(TIMEOUT) as events:
         alice.publish("models", model(tmp_path, "heard.pth"))
         done = next(event for event in events if isinstance(event, ArtifactCompleted))
     assert done.artifact == "models/alice/heard.pth"
-    began = time.monotonic()
-    with alice.listen(0.2) as events:
-        assert list(events) == []
-    assert 0.2 <= time.monotonic() - began < 10, "as long as asked for, not as long as it has events"
+    with alice.listen(1000.0) as events:
+        now = 0.0
+
+        def silence(seconds: float) -> None:
+            nonlocal now
+            now += seconds
+            raise TimedOut("nothing came")
+
+        # Virtual time, in which the peer is silent for as long as the listener waits.
+        monkeypatch.setattr(
+            sys.modules[type(events).__module__], "time", SimpleNamespace(monotonic=lambda: now)
+        )
+        monkeypatch.setattr(events, "_patience", 2000.0)
+        monkeypatch.setattr(events._connection, "wait", silence)
+        list(events)
+    assert now == 1000.0
 
 
 def test_threads_share_one_client(pair: tuple[Client, Client]) -> None:
@@ -174,7 +187,7 @@ def test_a_killed_peer_is_gone_and_a_restarted_one_is_found_again(folder: Path) 
     try:
         client = ringgossip.connect(peer.data)
         assert client.status()["node"] == "carol"
-        with client.listen(20) as events:
+        with client.listen(TIMEOUT) as events:
             peer.kill()
             with pytest.raises(PeerGone):
                 list(events)
@@ -193,7 +206,12 @@ def test_a_killed_peer_is_gone_and_a_restarted_one_is_found_again(folder: Path) 
         with pytest.raises(TimedOut, match=r"has said nothing for 0\.3 s"):
             impatient.status()
         peer.send(signal.SIGCONT)
-        assert impatient.status()["node"] == "carol"
+
+        def answer() -> str | None:
+            with contextlib.suppress(TimedOut):
+                return impatient.status()["node"]
+
+        assert until(answer, "the same client to be answered again") == "carol"
     finally:
         peer.kill()
 

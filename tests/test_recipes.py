@@ -4,7 +4,6 @@ Each test adds one in a few lines, as a program would. Then a simulated cluster 
 real peers use it, beside others that do not know it.
 """
 
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -62,6 +61,7 @@ def test_a_new_kind_is_replicated_in_the_simulator_beside_a_peer_that_lacks_it()
     world.run(3.0)
     ticket = world.publish(0, "replays", "final.txt", size=300_000)
     world.run(10.0)
+    # A fresh peer waits for one catalog comparison, which must succeed: its fallback takes a minute.
     assert world.publications[ticket].answered_at is not None
     assert [len(node.disk.holdings) for node in world.nodes] == [1, 1, 1, 0]
     # A member that was away learns of it, and whatever both know still reaches the old one.
@@ -121,9 +121,7 @@ def test_a_new_kind_is_replicated_between_real_peers_beside_one_that_lacks_it(
         for peer in (old, a, b):
             until(lambda peer=peer: peer.status()["members"]["alive"] == 3)
 
-        began = time.monotonic()
         receipt = a.publish("replay", tmp_path / "final.txt", copies=1, timeout=TIMEOUT)
-        assert time.monotonic() - began < 20, "a fresh peer waits for one comparison, which must succeed"
         assert receipt.holders == ("b",)
         [held] = b.artifacts("replays")
         assert Path(held.path or "").read_text() == "REPLAY\ne4\ne5\n"

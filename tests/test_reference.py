@@ -148,7 +148,7 @@ def test_the_status_endpoint(cluster: dict[str, PeerProcess]) -> None:
 
 
 def test_a_sync_is_told_under_the_names_of_the_reference(cluster: dict[str, PeerProcess]) -> None:
-    with cluster["node-1"].client.listen(30.0) as heard:
+    with cluster["node-1"].client.listen(TIMEOUT) as heard:
         trio.run(sync, "models", ["node-2"])
         names = []
         for event in heard:

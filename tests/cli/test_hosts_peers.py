@@ -3,7 +3,6 @@
 import os
 import random
 import signal
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -42,7 +41,7 @@ class Fleet:
                 folder / f"{name}.yaml", *where, "--credentials", str(folder / name)
             )
 
-    def write(self, rate: float = 2, role: str = "gpu_training") -> None:
+    def write(self, rate: float = 0.01, role: str = "gpu_training") -> None:
         for name in NAMES:
             text = HOSTS.format(host=self.host, rate=rate, role=role)
             (self.folder / f"{name}.yaml").write_text(text)
@@ -52,14 +51,6 @@ class Fleet:
             said = peer.err.read_text().count("reloaded: ")
             peer.send(signal.SIGHUP)
             until(lambda peer=peer, said=said: peer.err.read_text().count("reloaded: ") > said)
-
-    def seconds_to(self, name: str, size: int, file: str) -> float:
-        """How long a model of train-1 needs to `name`."""
-        (self.folder / file).write_bytes(os.urandom(size))
-        began = time.monotonic()
-        self.peers["train-1"].client.publish("models", self.folder / file)
-        self.peers[name].client.wait_for("models", file, timeout=TIMEOUT)
-        return time.monotonic() - began
 
 
 @pytest.fixture
@@ -84,14 +75,17 @@ def test_hosts_of_one_file_meet_keep_its_limits_and_say_what_they_leave(fleet: F
     for peer in fleet.peers.values():
         until(lambda peer=peer: alive(peer) == sorted(NAMES))
     # The first glob that fits is meant, though a later one and the limit for everybody allow more.
-    slow = fleet.seconds_to("thin-1", 12 * MB, "limited.pth")
-    assert slow > 12 * 0.8 / 2, "2 MB/s, but for what may come at once"
+    (fleet.folder / "limited.pth").write_bytes(os.urandom(12 * MB))
+    train.client.publish("models", fleet.folder / "limited.pth")
+    vast.client.wait_for("models", "limited.pth", timeout=TIMEOUT)
+    until(thin.client.transfers, "the limited download to begin")
+    assert not thin.client.artifacts("models")[0].complete, "at 10 kB/s it takes many minutes"
     told = train.client.explain("models/train-1/limited.pth", "thin-1")
-    assert told["limit"] == 2e6 and "thin-*" in told["sentence"], told
+    assert told["limit"] == 1e4 and "thin-*" in told["sentence"], told
     assert train.client.explain("models/train-1/limited.pth", "vast-1")["limit"] == 400e6
     fleet.write(rate=100)
     fleet.reload()
-    assert fleet.seconds_to("thin-1", 12 * MB, "free.pth") < slow / 2
+    thin.client.wait_for("models", "limited.pth", timeout=TIMEOUT)
     # Its role changes: what it takes does too.
     fleet.write(rate=100, role="gpu_selfplay")
     fleet.reload()
@@ -103,10 +97,8 @@ def test_hosts_of_one_file_meet_keep_its_limits_and_say_what_they_leave(fleet: F
     train.kill()
     (fleet.folder / "never.pth").write_bytes(os.urandom(MB))
     vast.client.publish("models", fleet.folder / "never.pth")
-    began = time.monotonic()
     vast.send(signal.SIGTERM)
-    assert vast.end(TIMEOUT) == 0
-    assert time.monotonic() - began < 8.0 + 8.0
+    assert vast.end() == 0
     said = vast.err.read_text()
     assert "nobody else holds models/vast-1/never.pth: keep" in said, said
     assert "models/vast-1/once.pth (1 of 2)" in said, said

@@ -173,6 +173,7 @@ def test_fewer_copies_than_wanted_is_exit_one_and_an_honest_receipt(
     alice, _ = pair
     path = tmp_path / "few.pth"
     path.write_bytes(b"x" * 1000)
+    alice.client.publish("models", path, copies=1, timeout=TIMEOUT)
     arguments = ("publish", "models", path, "--copies", "3", "--timeout", "1", "--data", alice.data)
     shown = as_json(capsys, *arguments, code=1)
     assert (shown["receipt"]["copies"], shown["receipt"]["wanted"]) == (1, 3)
@@ -269,16 +270,28 @@ def test_watch_prints_each_event_on_its_line(
 ) -> None:
     alice, bob = pair
     path = tmp_path / "watched.pth"
-    path.write_bytes(os.urandom(1000))
-    publish = threading.Timer(0.5, lambda: alice.client.publish("models", path, replace=True))
-    publish.start()
-    assert main(["watch", "--seconds", "2", "--data", str(bob.data), *options]) == 0
-    publish.join()
-    lines = capsys.readouterr().out.splitlines()
+    command, out = ["watch", "--data", str(bob.data), *options], tmp_path / "out"
+
+    def completed() -> list[str]:
+        # Nothing shows when `watch` has connected, so publish until it prints.
+        path.write_bytes(os.urandom(1000))
+        alice.client.publish("models", path, replace=True, copies=1, timeout=TIMEOUT)
+        word = "ArtifactCompleted" if options else " is here, "
+        return [line for line in out.read_text().split("\n")[:-1] if word in line]
+
+    with (
+        out.open("w") as file,
+        subprocess.Popen([sys.executable, "-m", "ringgossip", *command], stdout=file) as watch,
+    ):
+        try:
+            line = until(completed, "watch to print a completed artifact")[0]
+        finally:
+            watch.kill()
     if options:
-        assert "ArtifactCompleted" in [json.loads(line)["event"] for line in lines]
+        assert json.loads(line)["event"] == "ArtifactCompleted"
     else:
-        assert any("models/alice/watched.pth@" in line and " is here, " in line for line in lines)
+        assert "models/alice/watched.pth@" in line
+    assert main([*command, "--seconds", "0.1"]) == 0
 
 
 @pytest.mark.parametrize("name", ["members", "artifacts", "transfers", "status", "watch"])

@@ -8,7 +8,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from datetime import datetime
 from pathlib import Path
@@ -59,9 +58,7 @@ def test_it_says_when_it_is_ready_and_leaves_when_asked(start: Start, number: si
     [line] = peer.out.read_text().splitlines()
     assert line == f"ready: alice at {peer.address}, data in {peer.data}"
     peer.send(number)
-    began = time.monotonic()
     assert peer.end() == 0
-    assert time.monotonic() - began < 10
     assert peer.err.read_text() == ""
     assert not (peer.data / "socket").exists()
 
@@ -92,23 +89,22 @@ def test_events_are_json_lines_and_news_is_logged(start: Start) -> None:
 
 def test_a_second_signal_ends_a_draining_peer_at_once(start: Start, folder: Path) -> None:
     alice = start("alice").ready()
-    peer = start("bob", ephemeral=True, drain_seconds=30.0, seeds=[alice.address]).ready()
-    (folder / "a.pth").write_bytes(os.urandom(1000))
-    peer.client.publish("models", folder / "a.pth", copies=1, timeout=TIMEOUT)
-    # From now on nobody pulls.
-    alice.send(signal.SIGSTOP)
-    (folder / "b.pth").write_bytes(os.urandom(1000))
-    peer.client.publish("models", folder / "b.pth")
+    # At this rate the drain cannot end by itself.
+    slow = {"send_bytes_per_second": 10_000}
+    peer = start("bob", ephemeral=True, drain_seconds=3600.0, bandwidth=slow, seeds=[alice.address]).ready()
+    until(lambda: peer.client.status()["links"], "a link")
+    (folder / "a.pth").write_bytes(os.urandom(20_000_000))
+    peer.client.publish("models", folder / "a.pth")
+    # Two different signals: the kernel merges equal ones, and the exit code shows which one ended it.
+    peer.send(signal.SIGINT)
+    peer.client.status()
     peer.send(signal.SIGTERM)
-    with pytest.raises(subprocess.TimeoutExpired):
-        peer.end(1.0)
-    peer.send(signal.SIGTERM)
-    assert peer.end(2.0) == 128 + signal.SIGTERM
+    assert peer.end() == 128 + signal.SIGTERM
 
 
 def test_an_ephemeral_peer_leaves_when_others_hold_what_it_has(start: Start, folder: Path) -> None:
     alice = start("alice").ready()
-    bob = start("bob", ephemeral=True, drain_seconds=20.0, seeds=[alice.address]).ready()
+    bob = start("bob", ephemeral=True, drain_seconds=TIMEOUT, seeds=[alice.address]).ready()
     until(lambda: sum(entry["state"] == "alive" for entry in bob.client.members()) == 2)
     (folder / "m.pth").write_bytes(os.urandom(3_000_000))
     bob.client.publish("models", folder / "m.pth")

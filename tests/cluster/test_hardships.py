@@ -5,12 +5,11 @@ import os
 import random
 import sqlite3
 import subprocess
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node, each, everywhere, free_port
+from cluster import Cluster, Node, each, everywhere, free_port, probe_rounds
 from games import add_games, count_committed, create_games_db
 from tcp_only import TcpOnly
 from waiting import TIMEOUT, until
@@ -71,8 +70,8 @@ def test_where_udp_is_blocked_everything_goes_over_links(cluster: Cluster, tmp_p
         receipt = nodes[1].client.publish("models", tmp_path / "over-links.pth", copies=2, timeout=TIMEOUT)
         assert receipt.fulfilled, receipt
         until(lambda: any(node.events("DatagramsBlocked") for node in nodes), "somebody to say so")
-        # Longer than a suspicion lasts here: nobody is thought dead for want of datagrams.
-        time.sleep(5)
+        # UDP is now retried only every few probes, so this spans several: nobody is suspected meanwhile.
+        probe_rounds(nodes, 1)
         for node in nodes:
             assert node.counter("datagram_bytes_received") == 0
             assert not node.events("PeerLost")
@@ -99,7 +98,8 @@ def test_a_receiver_without_room_says_so_and_takes_it_when_there_is_room(
         node.start()
     cluster.meet(origin, small, other)
     write_checkpoint(tmp_path / "wide.pth", 32 * MIB)
-    receipt = origin.client.publish("models", tmp_path / "wide.pth", copies=2, timeout=3)
+    assert origin.client.publish("models", tmp_path / "wide.pth", copies=1, timeout=TIMEOUT).fulfilled
+    receipt = origin.client.publish("models", tmp_path / "wide.pth", copies=2, timeout=2)
     assert (receipt.holders, receipt.missing) == (("other",), ("small",))
     until(lambda: any("room" in line for line in small.lines), "it to say that there is no room")
     assert len([line for line in small.lines if "room" in line]) <= 2
@@ -129,7 +129,7 @@ def test_a_disk_that_fills_in_the_middle_is_told_and_the_rest_comes_later(
     until(lambda: any(pull["done"] > 8 * MIB for pull in small.client.transfers()), "a part of it")
     fill_completely(small_disk / "ballast")
     until(lambda: any("disk is full" in line for line in small.lines), "it to say that its disk is full")
-    time.sleep(1)
+    probe_rounds([small], 1)
     assert len([line for line in small.lines if "full" in line]) <= 4
     # It is still there, and says what is wrong.
     assert small.sees(["origin", "small"])
@@ -156,6 +156,7 @@ def test_a_full_disk_is_survived_by_a_restart_too(cluster: Cluster, small_disk: 
     assert origin.client.publish("models", tmp_path / "first.pth", copies=1, timeout=TIMEOUT).fulfilled
     fill_completely(small_disk / "ballast")
     write_checkpoint(tmp_path / "second.pth", 4 * MIB)
+    origin.client.publish("models", tmp_path / "second.pth")
     second = origin.client.publish("models", tmp_path / "second.pth", copies=1, timeout=2)
     assert not second.fulfilled
     small.kill()

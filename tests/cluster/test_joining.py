@@ -5,11 +5,10 @@ import os
 import socket
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node, Program, each, everywhere, free_port
+from cluster import Cluster, Node, Program, each, everywhere, free_port, probe_rounds
 from games import large_games
 from waiting import until
 
@@ -174,9 +173,11 @@ def test_a_peer_of_the_first_version_goes_on_as_before(cluster: Cluster, tmp_pat
     assert theirs.artifact.text not in old.catalog()
     assert command("explain", theirs.artifact.text, "old", "--data", new.data)["code"] == "unknown_origin"
     assert (old.counter("protocol_errors"), old.counter("strangers_refused")) == (0, 0)
-    before = old.counter("datagram_bytes_sent")
-    time.sleep(5)
-    assert old.counter("datagram_bytes_sent") - before < 1500, "more than probes"
+    before = old.client.status()["counters"]
+    probe_rounds([old], 5)
+    after = old.client.status()["counters"]
+    size, count = (after[name] - before[name] for name in ("datagram_bytes_sent", "datagrams_sent"))
+    assert size / count < 150, "more than probes"
     machine.stop()
     until(lambda: new.states()[machine.name] == "left", "the machine to leave")
     assert old.sees(["new", "old", "other"])

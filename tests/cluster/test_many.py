@@ -1,12 +1,11 @@
-"""Are many small files quick, and does a peer stay small? Field notes, incidents 21 and 22."""
+"""Do many small files arrive, and does a peer stay small? Field notes, incidents 21 and 22."""
 
 import random
-import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node, each, everywhere
+from cluster import Cluster, Node, each, everywhere, probe_rounds
 from games import add_games, create_games_db
 from waiting import TIMEOUT
 
@@ -37,22 +36,16 @@ def test_a_thousand_small_files_arrive_and_a_restart_hashes_none(cluster: Cluste
     for number in range(FILES):
         write_npz(folder / f"{number:04}.npz", 30)  # together far more than the index, which is read
     size = sum(path.stat().st_size for path in folder.iterdir())
-    began = time.monotonic()
     with ThreadPoolExecutor(8) as programs:
         list(programs.map(lambda path: origin.client.publish("npz", path), sorted(folder.iterdir())))
-    published = time.monotonic() - began
     each(others, lambda node: complete(node) == FILES, "to hold all")
-    replicated = time.monotonic() - began
-    print(f"{FILES} files: published in {published:.1f} s, on all in {replicated:.1f} s")
     for node in (origin, others[0]):
         node.kill()
-        began = time.monotonic()
         node.start()
         assert complete(node) == FILES
-        print(f"{node.name} is back with all in {time.monotonic() - began:.1f} s")
     cluster.meet(origin, *others)
     # Give it time to do what it should not do.
-    time.sleep(2)
+    probe_rounds((origin, others[0]), 3)
     read = {node.name: proc_io(node) for node in (origin, others[0])}
     assert [node.counter("chunk_bytes_received") for node in (origin, others[0])] == [0, 0]
     # The program itself reads some MB at its start, as this one does; files would come on top.
@@ -87,27 +80,21 @@ def test_descriptors_threads_and_memory_stay_flat_while_much_is_published(
     database = create_games_db(tmp_path / "g.db", "wal")
     rng = random.Random(1)
     add_games(database, 500, rng)
-    published = 0
 
-    def publish_for(seconds: float, at_least: int = 0) -> None:
-        nonlocal published
-        end = time.monotonic() + seconds
-        while time.monotonic() < end or published < at_least:
+    def publish(rounds: int) -> None:
+        for number in range(rounds):
             add_games(database, 5, rng)
             write_npz(tmp_path / "n.npz", 100)
-            origin = nodes[published % 2]
+            origin = nodes[number % 2]
             # The same names again and again, from two origins, and every member holds them each time.
             assert origin.client.publish("npz", tmp_path / "n.npz", copies=2, timeout=TIMEOUT).fulfilled
             last = nodes[0].client.publish("games", tmp_path / "g.db", copies=2, timeout=TIMEOUT)
             assert last.fulfilled
-            published += 1
 
-    # Pools fill, caches warm up, the allocator finds its size; on a busy machine that takes longer.
-    publish_for(6, at_least=25)
+    # Pools fill, caches warm up, the allocator finds its size.
+    publish(40)
     before = [shape(node) for node in nodes]
-    count = published
-    publish_for(14)
-    count = published - count
+    publish(100)
     everywhere(nodes, nodes[0].catalog()[f"games/{nodes[0].name}/g.db"])
     at_first = dict(zip((node.name for node in nodes), before))
     each(nodes, lambda node: shape(node)[0] <= at_first[node.name][0] + 3, "to close what it opened")
@@ -115,7 +102,7 @@ def test_descriptors_threads_and_memory_stay_flat_while_much_is_published(
     each(nodes, lambda node: shape(node)[1] <= at_first[node.name][1] + 2, "to end idle threads")
     for node, (files, threads, memory) in zip(nodes, before):
         now = shape(node)
-        print(f"{node.name}: {count} rounds, {(files, threads, memory)} -> {now}")
+        print(f"{node.name}: {(files, threads, memory)} -> {now}")
         assert now[2] <= memory + 12 * 2**20
     for node in nodes:
         held = [path for path in node.data.rglob("*") if path.is_file()]

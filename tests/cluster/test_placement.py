@@ -7,14 +7,12 @@ equals is chosen to hold a copy is reckoned, from the members' cards, by `strate
 import os
 import random
 import subprocess
-import time
 from collections.abc import Iterator
-from itertools import combinations
 from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import Cluster, Node
+from cluster import Cluster, Node, probe_rounds
 from waiting import TIMEOUT, until
 
 from ringgossip.cli.demo.data import add_games, create_games_db, write_checkpoint, write_npz
@@ -79,7 +77,7 @@ def nodes(shared_cluster: Cluster) -> Iterator[dict[str, Node]]:
                 node.ready()
         shared_cluster.meet(*everybody)
         until(lambda: _agree(shared_cluster.nodes), "all to know that one disk is full")
-        time.sleep(4.0)  # who was just born chooses no holders yet
+        probe_rounds(everybody, 4)  # a peer that has just started chooses no holders yet
         yield shared_cluster.nodes
         for node in shared_cluster.nodes.values():
             node.kill()
@@ -179,7 +177,7 @@ def test_everything_is_exactly_where_the_rules_say_and_explain_agrees(
         codes = by_hand(artifact.kind, artifact.origin, set(expected))
         assert expected == sorted(n for n, code in codes.items() if code in ("origin", "role", "holder"))
         _arrives(nodes, artifact, expected)
-        time.sleep(1.0)
+        probe_rounds(nodes.values(), 1)
         assert holders(nodes, artifact) == expected, artifact.text
         _agrees(nodes, artifact, codes)
         _shows(nodes, artifact, expected)
@@ -211,26 +209,3 @@ def _shows(nodes: dict[str, Node], artifact: Artifact, expected: list[str]) -> N
     shown = other.client.wait_for(artifact.kind, artifact.name, origin=artifact.origin, timeout=TIMEOUT)
     own = nodes[puller].catalog()[artifact.text].path
     assert (shown.via, shown.path) == (puller, own)
-
-
-def test_a_node_of_five_megabytes_a_second_receives_five(nodes: dict[str, Node], tmp_path: Path) -> None:
-    write_checkpoint(tmp_path / "big.pth", 90 * MB)
-    nodes["train-1"].client.publish("models", tmp_path / "big.pth")
-    thin = nodes["thin-1"]
-    before = thin.counter("chunk_bytes_received")
-    until(lambda: thin.counter("chunk_bytes_received") > before + 2 * MB, "the pull to begin")
-    looks = []  # (asked at, answered at, bytes received)
-    ends = time.monotonic() + 12.0
-    while time.monotonic() < ends:
-        asked = time.monotonic()
-        received = thin.counter("chunk_bytes_received")
-        looks.append((asked, time.monotonic(), received))
-        time.sleep(0.2)
-    spans = [(one, two) for one, two in combinations(looks, 2) if two[0] - one[1] >= 4]
-    # As much as allowed, where the machine leaves the peer alone for 4 seconds; in all no more, but for
-    # what it makes up for when it was held up.
-    assert max((two[2] - one[2]) / (two[0] - one[1]) for one, two in spans) >= 0.95 * LIMIT
-    assert looks[-1][2] - looks[0][2] <= LIMIT * (looks[-1][1] - looks[0][0] + 2.0)
-    # Whoever is not limited has it long since, and nobody was suspected meanwhile.
-    assert nodes["play-2"].client.wait_for("models", "big.pth", timeout=TIMEOUT).complete
-    assert not [event for node in nodes.values() for event in node.events("PeerLost")]

@@ -4,11 +4,11 @@ Source: field notes, incident 13; reference, "Fallback Chain" (queue for retry).
 """
 
 import resource
-import time
 from pathlib import Path
 
 import pytest
 from cluster import Cluster, Node
+from remains import read_index
 from waiting import until
 
 from ringgossip.client import Artifact
@@ -36,9 +36,14 @@ def test_what_was_asked_for_and_its_back_off_outlive_a_sigkill(cluster: Cluster,
 
     # A disk that takes no file of more than 4 MB: what the kernel refuses is put off, longer each time.
     resource.prlimit(killed.pid, resource.RLIMIT_FSIZE, (4 * MB, 4 * MB))
-    result = killed.client.sync("npz", targets=[killed.name], priority="high", timeout=1.0)
-    rows = {item["artifact"]: item["outcome"] for item in result["details"]["items"]}
-    assert rows[small.text] == "moved" and rows[large.text].startswith("failed: ")
+
+    def large_failed() -> bool:
+        result = killed.client.sync("npz", targets=[killed.name], priority="high", timeout=1.0)
+        rows = {item["artifact"]: item["outcome"] for item in result["details"]["items"]}
+        return rows[large.text].startswith("failed: ")
+
+    until(large_failed, "sync to report the failure")
+    until(lambda: killed.holds(small), "the small one to arrive")
 
     absent.stop()
     until(lambda: killed.states().get(absent.name) == "left", "it to be gone")
@@ -49,14 +54,12 @@ def test_what_was_asked_for_and_its_back_off_outlive_a_sigkill(cluster: Cluster,
     with pytest.raises(TimedOut, match="nobody has published it"):
         killed.client.wait_for("npz", "later.npz", timeout=0.1)
 
+    # The length of the backoff after a restart is checked in virtual time, in protocol/test_requests.py.
+    until(lambda: read_index(killed.data).flags.get((large.text, "tries")), "the backoff to be stored")
+    assert not killed.holds(large)
     killed.kill()
     killed.start()
-    began = time.monotonic()
-    until(lambda: killed.sees([origin.name]), "the killed one to be back")
-    assert not killed.holds(large)
-    # A first attempt that failed puts the second off for 5 s, of which at least a half is waited for again.
     until(lambda: killed.holds(large), "the large one to come without being asked for again")
-    assert 1.5 <= time.monotonic() - began <= 20.0
 
     later = npz(origin, tmp_path, "later.npz", MB // 10)
     until(lambda: killed.holds(later), "what was asked for before it was there")

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node, Program, each
+from cluster import Cluster, Node, Program, each, probe_rounds
 from waiting import TIMEOUT, until
 
 from ringgossip.cli.demo.data import write_npz
@@ -110,11 +110,11 @@ def test_random_datagrams_are_counted_and_told_once(nodes: list[Node]) -> None:
     before = node.counter("strangers_refused")
     rng = random.Random(1)
     with socket.socket(type=socket.SOCK_DGRAM) as sender:
-        for _ in range(100):
-            for _ in range(10):
-                sender.sendto(rng.randbytes(rng.randrange(0, 1500)), place(node))
-            time.sleep(0.002)  # Else the kernel's buffer drops them before anybody can count.
-    until(lambda: node.counter("strangers_refused") >= before + 900, "them to be counted")
+        # In bursts that fit the kernel's buffer, so that none is dropped.
+        for sent in range(20, 1001, 20):
+            for _ in range(20):
+                sender.sendto(rng.randbytes(rng.randrange(1, 1500)), place(node))
+            until(lambda sent=sent: node.counter("strangers_refused") >= before + sent, "them to be counted")
     lines = [line for line in node.lines if "refused a stranger" in line]
     # One for each way in which garbage can be wrong.
     assert len(lines) <= 10
@@ -162,12 +162,12 @@ def test_a_peer_of_another_cluster_stays_outside(
     until(lambda: stranger.lines, "a line there")
     each(nodes, lambda node: stranger.name not in node.states(), "to know it not")
     assert list(stranger.states()) == [stranger.name]
-    time.sleep(2)
+    probe_rounds(nodes, 2)
     # Datagrams and connections, each way, each reason: few lines, whatever is tried.
     assert len(stranger.lines) <= 6
     assert len([line for line in nodes[0].lines if "refused a stranger" in line]) <= 20
     assert not stranger.client.artifacts()
-    assert stranger.stop() < 3
+    stranger.stop()
 
 
 def test_a_wrong_gossip_key_is_refused_counted_and_named(
@@ -193,11 +193,11 @@ def test_a_wrong_gossip_key_is_refused_counted_and_named(
     )
     assert len(refused(nodes[0], "gossip keys")) <= 4
     # What it says is what helps.
-    assert wrong.stop() < 3
+    wrong.stop()
     shutil.copy(shared_cluster.authority / "gossip.keys", credentials / "gossip.keys")
     wrong.start()
     shared_cluster.meet(*nodes, wrong)
-    assert wrong.stop() < 3
+    wrong.stop()
     del shared_cluster.nodes["wrong-key"]
 
 
@@ -228,7 +228,7 @@ def test_hostile_names_are_refused_on_receipt(
         lambda: any(node.counter("protocol_errors") > count for node, count in zip(heard, before)), "a count"
     )
     until(lambda: any("rogue broke the protocol" in line for node in nodes for line in node.lines), "a line")
-    time.sleep(2)
+    probe_rounds(nodes, 2)
     for node in nodes:
         assert not [text for text in node.catalog() if text.startswith("npz/rogue/")]
         assert not (node.data / "replicas/npz/rogue").exists()

@@ -31,7 +31,7 @@ STUCK = """
 import ctypes, sys, ringgossip
 with ringgossip.run_in_thread(sys.argv[1]) as peer:
     print("stuck", flush=True)
-    ctypes.PyDLL(None).sleep(5)  # a C extension that does not let go of the interpreter
+    ctypes.PyDLL(None).getchar()  # a C call that holds the GIL until the test writes a line
     print(peer.health_check().healthy)
 """
 
@@ -94,11 +94,10 @@ def test_a_peer_answers_while_its_program_is_stuck_in_a_c_extension(
 ) -> None:
     host = program(STUCK, node)
     assert host.hear() == "stuck"
-    began = time.monotonic()
     with ringgossip.connect(node.parent / "data") as client:
         assert client.health_check()["healthy"]
         assert client.members()[0]["patience"] == 0.0, "nobody need wait longer for it than for others"
-    assert time.monotonic() - began < 5, "it waited for its program"
+    host.go_on()
     assert host.end() == (0, "True")
 
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 import trio
+from waiting import TIMEOUT
 
 import ringgossip
 from ringgossip.client.connection import who_has
@@ -69,7 +70,7 @@ def test_a_peer_that_stops_for_a_reason_cancels_the_block_and_raises_why(run: Ru
         async with ringgossip.open_peer(node) as peer:
             (node.parent / "data" / "stopped").write_text("a clone of it runs\n")
             os.kill(peer.status()["pid"], signal.SIGKILL)
-            await (trio.sleep(20) if _in_trio() else asyncio.sleep(20))
+            await (trio.sleep(TIMEOUT) if _in_trio() else asyncio.sleep(TIMEOUT))
             raise AssertionError("the block went on")
 
     with pytest.raises(OperationFailed, match="a clone of it runs"):
@@ -96,7 +97,7 @@ def test_who_gives_up_takes_the_call_back(run: Run, node: Path) -> None:
 def test_a_program_waits_for_more_things_than_the_socket_takes_strangers(node: Path, tmp_path: Path) -> None:
     async def main() -> None:
         async with ringgossip.open_peer(node) as peer:
-            waiting = [peer.wait_for("models", f"{number}.pth", timeout=60) for number in range(100)]
+            waiting = [peer.wait_for("models", f"{number}.pth", timeout=TIMEOUT) for number in range(100)]
             together = asyncio.gather(*waiting)
             await asyncio.sleep(0.5)
             (tmp_path / "a.pth").write_bytes(b"weights")

@@ -12,7 +12,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
@@ -37,6 +36,15 @@ def each(nodes: Iterable["Node"], true: Callable[["Node"], object], what: str) -
     """Wait until `true` holds for every node."""
     for node in nodes:
         until(partial(true, node), f"{node.name} {what}")
+
+
+def probe_rounds(nodes: Iterable["Node"], rounds: int) -> None:
+    """Let each node run for about `rounds` probe intervals, counted by its pings and acks.
+
+    For claims that something does *not* happen: a sleep would check less on a slower machine.
+    """
+    before = {node: node.counter("datagrams_sent") for node in nodes}
+    each(before, lambda node: node.counter("datagrams_sent") >= before[node] + 2 * rounds, "to probe")
 
 
 def _environment(ours: bool = True) -> dict[str, str]:
@@ -135,13 +143,11 @@ class Node:
         assert self.process is not None
         return self.process.wait(seconds)
 
-    def stop(self, number: signal.Signals = signal.SIGTERM) -> float:
-        """Ask it to leave; return how many seconds that took."""
-        began = time.monotonic()
+    def stop(self, number: signal.Signals = signal.SIGTERM) -> None:
+        """Ask it to leave, and wait until it has."""
         self.send(number)
         code = self.end()
         assert code == 0, f"{self.name} left with {code}"
-        return time.monotonic() - began
 
     # --- what it says ------------------------------------------------------------------
 

@@ -21,6 +21,7 @@ class Remains:
     held: dict[str, int] = field(default_factory=dict)  # newest version of which a whole copy was held
     known: dict[str, int] = field(default_factory=dict)  # newest version that was known
     synced: dict[str, int] = field(default_factory=dict)  # bytes of chunks surely on disk, by root
+    flags: dict[tuple[str, str], int] = field(default_factory=dict)  # persisted flags, by artifact and flag
 
 
 def read_index(data: Path) -> Remains:
@@ -38,6 +39,7 @@ def read_index(data: Path) -> Remains:
             for row in tables.holdings(database):
                 key = row.record.key.text
                 found.held[key] = max(row.record.sequence, found.held.get(key, 0))
+            found.flags = {(key.text, flag): value for key, flag, value in tables.flags(database)}
             for part in tables.partials(database):
                 size, chunk = part.record.size, part.record.chunk_size
                 bits = BitSet(-(-size // chunk), part.have)

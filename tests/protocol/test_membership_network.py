@@ -161,6 +161,8 @@ def test_a_restart_is_seen_at_once_dead_or_not_yet(pause: float) -> None:
 
     assert net.run_until(seen, 5.0) <= 0.3
     assert all(node.told(PeerRestarted) for node in net.running() if node is not victim)
+    net.run(net.now + 30.0)
+    assert {len(node.told(PeerLost)) for node in net.running() if node is not victim} == {1 if pause else 0}
 
 
 def test_a_question_to_an_earlier_life_makes_no_suspect_of_the_new_one() -> None:

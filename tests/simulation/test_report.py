@@ -2,7 +2,6 @@
 
 import base64
 import re
-import time
 from collections.abc import Iterator
 from dataclasses import replace
 from html.parser import HTMLParser
@@ -12,6 +11,7 @@ from typing import Any
 
 import pytest
 from browser import Browser, browsing
+from waiting import until
 
 from ringgossip.events import PeerSuspected
 from ringgossip.kinds import KINDS
@@ -168,9 +168,7 @@ def test_a_browser_shows_the_page_without_a_complaint(
     file.write_text(page)
     browser.look(width, scheme)
     browser.post("/url", {"url": file.as_uri()})
-    deadline = time.monotonic() + 10.0
-    while browser.run("return document.readyState") != "complete" and time.monotonic() < deadline:
-        pass
+    until(lambda: browser.run("return document.readyState") == "complete", "the page to load")
     assert browser.post("/se/log", {"type": "browser"}) == []
     # Nothing is wider than the screen: not the page, and no chart in a frame of its own.
     assert browser.run("return document.documentElement.scrollWidth") <= width

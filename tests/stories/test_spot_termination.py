@@ -70,6 +70,7 @@ def test_a_drain_that_is_too_short_saves_the_most_valuable_whole_and_names_the_o
         world.publish(0, "models", f"{number}", size=4000 * KB, chunk_size=2**20, metadata=quality)
     world.run(1.0)
     report = drain(world, 0, 8.0)
+    assert report.duration == pytest.approx(8.0, abs=0.1)
     kept = [number for number in range(8) if holders(world, "models", "vast-1", f"{number}") - {"vast-1"}]
     # 16 MB could leave in 8 s, a part of which had begun to be something else.
     assert len(kept) >= 3 and kept == list(range(8))[-len(kept) :]
