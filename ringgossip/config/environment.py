@@ -133,7 +133,7 @@ def _mapped(environment: Mapping[str, str], provider: Provider, prefix: str, por
 # misspelt is named in a notice, and is no error.
 
 _LISTS = ("advertise", "seeds", "want", "receive", "priority_nodes", "status_names")
-_YAML = (*BLOCKS, "share", "keep", "ssh", "exclude", "copies_per_kind")
+_YAML = (*BLOCKS, "share", "keep", "retention", "ssh", "exclude", "copies_per_kind")
 _KEYS = tuple(dict.fromkeys(knob.key.partition(".")[0] for knob in knobs()))
 
 

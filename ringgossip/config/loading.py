@@ -29,6 +29,7 @@ from ringgossip.config.settings import (
     CollectTable,
     Keep,
     PeerConfig,
+    RetentionRule,
     ShareFolder,
     SshHost,
     knobs,
@@ -315,6 +316,8 @@ def _settings(
         values["ssh"] = tuple(SshHost(**said(entry)) for entry in parsed.ssh)
     if parsed.keep is not None:
         values["keep"] = tuple(Keep(**said(entry)) for entry in parsed.keep)
+    if parsed.retention is not None:
+        values["retention"] = tuple(RetentionRule(**said(entry)) for entry in parsed.retention)
     for key, block in BLOCKS.items():
         if values.get(key) is not None:
             values[key] = block(**said(values[key]))

@@ -33,6 +33,7 @@ from ringgossip.config.settings import (
     STATES,
     DiskRules,
     Proxy,
+    RetentionRule,
     ShareFolder,
     Termination,
 )
@@ -343,6 +344,19 @@ class KeepBlock(Block):
     bytes: _WholeBytes | None = None
 
 
+class RetentionBlock(Block):
+    kind: Kind
+    match: Text | None = None
+    versions: Whole | None = None
+    newest: Annotated[Whole, Field(le=10**9)] | None = None
+    seconds: Whole | None = None
+
+    @model_validator(mode="after")
+    def _fits_together(self) -> "RetentionBlock":
+        RetentionRule(kind=self.kind, versions=self.versions, newest=self.newest, seconds=self.seconds)
+        return self
+
+
 class TerminationBlock(Block):
     file: _Path | None = None
     url: Text | None = None
@@ -394,6 +408,7 @@ class NodeFile(Block):
     min_games_to_sync: Annotated[Whole, Field(ge=0, le=10**9)] | None = None
     disk: DiskBlock | None = None
     keep: Annotated[list[KeepBlock], Field(max_length=100), _One] | None = None
+    retention: Annotated[list[RetentionBlock], Field(max_length=100), _One] | None = None
     interval_seconds: _Seconds | None = None
     ephemeral_interval_seconds: _Seconds | None = None
     min_interval_seconds: Annotated[Number, Field(ge=0, le=86400, allow_inf_nan=False)] | None = None
@@ -430,6 +445,7 @@ def block_fields(path: tuple[str | int, ...]) -> list[str]:
 _BLOCKS: dict[str | int, type[Block]] = {
     "share": ShareBlock,
     "keep": KeepBlock,
+    "retention": RetentionBlock,
     "ssh": SshBlock,
     "disk": DiskBlock,
     "bandwidth": BandwidthBlock,

@@ -269,6 +269,36 @@ class Keep:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class RetentionRule:
+    """How long this node's own artifacts stay available in the whole cluster. None: no limit."""
+
+    kind: str = field(metadata=about(", ".join(KINDS)))
+    match: str = field(default="*", metadata=about("glob that the artifact's name must match"))
+    versions: int | None = field(default=None, metadata=about("versions that holders keep", "versions"))
+    newest: int | None = field(default=None, metadata=about("matching names that stay", "artifacts"))
+    seconds: int | None = field(default=None, metadata=about("lifetime after the last version", "seconds"))
+
+    def __post_init__(self) -> None:
+        if self.versions is None and self.newest is None and self.seconds is None:
+            raise UsageError("a retention rule needs `versions`, `newest` or `seconds`")
+        check_terms(self.versions, self.seconds)
+        if self.newest is not None and self.newest < 1:
+            raise UsageError(f"newest must be at least 1, not {self.newest}")
+
+
+MAX_VERSIONS = 1000  # of one artifact that its author can ask holders to keep
+MAX_LIFETIME = 100 * 366 * 86400
+
+
+def check_terms(versions: int | None, lifetime: float | None) -> None:
+    """Raise `UsageError` unless a record can carry these retention terms."""
+    if versions is not None and (type(versions) is not int or not 1 <= versions <= MAX_VERSIONS):
+        raise UsageError(f"the number of versions to keep must be from 1 to {MAX_VERSIONS}, not {versions!r}")
+    if lifetime is not None and not 1 <= lifetime <= MAX_LIFETIME:
+        raise UsageError(f"the time until expiry must be from 1 second to 100 years, not {lifetime!r} s")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Scrub:
     """How the copies that lie on our disk are read again, since disks forget without telling."""
 
@@ -427,6 +457,9 @@ class PeerConfig:
     )
     disk: DiskRules = field(default=DiskRules(), metadata=about("when a filling disk stops receiving"))
     keep: tuple[Keep, ...] = field(default=(), metadata=about("how much of a kind stays; none: everything"))
+    retention: tuple[RetentionRule, ...] = field(
+        default=(), metadata=about("how long our artifacts stay in the cluster; none: for ever")
+    )
 
     # --- how fast
     # Their defaults change no strategy: then its own row says the interval.
@@ -505,6 +538,7 @@ class PeerConfig:
             raise UsageError(f"patience: {self.patience} is not above 0 and at most {LONGEST_PATIENCE:g} s")
         kinds = [*(self.want or ()), *(self.receive or ()), *(kind for kind, _ in self.copies_per_kind)]
         kinds += [folder.kind for folder in self.share] + [rule.kind for rule in self.keep]
+        kinds += [rule.kind for rule in self.retention]
         kinds += [kind for _, excluded in self.exclude for kind in excluded]
         for kind in kinds:
             if kind not in KINDS:

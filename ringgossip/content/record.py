@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgpack
 
+from ringgossip.config.settings import MAX_VERSIONS
 from ringgossip.content.chunks import (
     HASH_BYTES,
     MAX_CHUNKS,
@@ -54,7 +55,6 @@ MAX_RECORD_BYTES: Final = 1000
 MAX_METADATA_BYTES: Final = 512
 MAX_SEQUENCE: Final = 2**53 - 1  # What JSON carries exactly.
 MAX_STAMP: Final = 2**48
-MAX_VERSIONS: Final = 1000  # of one artifact that its author can ask holders to keep
 STORE_BYTES: Final = 8
 SIGNATURE_BYTES: Final = 64
 

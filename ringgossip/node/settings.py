@@ -78,6 +78,7 @@ AT_ONCE = (
     "copies_per_kind",
     "exclude",
     "keep",
+    "retention",
     "priority_nodes",
     "min_games_to_sync",
     "disk",

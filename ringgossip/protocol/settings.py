@@ -15,7 +15,16 @@ from types import NoneType, UnionType
 from typing import Annotated, Any, NamedTuple, get_args, get_origin, get_type_hints
 
 from ringgossip.config.checks import did_you_mean, read_size, unquoted
-from ringgossip.config.settings import STATES, Bandwidth, Budget, DiskRules, Forward, Keep, PeerConfig
+from ringgossip.config.settings import (
+    STATES,
+    Bandwidth,
+    Budget,
+    DiskRules,
+    Forward,
+    Keep,
+    PeerConfig,
+    RetentionRule,
+)
 from ringgossip.errors import UsageError
 from ringgossip.kinds import KINDS
 from ringgossip.strategies import PLANS, strategy_words
@@ -275,6 +284,8 @@ class RuleSettings:
     budget: Budget = field(default_factory=Budget)
     forward: Forward = field(default_factory=Forward)
     keep: tuple[Keep, ...] = ()
+    retention: tuple[RetentionRule, ...] = ()
+    collects: bool = False  # the local collector reads every database that arrives
 
     def copies_of(self, kind: str) -> int:
         """Return how many copies of this kind are wanted, the origin's own not counted."""
@@ -338,6 +349,8 @@ def rules_of(config: PeerConfig) -> RuleSettings:
         budget=config.budget,
         forward=config.forward,
         keep=config.keep,
+        retention=config.retention,
+        collects=config.collect.enabled,
     )
 
 
