@@ -4,11 +4,14 @@ import gc
 import os
 import signal
 import sys
+import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
+from trio.testing import MockClock
 
 from ringgossip.identity.authority import create_cluster, enroll
 
@@ -51,6 +54,23 @@ def pytest_collection_finish() -> None:
     """What was collected stays to the end: who looks for garbage of made worlds need not pass there."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture
+def clock() -> MockClock:
+    """Trio's clock at normal speed. Give the code a timeout of hours, then `clock.jump` past it."""
+    return MockClock(rate=1.0)
+
+
+@pytest.fixture
+def set_date_ahead(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
+    """Return a function that moves `time.time` ahead by some seconds, for certificates that expire."""
+
+    def move(seconds: float) -> None:
+        now = time.time
+        monkeypatch.setattr(time, "time", lambda: now() + seconds)
+
+    return move
 
 
 @dataclass(frozen=True)

@@ -160,13 +160,17 @@ async def test_every_step_of_a_change_of_gossip_keys_lets_members_link(nodes) ->
         assert not alice.core.told("packet_refused") + bob.core.told("dial_failed")
 
 
-async def test_whoever_says_nothing_after_tls_is_given_up_and_reaches_no_core(nodes, monkeypatch) -> None:
-    monkeypatch.setattr("ringgossip.net.tls.HANDSHAKE_TIMEOUT", 0.2)
+async def test_whoever_says_nothing_after_tls_is_given_up_and_reaches_no_core(
+    nodes, monkeypatch, clock
+) -> None:
+    monkeypatch.setattr("ringgossip.net.tls.HANDSHAKE_TIMEOUT", 3600.0)
     async with open_node(nodes.alice) as alice:
         context = Credentials.load(nodes.bob).ssl_context(server=False)
         stream = await trio.open_tcp_stream("127.0.0.1", alice.address.port)
         tls = trio.SSLStream(stream, context)
         await tls.do_handshake()
+        await trio.testing.wait_all_tasks_blocked(0.05)
+        clock.jump(3600.0)
         [(reason,)] = await alice.core.until("packet_refused")
         assert reason == "it said nothing after the TLS handshake"
         assert not alice.core.told("link_opened")
@@ -241,6 +245,8 @@ async def test_silent_strangers_are_cut_off_and_members_still_get_in(nodes, monk
         with trio.fail_after(TIMEOUT):
             while await strangers[-1].receive_some():
                 pass
+        for module in ("tls", "links"):
+            monkeypatch.setattr(f"ringgossip.net.{module}.HANDSHAKE_TIMEOUT", TIMEOUT)
         await bob.link(alice)
         for stranger in strangers:
             await stranger.aclose()

@@ -34,20 +34,21 @@ async def ask(alice: Node, bob: Node, for_: Node) -> bool:
 
 
 async def test_a_member_that_cannot_or_may_not_connect_two_says_so_at_once(nodes, monkeypatch) -> None:
+    monkeypatch.setattr(bridges, "_PATIENCE", 3600.0)  # so that only an answer ends the request
     async with (
         open_node(nodes.alice) as alice,
         open_node(nodes.bob) as bob,
         open_node(nodes.carol) as carol,
     ):
         await alice.link(bob)
-        with trio.fail_after(TIMEOUT):  # less than a leg may take
+        with trio.fail_after(TIMEOUT):
             assert not await ask(alice, bob, carol), "there is no link to her"
             # Bob dials her and is dialled by alice: both ways to open a leg.
             await bob.link(carol)
             assert await ask(alice, bob, carol)
-            monkeypatch.setattr(bob.core, "may_forward", lambda now: NEVER)
-            assert not await ask(alice, bob, carol), "his budget is spent"
-            monkeypatch.undo()
+            with monkeypatch.context() as patch:
+                patch.setattr(bob.core, "may_forward", lambda now: NEVER)
+                assert not await ask(alice, bob, carol), "his budget is spent"
             monkeypatch.setattr(bridges, "MOST_OF_ONE", 0)
             assert not await ask(alice, bob, carol), "she has too many"
         assert not bob.core.told("packet_refused")

@@ -16,7 +16,7 @@ from ringgossip.net.chunk_bodies import SPARE_BYTES, BufferPool
 from ringgossip.net.link import LARGEST_PIECE, SMALLEST_PIECE, Meter
 from ringgossip.net.links import FAILURES, MOST_HANDSHAKES, AcceptLimiter
 from ringgossip.net.ports import open_ports
-from ringgossip.net.sockets import KEPT_FAILURE, MOST_WAITING, Resolver
+from ringgossip.net.sockets import FAILURE_FACTOR, KEPT_FAILURE, MOST_WAITING, Resolver
 from ringgossip.net.thread_pools import PAUSE, Batches, Mailbox, Workers, one_by_one
 from ringgossip.net.tls import line_rate
 
@@ -267,17 +267,17 @@ async def test_only_so_many_wait_for_one_name(mailbox) -> None:
 
 
 @pytest.mark.trio
-async def test_a_name_that_took_long_to_fail_is_not_asked_for_again_soon(mailbox) -> None:
+async def test_a_name_that_took_long_to_fail_is_not_asked_for_again_soon(mailbox, mock_clock) -> None:
     # A member's card may name hosts whose name server never answers: seeds must still be looked up.
     def ask(host: str) -> str:
-        time.sleep(0.05)
+        mock_clock.jump(5.0)
         raise OSError("nobody answers")
 
     resolver = Resolver(Workers("names", 2, mailbox), ask)
     with pytest.raises(OSError, match="nobody answers"):
         await resolver.find(Address("slow.example", 1))
     until, _ = resolver._known["slow.example"]
-    assert until - trio.current_time() > KEPT_FAILURE + 0.4
+    assert until - trio.current_time() == KEPT_FAILURE + 5.0 * FAILURE_FACTOR > KEPT_FAILURE + 40
 
 
 @pytest.mark.parametrize("host", ["a..b", "\u00fc" * 70])

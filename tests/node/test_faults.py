@@ -82,4 +82,4 @@ async def test_a_broken_core_ends_the_peer(tmp_path) -> None:
     with pytest.raises(OperationFailed, match="a bug of ringgossip stopped this peer"):
         async with open_runtime_peer(config(tmp_path, "alice")) as alice:
             alice._engine.core.next_wakeup = None
-            await trio.sleep(10)
+            await trio.sleep(TIMEOUT)

@@ -92,8 +92,11 @@ async def test_copies_are_never_read_again_if_that_is_what_the_owner_wants(confi
         assert "scrub_rounds" not in alice.counters
 
 
-async def test_a_certificate_that_ends_is_told_before_and_ends_the_links(config, nodes, tmp_path) -> None:
-    folder = enroll(nodes.alice.parent.parent, "carol", tmp_path / "short", validity=4.0)
+async def test_a_certificate_that_ends_is_told_before_and_ends_the_links(
+    config, nodes, tmp_path, monkeypatch, set_date_ahead
+) -> None:
+    monkeypatch.setattr(housekeeping, "CERTIFICATE_INTERVAL", 0.2)
+    folder = enroll(nodes.alice.parent.parent, "carol", tmp_path / "short", validity=600.0)
     heard: list[Event] = []
     async with (
         open_runtime_peer(config("alice")) as alice,
@@ -108,21 +111,26 @@ async def test_a_certificate_that_ends_is_told_before_and_ends_the_links(config,
 
         await until_async(told)
         assert "certificate of carol expires in less than a day; run `ringgossip enroll" in told()[0]
+        set_date_ahead(601.0)
         await until_async(lambda: len(told()) > 1)
         assert "has expired: nobody links with this peer any more; run" in told()[1]
         await until_async(lambda: not alice.status()["links"])
-        assert alice.counters["strangers_refused"] >= 1
+        await until_async(lambda: alice.counters.get("strangers_refused"))
         nursery.cancel_scope.cancel()
+    monkeypatch.undo()
+    folder = enroll(nodes.alice.parent.parent, "carol", tmp_path / "expired", validity=-1.0)
     with pytest.raises(CredentialsError, match="has expired: run `ringgossip enroll DIR --node carol"):
         async with open_runtime_peer(config("carol", credentials=folder)):
             pass
 
 
-async def test_a_membership_by_a_token_ends_with_the_token(nodes, config, tmp_path, monkeypatch) -> None:
+async def test_a_membership_by_a_token_ends_with_the_token(
+    nodes, config, tmp_path, monkeypatch, set_date_ahead
+) -> None:
     monkeypatch.setattr(housekeeping, "CERTIFICATE_INTERVAL", 0.2)
     async with open_runtime_peer(config("alice")) as alice, trio.open_nursery() as nursery:
         authority = nodes.alice.parent.parent
-        token = make_token(authority, "spot-*", validity=6.0, seeds=(str(alice.address),))
+        token = make_token(authority, "spot-*", validity=600.0, seeds=(str(alice.address),))
         folder = tmp_path / "spot"
         name = join(token, folder).name
         heard: list[Event] = []
@@ -135,11 +143,12 @@ async def test_a_membership_by_a_token_ends_with_the_token(nodes, config, tmp_pa
 
             await until_async(told)
             assert "expires in less than a day; make a new token with `ringgossip token`" in told()[0]
+            set_date_ahead(601.0)
             await until_async(lambda: "has expired" in told()[-1])
             await until_async(lambda: not alice.status()["links"])
             nursery.cancel_scope.cancel()
     with pytest.raises(CredentialsError, match="has expired: join again with a new token"):
-        Credentials.load(folder)
+        Credentials.load(folder, time.time)
 
 
 async def test_days_are_said_as_people_say_them(nodes) -> None:

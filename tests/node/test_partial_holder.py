@@ -40,7 +40,7 @@ async def test_pages_and_chunks_come_from_a_peer_that_is_still_pulling_when_the_
 ) -> None:
     path = tmp_path / "best.pth"
     path.write_bytes(os.urandom(8 * MB))
-    slow = Bandwidth(receive_bytes_per_second=3e6)
+    slow = Bandwidth(receive_bytes_per_second=10_000)
 
     def done(peer) -> int:
         return sum(transfer.done for transfer in peer.transfers())

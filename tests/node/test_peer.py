@@ -1,5 +1,6 @@
 """Whole peers on loopback: sockets, threads, disks and the real core."""
 
+import math
 import os
 import socket
 import sqlite3
@@ -12,6 +13,7 @@ from pathlib import Path
 
 import pytest
 import trio
+import trio.testing
 from games import large_games
 from waiting import TIMEOUT, until_async
 
@@ -35,6 +37,7 @@ from ringgossip.net.links import Links
 from ringgossip.node.event_listeners import Audience, Listener
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
+from ringgossip.protocol.catalog.authorship import ALONE
 from ringgossip.storage.store import Store
 
 pytestmark = pytest.mark.trio
@@ -105,7 +108,7 @@ async def test_status_names_a_member_that_reached_a_limit(config, tmp_path, monk
             while not (limits := bob.status()["limits"]):
                 await trio.sleep(0.05)
         assert (limits[0]["member"], limits[0]["limit"]) == ("alice", "copies that it says it holds")
-        assert limits[0]["times"] >= 1 and 0 <= limits[0]["seconds_ago"] < 10
+        assert limits[0]["times"] >= 1 and 0 <= limits[0]["seconds_ago"] < TIMEOUT
         text = _text(bob.status())
         assert "reached its limit of" in text and "copies that it says it holds" in text
 
@@ -151,10 +154,42 @@ async def test_a_live_database_arrives_as_a_whole_snapshot(config, tmp_path) -> 
 
 async def test_a_receipt_says_who_lacks_it(config, tmp_path) -> None:
     async with two_peers(config) as (alice, _):
-        receipt = await alice.publish("models", model(tmp_path), copies=2, timeout=2)
+        path = model(tmp_path)
+        await alice.publish("models", path, copies=1, timeout=TIMEOUT)
+        receipt = await alice.publish("models", path, copies=2, timeout=2)
         assert not receipt.fulfilled
         assert receipt.as_dict()["receipt"]["wanted"] == 2
         assert receipt.copies == 1
+
+
+async def test_publish_waits_for_copies_until_its_timeout(config, tmp_path, clock) -> None:
+    receipts = []
+
+    async def publish() -> None:
+        receipts.append(await alice.publish("models", model(tmp_path), copies=1, timeout=10_000))
+
+    async with open_runtime_peer(config("alice"), embedded=False) as alice, trio.open_nursery() as nursery:
+        nursery.start_soon(publish)
+        await trio.testing.wait_all_tasks_blocked()
+        clock.jump(ALONE)
+        await until_async(alice.artifacts)
+        clock.jump(9000.0)
+        await trio.testing.wait_all_tasks_blocked(0.05)
+        assert not receipts
+        clock.jump(1000.0)
+        [receipt] = await until_async(lambda: receipts)
+        assert (receipt.copies, receipt.fulfilled) == (0, False)
+
+
+async def test_close_takes_two_seconds_when_links_never_flush(config, monkeypatch, clock) -> None:
+    async with two_peers(config) as (alice, _):
+        monkeypatch.setattr(alice._engine.links, "flushed", lambda: False)
+        clock.rate, clock.autojump_threshold = 0.0, 0.0
+        began = clock.current_time()
+        await alice.close()
+        took = clock.current_time() - began
+        clock.rate, clock.autojump_threshold = 1.0, math.inf
+    assert took == pytest.approx(2.0)
 
 
 async def test_unchanged_bytes_are_the_same_version_and_other_metadata_a_new_one(config, tmp_path) -> None:
@@ -280,7 +315,7 @@ async def test_a_bug_in_the_core_ends_the_peer_with_one_clear_error(config) -> N
 
             alice._engine.core.wake = broken
             alice._engine.core.next_wakeup = lambda: 0.0
-            await trio.sleep(5)
+            await trio.sleep(TIMEOUT)
 
 
 async def test_a_closed_peer_says_so(config, tmp_path) -> None:
@@ -292,13 +327,13 @@ async def test_a_closed_peer_says_so(config, tmp_path) -> None:
 
 
 async def test_a_member_whose_certificate_ends_is_none_any_more_and_its_files_stay(
-    config, tmp_path, monkeypatch
+    config, tmp_path, monkeypatch, set_date_ahead
 ):
     monkeypatch.setattr("ringgossip.node.engine._CALENDAR_LOOK", 0.1)
     monkeypatch.setattr("ringgossip.net.links._WATCH_INTERVAL", 0.1)
     create_cluster(tmp_path / "authority", "ringrift")
     here = [enroll(tmp_path / "authority", name) for name in ("alice", "bob")]
-    late = enroll(tmp_path / "authority", "carol", validity=4)
+    late = enroll(tmp_path / "authority", "carol", validity=600)
     settings = [
         replace(config(name), credentials=folder)
         for name, folder in zip(("alice", "bob", "carol"), (*here, late))
@@ -312,10 +347,11 @@ async def test_a_member_whose_certificate_ends_is_none_any_more_and_its_files_st
             await know_each_other(alice, bob, carol)
             assert (await carol.publish("models", model(tmp_path), copies=2, timeout=TIMEOUT)).fulfilled
             async with alice.listen() as events:
+                set_date_ahead(601.0)
                 await until_async(lambda: {state(peer, "carol") for peer in (alice, bob)} == {"left"})
                 # Carol goes on to probe: each packet is refused and counted, one line tells of it.
-                before = alice.counters["strangers_refused"]
-                await until_async(lambda: alice.counters["strangers_refused"] >= before + 3)
+                before = alice.counters.get("strangers_refused", 0)
+                await until_async(lambda: alice.counters.get("strangers_refused", 0) >= before + 3)
                 reasons = []
                 with trio.move_on_after(0.2):
                     async for event in events:
@@ -328,8 +364,8 @@ async def test_a_member_whose_certificate_ends_is_none_any_more_and_its_files_st
             assert (artifact.origin, artifact.complete) == ("carol", True)
 
 
-async def test_strangers_at_many_addresses_cost_two_lines_and_are_counted(config, monkeypatch) -> None:
-    monkeypatch.setattr("ringgossip.protocol.rate_limits.STRANGERS_INTERVAL", 1.5)
+async def test_strangers_at_many_addresses_cost_two_lines_and_are_counted(config, monkeypatch, clock) -> None:
+    monkeypatch.setattr("ringgossip.protocol.rate_limits.STRANGERS_INTERVAL", 3600.0)
     async with open_runtime_peer(config("alice"), embedded=False) as alice, alice.listen() as events:
         for number in range(300):
             with socket.socket(type=socket.SOCK_DGRAM) as stranger:
@@ -339,11 +375,14 @@ async def test_strangers_at_many_addresses_cost_two_lines_and_are_counted(config
             with socket.create_connection(tuple(alice.address)) as stranger:
                 stranger.sendall(b"GET / HTTP/1.1\r\n\r\n")
             await trio.sleep(0.05)
-        await until_async(lambda: alice.counters["strangers_refused"] >= 303)
+        await until_async(lambda: alice.counters.get("strangers_refused", 0) >= 303)
         told = []
-        with trio.move_on_after(3):
+        clock.jump(3600.0)
+        with trio.fail_after(TIMEOUT):
             async for event in events:
                 told += [event] if isinstance(event, StrangerRefused) else []
+                if sum(event.count for event in told) >= 303:
+                    break
     assert sum(event.count for event in told) == 303
     assert len(told) <= 3
     assert max(event.addresses for event in told) >= 200

@@ -189,7 +189,13 @@ async def test_a_sync_gives_up_after_its_timeout_and_the_node_is_called_what_the
                 lambda: len(alice.members()) >= 2 and alice.status()["links"] and bob.status()["links"]
             )
             await alice.publish("models", model)
-            began = trio.current_time()
+            core, timeouts = alice._engine.core, []
+            sync = core.sync
+            monkeypatch.setattr(
+                core,
+                "sync",
+                lambda ticket, request, now: timeouts.append(request.timeout) or sync(ticket, request, now),
+            )
             result = await alice.sync("models", ["bob"])
             assert [item["outcome"] for item in result.details["items"]] == ["timed_out"]
-            assert not result.success and 1.5 <= trio.current_time() - began <= 10.0
+            assert not result.success and timeouts == [1.5]
