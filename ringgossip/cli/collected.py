@@ -43,6 +43,7 @@ def collected_command(
         found = [each for each in found if each.path.stem.endswith(f"_{num_players}p")]
     shown: dict[str, Any] = {"databases": [each.as_dict() for each in found]}
     shown |= {key: told[key] for key in ("left_out", "refused", "paused", "behind", "troubles")}
+    shown["skipped"] = told.get("skipped", [])  # A peer of 0.2.0 does not name them.
     if len(found) == 1:
         shown |= shown["databases"][0]
     if since is not None:
@@ -87,6 +88,9 @@ def _text(shown: "Mapping[str, Any]", is_listed: bool) -> str:
     if shown["left_out"]:
         rows = [(reason, count) for reason, count in shown["left_out"].items()]
         parts.append(table(("left out", "games"), rows, right=("games",)))
+    if shown["skipped"]:
+        games = [(game["game_id"], game["source"], game["reason"]) for game in shown["skipped"]]
+        parts.append(table(("skipped game", "of", "because"), games))
     apart = [*shown["refused"].items(), *shown["troubles"].items()]
     if apart:
         parts.append(table(("not collected", "because"), apart))

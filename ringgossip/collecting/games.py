@@ -4,12 +4,11 @@ import json
 import re
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import closing
 from dataclasses import dataclass, replace
-from itertools import groupby, repeat
-from operator import itemgetter
 from typing import Any, Final
 
+from ringgossip.collecting.faults import TooLarge
 from ringgossip.content.chunks import hash_bytes
 
 # --- the tables of a game ---------------------------------------------------------------------
@@ -23,7 +22,7 @@ from ringgossip.content.chunks import hash_bytes
 OURS = "collected_"  # Begins the names of our own tables.
 _NOT_GAMES = frozenset({"orphaned_games"})  # A list of ids that were put aside, not part of any game.
 _TYPE = re.compile(r"[A-Za-z][A-Za-z0-9_ ]{0,40}(\( ?[0-9]+ ?(, ?[0-9]+ ?)?\))?\Z")
-_DEFAULT = re.compile(r"[+-]?[0-9]+([.][0-9]+)?|'([^']|'')*'|null", re.IGNORECASE)
+_DEFAULT = re.compile(r"[+-]?[0-9]+([.][0-9]+)?|'([^'\ud800-\udfff]|'')*'")
 
 
 @dataclass(frozen=True, slots=True)
@@ -199,7 +198,7 @@ def _foreign_keys(
         table = found.get(parts[0][1].lower())
         if table is None:
             continue
-        primary = _primary_key(database, schema, table.name)
+        primary = primary_key(database, schema, table.name)
         if any(other is None for *_, other in parts) and len(primary) != len(parts):
             continue  # It refers to nothing.
         pairs = [(own, primary[place] if other is None else str(other)) for place, _, own, other in parts]
@@ -226,7 +225,7 @@ def _referred(database: sqlite3.Connection, schema: str, found: dict[str, Table]
     refers: dict[str, list[tuple[str, str]]] = {}
     for name, table in found.items():
         for other, pairs in _foreign_keys(database, schema, table.name, found):
-            primary = _primary_key(database, schema, other.name)
+            primary = primary_key(database, schema, other.name)
             if len(pairs) == len(primary) == 1 and same(pairs[0][1], primary[0]):
                 if same(primary[0], other.link):
                     continue
@@ -251,33 +250,48 @@ def _is_scanned(database: sqlite3.Connection, schema: str, table: Table) -> bool
         database.execute(f"SELECT rowid FROM {schema}.{quoted(table.name)} LIMIT 0")
     except sqlite3.OperationalError:
         return False  # It is itself an index, by another column.
-    keys = _primary_key(database, schema, table.name)
+    keys = primary_key(database, schema, table.name)
     return not (len(keys) == 1 and same(keys[0], column))
 
 
-def _primary_key(database: sqlite3.Connection, schema: str, name: str) -> list[str]:
+def primary_key(database: sqlite3.Connection, schema: str, name: str) -> list[str]:
+    """Return the columns of a table's primary key, in order."""
     rows = database.execute(f"PRAGMA {schema}.table_info({quoted(name)})").fetchall()
     return [str(row[1]) for row in sorted((row for row in rows if row[5]), key=lambda row: int(row[5]))]
 
 
+def read_columns(database: sqlite3.Connection, schema: str, name: str) -> Iterator[Column]:
+    """Yield all columns of a table, generated ones included."""
+    for _, column, type_, _, default, *_ in database.execute(f"PRAGMA {schema}.table_xinfo({quoted(name)})"):
+        is_plain = _TYPE.match(type_)
+        yield Column(column, type_ if is_plain else "", default if _DEFAULT.fullmatch(default or "") else "")
+
+
 def _read_table(database: sqlite3.Connection, schema: str, name: str, link: str) -> Table:
-    rows = database.execute(f"PRAGMA {schema}.table_info({quoted(name)})").fetchall()
     columns = tuple(
-        Column(
-            str(row[1]),
-            str(row[2]) if _TYPE.match(str(row[2])) else "",
-            str(row[4]) if row[4] is not None and _DEFAULT.fullmatch(str(row[4])) else "",
-        )
-        for row in rows
+        # ANY keeps values as they are in a STRICT table only; a column without a type does so everywhere.
+        replace(column, type="") if same(column.type, "ANY") else column
+        for column in read_columns(database, schema, name)
+        if _is_computable(database, schema, name, column.name)
     )
-    key = tuple(str(row[1]) for row in sorted((row for row in rows if row[5]), key=lambda row: int(row[5])))
-    numbered = ""
-    if len(key) == 1 and not same(key[0], link):
-        if any(row[5] and str(row[2]).upper() == "INTEGER" for row in rows):
+    key, numbered = tuple(primary_key(database, schema, name)), ""
+    if not any(same(column, link) for column in key):
+        if len(key) == 1 and any(each.name == key[0] and same(each.type, "INTEGER") for each in columns):
             numbered = key[0]
         else:
-            key = ()  # Two games that are kept beside each other may have the same ones.
+            key = ()  # Two games may have the same ones.
     return Table(name, link, columns, key, numbered, tuple(_indices(database, schema, name)))
+
+
+def _is_computable(database: sqlite3.Connection, schema: str, name: str, column: str) -> bool:
+    """Return False for a virtual column that calls a function which only its own program defines."""
+    try:
+        database.execute(f"SELECT {quoted(column)} FROM {schema}.{quoted(name)} LIMIT 0")
+    except sqlite3.OperationalError as error:
+        if "function" not in str(error):
+            raise
+        return False
+    return True
 
 
 def _indices(database: sqlite3.Connection, schema: str, name: str) -> list[tuple[str, tuple[str, ...]]]:
@@ -288,58 +302,6 @@ def _indices(database: sqlite3.Connection, schema: str, name: str) -> list[tuple
         if origin == "c" and not partial and all(column is not None for column in columns):
             found.append((str(index), tuple(map(str, columns))))
     return found
-
-
-def extend(database: sqlite3.Connection, wanted: Shape) -> None:
-    """Make the tables, columns and indices of `wanted` in `database` that it lacks; it may have more.
-
-    Nothing is NOT NULL: older games lack what newer ones have.
-    """
-    for table in (wanted.root, *wanted.children):
-        here = {
-            str(row[1]).lower() for row in database.execute(f"PRAGMA main.table_info({quoted(table.name)})")
-        }
-        if not here:
-            database.execute(_create(table, wanted.root))
-        for column in table.held():
-            if here and column.name.lower() not in here:
-                default = f" DEFAULT {column.default}" if column.default else ""
-                add = f"ALTER TABLE main.{quoted(table.name)} ADD COLUMN {quoted(column.name)} {column.type}"
-                database.execute(add + default)
-        for name, columns in table.indices:
-            listed = ", ".join(map(quoted, columns))
-            with suppress(sqlite3.OperationalError):  # One of our tables may have that name.
-                database.execute(
-                    f"CREATE INDEX IF NOT EXISTS main.{quoted(name)} ON {quoted(table.name)}({listed})"
-                )
-        looked_up = []
-        if table is not wanted.root and not (table.key and same(table.key[0], table.link)):
-            looked_up.append(table.link)  # Else replacing one game would read all of them.
-        if table.renamed and not table.numbered:
-            looked_up.append(table.renamed)
-        for column_name in looked_up:
-            name = quoted(f"{OURS}{table.name}_{column_name}")
-            database.execute(
-                f"CREATE INDEX IF NOT EXISTS main.{name} ON {quoted(table.name)}({quoted(column_name)})"
-            )
-
-
-def _create(table: Table, root: Table) -> str:
-    parts = []
-    for column in table.held():
-        if same(column.name, table.numbered):
-            parts.append(f"{quoted(column.name)} INTEGER PRIMARY KEY")
-            continue
-        # INTEGER would make a primary key the row's own number, which must not be a text.
-        is_link = same(column.name, table.link) and column.type.upper() == "INTEGER"
-        default = f" DEFAULT {column.default}" if column.default else ""
-        parts.append(f"{quoted(column.name)} {'INT' if is_link else column.type}{default}")
-    if table.key and not table.numbered:
-        parts.append(f"PRIMARY KEY({', '.join(map(quoted, table.key))})")
-    if table is not root:
-        to = f"{quoted(root.name)}({quoted(root.link)})"
-        parts.append(f"FOREIGN KEY({quoted(table.link)}) REFERENCES {to} ON DELETE CASCADE")
-    return f"CREATE TABLE main.{quoted(table.name)}({', '.join(parts)})"
 
 
 # --- whole games ------------------------------------------------------------------------------
@@ -367,8 +329,7 @@ _PASSING: Final = frozenset(
 )
 _SAMPLES: Final = 3
 _encode: Final = json.JSONEncoder(sort_keys=True, separators=(",", ":")).encode
-# Columns that tools add to tell what they did: a copy is not richer by them.
-_MARKS: Final = frozenset({"consolidated_at", "excluded_from_training"})
+MAX_GAME_BYTES: Final = 64 * 2**20
 
 
 @dataclass(frozen=True, slots=True)
@@ -377,6 +338,7 @@ class Rules:
 
     root: str = "games"
     by: tuple[str, ...] = ("board_type", "num_players")
+    max_game_bytes: int = MAX_GAME_BYTES  # of any one row, and of all that is compared of one game
 
     @property
     def are_games(self) -> bool:
@@ -408,16 +370,21 @@ class Copy:
     group: str
     moves: Sequence[Any]
     quick: bytes  # differs when anything of the moves does, also what passes
-    weight: int  # how many values it has: the richer copy of a game wins
+    size: int  # roughly the bytes that were read
     _sketch: int | None = None
+    _fingerprint: bytes | None = None
 
-    def size(self) -> int:
-        """Return about how much memory this takes."""
-        return sum(map(len, self.moves))
+    def forget_moves(self) -> None:
+        """Compute all that depends on the moves now, and free their memory."""
+        self.sketch()
+        self.fingerprint()
+        self.moves = ()
 
     def fingerprint(self) -> bytes:
         """Return 16 bytes that all copies of this game have, and no other game."""
-        return fingerprint(self.group, self.moves, self.quick)
+        if self._fingerprint is None:
+            self._fingerprint = fingerprint(self.group, self.moves, self.quick)
+        return self._fingerprint
 
     def sketch(self) -> int:
         """Return a number that all copies of this game have, and few others: from some of its moves only."""
@@ -427,6 +394,7 @@ class Copy:
         # Many games begin alike.
         few = [moves[(len(moves) - 1) * at // _SAMPLES] for at in range(1, _SAMPLES + 1)] if moves else []
         digest = fingerprint(f"{self.group} {len(moves)}", few, self.quick if not moves else b"")
+        digest = digest or _digest(repr(few))  # They are not JSON.
         self._sketch = int.from_bytes(digest[:8], "big", signed=True)
         return self._sketch
 
@@ -476,66 +444,68 @@ class Wanted:
 def reader(
     database: sqlite3.Connection, rules: Rules, shape: Shape
 ) -> Callable[[Sequence[Wanted]], Iterator[Copy | str]]:
-    """Return a function that reads some games: it yields the copy of each, or why it is left out."""
+    """Return a function that reads some games: it yields the copy of each, or why it is left out.
+
+    That function raises `TooLarge` as soon as it has read more than `rules.max_game_bytes`.
+    """
     moves = moves_of(shape) if rules.are_games else None
-    weighed = [
-        f"SELECT plan.at, sum({_weight(table)}) FROM {shape.rows(table, 'main')} GROUP BY plan.at"
-        for table in (*shape.children, shape.root)
-        if table is not moves
-    ]
     database.execute("CREATE TEMP TABLE plan(at INTEGER PRIMARY KEY, source_id)")
     is_indexed = False
 
-    def plan(games: Sequence[Wanted]) -> list[int]:
-        """Let `temp.plan` have these games; return how many values each has, but for its moves."""
+    def plan(games: Sequence[Wanted]) -> None:
         nonlocal is_indexed
         if not is_indexed:
             index_rows(database, "main", shape)
             is_indexed = True
         database.execute("DELETE FROM temp.plan")
         database.executemany("INSERT INTO temp.plan VALUES(?, ?)", enumerate([game.id for game in games]))
-        weights = [0] * len(games)
-        for query in weighed:
-            for at, weight in database.execute(query):
-                weights[at] += weight
-        return weights
 
     if moves is None:
-        held = _row_reader(database, shape)
+        held = _row_reader(database, shape, rules.max_game_bytes)
 
         def read_rows(games: Sequence[Wanted]) -> Iterator[Copy | str]:
-            weights = plan(games)
-            for game, weight, rows in zip(games, weights, held(len(games)), strict=True):
+            plan(games)
+            for game, rows in zip(games, held(len(games)), strict=True):
                 content = repr((game.group, game.id, rows if any(rows) else game.row))
-                yield Copy(game.id, game.row, game.group, [], _digest(content), weight)
+                yield Copy(game.id, game.row, game.group, [], _digest(content), len(content))
 
         return read_rows
 
     read = (
-        f"SELECT plan.at, theirs.move_json, {_weight(moves)} FROM {shape.rows(moves, 'main')} "
+        f"SELECT plan.at, theirs.move_json FROM {shape.rows(moves, 'main')} "
         "ORDER BY plan.at, theirs.move_number"
     )
 
     def read_games(games: Sequence[Wanted]) -> Iterator[Copy | str]:
-        weights, done = plan(games), 0
-        for at, found in groupby(database.execute(read), itemgetter(0)):
-            yield from repeat(LACKS_MOVES, at - done)
-            done, game = at + 1, games[at]
-            _, moves, each = zip(*found, strict=True)
+        plan(games)
+        found: list[list[Any]] = [[] for _ in games]
+        left = rules.max_game_bytes
+        with closing(database.execute(read)) as rows:
+            for at, move in rows:
+                found[at].append(move)
+                left -= _size(move)
+                if left < 0:
+                    raise TooLarge
+        for game, moves in zip(games, found, strict=True):
             if len(moves) != game.moves:
                 yield LACKS_MOVES
                 continue
             try:
-                quick = _digest(",".join(moves))
+                text = ",".join(moves)
             except TypeError:
-                quick = _digest(repr(list(moves)))
-            yield Copy(game.id, game.row, game.group, moves, quick, weights[at] + sum(each))
-        yield from repeat(LACKS_MOVES, len(games) - done)
+                text = repr(moves)
+            yield Copy(game.id, game.row, game.group, moves, _digest(text), len(text))
 
     return read_games
 
 
-def _row_reader(database: sqlite3.Connection, shape: Shape) -> Callable[[int], list[list[list[str]]]]:
+def _size(value: object) -> int:
+    return len(value) if isinstance(value, (str, bytes)) else 8
+
+
+def _row_reader(
+    database: sqlite3.Connection, shape: Shape, max_bytes: int
+) -> Callable[[int], list[list[list[str]]]]:
     """Return a function that gives what hangs on each of the rows in `temp.plan`, a list for each table.
 
     Of other tables than games, rows are the same if they have the same id and the same rows hang on them.
@@ -567,24 +537,24 @@ def _row_reader(database: sqlite3.Connection, shape: Shape) -> Callable[[int], l
         for (name, at, _), rank in ranks.items():
             firsts.setdefault((name, at), rank)
         held: list[list[list[str]]] = [[[] for _ in reads] for _ in range(games)]
+        left = max_bytes
         for child, (query, places) in enumerate(reads):
-            for row in database.execute(query):
-                at, values = row[0], list(row)
-                for place, of in places:
-                    found = ranks.get((of, at, values[place]))
-                    values[place] = None if found is None else found - firsts[of, at]
-                held[at][child].append(repr(tuple(values[1:])))
+            with closing(database.execute(query)) as cursor:
+                for row in cursor:
+                    at, values = row[0], list(row)
+                    left -= sum(map(_size, values))
+                    if left < 0:
+                        raise TooLarge
+                    for place, of in places:
+                        found = ranks.get((of, at, values[place]))
+                        values[place] = None if found is None else found - firsts[of, at]
+                    held[at][child].append(repr(tuple(values[1:])))
         for tables in held:
             for rows in tables:
                 rows.sort()
         return held
 
     return read
-
-
-def _weight(table: Table) -> str:
-    columns = [name for name in table.carried() if name.lower() not in _MARKS]
-    return "+".join(f"(theirs.{quoted(name)} IS NOT NULL)" for name in columns) or "1"
 
 
 def _digest(text: str) -> bytes:

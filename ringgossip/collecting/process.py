@@ -2,7 +2,8 @@
 
 A process of its own, at a low priority: hashing and copying games would hold up the
 peer's loop. It is told in lines of JSON which sources there are, tells in lines of JSON
-how far it is, and ends when its input does.
+how far it is, and ends when its input does. It also says which source it is reading, so
+that the peer knows which one to blame if the process is killed.
 """
 
 import json
@@ -12,16 +13,19 @@ import sqlite3
 import sys
 import threading
 import time
-from collections.abc import Iterator
+import traceback
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
-from ringgossip.collecting.games import Rules
+from ringgossip.collecting.faults import describe
+from ringgossip.collecting.games import MAX_GAME_BYTES, Rules
 from ringgossip.collecting.merging import Merger
 from ringgossip.collecting.reading import Collected
-from ringgossip.collecting.target import Source
+from ringgossip.collecting.source import Source, SourceReplaced
 from ringgossip.errors import OperationFailed
 from ringgossip.text import bytes_text
 
@@ -34,6 +38,18 @@ COMPARE_SECONDS: Final = 60.0
 _OURS: Final = "collected/"  # whose trouble it is, if no source's
 _UNSEEN_SECONDS: Final = 20.0  # so long a new database is filled before readers see it
 _TELL_SECONDS: Final = 0.25
+_MAX_BACKOFF: Final = 60.0
+MAX_NAMED: Final = 100  # skipped games in a report; all are counted
+
+
+@dataclass(frozen=True, slots=True)
+class _Failure:
+    """Consecutive failed attempts to read one source."""
+
+    reason: str  # empty while the failures are too few to report
+    count: int
+    version: int
+    retry_at: float
 
 
 @dataclass(slots=True)
@@ -67,53 +83,68 @@ class Collecting:
     def __init__(self, folder: Path, settings: dict[str, Any], orders: _Orders) -> None:
         self._folder = folder
         self._least_free = int(settings["min_free_bytes"])
-        rules = [Rules(), *(Rules(root, tuple(by)) for root, by in settings["tables"])]
+        games = Rules(max_game_bytes=settings.get("max_game_bytes", MAX_GAME_BYTES))
+        rules = [games, *(replace(games, root=root, by=tuple(by)) for root, by in settings["tables"])]
         self._mergers = [Merger(folder, each, settings["games_at_once"], orders.newest) for each in rules]
         self._orders = orders
         self._paused = ""
-        self._troubles: dict[str, str] = {}
+        self._folder_error = ""
+        self._failures: dict[tuple[Merger, str], _Failure] = {}
+        self._sources: dict[str, Source] = {}  # as last reported on
         self._compared: dict[str, float] = {}
-        self._told = ""
+        self._told: dict[str, Any] = {}
         self._worked = True  # since we said last how far we are
         self._told_at = 0.0
 
     def run(self) -> None:
         """Go on until the orders end."""
         parent = os.getppid()  # A forked child of the peer may keep our input open after the peer died.
+        self._orders.changed.wait(LOOK_SECONDS)  # Without the sources, a report would say that all is done.
         while not self._orders.ended and os.getppid() == parent:
             self._orders.changed.clear()
-            try:
-                for merger in self._mergers:
-                    merger.look_after_files()
-                trouble = ""
-            except (sqlite3.Error, OSError) as problem:
-                trouble = str(problem)
-            if trouble != self._troubles.pop(_OURS, ""):
-                self._worked = True
-            if trouble:
-                self._troubles[_OURS] = trouble
+            error = self._for_each_merger(Merger.look_after_files)
             self._merge_all()
-            for merger in self._mergers:
-                merger.settle()
+            error = self._for_each_merger(Merger.settle) or error
+            if error != self._folder_error or self._sources is not self._orders.sources:
+                self._folder_error, self._sources, self._worked = error, self._orders.sources, True
+                self._failures = {at: each for at, each in self._failures.items() if at[1] in self._sources}
             self._tell(behind=0)
             if not self._orders.changed.is_set() and not self._compare_one():
                 self._orders.changed.wait(LOOK_SECONDS)
         for merger in self._mergers:
             merger.close()
 
+    def _for_each_merger(self, work: Callable[[Merger], None]) -> str:
+        """Return the cause of the last failure, if any."""
+        cause = ""
+        for merger in self._mergers:
+            try:
+                work(merger)
+            except Exception as error:
+                cause = describe(error)
+        return cause
+
+    def _may_try(self, merger: Merger, source: Source) -> bool:
+        """Return False during the backoff after a failure. A new version is tried at once."""
+        failure = self._failures.get((merger, source.key))
+        return failure is None or failure.version != source.version or failure.retry_at <= time.monotonic()
+
     def _merge_all(self) -> None:
         due = [
             (merger, source)
             for source in self._orders.sources.values()
             for merger in self._mergers
-            if merger.is_due(source)
+            if merger.is_due(source) and self._may_try(merger, source)
         ]
         try:
             for number, (merger, source) in enumerate(due):
                 # With several rules, each file is read for all of them before the next one.
                 following = next((other for each, other in due[number + 1 :] if each is merger), None)
-                steps = merger.merge(self._orders.newest(source), following)
-                if not self._work(source, steps, len(due) - number):
+                newest = self._orders.sources.get(source.key)
+                if newest is None:
+                    continue  # It was unlisted meanwhile.
+                steps = merger.merge(newest, following)
+                if not self._work(merger, newest, steps, len(due) - number):
                     return
         finally:
             for merger in self._mergers:
@@ -127,14 +158,17 @@ class Collecting:
                 key = f"{id(merger)} {source.key}"
                 if (
                     merger.is_unchecked(source)
+                    and not merger.is_due(source)
                     and self._compared.get(key, -COMPARE_SECONDS) + COMPARE_SECONDS <= now
                 ):
-                    self._work(source, merger.compare(source), 0, _REST)
+                    self._work(merger, source, merger.compare(source), 0, _REST)
                     self._compared[key] = time.monotonic()
                     return True
         return False
 
-    def _work(self, source: Source, steps: Iterator[int], behind: int, rest: float = 0.0) -> bool:
+    def _work(
+        self, merger: Merger, source: Source, steps: Iterator[int], behind: int, rest: float = 0.0
+    ) -> bool:
         """Do all steps, resting so many times as long as each took; False if there is no room for more."""
         self._worked = True
         try:
@@ -142,21 +176,34 @@ class Collecting:
                 if self._orders.ended or not self._is_room(behind):
                     return False
                 begun = time.monotonic()
+                _say({"reading": source.key})
                 if next(steps, None) is None:
                     break
-                for merger in self._mergers:
-                    merger.settle(_UNSEEN_SECONDS)
+                self._failures.pop((merger, source.key), None)
+                self._for_each_merger(lambda each: each.settle(_UNSEEN_SECONDS))
                 self._tell(behind)
                 # What is new does not wait for what may have changed.
                 if rest and self._orders.changed.wait((time.monotonic() - begun) * rest):
                     self._orders.changed.clear()
                     self._merge_all()
-            self._troubles.pop(source.key, None)
-        except (sqlite3.Error, OSError, OperationFailed) as problem:
-            self._troubles[source.key] = str(problem)
+            self._failures.pop((merger, source.key), None)
+        except BrokenPipeError:
+            raise
+        except Exception as error:  # Whatever is wrong with one source, the others are collected.
+            self._failed(merger, source, error)
         finally:
             steps.close()  # type: ignore[attr-defined]
+            _say({"reading": ""})
         return True
+
+    def _failed(self, merger: Merger, source: Source, error: Exception) -> None:
+        before = self._failures.get((merger, source.key))
+        count = 1 if before is None else before.count + 1
+        # It is normal that a new version replaces the file before the peer has said so.
+        tolerated = 3 if isinstance(error, SourceReplaced | FileNotFoundError) else 1
+        retry_at = time.monotonic() + min(2.0 ** min(count - 1, 10), _MAX_BACKOFF)
+        reason = describe(error) if count > tolerated else ""
+        self._failures[merger, source.key] = _Failure(reason, count, source.version, retry_at)
 
     def _is_room(self, behind: int) -> bool:
         free = shutil.disk_usage(self._folder).free
@@ -179,31 +226,50 @@ class Collecting:
             return
         progress = [merger.progress for merger in self._mergers]
         refused = [each.refused() for each in progress]
+        here = self._orders.sources
         left_out: dict[str, int] = {}
         for each in progress:
-            for reason, count in each.reasons().items():
+            for reason, count in each.reasons(here).items():
                 left_out[reason] = left_out.get(reason, 0) + count
-        here = self._orders.sources
         names = sorted({name for each in progress for name in each.targets()})
-        told = json.dumps(
-            {
-                "databases": [Collected(self._folder / f"{name}.db").as_dict() for name in names],
-                "left_out": left_out,
-                # Of which no table is collected.
-                "refused": {
-                    key: why
-                    for key, why in refused[0].items()
-                    if key in here and all(key in each for each in refused)
-                },
-                "paused": self._paused,
-                "behind": behind,
-                "troubles": self._troubles,
-            }
+        troubles = {key: each.reason for (_, key), each in self._failures.items() if each.reason}
+        if self._folder_error:
+            troubles[_OURS] = self._folder_error
+        databases = []
+        for name in names:
+            try:
+                databases.append(Collected(self._folder / f"{name}.db").as_dict())
+            except (OperationFailed, sqlite3.Error) as error:
+                troubles.setdefault(_OURS, describe(error))
+                self._worked = True  # Ask again.
+        skipped = (
+            {"source": key, "game_id": id_, "reason": reason}
+            for key in here
+            for each in progress
+            for id_, reason in each.skipped(key, MAX_NAMED)
         )
-        if told != self._told:
-            sys.stdout.write(f"{told}\n")
-            sys.stdout.flush()
-        self._told, self._told_at = told, now
+        report = {
+            "databases": databases,
+            "left_out": left_out,
+            "skipped": list(islice(skipped, MAX_NAMED)),
+            # Of which no table is collected.
+            "refused": {
+                key: why
+                for key, why in refused[0].items()
+                if key in here and all(key in each for each in refused)
+            },
+            "paused": self._paused,
+            "behind": behind,
+            "troubles": troubles,
+        }
+        if report != self._told:
+            _say(report)
+        self._told, self._told_at = report, now
+
+
+def _say(message: dict[str, Any]) -> None:
+    sys.stdout.write(f"{json.dumps(message)}\n")
+    sys.stdout.flush()
 
 
 def main() -> None:
@@ -214,6 +280,12 @@ def main() -> None:
     threading.Thread(target=orders.hear, daemon=True).start()
     # If the peer was killed, nobody hears us: what is not collected yet will be by the next process.
     with suppress(BrokenPipeError):
-        Collecting(Path(settings["folder"]), settings, orders).run()
-        sys.stdout.flush()
+        try:
+            Collecting(Path(settings["folder"]), settings, orders).run()
+        except BrokenPipeError:
+            raise
+        except Exception as error:
+            traceback.print_exc()
+            _say({"fatal": describe(error)})
+            os._exit(1)
     os._exit(0)  # The thread that hears may wait for a line still, and Python would stumble over it.

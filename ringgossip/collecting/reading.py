@@ -116,11 +116,13 @@ class Collected:
 def database_name(table: str, values: list[Any]) -> str:
     """Return the name of the collected database for these values, without `.db`; empty if there is none."""
     if table != "games":
-        return "_".join(quote(str(value), safe="")[:60] for value in (table, *values))
+        return "_".join(
+            quote(str(value), safe="", errors="surrogateescape")[:60] for value in (table, *values)
+        )
     board, players = values
     board = BOARD_ALIASES.get(str(board), str(board))
     # Others wrote these: each name that is let through becomes a file.
-    return f"{board}_{players}p" if board in BOARDS and players in PLAYERS else ""
+    return f"{board}_{int(players)}p" if board in BOARDS and players in PLAYERS else ""
 
 
 def pick(

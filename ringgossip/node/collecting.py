@@ -1,6 +1,7 @@
 """Keeps the collecting process of a peer running, and tells it which databases are here.
 
-Sources are all replicas of games, and the snapshots of what this node itself publishes. They are only read.
+Sources are all replicas of listed games, kept versions included, and the snapshots of what this node itself
+publishes. They are only read.
 A user's own file is never opened: a reader holds up commits, and keeps games in the `-wal` when it is closed.
 """
 
@@ -28,6 +29,8 @@ _PAUSE: Final = 0.2  # events come in swarms
 _STOP_SECONDS: Final = 1.0
 _FIRST_PAUSE, _LONGEST_PAUSE = 1.0, 60.0  # until a process that ended is started again
 _RETRY_SECONDS: Final = 60.0  # after a snapshot could not be made whole
+# A source that was being read at two crashes in a row is left alone for this long.
+_QUARANTINE_SECONDS: Final = 600.0
 _LINE: Final = 64 * 1024
 
 Row = tuple[str, str, int, str]  # origin, name, version, path
@@ -41,6 +44,11 @@ class Collector:
         self._engine = engine
         self._audience = audience
         self._told: dict[str, Any] = {}
+        self._reading = ""  # the source that the process is reading
+        self._fatal = ""  # why the process ended, if it could say so
+        self._crash = ""  # why the last process ended, until another has finished a round
+        self._quarantined: dict[str, tuple[float, str]] = {}  # by source: until when, and why
+        self._unreadable: dict[str, str] = {}  # snapshots that could not be made whole
 
     def shape(self) -> dict[str, Any]:
         """Return what `status` says of it."""
@@ -53,9 +61,26 @@ class Collector:
             "refused": {},
             "paused": "",
             "behind": 0,
-            "troubles": {},
+            "skipped": [],
             **self._told,
+            "troubles": self._troubles(),
         }
+
+    def _troubles(self) -> dict[str, str]:
+        quarantined = {key: why for key, (_, why) in self._quarantined.items()}
+        crash = {"the collecting process": self._crash} if self._crash else {}
+        return {**crash, **self._told.get("troubles", {}), **quarantined, **self._unreadable}
+
+    def problem(self) -> str:
+        """Return why games are not being collected, in one line; empty if they are."""
+        if self._told.get("paused"):
+            return str(self._told["paused"])
+        troubles = self._troubles()
+        if not troubles:
+            return ""
+        what, why = next(iter(troubles.items()))
+        more = f"; `ringgossip collected` names {len(troubles) - 1} more" if len(troubles) > 1 else ""
+        return f"collecting fails: {what}: {why}{more}"
 
     async def run(self) -> None:
         """Collect for ever, if this node is to."""
@@ -69,7 +94,8 @@ class Collector:
         store, ended = self._engine.store, Event()
         try:
             while True:
-                for record in self._databases():
+                unreadable = {}
+                for name, record in self._databases():
                     if store.path_of(record) is not None:
                         continue
                     work = partial(store.make_whole, record, lambda: not ended.is_set())
@@ -77,20 +103,33 @@ class Collector:
                         await self._engine.pools.copiers.call(work)
                     except OperationFailed as problem:
                         self._engine.trouble(f"the games of {record.name} are not collected yet: {problem}")
+                        unreadable[f"{record.origin}/{name}"] = str(problem)
+                self._unreadable = unreadable
                 await trio.sleep(_RETRY_SECONDS)
         finally:
             ended.set()
 
     async def _keep_process_running(self) -> None:
-        pause = _FIRST_PAUSE
+        pause, suspect = _FIRST_PAUSE, ""
         while True:
             started = trio.current_time()
-            code = await self._run_process()
+            self._reading = self._fatal = ""
+            try:
+                code = await self._run_process()
+                cause = self._fatal or (f"signal {-code}" if code < 0 else f"exit code {code}")
+            except OSError as error:
+                cause = str(error)
+            self._crash = f"it ended ({cause})"
+            if self._reading and self._reading == suspect:
+                why = f"the collecting process ended twice while reading it ({cause})"
+                self._quarantined[suspect] = (trio.current_time() + _QUARANTINE_SECONDS, why)
+                pause = _FIRST_PAUSE
+            suspect = self._reading
             if trio.current_time() > started + _LONGEST_PAUSE:
                 pause = _FIRST_PAUSE
             log.warning(
-                "the process that collects games ended with %d; it begins again in %g s, and nothing is lost",
-                code,
+                "the process that collects games ended (%s); it begins again in %g s, and nothing is lost",
+                cause,
                 pause,
             )
             await trio.sleep(pause)
@@ -137,24 +176,56 @@ class Collector:
                 await trio.sleep(_PAUSE)
                 await self._audience.changed(_LOOK_SECONDS)
 
-    def _databases(self) -> Iterable[Record]:
-        found = [record for record in self._engine.core.versions.all_visible() if record.kind == "games"]
-        return sorted(found, key=lambda record: (record.origin, record.name))
+    def _databases(self) -> list[tuple[str, Record]]:
+        """Return each source with its name. Kept versions come last, newest first: a first copy wins."""
+        core = self._engine.core
+
+        def listed(records: Iterable[Record]) -> list[Record]:
+            found = [
+                record
+                for record in records
+                if record.kind == "games"
+                and not core.catalog.is_over(record.key)
+                and not core.catalog.unlisted(record)
+            ]
+            return sorted(found, key=lambda record: (record.origin, record.name, -record.sequence))
+
+        return [(record.name, record) for record in listed(core.versions.all_visible())] + [
+            (f"{record.name}@{record.sequence}", record) for record in listed(core.versions.kept())
+        ]
 
     def _sources(self) -> list[Row]:
+        now = trio.current_time()
+        self._quarantined = {key: each for key, each in self._quarantined.items() if each[0] > now}
         return [
-            (record.origin, record.name, record.sequence, str(path))
-            for record in self._databases()
-            if (path := self._engine.store.path_of(record)) is not None
+            (record.origin, name, record.sequence, str(path))
+            for name, record in self._databases()
+            if f"{record.origin}/{name}" not in self._quarantined
+            and (path := self._engine.store.path_of(record)) is not None
         ]
 
     async def _hear(self, reports: trio.abc.ReceiveStream) -> None:
-        """Keep the last thing that was said, until the process ends."""
+        """Take the messages of the process until it ends."""
         rest = b""
         while data := await reports.receive_some(_LINE):
             *lines, rest = (rest + data).split(b"\n")
-            if lines:
-                paused = self._told.get("paused")
-                self._told = json.loads(lines[-1])
-                if self._told["paused"] and not paused:
-                    self._engine.trouble(self._told["paused"])
+            for message in map(json.loads, lines):
+                if "reading" in message:
+                    self._reading = message["reading"]
+                elif "fatal" in message:
+                    self._fatal = message["fatal"]
+                else:
+                    self._take_report(message)
+
+    def _take_report(self, report: dict[str, Any]) -> None:
+        before, self._told = self._told, report
+        if not report["behind"]:
+            self._crash = ""
+        if report["paused"] and not before.get("paused"):
+            self._engine.trouble(report["paused"])
+        for source, reason in report["troubles"].items():
+            if before.get("troubles", {}).get(source) != reason:
+                log.warning("collecting fails: %s: %s", source, reason)
+        for game in report["skipped"]:
+            if game not in before.get("skipped", ()):
+                log.warning("game %s of %s is skipped: %s", game["game_id"], game["source"], game["reason"])

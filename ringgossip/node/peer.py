@@ -637,6 +637,10 @@ class Peer:
         """Say until when our byte budget lets nothing leave; empty while something may."""
         return self._engine.core.serving.account.spent_until()
 
+    def collecting_problem(self) -> str:
+        """Return why games are not being collected; empty if they are, or if this peer does not collect."""
+        return self._collector.problem()
+
     def held_back(self) -> tuple[str, str] | None:
         """Return an artifact that no holder may be asked for now, and why."""
         return self._engine.core.explainer.held_back(trio.current_time())

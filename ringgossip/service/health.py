@@ -79,6 +79,7 @@ class Facts:
     checking: int = 0  # copies of a moved or restored data folder that are still to be read again
     blocked: str = ""  # why the download queue does not move
     only_here: tuple[int, str, float] | None = None  # own artifacts without a copy: count, oldest, seconds
+    collecting: str = ""  # why games are not being collected
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,6 +131,8 @@ def judge(facts: Facts) -> Judgement:
             f"{what} had no other copy for {seconds / 60:.0f} min although a member could hold one; "
             f"`ringgossip explain {artifact} NODE` says why",
         )
+    if facts.collecting:
+        return Judgement(DEGRADED, facts.collecting)
     quiet = facts.now - (facts.started if facts.last_completed is None else facts.last_completed)
     if facts.missing and not facts.moving and quiet > patience:
         why = f"{facts.stalled[0]}: {facts.stalled[1]}" if facts.stalled else "nobody reachable serves them"
@@ -293,6 +296,7 @@ class Watch:
             held_back=peer.held_back(),
             blocked=peer.blocked(),
             only_here=peer.only_here(),
+            collecting=peer.collecting_problem(),
             storage=None if tally.storage is None else (tally.storage.text, tally.storage.at),
             skipped=len(peer.skipped.files()),
             stopped="it was closed" if peer.closed else "",

@@ -199,14 +199,14 @@ def test_what_a_trainer_excluded_stays_excluded(tmp_path: Path) -> None:
     assert rows == [("a", 1, "passed"), ("b", 1, "passed")]
 
 
-def test_a_richer_copy_wins_and_a_poorer_one_does_not(tmp_path: Path) -> None:
+def test_a_richer_copy_fills_in_and_the_first_node_stays_the_owner(tmp_path: Path) -> None:
     poor, rich = Selfplay(tmp_path / "1.db", version=2), Selfplay(tmp_path / "2.db")
     for order, name in (((poor, rich), "a"), ((rich, poor), "b")):
         for node in order:
             node.play(name, 1 if name == "a" else 2)
             collect(tmp_path / "collected", source(node, "poor" if node is poor else "rich"))
     found = ask(tmp_path / "collected", "SELECT game_id, origin, revision FROM collected_games ORDER BY 1")
-    assert found == [("a", "rich", 2), ("b", "rich", 1)]
+    assert found == [("a", "poor", 2), ("b", "rich", 1)]
     assert ask(tmp_path / "collected", "SELECT game_id FROM game_history_entries ORDER BY 1") == [
         ("a",),
         ("b",),

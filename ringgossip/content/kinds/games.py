@@ -13,6 +13,7 @@ call the checks in another process, as peers do for every live database
 """
 
 import os
+import re
 import sqlite3
 import urllib.parse
 from dataclasses import dataclass
@@ -31,6 +32,12 @@ BUSY_TIMEOUT = 5.0
 LIVE_READING = "readonly_shm=1"
 # The mark older writers leave beside a database they fill; ignored once stale.
 WRITING_MARK_SECONDS = 300.0
+# How SQLite reports a schema that it cannot parse. The error code is that of a damaged file.
+_UNKNOWN_SYNTAX = re.compile(
+    r"unsupported file format|malformed database schema .* - "
+    r".*(syntax error|unknown table option|unrecognized token|no such function)",
+    re.DOTALL,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,6 +140,17 @@ def count_games(database: sqlite3.Connection) -> GameCounts:
         return GameCounts(total, None, "its games have no game_status, so completed ones are not told apart")
     query = "SELECT count(*) FROM games WHERE game_status IN (?, ?)"
     return GameCounts(total, int(database.execute(query, COMPLETED).fetchone()[0]))
+
+
+def schema_too_new(error: Exception) -> str:
+    """Return the reason to report if `error` means that this SQLite cannot parse a schema; else nothing."""
+    if not _UNKNOWN_SYNTAX.match(str(error)):
+        return ""
+    detail = str(error).removeprefix("malformed database schema ")
+    return (
+        f"its schema is newer than this peer's SQLite {sqlite3.sqlite_version}, which cannot parse it: "
+        f"{detail}; run the peer on a Python with a newer SQLite"
+    )
 
 
 def inspection_of(counts: GameCounts) -> Inspection:

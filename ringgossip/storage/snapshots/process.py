@@ -30,7 +30,7 @@ from queue import SimpleQueue
 from typing import Any, BinaryIO
 
 from ringgossip.content.chunks import HASH_BYTES, hash_stream
-from ringgossip.content.kinds.games import GameCounts, count_games, size_with_wal, uri_of
+from ringgossip.content.kinds.games import GameCounts, count_games, schema_too_new, size_with_wal, uri_of
 from ringgossip.content.manifest import changed_chunks
 from ringgossip.errors import ArtifactRefused, RinggossipError, StoreError
 from ringgossip.storage.disk import sync_data, trouble
@@ -306,6 +306,8 @@ def _count(source: Path, database: sqlite3.Connection) -> GameCounts:
 
 
 def _refuse_damaged(source: Path, problem: sqlite3.Error) -> None:
+    if reason := schema_too_new(problem):
+        raise ArtifactRefused(f"{source}: {reason}") from None
     if getattr(problem, "sqlite_errorname", "").startswith(("SQLITE_CORRUPT", "SQLITE_NOTADB")):
         raise ArtifactRefused(f"{source} is damaged: {problem}") from None
 

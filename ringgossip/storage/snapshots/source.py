@@ -38,7 +38,7 @@ from pathlib import Path
 from typing import Final
 
 from ringgossip.content.chunks import hash_bytes
-from ringgossip.content.kinds.games import HEADER_BYTES
+from ringgossip.content.kinds.games import HEADER_BYTES, schema_too_new
 from ringgossip.errors import ArtifactRefused, RinggossipError, SnapshotPostponed, StoreError
 from ringgossip.storage.disk import copy_range, read_at, trouble
 from ringgossip.storage.snapshots.changes import Gathering, WalTracker, length_in_use, wal_pages
@@ -409,6 +409,8 @@ def _recover(source: Path, copy: Path) -> None:
             raise StoreError(f"the disk of {copy.parent} is full") from None
         if name.startswith("SQLITE_IOERR"):
             raise StoreError(f"copying {source} to {copy.parent} failed: {problem}") from None
+        if reason := schema_too_new(problem):
+            raise ArtifactRefused(f"{source}: {reason}") from None
         raise ArtifactRefused(f"{source} is damaged: {problem}") from None
 
 

@@ -1,0 +1,284 @@
+"""Decide what each copy of a game is: a new game, a known one, or a change by the node that owns it.
+
+The node whose copy arrived first owns a game, and only that node changes it. Any other copy with the same
+moves can only fill in columns and tables that the game's sources lacked.
+"""
+
+import sqlite3
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from ringgossip.collecting.games import Copy, fingerprint, moves_of, quoted, same
+from ringgossip.collecting.rows import Copier
+from ringgossip.collecting.source import Source, is_kept
+from ringgossip.collecting.tables import Layouts
+
+_AT_ONCE: Final = 500  # values in one statement: SQLite may be built with a limit of 999
+_SEEN: Final = "INSERT OR REPLACE INTO collected_copies VALUES(?, ?, ?, ?)"
+
+
+@dataclass(slots=True)
+class _Owner:
+    """Whose content a game has."""
+
+    origin: str
+    artifact: str
+    layout: int | None
+    revision: int
+    content: bytes
+    sketch: int
+
+
+def among(database: sqlite3.Connection, query: str, values: Sequence[Any]) -> Iterator[Any]:
+    """Yield the rows of a query that ends with a column, for those that have one of `values` there."""
+    for start in range(0, len(values), _AT_ONCE):
+        some = values[start : start + _AT_ONCE]
+        yield from database.execute(f"{query} IN ({', '.join('?' * len(some))})", some)
+
+
+class Merge:
+    """Decides within one transaction what each copy is: a new game, one we have, a better or newer one."""
+
+    def __init__(
+        self, database: sqlite3.Connection, source: Source, number: int, copier: Copier, group: str
+    ) -> None:
+        self._database = database
+        self._ask = database.execute
+        self._copier = copier
+        self._shape = copier.shape
+        self._layouts = Layouts(database)
+        self._source = source
+        self._number = number
+        self._group = group
+        self._games: Counter[tuple[str, str]] = Counter()
+        self._copies = 0
+        self._renamed = 0
+        self._seen: dict[Any, tuple[int, Any, Any, bytes]] = {}
+        self._plan: dict[Any, tuple[Any, bool]] = {}  # by id here: id there, and whether it is new here
+        self._texts: dict[Any, Copy] = {}  # of the games in the plan: they are not in our tables yet
+
+    def run(self, copies: Sequence[Copy]) -> None:
+        """Decide about all copies, and write the result."""
+        for copy in self._decide_plain(copies):
+            self._decide(copy)
+        if self._plan or not copies:  # With no copies, this checks that the statements are valid.
+            self._copier.write([(theirs, ours, is_new) for ours, (theirs, is_new) in self._plan.items()])
+        self._count()
+
+    def _decide_plain(self, copies: Sequence[Copy]) -> list[Copy]:
+        """Decide about new games, and about copies that say what we have, all at once; return the others."""
+        ids = [copy.id for copy in copies]
+        query = f"SELECT source_id FROM collected_copies WHERE source = {self._number} AND source_id"
+        seen = {row[0] for row in among(self._database, query, ids)}
+        query = "SELECT game_id, content, layout, origin FROM collected_games WHERE game_id"
+        owners = {row[0]: row[1:] for row in among(self._database, query, ids)}
+        others, new = [], []
+        for copy in copies:
+            owner = owners.get(copy.id)
+            if copy.id in seen or (owner is not None and not self._adds_nothing(copy, *owner)):
+                others.append(copy)
+                continue
+            seen.add(copy.id)
+            if owner is None:
+                new.append(copy)
+            else:
+                self._copies += 1
+                self._seen[copy.id] = (self._number, copy.id, copy.id, copy.row)
+        query = "SELECT sketch FROM collected_contents WHERE sketch"
+        held = {row[0] for row in among(self._database, query, [copy.sketch() for copy in new])}
+        plain = []
+        for copy in new:
+            if copy.sketch() in held:
+                others.append(copy)
+            else:
+                held.add(copy.sketch())
+                plain.append(copy)
+                self._copies += 1
+                self._seen[copy.id] = (self._number, copy.id, copy.id, copy.row)
+        self._store([(copy, copy.id) for copy in plain])
+        return others
+
+    def _adds_nothing(self, copy: Copy, content: bytes, layout: int | None, origin: str) -> bool:
+        is_covered = not self._layouts.missing(layout, self._copier.layout)
+        return content == copy.quick and is_covered and origin != self._source.origin
+
+    def _decide(self, copy: Copy) -> None:
+        """Note what is to be done about a copy, and that we have seen it."""
+        found = self._ask(
+            "SELECT game_id, row FROM collected_copies WHERE source = ? AND source_id = ?",
+            (self._number, copy.id),
+        ).fetchone()
+        if found is not None and found[1] == copy.row:
+            return
+        before = None if found is None else found[0]
+        owner = None if before is None else self._owner(before)
+        if owner is not None and self._may_change(owner):
+            self._renew(copy, before, owner)
+            game = before
+        else:
+            game, is_past = self._find(copy)
+            owner = None if game is None else self._owner(game)
+            if is_past and owner and owner.origin == self._source.origin and is_kept(self._source.artifact):
+                owner = None  # The origin began a new database and reused the id: these are two games.
+            if owner is None:
+                game = self._free_id(copy.id)
+                self._renamed += game != copy.id
+                self._store([(copy, game)])
+            elif is_past:
+                pass
+            elif is_kept(owner.artifact) and self._may_change(owner):
+                self._renew(copy, game, owner)
+            else:
+                self._fill(copy, game, owner)
+        self._copies += found is None
+        self._seen[copy.id] = (self._number, copy.id, game, copy.row)
+
+    def _may_change(self, owner: _Owner) -> bool:
+        """Return whether our source speaks for the owner. A kept version never overrides a current one."""
+        source = self._source
+        is_outdated = is_kept(source.artifact) and source.artifact != owner.artifact
+        return owner.origin == source.origin and not is_outdated
+
+    def _count(self) -> None:
+        """Write which copies were seen, and the counts of all origins."""
+        self._database.executemany(_SEEN, self._seen.values())
+        for (origin, artifact), games in self._games.items():
+            self._ask(
+                "UPDATE collected_origins SET games = games + ? WHERE origin = ? AND artifact = ?",
+                (games, origin, artifact),
+            )
+        self._ask(
+            "UPDATE collected_origins SET copies = copies + ?, renamed = renamed + ? WHERE source = ?",
+            (self._copies, self._renamed, self._number),
+        )
+
+    # --- which game it is -----------------------------------------------------------------------
+
+    def _find(self, copy: Copy) -> tuple[Any, bool]:
+        """Return the game with the moves of this copy, and whether it only had them once; or None."""
+        owner = self._owner(copy.id)
+        if owner is not None and owner.content == copy.quick:
+            return copy.id, False
+        past = None
+        rows = self._ask(
+            "SELECT game_id, fingerprint, past FROM collected_contents WHERE sketch = ?", (copy.sketch(),)
+        ).fetchall()
+        for game, theirs, is_past in rows:
+            if (theirs or self._fingerprint(game)) == copy.fingerprint():
+                if not is_past:
+                    return game, False
+                past = game
+        return past, past is not None
+
+    def _fingerprint(self, game: Any) -> bytes:
+        """Return what tells a game of ours from all others, and keep it."""
+        made = self._texts.get(game)
+        if made is not None:
+            found = made.fingerprint()
+        else:
+            owner = self._owner(game)
+            assert owner is not None
+            moves = moves_of(self._shape)
+            held: list[Any] = []
+            if same(self._shape.root.name, "games") and moves is not None:
+                rows = self._ask(
+                    f"SELECT move_json FROM main.{quoted(moves.name)} WHERE {quoted(moves.link)} = ? "
+                    "ORDER BY move_number",
+                    (game,),
+                )
+                held = [row[0] for row in rows]
+            found = fingerprint(self._group, held, owner.content)
+        self._ask(
+            "UPDATE collected_contents SET fingerprint = ? WHERE game_id = ? AND NOT past AND sketch = "
+            "(SELECT sketch FROM collected_games WHERE game_id = ?)",
+            (found, game, game),
+        )
+        return found
+
+    def _owner(self, game: Any) -> _Owner | None:
+        found = self._ask(
+            "SELECT origin, artifact, layout, revision, content, sketch FROM collected_games "
+            "WHERE game_id = ?",
+            (game,),
+        ).fetchone()
+        return None if found is None else _Owner(*found)
+
+    def _free_id(self, id_: Any) -> Any:
+        free, number = id_, 1
+        while self._owner(free) is not None:
+            free = f"{id_}~{self._source.origin}" + (f"~{number}" if number > 1 else "")
+            number += 1
+        return free
+
+    # --- what becomes of it -----------------------------------------------------------------
+
+    def _store(self, games: Sequence[tuple[Copy, Any]], revision: int = 1, kept: int | None = None) -> None:
+        """Plan to write copies, each under its id here. `kept` is the layout of values that stay."""
+        source = self._source
+        self._games[source.origin, source.artifact] += len(games)
+        layout = self._layouts.number(self._copier.layout | self._layouts.columns(kept))
+        common = (revision, source.origin, source.artifact, source.version, layout)
+        self._database.executemany(
+            # Only 0.2.0 reads `weight`, and needs a number there.
+            "INSERT INTO collected_games(game_id, content, sketch, revision, origin, artifact, version, "
+            "layout, weight) VALUES(?, ?, ?, ?, ?, ?, ?, ?, 0)",
+            [(game, copy.quick, copy.sketch(), *common) for copy, game in games],
+        )
+        self._database.executemany(
+            "INSERT OR REPLACE INTO collected_contents VALUES(?, ?, NULL, 0)",
+            [(copy.sketch(), game) for copy, game in games],
+        )
+        for copy, game in games:
+            # A source may hold a game twice: the last of its copies counts.
+            self._plan[game] = copy.id, revision == 1
+            self._texts[game] = copy
+
+    def _fill(self, copy: Copy, game: Any, owner: _Owner) -> None:
+        """Take the columns and tables that a game lacks from a copy. It gets a new number if it changes."""
+        missing = self._layouts.missing(owner.layout, self._copier.layout)
+        if not missing:
+            return
+        changed = self._copier.fill(copy.id, game, missing)
+        layout = self._layouts.number(self._layouts.columns(owner.layout) | missing)
+        self._ask("UPDATE collected_games SET layout = ? WHERE game_id = ?", (layout, game))
+        if changed:
+            columns = "origin, artifact, version, content, sketch, weight, layout"
+            self._ask(
+                f"REPLACE INTO collected_games(game_id, revision, {columns}) "
+                f"SELECT game_id, revision + 1, {columns} FROM collected_games WHERE game_id = ?",
+                (game,),
+            )
+
+    def _renew(self, copy: Copy, game: Any, owner: _Owner) -> None:
+        """Take over what its own origin changed of a game; copies of what it was stay copies of it."""
+        kept = owner.layout
+        if copy.quick != owner.content and self._fingerprint(game) != copy.fingerprint():
+            other, is_past = self._find(copy)
+            if other is not None and other != game and not is_past:
+                self._absorb(other, game)
+            self._ask(
+                "UPDATE OR REPLACE collected_contents SET past = 1 WHERE sketch = ? AND game_id = ?",
+                (owner.sketch, game),
+            )
+            # What other copies filled in belongs to the old moves.
+            self._copier.delete(game, self._layouts.columns(kept), root=False)
+            kept = None
+        self._ask("DELETE FROM collected_games WHERE game_id = ?", (game,))
+        self._games[owner.origin, owner.artifact] -= 1
+        self._store([(copy, game)], owner.revision + 1, kept)
+
+    def _absorb(self, other: Any, game: Any) -> None:
+        """Let `game`, which its origin made the same as `other`, stand for both."""
+        self._database.executemany(_SEEN, self._seen.values())
+        self._seen.clear()
+        owner = self._owner(other)
+        if owner is not None:
+            self._games[owner.origin, owner.artifact] -= 1
+            self._copier.delete(other, self._layouts.columns(owner.layout), root=True)
+        self._ask("DELETE FROM collected_games WHERE game_id = ?", (other,))
+        self._ask("DELETE FROM collected_contents WHERE game_id = ? AND NOT past", (other,))
+        for name in ("collected_contents", "collected_copies"):
+            self._ask(f"UPDATE OR REPLACE {name} SET game_id = ? WHERE game_id = ?", (game, other))
+        self._plan.pop(other, None)

@@ -1,0 +1,87 @@
+"""Fault isolation: find the games that make a batch fail, and say why."""
+
+import sqlite3
+from collections.abc import Callable, Sequence
+from typing import Final, TypeVar
+
+from ringgossip.content.kinds.games import schema_too_new
+from ringgossip.errors import OperationFailed
+
+_T = TypeVar("_T")
+
+SKIPPED: Final = "skipped: "  # Prefix of every reason that is a fault of the game.
+# These depend on the machine or on other programs, so a retry may succeed.
+_TRANSIENT: Final = frozenset(
+    {
+        sqlite3.SQLITE_BUSY,
+        sqlite3.SQLITE_CANTOPEN,
+        sqlite3.SQLITE_FULL,
+        sqlite3.SQLITE_IOERR,
+        sqlite3.SQLITE_LOCKED,
+        sqlite3.SQLITE_NOMEM,
+        sqlite3.SQLITE_PERM,
+        sqlite3.SQLITE_PROTOCOL,
+        sqlite3.SQLITE_READONLY,
+    }
+)
+
+
+class TooLarge(Exception):
+    """The games being read exceed `Rules.max_game_bytes` together."""
+
+
+def _code(error: Exception) -> int:
+    """Return SQLite's primary result code; 0 for other errors."""
+    return (getattr(error, "sqlite_errorcode", None) or 0) & 0xFF
+
+
+def is_transient(error: Exception) -> bool:
+    """Return whether an error says nothing about the data, so that no game may be skipped for it."""
+    return isinstance(error, OSError | OperationFailed | MemoryError) or _code(error) in _TRANSIENT
+
+
+def is_corruption(error: Exception) -> bool:
+    """Return whether SQLite found a file damaged."""
+    return _code(error) in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB) and not schema_too_new(error)
+
+
+def describe(error: Exception) -> str:
+    """Return the cause of an error in one short, printable line."""
+    if isinstance(error, TooLarge) or _code(error) == sqlite3.SQLITE_TOOBIG:
+        return "it is larger than `collect.max_game_bytes`"
+    if isinstance(error, sqlite3.IntegrityError):
+        text = f"its rows do not fit: {error}"
+    elif isinstance(error, sqlite3.Error | OSError | OperationFailed):
+        text = schema_too_new(error) or str(error)
+    else:
+        text = f"{type(error).__name__}: {error}"
+    return printable(text)[:300]
+
+
+def printable(value: object) -> str:
+    """Return a value as text that can be stored and printed; invalid UTF-8 is escaped."""
+    return " ".join(str(value).encode("utf-8", "backslashreplace").decode().split())
+
+
+def isolate(work: Callable[[Sequence[_T]], None], items: Sequence[_T]) -> list[tuple[_T, str]]:
+    """Run `work` on all items, bisecting on failure; return the items that fail alone, with the reason.
+
+    `work` must have no effect when it raises. Transient errors propagate. So does an error that also occurs
+    with no item at all: it concerns the whole database.
+    """
+
+    def attempt(some: Sequence[_T]) -> list[tuple[_T, str]]:
+        try:
+            work(some)
+            return []
+        except Exception as error:
+            if is_transient(error) or not some:
+                raise
+            reason = SKIPPED + describe(error)
+        if some is items:
+            work(())
+        if len(some) == 1:
+            return [(some[0], reason)]
+        return attempt(some[: len(some) // 2]) + attempt(some[len(some) // 2 :])
+
+    return attempt(items)

@@ -1,0 +1,251 @@
+"""The collector's state outside the collected databases: how far it has read, and the numbers it gave out.
+
+`Progress` only saves work. If it is lost, or older than the collected databases, rows are read again and
+found to be known. `Sequences` must outlive the databases, so it is stored outside their folder.
+"""
+
+import json
+import os
+import sqlite3
+from collections import Counter
+from collections.abc import Collection, Iterable
+from pathlib import Path
+from typing import Any, Final
+
+from ringgossip.collecting.faults import SKIPPED, is_corruption, printable
+from ringgossip.collecting.games import CHANGED, WAITING
+from ringgossip.collecting.source import Anchors
+
+MAX_WAITING: Final = 2000  # looked at again with each new version; the rest when there is time
+_IS_SKIPPED: Final = f"reason GLOB '{SKIPPED}*'"
+
+_SCHEMA: Final = """
+CREATE TABLE IF NOT EXISTS sources(
+    source TEXT PRIMARY KEY, version INTEGER, checked INTEGER, anchors TEXT, refused TEXT) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS left_out(
+    source TEXT, id, reason TEXT, waits INTEGER, PRIMARY KEY(source, id)) WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS reasons ON left_out(source, reason);
+CREATE INDEX IF NOT EXISTS waiting ON left_out(source, waits) WHERE waits > 0;
+CREATE TABLE IF NOT EXISTS targets(name TEXT, source TEXT, PRIMARY KEY(name, source)) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS written(name TEXT PRIMARY KEY, identity TEXT, commits INTEGER) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS numbers(name TEXT PRIMARY KEY, sequence INTEGER) WITHOUT ROWID;
+"""
+
+
+class Progress:
+    """The database of what was read; a damaged one is made anew."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self.resets = 0  # Increases when progress is discarded: a pass that began before must not record any.
+        self._connect()
+
+    def _connect(self) -> None:
+        self._path.parent.mkdir(parents=True, exist_ok=True)
+        if not self._path.exists():
+            remove(self._path)
+        try:
+            self._database = self._open(self._path)
+        except sqlite3.DatabaseError as error:
+            if isinstance(error, sqlite3.OperationalError) and not is_corruption(error):
+                raise
+            remove(self._path)
+            self._database = self._open(self._path)
+        self._ask = self._database.execute
+        self._inodes = inodes(self._path)
+
+    def reopen_if_deleted(self) -> None:
+        """Continue with the files that are there now."""
+        if inodes(self._path) != self._inodes:
+            self._inodes = []
+            self._database.close()
+            self.resets += 1
+            self._connect()
+
+    @staticmethod
+    def _open(path: Path) -> sqlite3.Connection:
+        database = sqlite3.connect(path, isolation_level=None)
+        try:
+            database.execute("PRAGMA journal_mode = WAL")
+            database.execute("PRAGMA synchronous = NORMAL")
+            if database.execute("PRAGMA quick_check(1)").fetchone()[0] != "ok":
+                raise sqlite3.DatabaseError(f"{path} is damaged")
+            database.executescript(_SCHEMA)
+        except BaseException:
+            database.close()
+            raise
+        return database
+
+    def close(self) -> None:
+        """Close the file."""
+        self._database.close()
+
+    # --- sources ----------------------------------------------------------------------------
+
+    def versions(self, source: str) -> tuple[int, int]:
+        """Return up to which version the source was read, and up to which its old rows were compared."""
+        found = self._ask("SELECT version, checked FROM sources WHERE source = ?", (source,)).fetchone()
+        return (-1, -1) if found is None else (int(found[0]), int(found[1]))
+
+    def anchors(self, source: str) -> Anchors:
+        """Return some rows up to the last one that was read, as (rowid, id), the last one first."""
+        found = self._ask("SELECT anchors FROM sources WHERE source = ?", (source,)).fetchone()
+        return [] if found is None else [(int(row), str(id_)) for row, id_ in json.loads(found[0])]
+
+    def read(self, source: str, version: int, checked: int, anchors: Anchors, refused: str = "") -> None:
+        """Note that all rows up to the anchors were read."""
+        self._ask(
+            "INSERT OR REPLACE INTO sources VALUES(?, ?, ?, ?, ?)",
+            (source, version, checked, json.dumps(anchors), refused),
+        )
+
+    def begin(self) -> None:
+        """Let what follows be written together, by `commit`."""
+        if not self._database.in_transaction:
+            self._ask("BEGIN")
+
+    def commit(self) -> None:
+        """Write what was noted since `begin`."""
+        if self._database.in_transaction:
+            self._ask("COMMIT")
+
+    # --- games that are left out ----------------------------------------------------------------
+
+    def leave_out(self, source: str, id_: Any, reason: str) -> None:
+        """Note why a game is not collected."""
+        waits = WAITING.index(reason) + 1 if reason in WAITING else 0
+        self._ask(
+            "INSERT INTO left_out VALUES(?, ?, ?, ?) ON CONFLICT DO UPDATE SET reason = excluded.reason, "
+            "waits = excluded.waits WHERE reason != excluded.reason OR waits != excluded.waits",
+            (source, id_, reason, waits),
+        )
+
+    def changed(self, source: str, id_: Any) -> None:
+        """Have a game read again with the next pass. One that is left out keeps its reason until then."""
+        self._ask(
+            "INSERT INTO left_out VALUES(?, ?, ?, 1) ON CONFLICT DO UPDATE SET waits = 1",
+            (source, id_, CHANGED),
+        )
+
+    def not_left_out(self, source: str, ids: Iterable[Any]) -> None:
+        """Note that games were collected after all."""
+        self._database.executemany(
+            "DELETE FROM left_out WHERE source = ? AND id = ?", [(source, id_) for id_ in ids]
+        )
+
+    def waiting(self, source: str) -> list[Any]:
+        """Return ids of games that were not finished when we saw them."""
+        rows = self._ask(
+            "SELECT id FROM left_out WHERE source = ? AND waits > 0 ORDER BY waits LIMIT ?",
+            (source, MAX_WAITING),
+        )
+        return [row[0] for row in rows]
+
+    def reasons(self, sources: Collection[str] | None = None) -> dict[str, int]:
+        """Return how many games of these sources, or of all, are left out, by reason."""
+        counts: Counter[str] = Counter()
+        for source, reason, count in self._ask("SELECT source, reason, count(*) FROM left_out GROUP BY 1, 2"):
+            if sources is None or source in sources:
+                counts[reason] += count
+        return dict(counts.most_common())
+
+    def skipped(self, source: str, limit: int) -> list[tuple[str, str]]:
+        """Return the id and the reason of games that could not be collected."""
+        query = f"SELECT id, reason FROM left_out WHERE source = ? AND {_IS_SKIPPED} LIMIT ?"
+        rows = self._ask(query, (source, limit))
+        return [(printable(id_)[:100], reason.removeprefix(SKIPPED)) for id_, reason in rows]
+
+    def retry_skipped(self) -> None:
+        """Have skipped games read again: the limits or the software may have changed."""
+        self._ask(f"DELETE FROM sources WHERE source IN (SELECT source FROM left_out WHERE {_IS_SKIPPED})")
+        self._ask(f"DELETE FROM left_out WHERE {_IS_SKIPPED}")
+
+    def refused(self) -> dict[str, str]:
+        """Return the sources of which nothing can be collected, each with its reason."""
+        return dict(self._ask("SELECT source, refused FROM sources WHERE refused != ''").fetchall())
+
+    # --- collected databases -------------------------------------------------------------------
+
+    def goes_to(self, name: str, source: str) -> None:
+        """Note that a source has games for a collected database."""
+        self._ask("INSERT OR IGNORE INTO targets VALUES(?, ?)", (name, source))
+
+    def targets(self) -> list[str]:
+        """Return the names of all collected databases."""
+        return [row[0] for row in self._ask("SELECT DISTINCT name FROM targets ORDER BY name")]
+
+    def wrote(self, name: str, identity: str, commits: int) -> None:
+        """Note how many transactions a collected database has had."""
+        self._ask("INSERT OR REPLACE INTO written VALUES(?, ?, ?)", (name, identity, commits))
+
+    def numbered(self, name: str, sequence: int) -> None:
+        """Note the last number that a game got in a collected database."""
+        self._ask("INSERT OR REPLACE INTO numbers VALUES(?, ?)", (name, sequence))
+
+    def last_number(self, name: str) -> int:
+        """Return the last number that a game got under this name, in whatever file."""
+        found = self._ask("SELECT sequence FROM numbers WHERE name = ?", (name,)).fetchone()
+        return 0 if found is None else int(found[0])
+
+    def compare(self, name: str, identity: str, commits: int) -> None:
+        """Have what goes to a collected database read again if it is another one, or lost commits."""
+        found = self._ask("SELECT identity, commits FROM written WHERE name = ?", (name,)).fetchone()
+        if found is None or found[0] != identity or found[1] > commits:
+            self._ask(
+                "DELETE FROM sources WHERE source IN (SELECT source FROM targets WHERE name = ?)", (name,)
+            )
+            self.resets += found is not None
+            self.wrote(name, identity, commits)
+
+
+class Sequences:
+    """The highest sequence number that readers of each collected database may have seen."""
+
+    def __init__(self, folder: Path) -> None:
+        self._path = folder.with_name(f"{folder.name}.sequences")
+
+    def _read(self) -> dict[str, int]:
+        try:
+            return {name: int(number) for name, number in json.loads(self._path.read_bytes()).items()}
+        except (FileNotFoundError, ValueError, TypeError, AttributeError):
+            return {}  # The databases and `Progress` have the numbers too.
+
+    def last(self, name: str) -> int:
+        """Return the highest number of this database; 0 if there was none."""
+        return self._read().get(name, 0)
+
+    def advance(self, name: str, sequence: int) -> None:
+        """Record a number durably. Call this before any reader can see it."""
+        numbers = self._read()
+        if sequence > numbers.get(name, 0):
+            new = self._path.with_name(f".{self._path.name}.new")
+            new.write_text(json.dumps(numbers | {name: sequence}))
+            sync(new)
+            new.replace(self._path)
+            sync(self._path.parent)
+
+
+def sync(path: Path) -> None:
+    """Flush a file or folder to disk."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def inodes(path: Path) -> list[int | None]:
+    """Return the inodes of a database and its sidecars; None for each that is missing."""
+    found: list[int | None] = []
+    for suffix in ("", "-wal", "-shm"):
+        try:
+            found.append(Path(f"{path}{suffix}").stat().st_ino)
+        except FileNotFoundError:
+            found.append(None)
+    return found
+
+
+def remove(path: Path) -> None:
+    """Delete a database and its sidecars, those first: SQLite would apply them to the next file there."""
+    for suffix in ("-journal", "-wal", "-shm", ""):
+        Path(f"{path}{suffix}").unlink(missing_ok=True)
