@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import signal
 import sqlite3
 import subprocess
@@ -13,6 +14,7 @@ from pathlib import Path
 import pytest
 import selfplay
 from cluster import Cluster, Node
+from collected import make
 from manual import TEXTS
 from selfplay import moves_of
 from waiting import until
@@ -147,3 +149,16 @@ def test_a_collecting_process_that_is_killed_is_started_again(cluster: Cluster, 
     trainer.client.publish("games", str(node.path))
     until(lambda: trainer.client.collected("hex8", 2).games == 2, "the second game")
     assert trainer.logs("it begins again")
+
+
+def test_a_rebuild_includes_the_games_of_kept_versions(cluster: Cluster, tmp_path: Path) -> None:
+    trainer = cluster.node("trainer", role="training", collect=True).start()
+    worker = cluster.node("worker").start()
+    for numbers in ([1, 2], [3]):
+        worker.client.publish("games", str(make(tmp_path / "a.db", numbers)))
+        until(lambda last=f"g{numbers[-1]}": last in collected_ids(trainer), "the games")
+    trainer.kill()
+    shutil.rmtree(trainer.data / "collected")
+    trainer.start()
+    until(lambda: collected_ids(trainer) == {"g1", "g2", "g3"}, "all games again")
+    assert {game.artifact for game in trainer.client.collected("hex8", 2).since(3)} == {"a.db", "a.db@1"}

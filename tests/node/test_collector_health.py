@@ -52,15 +52,14 @@ async def has_games(peer: Peer, *numbers: int) -> None:
     await until_async(lambda: {game.game_id for game in peer.collected("hex8", 2).since()} == wanted, "games")
 
 
-async def test_kept_versions_are_sources_and_withdrawn_artifacts_are_not(nodes, tmp_path: Path) -> None:
+async def test_withdrawn_artifacts_are_no_sources(nodes, tmp_path: Path) -> None:
     async with collecting(nodes, tmp_path, enabled=False) as peer:
         await peer.publish("games", make(tmp_path / "a.db", [9]))
         await peer.withdraw("games/alice/a.db")
         await peer.publish("games", make(tmp_path / "b.db", [1, 2]))
-        await peer.publish("games", make(tmp_path / "b.db", [3]))
     async with collecting(nodes, tmp_path) as peer:
-        await has_games(peer, 1, 2, 3)
-        assert {game.artifact for game in peer.collected("hex8", 2).since()} == {"b.db", "b.db@1"}
+        await has_games(peer, 1, 2)
+        assert peer.collected("hex8", 2).games == 2
 
 
 async def test_skipped_game_is_named_and_the_peer_stays_healthy(nodes, tmp_path: Path) -> None:
