@@ -366,7 +366,13 @@ class Node:
         if not end.open:
             return []
         self._current.setdefault(peer.peer_id, []).append(end)
-        return core.link_opened(LinkId(end.number), peer.peer_id, peer, address, dialled, now)
+        effects = core.link_opened(LinkId(end.number), peer.peer_id, peer, address, dialled, now)
+        core.link_measured(peer.peer_id, end.out.rtt())
+        return effects
+
+    def backlog(self, end: End) -> int:
+        """Return how many bytes the peer at the other end has requested that have not left yet."""
+        return 0 if self.core is None or end.peer is None else self.core.backlog(end.peer.peer_id)
 
     def on_link_message(self, end: End, carried: Any, size: int) -> None:
         if self.core is None or end.peer is None:

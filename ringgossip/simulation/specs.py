@@ -4,6 +4,7 @@ import hashlib
 from dataclasses import dataclass, field, replace
 from random import Random
 
+from ringgossip.config.settings import Streams
 from ringgossip.content.chunks import HASH_BYTES, chunk_count
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record
@@ -40,6 +41,7 @@ class PeerSpec:
     ] = ()  # From when until when its machine is there; empty: always.
     notice: float | None = None  # Seconds before that it is told; None: the machine is dark at once.
     region: str = ""  # Where it stands, if latency goes by regions; empty: where its provider is.
+    streams: Streams = field(default_factory=Streams)  # As in node.yaml; "system" is CUBIC.
 
     def settings(self, common: ProtocolSettings) -> ProtocolSettings:
         """Return the settings of its core: what all have in common, and its own rules and limits."""

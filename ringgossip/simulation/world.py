@@ -20,6 +20,7 @@ from random import Random
 from struct import Struct
 from typing import Any
 
+from ringgossip.config.settings import Streams
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.manifest import Manifest
@@ -118,6 +119,7 @@ Partners = Callable[[str, Sequence[str], int, Random], Sequence[str]]
 tell, and a generator to draw from (only its `random()` is alike on every Python)."""
 
 _LAST_WORDS = 0.3  # seconds between a peer's goodbye and the end of its process
+_OLDER_STREAMS = Streams(per_peer=1, congestion="system")  # what older releases use
 
 
 class World:
@@ -188,7 +190,7 @@ class World:
         if spec.stranger:
             node.stranger = True
             node.keys = [f"{self.authority.cluster} of others"]
-        self.links.add(node)
+        self.links.add(node, _OLDER_STREAMS if node.dialect.lacks else spec.streams)
         self.nodes.append(node)
         self._last_boot.append(0)
 
@@ -273,7 +275,7 @@ class World:
             # Compressed chunks are only shorter here: runs are the same on a Python without zstd.
             abilities=frozenset()
             if self.nodes[index].dialect.lacks
-            else our_abilities(spec.joined) | {COMPRESSION},
+            else our_abilities(spec.joined, streams=spec.streams.per_peer) | {COMPRESSION},
         )
 
     def crash(self, index: int, *, machine: bool = False) -> None:

@@ -8,7 +8,6 @@ import pytest
 
 from ringgossip.simulation.kernel import Kernel
 from ringgossip.simulation.net.bandwidth import PIECE, Carrier, Fluid, Pieces, Unlimited
-from ringgossip.simulation.net.network import Constant, Weather
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 
@@ -59,16 +58,23 @@ class Pipe:
         self.left: list[tuple[Any, float]] = []
         self.first: list[Any] = []
         self.bytes = 0
+        self.max_rate = float("inf")
 
     def clear_at(self, departure: float) -> float:
         self.clear = max(departure, self.clear + 1e-9)
         return self.clear
 
-    def mean_delay(self) -> float:
-        return 0.0
+    def body_clear_at(self, departure: float, size: int) -> float:
+        return self.clear_at(departure)
 
-    def most_rate(self) -> float:
-        return float("inf")
+    def is_lossy(self) -> bool:
+        return self.max_rate < float("inf")
+
+    def begin_body(self, size: int, now: float) -> float:
+        return self.max_rate
+
+    def window(self, rate: float) -> float:
+        return 0.0
 
     def arrive(self, item: Any, size: int, first: bool, last: bool) -> None:
         self.bytes += size
@@ -274,40 +280,15 @@ def test_half_and_nine_tenths_of_bodies_end_when_exact_max_min_fairness_says(
         assert measured[place] == pytest.approx(exact[place], rel=tolerance), share
 
 
-@pytest.mark.parametrize("carrier", ["unlimited", "pieces", "fluid"])
-def test_loss_limits_a_stream_to_what_congestion_control_lets_through(carrier: str) -> None:
-    specs = [PeerSpec(f"p-{number}", up=12.5 * MB, down=12.5 * MB) for number in range(2)]
-    world = World(specs, seed=1, weather=Weather(latency=Constant(0.02), loss=0.01), carrier=carrier)
-    world.start()
-    world.run(12)
-    world.publish(0, "models", "m.pth", size=10 * int(MB))
-    began = world.now
-    assert world.run_until(lambda: len(world.nodes[1].disk.holdings) == 1, 60) is not None
-    # Mathis et al.: 1460 bytes / 40 ms * sqrt(3/2) / sqrt(1 %) = 447 kB/s; without loss it takes 0.8 s.
-    assert world.now - began == pytest.approx(10 * MB / 447_032, rel=0.03)
-    assert world.network.stream_rate(0, 1) == pytest.approx(447_032, rel=1e-5)
-    world.network.weather = Weather(latency=Constant(0.02))
-    assert world.network.stream_rate(0, 1) == float("inf")
-
-
-@pytest.mark.parametrize(
-    ("line", "delay", "seconds"),
-    [
-        (12.5 * MB, 0.05, 4.0),  # the line alone
-        (125 * MB, 0.05, 50 / (2 * 2**20 / 0.05 / MB)),  # 2 MiB under way each 50 ms
-    ],
-)
-def test_a_long_way_lets_no_more_through_than_tcp_has_under_way(
-    line: float, delay: float, seconds: float
-) -> None:
-    specs = [PeerSpec(f"p-{number}", up=line, down=line) for number in range(2)]
-    world = World(specs, seed=1, weather=Weather(latency=Constant(delay)))
-    world.start()
-    world.run(12)
-    world.publish(0, "models", "m.pth", size=50 * int(MB))
-    took = world.run_until(lambda: len(world.nodes[1].disk.holdings) == 1, 60)
-    # Half a second for greetings, questions and the first answers.
-    assert took is not None and seconds <= took < seconds + 0.5
+@pytest.mark.parametrize("kind", [Pieces, Fluid, Unlimited])
+def test_bodies_leave_no_faster_than_congestion_control_allows(kind: Any) -> None:
+    kernel, carrier = build(kind, [10 * MB, None], [None, None])
+    pipe = Pipe(kernel, carrier, 0, 1)
+    pipe.max_rate = MB
+    for item in range(3):
+        carrier.body(pipe, item, 1_000_000)
+    kernel.run(100.0)
+    assert [when for _, when in pipe.arrived] == pytest.approx([1.0, 2.0, 3.0], abs=0.02)
 
 
 def test_a_body_that_loss_makes_slow_is_announced_by_its_first_piece_and_lets_messages_pass() -> None:
@@ -316,7 +297,7 @@ def test_a_body_that_loss_makes_slow_is_announced_by_its_first_piece_and_lets_me
     for _ in range(2):
         carrier.add(None, None)
     pipe = Pipe(kernel, carrier, 0, 1)
-    pipe.most_rate = lambda: float(PIECE)  # type: ignore[method-assign]
+    pipe.max_rate = PIECE
     for name in ("one", "two"):
         carrier.body(pipe, name, 4 * PIECE)
     kernel.run(1.5)

@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 
+from ringgossip.config.settings import Streams
 from ringgossip.identity import Address
 from ringgossip.simulation.kernel import Kernel
 from ringgossip.simulation.net.bandwidth import Pieces, Unlimited
@@ -26,6 +27,7 @@ class Speaker:
         self.heard: list[tuple[str, Any]] = []
         self.times: list[float] = []
         self.end: End | None = None
+        self.requested = 0
 
     def note(self, what: str, detail: Any) -> None:
         self.heard.append((what, detail))
@@ -33,6 +35,9 @@ class Speaker:
 
     def judge(self, certificate: Any) -> str | None:
         return "stranger" if certificate == self.dislikes else None
+
+    def backlog(self, end: End) -> int:
+        return self.requested
 
     def link_refused(self, address: Address, reason: str) -> None:
         self.note("refused", reason)
@@ -78,7 +83,7 @@ class Pair:
             carrier.add(rate, None)
             self.kernel.reboot(i, None)
             speaker = Speaker(self.kernel, i)
-            self.links.add(speaker)
+            self.links.add(speaker, Streams())
             self.speakers.append(speaker)
 
     def dial(self) -> tuple[Speaker, Speaker]:
@@ -159,10 +164,10 @@ def test_messages_stay_in_order_under_jitter_and_loss() -> None:
 
 
 def test_a_body_is_announced_by_its_first_piece_and_its_sender_hears_when_it_has_left() -> None:
-    pair = Pair(rate=1_000_000.0)
+    pair = Pair(rate=100_000.0)
     dialler, acceptor = pair.open()
-    pair.links.send_body(dialler.end, Body(1, b"r", 7, 500_000, b"h"))  # type: ignore[arg-type]
-    pair.kernel.run(1.2)
+    pair.links.send_body(dialler.end, Body(1, b"r", 7, 50_000, b"h"))  # type: ignore[arg-type]
+    pair.kernel.run(1.3)
     assert acceptor.heard == [("first", 7)]
     assert dialler.heard == []
     pair.kernel.run(3.0)

@@ -4,6 +4,7 @@ Every peer has an uplink and a downlink, each with a rate in bytes a second or
 none. Datagrams and messages pass ahead of chunk bodies, which take turns piece by
 piece. A stream has at most one window of pieces between the sender's uplink and the
 receiver, as TCP has; that alone makes the shares come out close to max-min fairness.
+No body leaves faster than congestion control allows (`tcp.py`).
 
 As a fluid, bodies flow at a fair share instead of in pieces: a third cheaper where much is moved.
 """
@@ -18,9 +19,7 @@ from ringgossip.simulation.kernel import ANY_BOOT, Action, Kernel
 PIECE = 16 * 1024
 INFINITE = float("inf")
 WINDOW = 32 * PIECE  # A guess: what TCP settles at on a long path with a few Mbit/s.
-# TCP lets more be under way where line and distance ask for it: up to 4 MiB with the defaults of
-# Linux (tcp_wmem), of which one half are confirmations on their way back.
-LARGEST_WINDOW = 2 * 2**20
+_BURST = 0.002  # seconds by which pieces may run ahead of their pacing; saves an event for most of them
 
 
 class Stream(Protocol):
@@ -31,15 +30,23 @@ class Stream(Protocol):
     closed: bool
 
     def clear_at(self, departure: float) -> float:
-        """Return when what leaves at `departure` arrives; never before what left earlier."""
+        """Return when a message that leaves at `departure` arrives; never before an earlier one."""
         ...
 
-    def mean_delay(self) -> float:
-        """Return how long a packet usually takes, in seconds."""
+    def body_clear_at(self, departure: float, size: int) -> float:
+        """Return the same for `size` bytes of a body; never before earlier bytes of bodies."""
         ...
 
-    def most_rate(self) -> float:
-        """Return the most bytes a second that congestion control lets through; may be infinite."""
+    def is_lossy(self) -> bool:
+        """Return whether packets are being lost."""
+        ...
+
+    def begin_body(self, size: int, now: float) -> float:
+        """Start to send a body; return the bytes a second that congestion control allows, or infinity."""
+        ...
+
+    def window(self, rate: float) -> float:
+        """Return how many bytes TCP keeps on their way to the receiver over a bottleneck of `rate`."""
         ...
 
     def arrive(self, item: Any, size: int, first: bool, last: bool) -> None:
@@ -86,7 +93,7 @@ class Carrier(Protocol):
 
 
 class Unlimited:
-    """Only the network's delay counts, and the rate that loss leaves to a stream. The cheapest carrier."""
+    """Only the network's delay counts, and congestion control under loss. The cheapest carrier."""
 
     __slots__ = ("_free_at", "_kernel", "_sent")
 
@@ -115,19 +122,21 @@ class Unlimited:
         kernel.queue(arrival, stream.target, ANY_BOOT, stream.arrive, (item, size, True, True))
 
     def body(self, stream: Stream, item: Any, size: int) -> None:
-        kernel, rate = self._kernel, stream.most_rate()
-        if rate == INFINITE and stream not in self._free_at:
+        kernel = self._kernel
+        if stream not in self._free_at and not stream.is_lossy():
             self.message(stream, item, size)
             kernel.at(kernel.now, stream.source, ANY_BOOT, stream.departed, item)
             return
         # Messages must not wait behind bodies, so each leaves when its last byte would.
         begins = max(kernel.now, self._free_at.get(stream, 0.0))
+        rate = stream.begin_body(size, begins)
         leaves = self._free_at[stream] = begins + size / rate
-        if size > PIECE:
+        announced = size > PIECE and leaves > begins
+        if announced:
             kernel.queue(
                 begins + PIECE / rate, stream.source, ANY_BOOT, self._leave, (stream, item, 0, True, False)
             )
-        kernel.queue(leaves, stream.source, ANY_BOOT, self._leave, (stream, item, size, size <= PIECE, True))
+        kernel.queue(leaves, stream.source, ANY_BOOT, self._leave, (stream, item, size, not announced, True))
 
     def _leave(self, stream: Stream, item: Any, size: int, first: bool, last: bool) -> None:
         """Let the first piece of a body go, which announces it, or all that is left."""
@@ -135,9 +144,8 @@ class Unlimited:
             return
         kernel = self._kernel
         self._sent[stream.source] += size
-        kernel.queue(
-            stream.clear_at(kernel.now), stream.target, ANY_BOOT, stream.arrive, (item, size, first, last)
-        )
+        arrives = stream.body_clear_at(kernel.now, size or PIECE)
+        kernel.queue(arrives, stream.target, ANY_BOOT, stream.arrive, (item, size, first, last))
         if last:
             kernel.at(kernel.now, stream.source, ANY_BOOT, stream.departed, item)
 
@@ -166,7 +174,7 @@ class _Line:
 class _Waiting:
     """The bodies waiting on one stream, the first one perhaps begun; and its window."""
 
-    __slots__ = ("bodies", "in_network", "in_turn", "offset", "ready_at", "window")
+    __slots__ = ("bodies", "in_network", "in_turn", "offset", "rate", "ready_at", "window")
 
     def __init__(self, window: float) -> None:
         self.window = window
@@ -174,6 +182,7 @@ class _Waiting:
         self.offset = 0
         self.in_network = 0
         self.in_turn = False
+        self.rate = INFINITE  # that congestion control allows for the first body
         self.ready_at = 0.0  # when congestion control lets the next piece go
 
 
@@ -226,16 +235,15 @@ class Pieces:
     def body(self, stream: Stream, item: Any, size: int) -> None:
         waiting = self._waiting.get(stream)
         if waiting is None:
-            waiting = self._waiting[stream] = _Waiting(self._window_of(stream))
+            waiting = self._waiting[stream] = _Waiting(self.window)
         waiting.bodies.append((item, size))
         self._take_turns(stream, waiting)
 
     def _window_of(self, stream: Stream) -> float:
-        """Return how many bytes may be under way: twice what fits on the way, within limits."""
+        """Return how many bytes may be on their way to the receiver."""
         up, down = self._up[stream.source].rate, self._down[stream.target].rate
         rate = min(INFINITE if up is None else up, INFINITE if down is None else down)
-        delay = stream.mean_delay()
-        return max(self.window, min(LARGEST_WINDOW, 2 * rate * delay)) if delay else self.window
+        return max(self.window, stream.window(rate))
 
     def _take_turns(self, stream: Stream, waiting: _Waiting) -> None:
         if not waiting.in_turn and waiting.bodies and waiting.in_network < waiting.window:
@@ -285,6 +293,9 @@ class Pieces:
         """Let the next piece of a stream leave; return when it has left."""
         item, total = waiting.bodies[0]
         at, rate = waiting.offset, line.rate
+        if not at:
+            waiting.rate, waiting.ready_at = stream.begin_body(total, now), now
+            waiting.window = self._window_of(stream)
         size = total - at
         last = size <= self.piece
         if not last:
@@ -298,14 +309,12 @@ class Pieces:
         else:
             waiting.offset = at + size
         waiting.in_network += size
-        arrives = stream.clear_at(leaves)
+        arrives = stream.body_clear_at(leaves, size)
         self._fly(arrives, stream.target, size, False, stream.arrive, (item, size, at == 0, last))
-        most = stream.most_rate()
-        if most != INFINITE:
-            waiting.ready_at = max(now, waiting.ready_at) + size / most
+        waiting.ready_at += size / waiting.rate
         if waiting.bodies and waiting.in_network < waiting.window:
             waiting.in_turn = True
-            if waiting.ready_at > now:
+            if waiting.ready_at > leaves + _BURST:
                 self._kernel.queue(waiting.ready_at, stream.source, ANY_BOOT, self._ready, (stream,))
             else:
                 line.rest.append(stream)
@@ -361,7 +370,7 @@ class Pieces:
 class _Flow:
     """One body under way at a rate that changes."""
 
-    __slots__ = ("item", "left", "rate", "since", "size", "stream", "version")
+    __slots__ = ("item", "left", "max_rate", "rate", "since", "size", "stream", "version")
 
     def __init__(self, stream: Stream, item: Any, size: int, now: float) -> None:
         self.stream = stream
@@ -369,6 +378,7 @@ class _Flow:
         self.size = size
         self.left = float(size)
         self.rate = 0.0
+        self.max_rate = INFINITE  # that congestion control allows
         self.since = now
         self.version = 0
 
@@ -416,11 +426,12 @@ class Fluid:
     def _start(self, flow: _Flow) -> None:
         stream = flow.stream
         flow.since = self._kernel.now
+        flow.max_rate = stream.begin_body(flow.size, flow.since)
         self._out[stream.source][flow] = None
         self._in[stream.target][flow] = None
         self._share(stream)
         if flow.size > PIECE and flow.rate != INFINITE:
-            first = stream.clear_at(self._kernel.now + PIECE / flow.rate)
+            first = stream.body_clear_at(self._kernel.now + PIECE / flow.rate, PIECE)
             self._kernel.at(first, stream.target, ANY_BOOT, stream.arrive, flow.item, 0, True, False)
 
     def _share(self, stream: Stream) -> None:
@@ -437,7 +448,7 @@ class Fluid:
             rate = min(
                 INFINITE if up is None else up / len(self._out[source]),
                 INFINITE if down is None else down / len(self._in[target]),
-                flow.stream.most_rate(),
+                flow.max_rate,
             )
             if rate != flow.rate or flow.version == 0:
                 flow.rate = rate
@@ -451,7 +462,7 @@ class Fluid:
         stream = flow.stream
         flow.version += 1
         whole = flow.size <= PIECE or flow.rate == INFINITE
-        arrives = stream.clear_at(self._kernel.now)
+        arrives = stream.body_clear_at(self._kernel.now, flow.size)
         self._kernel.at(arrives, stream.target, ANY_BOOT, stream.arrive, flow.item, flow.size, whole, True)
         self._end(flow)
         stream.departed(flow.item)

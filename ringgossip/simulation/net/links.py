@@ -1,5 +1,8 @@
 """Simulated links: a stream in each direction, complete and in order until the link breaks.
 
+Chunk bodies share the stream with messages until they are striped over several connections (`tcp.py`). From
+then on neither waits for the other's retransmissions.
+
 Opening costs the round trips of TCP and TLS. A wall or a dead machine stalls a
 stream; a stall longer than `break_after` breaks the link at both ends. A process
 that dies resets its links at once; a machine that dies says nothing, and its
@@ -14,12 +17,14 @@ from typing import Any, Protocol
 
 import msgpack
 
+from ringgossip.config.settings import Streams
 from ringgossip.frozen import frozen
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.simulation.kernel import Kernel
-from ringgossip.simulation.net.bandwidth import Carrier
+from ringgossip.simulation.net.bandwidth import INFINITE, Carrier
 from ringgossip.simulation.net.network import Detour, Network
+from ringgossip.simulation.net.tcp import MAX_WINDOW, MSS, Connections, Sender
 from ringgossip.wire.codec import HEADER_BYTES, Shape, encode, shapes_of
 from ringgossip.wire.messages import (
     MAX_DATAGRAM_PLAINTEXT,
@@ -248,6 +253,10 @@ class Side(Protocol):
     @property
     def ended_keys(self) -> list[str]: ...
 
+    def backlog(self, end: "End") -> int:
+        """Return how many bytes the peer at the other end has requested that have not left yet."""
+        ...
+
     def link_refused(self, address: Address, reason: str) -> None: ...
 
     def keys_refused(self, address: Address, name: str) -> None: ...
@@ -290,8 +299,8 @@ class Direction:
     """The stream from one end to the other."""
 
     __slots__ = (
-        "_clear", "_delay", "_links", "_stalled", "_stalls", "closed", "detour", "receiver", "source",
-        "target",
+        "_body_clear", "_clear", "_delay", "_links", "_rtt", "_stalled", "_stalls", "closed", "connections",
+        "detour", "receiver", "source", "target",
     )  # fmt: skip
 
     receiver: End
@@ -299,13 +308,15 @@ class Direction:
     def __init__(self, links: "Links", source: int, target: int) -> None:
         self._links = links
         self._delay = links.network.stream_delay
-        self._clear = 0.0
+        self._clear = self._body_clear = 0.0
+        self._rtt = 0.0  # when the last body began
         self._stalled: deque[tuple[Any, int, bool, bool]] = deque()
         self._stalls = 0
         self.source = source
         self.target = target
         self.closed = False
         self.detour: Detour | None = None
+        self.connections: Connections | None = None  # until the first body
 
     def clear_at(self, departure: float) -> float:
         when = departure + self._delay(self.source, self.target)
@@ -316,11 +327,46 @@ class Direction:
         self._clear = when
         return when
 
-    def mean_delay(self) -> float:
-        return self._links.network.mean_delay(self.source, self.target)
+    def body_clear_at(self, departure: float, size: int) -> float:
+        if self.connections is None or self.connections.count == 1:
+            when = self.clear_at(departure)
+        else:
+            # Bulk data is followed by more, so a loss is repaired by fast retransmit, in one round trip.
+            network = self._links.network
+            when = departure + network.packet_delay(self.source, self.target)
+            if network.stream_loss:
+                when += self._rtt * network.repairs(self.source, size / MSS)
+        if when <= self._body_clear:
+            when = self._body_clear + 1e-9
+        self._body_clear = when
+        return when
 
-    def most_rate(self) -> float:
-        return self._links.network.stream_rate(self.source, self.target)
+    def rtt(self) -> float:
+        """Return the usual round-trip time without queues, in seconds."""
+        network, detour = self._links.network, self.detour
+        direct = network.mean_delay(self.source, self.target) + network.mean_delay(self.target, self.source)
+        return direct if detour is None else direct + 2 * detour.delay
+
+    def is_lossy(self) -> bool:
+        return self._links.network.stream_loss > 0
+
+    def begin_body(self, size: int, now: float) -> float:
+        links, end = self._links, self.receiver.other
+        if self.connections is None:
+            # A detour is ssh or a relay, which carry one connection.
+            allowed = links.senders[self.target].streams.per_peer if self.detour is None else 1
+            self.connections = Connections(links.senders[self.source], allowed)
+        self._rtt = self.rtt()
+        seconds = self.connections.send(
+            size, end.side.backlog(end), now, self._rtt, links.network.stream_loss
+        )
+        return size / seconds if seconds else INFINITE
+
+    def window(self, rate: float) -> float:
+        assert self.connections is not None, "no body has begun"
+        # Twice what one way holds. What waits at the receiver for a retransmission takes a round trip more.
+        seconds = self._rtt * (3 if self.is_lossy() else 1)
+        return min(self.connections.count * MAX_WINDOW, rate * seconds) if seconds else 0.0
 
     def departed(self, item: Any) -> None:
         end = self.receiver.other
@@ -384,7 +430,7 @@ class Links:
 
     __slots__ = (
         "_next", "_sides", "break_after", "carrier", "dial_timeout", "ends", "kernel", "message_bytes",
-        "network", "stalled",
+        "network", "senders", "stalled",
     )  # fmt: skip
 
     def __init__(
@@ -403,13 +449,15 @@ class Links:
         self.dial_timeout = dial_timeout
         self.stalled: dict[Direction, None] = {}
         self.ends: dict[int, dict[int, End]] = {}  # Open ends of each peer by their number.
+        self.senders: dict[int, Sender] = {}
         self._sides: dict[int, Side] = {}
         self._next = 0
         self.message_bytes = 0  # that were sent, without bodies
         network.on_change.append(self._ways_changed)
 
-    def add(self, side: Side) -> None:
+    def add(self, side: Side, streams: Streams) -> None:
         """Make a peer known, up or not."""
+        self.senders[side.index] = Sender(streams)
         self._sides[side.index] = side
         self.ends[side.index] = {}
 

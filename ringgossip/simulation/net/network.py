@@ -240,9 +240,7 @@ def normal(generator: Random) -> float:
 
 # --- what happens to a datagram -------------------------------------------------------------------
 
-# What TCP carries in a packet, and the constant of Mathis et al. for a receiver that confirms each of them.
-_SEGMENT = 1460.0
-_MATHIS = math.sqrt(3 / 2)
+_MAX_REPAIRS = 15  # retransmissions of one segment, as tcp_retries2
 
 Receiver = Callable[[Any, Address, bool], None]  # payload, source address, damaged
 
@@ -309,8 +307,8 @@ class Network:
 
     __slots__ = (
         "_bad_times", "_delay", "_fair", "_generators", "_held", "_mappings", "_mean_delay", "_receivers",
-        "_stream_loss", "_weather", "accepts", "addresses", "bytes_sent", "carrier", "detours", "fate",
-        "kernel", "on_change", "owner_at", "packets_sent", "udp_blocked", "walls",
+        "_weather", "accepts", "addresses", "bytes_sent", "carrier", "detours", "fate",
+        "kernel", "on_change", "owner_at", "packets_sent", "stream_loss", "udp_blocked", "walls",
     )  # fmt: skip
 
     def __init__(self, kernel: Kernel, weather: Weather, carrier: Carrier) -> None:
@@ -347,10 +345,10 @@ class Network:
         )
         self._delay = weather.latency.delay
         self._mean_delay = getattr(weather.latency, "mean", weather.latency.delay)
-        self._stream_loss = weather.loss
+        self.stream_loss = weather.loss
         if weather.burst is not None:
             burst = weather.burst
-            self._stream_loss = max(weather.loss, burst.loss * burst.enter / (burst.enter + burst.leave))
+            self.stream_loss = max(weather.loss, burst.loss * burst.enter / (burst.enter + burst.leave))
 
     # --- who is where ---------------------------------------------------------------
 
@@ -506,7 +504,7 @@ class Network:
         """Return how long one piece of a stream is on its way: what is lost is sent again, ever later."""
         generator = self._generators[source]
         delay = self._delay(source, target, generator)
-        loss = self._stream_loss
+        loss = self.stream_loss
         if loss:
             again = self._weather.retransmit_after
             while generator.random() < loss and again < 60.0:
@@ -518,15 +516,15 @@ class Network:
         """Return how long a packet usually takes."""
         return self._mean_delay(source, target, self._generators[source])
 
-    def stream_rate(self, source: int, target: int) -> float:
-        """Return the most bytes a second that loss leaves to one stream; infinite without loss.
+    def repairs(self, source: int, packets: float) -> int:
+        """Draw how many rounds of retransmission it takes until all of `packets` have arrived."""
+        loss, rounds = self.stream_loss, 0
+        if loss:
+            drawn = self._generators[source].random()
+            while rounds < _MAX_REPAIRS and drawn >= math.pow(1.0 - loss ** (rounds + 1), packets):
+                rounds += 1
+        return rounds
 
-        This is what congestion control settles at, as Reno does it: MSS / RTT * sqrt(3/2) / sqrt(loss).
-        Source: Mathis, Semke, Mahdavi, Ott 1997, "The macroscopic behavior of the TCP congestion
-        avoidance algorithm".
-        """
-        loss = self._stream_loss
-        if not loss:
-            return math.inf
-        trip = self.mean_delay(source, target) + self.mean_delay(target, source)
-        return _SEGMENT * _MATHIS / (trip * math.sqrt(loss)) if trip else math.inf
+    def packet_delay(self, source: int, target: int) -> float:
+        """Draw the delay of one packet that is not lost."""
+        return self._delay(source, target, self._generators[source])

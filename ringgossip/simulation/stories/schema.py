@@ -28,12 +28,13 @@ from ringgossip.config.schema import (
     Role,
     State,
     Strategy,
+    StreamsBlock,
     Switch,
     Text,
     Whole,
     sentence,
 )
-from ringgossip.config.settings import Keep
+from ringgossip.config.settings import Keep, Streams
 from ringgossip.config.yaml_nodes import (
     Document,
     KeyPath,
@@ -249,6 +250,7 @@ class PeerBlock(Block):
     udp_blocked: Switch = False
     up: Rate = None
     down: Rate = None
+    streams: StreamsBlock | None = None
     want: Kinds | None = None
     receive: Kinds | None = None
     region: Text = ""
@@ -496,6 +498,8 @@ class _Reader:
                 # What is wrong with a key of a table has that key twice.
                 inner: KeyPath = tuple(step for step in each["loc"] if step != "[key]")
                 block = BLOCKS.get(str(inner[0]), kind) if len(inner) > 1 and not path else kind
+                if kind is PeerBlock and inner[:-1] == ("streams",):
+                    block = StreamsBlock
                 unknown = each["type"] == "extra_forbidden"
                 self._problem((*path, *inner), sentence(each, block.model_fields), at_key=unknown)
         return None
@@ -771,27 +775,29 @@ def group_of(said: PeerBlock, common: RuleSettings) -> Group:
     rules["budget"] = replace(common.budget, **some({"day_budget": "send_bytes_per_day"}))
     disk = {"disk_capacity": "capacity", "disk_sync": "sync", "disk_rate": "bytes_per_second"}
     alike = some({field.name: field.name for field in fields(PeerSpec)})
+    if said.streams is not None:
+        alike["streams"] = Streams(**said.streams.model_dump(exclude_none=True))
     name = alike.pop("name", "stranger" if said.stranger else given.get("role", "peer"))
     spec = PeerSpec(name, disk=DiskTimes(**some(disk)), rules=replace(common, **rules), **alike)
     return Group(said.count, spec, named="name" in given and "count" not in given)
 
 
 # What hosts of a cluster file do all day, if nobody says more: a story around the file.
-# The loss is a guess for lines between data centres. More would make every connection slow: with 0.005 one to
-# another region gets 200 KB/s, as TCP does.
 _DAY = """
 story: ordinary_day
-about: An ordinary day of a cluster, in minutes.
+about: An ordinary day of a cluster, in minutes. Assumes round trips of about 25 ms within a provider
+  and 150 ms between providers, and {loss:.1%} packet loss.
 peers: {{cluster_file: {file}}}
 seeds: {{accepts: true}}
 copies: {copies}
-network: {{latency: {{regions: {{near: 0.01, far: 0.06, jitter: 0.5}}}}, loss: 0.0001}}
+network: {{latency: {{regions: {{near: 0.01, far: 0.06, jitter: 0.5}}}}, loss: {loss}}}
 starting: 5
 safety: 180
 liveness: {{within: 180}}
 promises: {{eventually: {{L1: 120, L2: 90, L3: 170, quiet: 180}}}}
 workload:
 """
+_DAY_LOSS = 0.005  # an assumption: between a good and a poor route across continents (0.1 % and 1 %)
 _WORK = {
     "selfplay": "  - publish: {by: {role: selfplay}, kind: games, name: selfplay.db, size: 300 KB, at: 10, "
     "every: 60, until: 170, changed: 0.3, spread: 30}\n",
@@ -805,7 +811,8 @@ def ordinary_day(path: Path, rules: ClusterRules) -> str:
     roles = [host.role for host in rules.hosts.values() if host.state == "ready"]
     copies = max(0, min(rules.replication_target, len(roles) - 1))
     work = [lines for role, lines in _WORK.items() if role in roles]
-    return _DAY.format(file=json.dumps(path.name), copies=copies) + ("".join(work) or "  []\n")
+    day = _DAY.format(file=json.dumps(path.name), copies=copies, loss=_DAY_LOSS)
+    return day + ("".join(work) or "  []\n")
 
 
 def cluster_groups(path: Path, alive: int | None = None) -> list[Group]:
@@ -831,6 +838,7 @@ def cluster_groups(path: Path, alive: int | None = None) -> list[Group]:
             down=host.bandwidth,
             max_concurrent=config.max_concurrent_syncs,
             rules=rules_of(config),
+            streams=config.streams,
         )
         groups.append(Group(1, spec, named=True))
     return groups[:alive]
