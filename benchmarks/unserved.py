@@ -57,7 +57,7 @@ def main() -> int:
                     time.sleep(1.0)
 
         with cluster(folder, 2, again=True) as (author, receiver):
-            wait_until(lambda: receiver.client.status()["sync"]["missing"] == count, 60.0, "the wanted list")
+            wait_until(lambda: receiver.client.status()["sync"]["lost"] == count, 60.0, "the loss")
             time.sleep(seconds / 3)
             with_them = measure(folder, author, receiver, seconds)
             slots = receiver.client.status()["sync"]["transfers"]

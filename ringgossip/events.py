@@ -183,6 +183,23 @@ class ArtifactWithdrawn(Event):
 
 
 @frozen
+class VersionLost(Event):
+    """No living member holds this version; the older version `fallback` counts until a holder returns."""
+
+    artifact: str
+    sequence: int
+    fallback: int
+
+
+@frozen
+class ArtifactLost(Event):
+    """No living member holds any version. It stays listed, and is wanted again when a holder returns."""
+
+    artifact: str
+    sequence: int
+
+
+@frozen
 class NodeRetired(Event):
     """The authority ended a name, up to this generation: what that node published is listed no more."""
 

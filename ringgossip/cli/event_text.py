@@ -59,6 +59,8 @@ _NEWS = (
     events.PublicationWithdrawn,
     events.ArtifactWithdrawn,
     events.NodeRetired,
+    events.VersionLost,
+    events.ArtifactLost,
     events.TransferStalled,
     events.BadChunk,
     events.StorageTrouble,
@@ -146,6 +148,12 @@ def _sentence(event: Event) -> str:
             return f"{_version(event)} is no longer served from here: {event.reason}"
         case events.ArtifactWithdrawn():
             return f"{_version(event)} was withdrawn by the node that published it; files stay where they are"
+        case events.VersionLost():
+            return (
+                f"no living node holds {_version(event)}; version {event.fallback} counts until one returns"
+            )
+        case events.ArtifactLost():
+            return f"{event.artifact} is lost: no living node holds any version of it"
         case events.NodeRetired():
             return f"{event.name} was retired: its artifacts are no longer listed; files stay where they are"
         case events.TransferStarted():

@@ -39,7 +39,7 @@ from ringgossip.events import (
     TransferStalled,
     signal,
 )
-from ringgossip.identity import Address
+from ringgossip.identity import Address, PeerId
 from ringgossip.kinds import KINDS, normalise_kind
 from ringgossip.log import log
 from ringgossip.net.thread_pools import Workers
@@ -392,13 +392,15 @@ class Peer:
     async def _await_copies(
         self, record: Record, copies: int, deadline: float, progress: Progress | None
     ) -> None:
-        core = self._engine.core
+        core, tried = self._engine.core, dict[PeerId, None]()
         while True:
             holders = len(core.views.receipt(record.key, record).holders)
             if progress is not None and copies:
                 progress("copies", holders, copies)
             if holders >= copies:
                 return
+            if not self._closed:
+                self._engine.perform(core.need_copies(record, copies, tried, trio.current_time()))
             left = deadline - trio.current_time()
             if left <= 0 or self._closed:
                 return
@@ -775,6 +777,7 @@ class Peer:
                 "artifacts": core.views.listed_here()[0],
                 "held": len(core.inventory.versions()),
                 "missing": self._missing(),
+                "lost": core.survivors.lost(),
                 "transfers": len(core.transfer.pulls()),
                 "completed": outcomes.completed,
                 "failures": outcomes.failures,

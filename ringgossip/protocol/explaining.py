@@ -15,7 +15,7 @@ from ringgossip.protocol.breakers import Breakers
 from ringgossip.protocol.connections import Dialing
 from ringgossip.protocol.core import BY_DIALLING, NEVER
 from ringgossip.protocol.download.pull import ASKING, Pull
-from ringgossip.protocol.download.transfer import NO_HOLDER, STALLED, Transfer
+from ringgossip.protocol.download.transfer import NO_HOLDER, Transfer
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.eligibility import No, Verdict, may_receive
 from ringgossip.protocol.policy.rules import Rules
@@ -111,7 +111,8 @@ class Explainer:
                 said.append(f"But {name} is gone ({left}): nobody gets it from there.")
             said.append(self._transfer.progress_of(key, now) if own and not all_gone else "")
             said += [held_back, all_gone or self._places(record, holders, peer)]
-            said.append(_copies(origin, self._confirmed(record, holders), copies))
+            said.append(self._survivor(record))
+            said.append(_copies(origin, self._confirmed(record, self._placement.living(holders)), copies))
             if spent:
                 said.append(f"This node sends it only if it is asked for as critical: {spent}.")
             elif not own and not left and (held or wanted):
@@ -127,7 +128,7 @@ class Explainer:
             code,
             wanted,
             held,
-            tuple(sorted({self._name_of(holder) for holder in holders})),
+            tuple(sorted({self._name_of(holder) for holder in self._placement.living(holders)})),
             copies,
             self._rules.plan(record.kind).name if origin == self._rules.myself().name else "",
             push_weight(candidate).value,
@@ -144,6 +145,7 @@ class Explainer:
             return f"{self._name_of(self._me)} does not take it: {verdict.sentence}"
         said = (
             self._all_gone(record)
+            or self._survivor(record)
             or self._held_back(record, now)
             or self._transfer.progress_of(record.key, now)
         )
@@ -151,17 +153,11 @@ class Explainer:
 
     def held_back(self, now: float) -> tuple[str, str] | None:
         """Return an artifact wanted here that nobody may be asked for; why, and what a person can do."""
-        waiting = [(pull.record, pull.stall_told) for pull in self._transfer.pulls()]
-        waiting += [(one.record, now > one.since + STALLED) for one in islice(self._transfer.unserved, 64)]
-        for record, stalled in waiting:
-            text = record.key.text
+        waiting = [pull.record for pull in self._transfer.pulls()]
+        waiting += [parked.record for parked in islice(self._transfer.unserved, 64)]
+        for record in waiting:
             if sentence := self._held_back(record, now):
-                return text, f"{sentence} Check that its port is open"
-            if stalled and (sentence := self._all_gone(record)):
-                return (
-                    text,
-                    f"{sentence} Start one of them again; if it is gone for good, `ringgossip retire` it",
-                )
+                return record.key.text, f"{sentence} Check that its port is open"
         return None
 
     def blocked(self) -> str:
@@ -242,6 +238,15 @@ class Explainer:
             f"Version {record.sequence} is{also} on {names_text(names)}." if names else "Nobody else has it."
         )
 
+    def _survivor(self, record: Record) -> str:
+        """Say what counts in place of a version that no living member holds; empty if one does."""
+        current = self._placement.current(record)
+        if current is None:
+            return "It is lost until a holder returns."
+        return (
+            f"Version {current.sequence} counts in its place." if current.sequence < record.sequence else ""
+        )
+
     def _limit(self, peer: PeerId, name: str) -> str:
         """Say how fast we give to a node, if something limits that."""
         limit = self._rules.limit_of(peer)
@@ -251,7 +256,7 @@ class Explainer:
 
     def _held_back(self, record: Record, now: float) -> str:
         """Say which open breakers keep us from everybody who has a version; empty: somebody may be asked."""
-        holders = self._placement.sources(record)
+        holders = self._placement.living(self._placement.sources(record))
         views = [view for peer in holders if (view := self._breakers.open_for(peer, now)) is not None]
         if not views or len(views) < len(holders):
             return ""

@@ -80,6 +80,7 @@ from ringgossip.protocol.core import (
     NeedCertificate,
     NeedLink,
     Notary,
+    OlderVersionKnown,
     Out,
     Persist,
     PersistCertificate,
@@ -124,6 +125,7 @@ from ringgossip.protocol.replicas.repair import Pushes, Repair
 from ringgossip.protocol.replicas.replica_map import Relaying, ReplicaMap, entries_of, entry_of, version_of
 from ringgossip.protocol.replicas.retention import Retention
 from ringgossip.protocol.replicas.shared_storage import SharedStorage
+from ringgossip.protocol.replicas.survivors import Survivors
 from ringgossip.protocol.reports import Reports
 from ringgossip.protocol.requests.answers import SyncRequest
 from ringgossip.protocol.requests.offers import Fetching, Offers, PendingOffers
@@ -361,6 +363,11 @@ class PeerCore:
             rng,
             now,
         )
+        self.survivors = Survivors(
+            catalog, membership, dialing, rules, flags, inventory, replica_map, placement, self.history,
+            transfer, self.repair,
+        )  # fmt: skip
+        transfer.substitute, rules.is_spared = self.survivors.substitute, placement.is_spared
         self.relaying = Relaying(
             cluster,
             notary,
@@ -454,11 +461,13 @@ class PeerCore:
             self.breakers, self.dialing, self.overlay, self.rules, self.serving,
             self.replica_map, self.transfer, self.rumors, self.anti_entropy, self.authorship, self.requests,
             self.pushes, self.repair, self.retention, self.relaying, self.shared_storage, self.key_rotation,
-            self._strangers, self.history,
+            self._strangers, self.history, self.survivors,
         )  # fmt: skip
         # When the first of them is due; None: ask them again. Probes, which come all the time, move none,
         # and what is said of chunks only those that move them.
-        self._by_bytes: tuple[Machine, ...] = (self.breakers, self.dialing, self.serving, self.transfer)
+        self._by_bytes: tuple[Machine, ...] = (
+            self.breakers, self.dialing, self.serving, self.transfer, self.survivors,
+        )  # fmt: skip
         rest = (self.versions, *(machine for machine in self._timed if machine not in self._by_bytes))
         self._asks = tuple(machine.next_wakeup for machine in rest)
         self._due: float | None = None
@@ -583,12 +592,16 @@ class PeerCore:
                 self.overlay.member_up(notice.peer, notice.boot, now)
                 self.rules.member_up(notice.peer, now)
                 self.transfer.member_up(notice.peer, now)
+                self.survivors.members_changed(now)
                 return self._try_again(notice.peer, now)
             case MemberDown():
                 self.anti_entropy.member_down(notice.peer)
                 self.dialing.forget(notice.peer)
                 self.breakers.forget(notice.peer)
                 self.rules.member_down(notice.peer, notice.left, now)
+                self.survivors.member_down(notice.peer, now)
+            case OlderVersionKnown():
+                return self.survivors.older_version_known(notice.record.key, now)
             case MemberReached():
                 return self._try_again(notice.peer, now)
             case RouteFailed():
@@ -789,6 +802,7 @@ class PeerCore:
             # Without a link it will not say that the version before went: that leaves its book now.
             gone = b"" if before is None or self.dialing.linked(sender) else entry_of(before)
             self.replica_map.note(Holding(entry_of(record), gone), sender)
+        self.survivors.admitted(record, now)
         conflict = self.catalog.conflict(record.kind, record.name)
         if conflict is not None and record in conflict:
             winner, loser = conflict
@@ -825,6 +839,7 @@ class PeerCore:
         self.shared_storage.forget(key)
         self.rules.forget(key)
         self.repair.gone(key)
+        self.survivors.ended(key)
         out = self.flags.forget(key)
         out += self.transfer.unwant(key, now)
         return out + self.requests.ended(key.hash, self.catalog.unlisted(record), now)
@@ -850,6 +865,8 @@ class PeerCore:
     def _copies_confirmed(self, holder: PeerId, entries: list[bytes], now: float) -> Out:
         """Another peer has verified copies of these versions."""
         out: Out = []
+        for entry in self.replica_map.take_dropped():
+            self.survivors.copy_dropped(entry, now)
         if not entries:
             return out
         name = self.membership.name_of(holder)
@@ -868,6 +885,9 @@ class PeerCore:
         for entry in entries:
             record = self.catalog.with_key_hash(entry[:32])
             if record is not None:
+                out += self.survivors.copy_found(record.key, now)
+                if self.placement.is_spared(self.me, record) and not self.rules.is_asked(record):
+                    out += self.transfer.unwant(record.key, now)
                 out += self.transfer.copy_confirmed(record.key, holder, now)
                 out += self.repair.copied(record.key, now)
         return out + self.shared_storage.copied(holder, entries, now)
@@ -898,6 +918,7 @@ class PeerCore:
     def _no_longer_held(self, record: Record, now: float) -> Out:
         """The inventory has let this version go: tell those who count on it."""
         self.retention.gone(record)
+        self.survivors.copy_dropped(entry_of(record), now)
         if self.versions.visible(record.key) is None:
             self.repair.gone(record.key)
         out = self.replica_map.dropped(record, self.shared_storage.concerned(record), now)
@@ -997,6 +1018,7 @@ class PeerCore:
                 self.dialing.next_wakeup(),
                 self.serving.next_wakeup(),
                 self.transfer.next_wakeup(),
+                self.survivors.next_wakeup(),
             )
         return self._due
 
@@ -1012,6 +1034,7 @@ class PeerCore:
         proof = self.catalog.ended(self._notary.certificate)
         out: Out = [] if proof is None else self._outdated(proof)
         out += [PersistCertificate(self._notary.certificate.der), *self.membership.start(now)]
+        self.survivors.members_changed(now)
         for record in self.catalog.records():
             if not self.inventory.holds(record) and self.rules.wants_now(record, now):
                 out += self.transfer.want(record, now)
@@ -1085,6 +1108,10 @@ class PeerCore:
         key = ArtifactKey(kind, origin or "", name)
         return self._settle(self.flags.expect(key, (newer_than or 0) + 1), now)
 
+    def need_copies(self, record: Record, copies: int, tried: dict[PeerId, None], now: float) -> list[Effect]:
+        """A caller waits for this many copies of our version; `tried` remembers who was requested."""
+        return self._settle(self.placement.offer_to_spots(record, copies, tried), now)
+
     def look(self, now: float) -> list[Effect]:
         """Somebody looks at the whole cluster: ask the others how they are doing."""
         return self._settle(self.reports.look(now), now)
@@ -1141,6 +1168,7 @@ class PeerCore:
         out += self.serving.link_opened(peer, now)
         out += self.replica_map.link_opened(peer, now)
         self.relaying.link_opened(peer)
+        self.survivors.members_changed(now)
         out += self.transfer.link_opened(peer, now)
         out += self.anti_entropy.link_opened(peer, now)
         self.shared_storage.hurry(now)
@@ -1523,7 +1551,8 @@ class PeerCore:
         if record.origin == self.name:
             # It was made here: who made it wants it back, whatever its role takes.
             self.rules.ask(record.key, record.sequence, "high")
-        if self.catalog.get(record.key) == record and self.rules.wanting(record):
+        newest = self.catalog.get(record.key)
+        if newest is not None and self.placement.current(newest) == record and self.rules.wanting(newest):
             out += self.transfer.want(record, now)
         return self._settle(out, now)
 

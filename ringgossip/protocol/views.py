@@ -1,7 +1,7 @@
 """Read-only views of a peer. The answers are frozen copies."""
 
 from collections.abc import Generator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from heapq import nsmallest
 
 from ringgossip.content.catalog import Catalog
@@ -23,7 +23,7 @@ from ringgossip.results import UploadView as UploadView
 
 @dataclass(frozen=True, slots=True)
 class ArtifactView:
-    """One artifact as our catalog and our books know it; `holders` are node names, ourselves included."""
+    """One artifact as our catalog and our books know it; `holders` are living nodes, ourselves included."""
 
     record: Record
     complete: bool
@@ -32,6 +32,8 @@ class ArtifactView:
     path: str | None = None  # where a member that shares our disk put it, if we have no copy of our own
     via: str = ""  # that member
     newer_by: str = ""  # another node published this name later; empty: nobody did
+    lost: bool = False  # no living member holds any version
+    fallback: int = 0  # the older version that counts while no living member holds this one
 
     @property
     def metadata(self) -> Mapping[str, Scalar]:
@@ -87,32 +89,35 @@ class Views:
         for record in self._catalog.listed():
             listed += 1
             shown = self._shared_storage.shown(record.key)
-            here += self._inventory.holds(record) or (shown is not None and shown.record == record)
+            current = self._placement.current(record) or record
+            here += self._inventory.holds(current) or (shown is not None and shown.record == current)
         return listed, here
 
     def artifact_view(self, record: Record) -> ArtifactView:
         """Return one artifact with its holders."""
         complete, shown = self._inventory.holds(record), self._shared_storage.shown(record.key)
-        holders = {self._name_of(peer) for peer in self._replica_map.holders(record)}
+        holders = set(map(self._name_of, self._placement.living(self._replica_map.holders(record))))
         if complete:
             holders.add(self._name)
-        unlisted, newer_by = self._catalog.unlisted(record), self._catalog.newer_author(record)
-        if shown is None or shown.record.sequence <= self._placement.held_sequence(record.key):
-            return ArtifactView(record, complete, tuple(sorted(holders)), unlisted, newer_by=newer_by)
-        readable = complete or shown.record == record
-        return ArtifactView(
+        current = self._placement.current(record)
+        view = ArtifactView(
             record,
-            readable,
+            complete,
             tuple(sorted(holders)),
-            unlisted,
-            shown.path,
-            self._name_of(shown.via),
-            newer_by,
+            self._catalog.unlisted(record),
+            newer_by=self._catalog.newer_author(record),
+            lost=current is None,
+            fallback=current.sequence if current is not None and current.sequence < record.sequence else 0,
         )
+        if shown is None or shown.record.sequence <= self._placement.held_sequence(record.key):
+            return view
+        readable = complete or shown.record == record
+        return replace(view, complete=readable, path=shown.path, via=self._name_of(shown.via))
 
     def receipt(self, key: ArtifactKey, record: Record) -> ReceiptView:
-        """Return who confirmed a copy of this or a later version."""
-        holders = {self._name_of(peer) for peer in self._replica_map.confirmed(record) if peer != self._me}
+        """Return the living members that confirmed a copy of this or a later version."""
+        living = self._placement.living(self._replica_map.confirmed(record))
+        holders = {self._name_of(peer) for peer in living if peer != self._me}
         return ReceiptView(record, tuple(sorted(holders)))
 
     def breaker_views(self, now: float) -> list[tuple[str, BreakerView]]:
@@ -231,4 +236,4 @@ class Search:
     def _has(self, node: PeerId | None, record: Record) -> bool:
         if node == self._membership.me:
             return self._inventory.holds(record)
-        return node is not None and self._replica_map.has_copy(node, record)
+        return node in self._membership.alive() and self._replica_map.has_copy(node, record)

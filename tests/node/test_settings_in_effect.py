@@ -70,7 +70,7 @@ def test_places_are_for_all_kinds_together_but_what_nobody_serves_takes_none(tmp
     assert kinds == ["games", "npz", "npz"], "the first of its kind goes beside the others"
     puller.see(puller.transfer.link_broken(A, puller.now))
     puller.wake(400.0)
-    assert len(puller.transfer.pulls()) == 10, "whatever waits for a holder keeps out nothing"
+    assert (puller.transfer.pulls(), len(puller.transfer.unserved)) == ([], 10), "they wait without a slot"
 
 
 def test_a_request_names_so_many_chunks(tmp_path: Path) -> None:

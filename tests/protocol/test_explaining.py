@@ -136,13 +136,14 @@ def test_of_who_went_it_is_said_that_it_went_and_nobody_is_promised_what_lies_th
     world.leave(PLAY)
     world.run(60.0)
     found = agree(world)
-    alone = [one for one in found if one.holders == ("play",)]
+    alone = [one for one in found if not one.holders]
     assert alone and {one.hindrance for one in alone if one.node != "play"} == {"absent"}
     for one in found:
         assert ("play is gone (left): nobody gets it from there" in one.sentence) == (one.node == "play")
-        assert one.node == "play" or "play" not in one.holders or "play (left)" in one.sentence
-    held_back = core(world, TRAIN).explainer.held_back(world.now)
-    assert held_back is not None and "All nodes that have it are gone: play (left)." in held_back[1]
+        assert "play" not in one.holders
+        assert one.node == "play" or "play (left)" in one.sentence
+    assert all("It is lost until a holder returns." in one.sentence for one in alone)
+    assert core(world, TRAIN).explainer.held_back(world.now) is None, "a loss is no standing alarm"
     world.restart(PLAY)
     assert world.settle(120.0) is not None
     world.run(3.0)  # who holds it is heard on links, a moment later

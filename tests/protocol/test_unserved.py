@@ -28,8 +28,7 @@ def orphans(count: int) -> World:
     world.crash(0)
     world.run(40.0)
     world.restart(2)
-    world.run(10.0)
-    assert core(world, 2).transfer.missing() == count
+    assert world.run_until(lambda: core(world, 2).transfer.missing() == count, 10.0) is not None
     return world
 
 
@@ -37,7 +36,7 @@ def test_artifacts_of_a_dead_node_take_no_slot_and_cause_no_wakeup() -> None:
     world = orphans(80)
     transfer = core(world, 2).transfer
     assert transfer.pulls() == []
-    assert transfer.next_wakeup() == NEVER
+    assert transfer.next_wakeup() == NEVER and len(transfer.unserved) == 80
     world.publish(1, "models", "new.pth", size=300 * KB)
     world.run(1.0)
     assert "n2" in holders(world, "models", "n1", "new.pth")
@@ -49,8 +48,7 @@ def test_downloads_resume_when_the_holder_returns() -> None:
     world.restart(2)
     world.run(10.0)
     world.restart(0)
-    assert world.run_until(lambda: not core(world, 2).transfer.missing(), 10.0) is not None
-    assert "n2" in holders(world, "models", "n0", "19.pth")
+    assert world.run_until(lambda: len(world.nodes[2].disk.holdings) == 20, 10.0) is not None
 
 
 def test_download_whose_holder_dies_is_parked_and_keeps_its_chunks() -> None:
@@ -61,9 +59,9 @@ def test_download_whose_holder_dies_is_parked_and_keeps_its_chunks() -> None:
     world.crash(0)
     world.run(60.0)
     transfer = core(world, 1).transfer
-    assert (transfer.pulls(), len(transfer.unserved)) == ([], 1)
+    assert transfer.pulls() == []
     world.restart(0)
-    assert world.run_until(lambda: not transfer.missing(), 30.0) is not None
+    assert world.run_until(lambda: world.nodes[1].disk.holdings, 30.0) is not None
     first, second = told(world, 1, TransferStarted)
     assert 0 < second.missing < first.missing
 

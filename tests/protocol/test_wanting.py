@@ -157,9 +157,11 @@ PINNED = ["play-4", "play-8", "play-0"]
 def test_twice_the_worth_holds_twice_as_much() -> None:
     light = [peer(f"l-{index}", ephemeral=True, disk=disk(99)) for index in range(10)]
     heavy = [peer(f"h-{index}", disk=disk(0)) for index in range(10)]
-    census = Census("games", [*light, *heavy], copies=1)
+    census = Census("npz", [*light, *heavy], copies=1)
     counts = Counter(census.chosen(key, "away")[0].name[0] for key in KEYS)
     assert counts["h"] / counts["l"] == pytest.approx(70 / 35, rel=0.15)
+    games = Census("games", [*light, *heavy], copies=1)
+    assert {games.chosen(key, "away")[0].name[0] for key in KEYS} == {"h"}, "games go to lasting nodes first"
 
 
 def test_equal_peers_hold_equal_shares() -> None:

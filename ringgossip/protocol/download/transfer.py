@@ -130,6 +130,8 @@ class Transfer:
         self._queued = DownloadQueue(self._kinds, rng)
         self._backoff = RetryBackoff(settings.retry, settings.longest_retry, rng, tries or {})
         self.unserved = Unserved()
+        # The version to download in place of one that no living member holds; `survivors` knows it.
+        self.substitute: Callable[[Record], Record | None] = lambda record: record
         self._hopeless: dict[bytes, str] = {}  # record hash -> why its content was rejected
         self._active: dict[str, int] = {}
         self._ranks: Counter[int] = Counter()  # of the pulls under way
@@ -145,6 +147,10 @@ class Transfer:
 
         What our disk refused is tried again in its time, however often it is wanted; `insist`: at once.
         """
+        surviving = self.substitute(record)
+        if surviving is None:
+            return []
+        record = surviving
         if record.hash in self._hopeless or self._inventory.holds(record):
             return []
         if record.chunk_size < _SMALL_CHUNK and chunk_count(record.size, record.chunk_size) > _MOST_SMALL:
@@ -916,6 +922,20 @@ class Transfer:
         """Return the version of an artifact that is under way, or waits for a source or a retry."""
         parked = self.unserved.get(key)
         return self.under_way(key) or self._backoff.get(key) or (None if parked is None else parked.record)
+
+    def is_progressing(self, record: Record, now: float) -> bool:
+        """Return whether this version is being downloaded and has not just stopped."""
+        pull = self._keys.get(record.key)
+        if pull is None or pull.record != record:
+            return False
+        return (
+            pull.phase not in ASKING
+            or now < pull.last_progress + self._settings.look_interval
+            or (
+                pull.proven
+                and any(self._alive(peer) and has & ~pull.have.as_int() for peer, has in pull.holders.items())
+            )
+        )
 
     def flowing(self) -> list[str]:
         """Return the artifacts whose chunks come in: nothing that went wrong with them before counts."""

@@ -113,6 +113,8 @@ class Rules:
         self._turns: Turns[PeerId] = Turns()
         self._partner_turns: Turns[PeerId] = Turns()
         self.choose: Choose | None = None  # whom to gossip with, if a program decides that
+        # Whether a member that was chosen to hold a version need not get it; `placement` knows the copies.
+        self.is_spared: Callable[[PeerId, Record], bool] = lambda peer, record: False
         self._refused: dict[tuple[PeerId, str], str] = {}  # what was told of a push that was refused
         self._settled_at = now + timing.first_choice
         self._unsettled_since = now
@@ -365,7 +367,11 @@ class Rules:
             if member is None:
                 return No("status", "it is unknown")
             return No("status", f"{member.name} {'said goodbye' if member.state == 'left' else 'is lost'}")
-        return self.census(self.catalog.set_of(record)).wanting(peer, record.key.hash, record.origin, asked)
+        census = self.census(self.catalog.set_of(record))
+        verdict = census.wanting(peer, record.key.hash, record.origin, asked)
+        if isinstance(verdict, Wanted) and verdict.why == "holder" and self.is_spared(peer, record):
+            return No("not_wanted", f"{member.name} is ephemeral, and a lasting node holds these games")
+        return verdict
 
     def may_receive(self, record: Record) -> Verdict:
         """Judge before space is set aside for a version, as our disk is now."""

@@ -52,6 +52,11 @@ def row_of(peer: Candidate) -> tuple[str, ...]:
     return tuple(kind.name for kind in KINDS.values() if role in kind.wanted_by)
 
 
+def is_spot(peer: Candidate, kind: str) -> bool:
+    """Return whether a peer is ephemeral and would hold live databases of this kind only as a backup."""
+    return peer.ephemeral and KINDS[kind].live and kind not in row_of(peer)
+
+
 def _why_taken(peer: Candidate) -> str:
     """Say what makes a peer pull what it pulls by itself, as far as its card tells."""
     # A card states what follows, whatever its `want:` said, and nothing of kinds that its node does not know.
@@ -116,6 +121,8 @@ class Census:
         self._spare = [
             (member, holder_worth(member).value) for member in eligible if member.place not in self._taken
         ]
+        steady = [member for member in eligible if not is_spot(member, kind)]
+        self._steady = {member.place for member in steady} if len(steady) < len(eligible) else None
 
     def members(self) -> Iterable[Candidate]:
         """Return those whose copies count."""
@@ -126,6 +133,13 @@ class Census:
         home = self._by_name.get(origin)
         taken = len(self._taken) - (home is not None and home.place in self._taken)
         return max(0, self.copies - taken)
+
+    def without_spots(self, copies: int, but: Iterable[str]) -> int:
+        """Return how many of `copies` remain if spots hold none; the places of `but` do not count."""
+        if self._steady is None:
+            return copies
+        own = {self._by_name[name].place for name in but if name in self._by_name}
+        return min(copies, len(self._steady) - len(own & self._steady))
 
     def chosen(self, key: bytes, origin: str) -> Sequence[Candidate]:
         """Return the peers chosen to hold the artifact whose key hashes to `key`, the first first."""
@@ -145,6 +159,7 @@ class Census:
             ((rendezvous(key, member.peer, worth), member.peer, member) for member, worth in self._spare),
             reverse=True,
         )
+        ranked.sort(key=lambda entry: is_spot(entry[2], self.kind))  # lasting nodes first
         found: list[Candidate] = []
         for _, _, member in ranked:
             if member.place not in used:

@@ -10,11 +10,13 @@ from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
+from ringgossip.kinds import KINDS
 from ringgossip.protocol.connections import Dialing, Unsent
 from ringgossip.protocol.core import Draw, Out
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.eligibility import Candidate, No, may_push
 from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.policy.wanting import is_spot
 from ringgossip.protocol.policy.weights import push_weight, sample
 from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.replica_map import ReplicaMap, entry_of, version_of
@@ -49,8 +51,20 @@ class Placement:
         self._replica_map = replica_map
         self._rng = rng
         self.leaving = False  # this node drains: it takes nothing more, and its own copies count no longer
+        # Artifacts whose newest version no living member holds (`survivors`): the version that counts
+        # instead, or None if the artifact is lost.
+        self.fallbacks: dict[ArtifactKey, Record | None] = {}
 
     # --- who has it ----------------------------------------------------------------------------
+
+    def current(self, newest: Record) -> Record | None:
+        """Return the version that counts in place of the catalog's newest record; None: it is lost."""
+        return self.fallbacks.get(newest.key, newest)
+
+    def living(self, peers: Iterable[PeerId]) -> list[PeerId]:
+        """Return those of these peers that are alive or only suspected."""
+        alive = self._membership.alive()
+        return [peer for peer in peers if peer in alive]
 
     def held_sequence(self, key: ArtifactKey) -> int:
         """Return the sequence of the newest version here; 0: there is none."""
@@ -126,8 +140,26 @@ class Placement:
         """Return how many copies at other places are wanted."""
         copies = self._rules.settings.copies_of(record.kind)
         if record.origin == self._name:
-            return max(copies, self._rules.plan(record.kind).copies)
-        return copies if self.leaving else max(0, copies - 1)  # our own counts
+            copies = max(copies, self._rules.plan(record.kind).copies)
+        elif not self.leaving:
+            copies = max(0, copies - 1)  # our own counts
+        if self.leaving or not self.is_archived(record):
+            return copies
+        # Copies that only ephemeral nodes could hold are not missing.
+        census = self._rules.census(self._catalog.set_of(record))
+        return census.without_spots(copies, (self._name, record.origin))
+
+    def is_archived(self, record: Record) -> bool:
+        """Return whether these are games that a lasting node holds: repair then leaves spots out."""
+        if not KINDS[record.kind].live:
+            return False
+        return any(map(self.is_lasting, self.living(self.holders(self.current(record) or record))))
+
+    def is_spared(self, peer: PeerId, record: Record) -> bool:
+        """Return whether a member that was chosen to hold a version need not get it after all."""
+        if not self._is_spot(peer, record.kind) or not self.is_archived(record):
+            return False
+        return peer not in self.holders(self.current(record) or record)
 
     def attainable(self, record: Record) -> int:
         """Return at how many other places there could be copies now."""
@@ -160,14 +192,15 @@ class Placement:
 
     def answers_for(self, record: Record) -> bool:
         """Tell whether it is up to us to see that this version has its copies."""
-        if self._versions.visible(record.key) != record or self._catalog.get(record.key) != record:
+        newest = self._catalog.get(record.key)
+        if newest is None or self._versions.visible(record.key) != record or self.current(newest) != record:
             return False
-        if self._catalog.unlisted(record):
+        if self._catalog.unlisted(newest):
             return False
         if record.origin == self._name:
             return True
         there = self._membership.alive()
-        if self._membership.peer_named(record.origin) in there:
+        if record == newest and self._membership.peer_named(record.origin) in there:
             return False
         others = [peer for peer in self._replica_map.confirmed(record) if peer in there and peer != self._me]
         return not others if self.leaving else all(self._me < peer for peer in others)
@@ -177,15 +210,34 @@ class Placement:
     def _receivers(self, record: Record) -> list[Candidate]:
         """Return who is there and may be given this by us, wherever copies are already."""
         me, set_ = self._rules.myself(), self._rules.catalog.set_of(record)
-        found = []
+        found, archived = [], not self.leaving and self.is_archived(record)
         for peer in self._membership.alive():
             candidate = None if peer == self._me else self._rules.candidate(peer, set_)
             if candidate is None or candidate.name == record.origin:
+                continue
+            if archived and is_spot(candidate, record.kind):
                 continue
             barred = record.kind in self._rules.settings.excluded(candidate.name)
             if not barred and may_push(me, candidate, record.kind):
                 found.append(candidate)
         return found
+
+    def offer_to_spots(self, record: Record, copies: int, tried: dict[PeerId, None]) -> Out:
+        """A caller waits for `copies`: request them from the chosen spots that repair leaves out."""
+        census = self._rules.census(self._catalog.set_of(record))
+        chosen = census.holders(record.key.hash, record.origin)
+        alive = [one.peer for one in chosen if one.peer in self._membership.alive() and one.peer != self._me]
+        spots = [peer for peer in alive if peer not in tried and self._is_spot(peer, record.kind)]
+        out: Out = []
+        for peer in spots[: max(0, copies - len(alive) + len(spots))]:
+            tried[peer] = None
+            out += self._unsent.say(peer, News((record.packed,)))
+            out += self._unsent.say(peer, Offer(entry_of(record), _NORMAL, True, 0))
+        return out
+
+    def _is_spot(self, peer: PeerId, kind: str) -> bool:
+        candidate = self._rules.candidate(peer)
+        return candidate is not None and is_spot(candidate, kind)
 
     def offer(
         self, record: Record, count: int, tried: dict[PeerId, None], insist: bool, linked: bool = False

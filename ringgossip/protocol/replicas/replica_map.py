@@ -89,6 +89,7 @@ class ReplicaMap:
         self._own_xor = 0
         self._news: dict[bytes, list[PeerId]] = {}  # entries that came or went -> who was told already
         self._news_at = NEVER
+        self._dropped: list[bytes] = []  # entries that lost a holder since `take_dropped`
         self._calm = 1  # so many intervals between two comparisons: more while nothing of ours changes
 
     # --- what we hold -------------------------------------------------------------------
@@ -312,6 +313,7 @@ class ReplicaMap:
             return
         book.count -= 1
         book.xor ^= fingerprint(entry)
+        self._dropped.append(entry)
         if holders != bit:
             self._versions[entry] = holders & ~bit
             return
@@ -328,6 +330,11 @@ class ReplicaMap:
             self._drop(book, entry)
         book.count = book.xor = book.left_out = 0
         return set(entries)
+
+    def take_dropped(self) -> list[bytes]:
+        """Return the entries that have lost a holder since the last call."""
+        dropped, self._dropped = self._dropped, []
+        return dropped
 
     def booked(self, peer: PeerId, keys: Container[bytes]) -> list[bytes]:
         """Return what stands in a peer's book of artifacts with these key hashes; looks at every version."""

@@ -285,7 +285,7 @@ class Requests:
 
     def _add(self, request: Request, records: list[Record], targets: tuple[PeerId, ...], now: float) -> Out:
         asked = request.asked
-        chosen = [record for record in records if matches(record, asked)]
+        chosen = [self._placement.current(record) or record for record in records if matches(record, asked)]
         if asked.prefer_ephemeral:
             chosen.sort(key=lambda record: not self._is_ephemeral(self._membership.peer_named(record.origin)))
         reachable = self._membership.alive()

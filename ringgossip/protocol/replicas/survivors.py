@@ -1,0 +1,248 @@
+"""Which version of each artifact survives: the newest, an older one (the fallback), or none (lost).
+
+The catalog's newest record counts as long as a living member holds it, or may: an origin that is alive but
+not linked has had no chance to tell us. Otherwise, after `GRACE`, the newest version that a living member
+does hold takes its place for downloads, repair and `wait`. `history` supplies the older records, and
+never any from before a withdrawal or an expiry.
+
+The state is derived from the replica map and the member list, so nothing is stored or sent. It is
+recomputed for one artifact when its copies change, and for all, in batches, when members change. An idle
+cluster causes no work, however many artifacts are lost.
+"""
+
+from collections.abc import Iterator
+from itertools import islice, takewhile
+
+from ringgossip.content.catalog import Catalog
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.events import ArtifactLost, VersionLost
+from ringgossip.identity import PeerId
+from ringgossip.protocol.connections import Dialing
+from ringgossip.protocol.core import NEVER, Out, Tell, WantChanged
+from ringgossip.protocol.download.transfer import Transfer
+from ringgossip.protocol.membership.membership import Membership
+from ringgossip.protocol.policy.persisted_flags import PersistedFlags
+from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.replicas.history import History
+from ringgossip.protocol.replicas.inventory import Inventory
+from ringgossip.protocol.replicas.placement import Placement
+from ringgossip.protocol.replicas.repair import Repair
+from ringgossip.protocol.replicas.replica_map import ReplicaMap, entry_of
+from ringgossip.results import Member
+
+GRACE = 6.0  # seconds for links to open and holdings to arrive before a version counts as gone
+FORGET_EPHEMERAL = 3600.0  # seconds until an ephemeral node that is gone leaves verdicts and metrics
+_SCAN_DELAY = 1.0  # Changes of membership within this time share one scan.
+_BATCH = 500
+_PAUSE = 0.01
+
+
+class Survivors:
+    """The machine that notices when versions lose their last living holder, and when one returns."""
+
+    def __init__(
+        self,
+        catalog: Catalog,
+        membership: Membership,
+        dialing: Dialing,
+        rules: Rules,
+        flags: PersistedFlags,
+        inventory: Inventory,
+        replica_map: ReplicaMap,
+        placement: Placement,
+        history: History,
+        transfer: Transfer,
+        repair: Repair,
+    ) -> None:
+        self._catalog = catalog
+        self._membership = membership
+        self._dialing = dialing
+        self._rules = rules
+        self._flags = flags
+        self._inventory = inventory
+        self._replica_map = replica_map
+        self._placement = placement
+        self._history = history
+        self._transfer = transfer
+        self._repair = repair
+        self._fallbacks = placement.fallbacks
+        self._suspects: dict[ArtifactKey, float] = {}  # when to decide; the earliest first
+        self._queried: set[ArtifactKey] = set()  # suspects whose older records have been requested
+        # Only a loss that this peer witnessed is reported: a newcomer does not log the cluster's past.
+        self._seen: set[bytes] = set()
+        self._scan: Iterator[Record] | None = None
+        self._scan_at = self._rescan_at = NEVER
+        self._decide_at = -NEVER
+        self._gone_at: dict[PeerId, float] = {}  # members that went in the last hour
+
+    # --- questions --------------------------------------------------------------------------------
+
+    def substitute(self, record: Record) -> Record | None:
+        """Return the version to download in place of a wanted one; None if there is nothing to get."""
+        if record.key not in self._fallbacks or self._catalog.get(record.key) != record:
+            return record
+        fallback = self._fallbacks[record.key]
+        if fallback is None or self._flags.is_evicted(fallback):
+            return None
+        return fallback if self._placement.held_sequence(record.key) < fallback.sequence else None
+
+    def lost(self) -> int:
+        """Return how many listed artifacts no living member holds."""
+        return sum(fallback is None for fallback in self._fallbacks.values())
+
+    def recent_members(self, now: float) -> list[Member]:
+        """Return all members, except ephemeral ones that went over an hour ago, or before we came."""
+        return [
+            member
+            for member in self._membership.members()
+            if member.state in ("alive", "suspect")
+            or not member.facts.ephemeral
+            or now < self._gone_at.get(member.peer, -NEVER) + FORGET_EPHEMERAL
+        ]
+
+    # --- what changes -----------------------------------------------------------------------------
+
+    def members_changed(self, now: float) -> None:
+        """A member came or went, or a link opened."""
+        if len(self._catalog):
+            self._rescan_at = min(self._rescan_at, now + _SCAN_DELAY)
+
+    def member_down(self, peer: PeerId, now: float) -> None:
+        """A member left or was declared dead."""
+        self._gone_at = {one: at for one, at in self._gone_at.items() if now < at + FORGET_EPHEMERAL}
+        self._gone_at[peer] = now
+        self.members_changed(now)
+
+    def admitted(self, record: Record, now: float) -> None:
+        """The catalog has a new listed record: whatever was decided about its predecessor is void."""
+        self._reset(record.key)
+        if self._membership.peer_named(record.origin) in self._membership.alive():
+            self._seen.add(record.key.hash)
+        self._suspect(record, now)
+
+    def ended(self, key: ArtifactKey) -> None:
+        """An artifact is no longer listed."""
+        self._reset(key)
+        self._seen.discard(key.hash)
+
+    def _reset(self, key: ArtifactKey) -> None:
+        self._fallbacks.pop(key, None)
+        self._suspects.pop(key, None)
+        self._queried.discard(key)
+
+    def copy_dropped(self, entry: bytes, now: float) -> None:
+        """A member, or this peer, no longer holds a version."""
+        newest = self._catalog.with_key_hash(entry[:32])
+        current = None if newest is None else self._placement.current(newest)
+        if newest is not None and current is not None and entry_of(current) == entry:
+            self._suspect(newest, now)
+
+    def copy_found(self, key: ArtifactKey, now: float) -> Out:
+        """A member, or this peer, holds a version."""
+        return self._decide(key, now) if key in self._fallbacks else []
+
+    def older_version_known(self, key: ArtifactKey, now: float) -> Out:
+        """The record of an older version has arrived."""
+        return self._decide(key, now) if key in self._fallbacks or key in self._suspects else []
+
+    # --- deciding ---------------------------------------------------------------------------------
+
+    def _is_held(self, record: Record) -> bool:
+        """Return whether a living member holds, or may hold, this or a later version."""
+        if not record.size or self._inventory.complete(record.root) is not None:
+            return True
+        alive = self._membership.alive()
+        if any(peer in alive for peer in self._replica_map.confirmed(record)):
+            return True
+        origin = self._membership.peer_named(record.origin)
+        if origin is None or origin == self._membership.me:
+            return False
+        return origin in alive and not self._dialing.linked(origin)
+
+    def _suspect(self, record: Record, now: float) -> None:
+        if self._is_held(record):
+            self._seen.add(record.key.hash)
+        else:
+            self._suspects.setdefault(record.key, now + GRACE)
+
+    def _decide(self, key: ArtifactKey, now: float) -> Out:
+        """Choose the version that counts, and act if that is a change."""
+        newest = self._catalog.get(key)
+        if newest is None or self._catalog.unlisted(newest):
+            self.ended(key)
+            return []
+        before = self._placement.current(newest)
+        if self._is_held(newest):
+            self._seen.add(key.hash)
+            self._reset(key)
+            return [] if before == newest else self._want(newest, now)
+        if self._membership.seeds() and len(self._membership.members()) == 1:
+            return []  # We have not joined yet, so we know nothing about holders.
+        out: Out = []
+        fallback = None
+        if self._has_any_holder(key):
+            if key not in self._queried:
+                out += self._history.request(key, now)
+            fallback = next((record for record, _ in self._history.available(key)), None)
+        # A record that is still being requested may be a better choice, and partial copies of the newest
+        # version may add up to a whole one.
+        if self._history.is_pending(key) or self._transfer.is_progressing(newest, now):
+            self._queried.add(key)
+            self._suspects.setdefault(key, now + GRACE)
+            return out
+        self._queried.discard(key)
+        if fallback == before:
+            return out
+        self._fallbacks[key] = fallback
+        if fallback is None:
+            if key.hash in self._seen:
+                self._seen.remove(key.hash)
+                out.append(Tell(ArtifactLost(key.text, newest.sequence)))
+            return out + self._transfer.unwant(key, now)
+        if key.hash in self._seen and before is not None and before.sequence > fallback.sequence:
+            out.append(Tell(VersionLost(key.text, before.sequence, fallback.sequence)))
+        self._seen.add(key.hash)
+        pending = self._transfer.wanted(key)
+        if pending is not None and pending.sequence > fallback.sequence:
+            out += self._transfer.unwant(key, now)
+        return out + self._want(newest, now) + self._repair.published(fallback, now)
+
+    def _has_any_holder(self, key: ArtifactKey) -> bool:
+        alive = self._membership.alive()
+        holders = self._replica_map.versions_of(key.hash).values()
+        return bool(self._placement.held_sequence(key)) or any(
+            peer in alive for one in holders for peer in one
+        )
+
+    def _want(self, newest: Record, now: float) -> Out:
+        return [WantChanged(newest, True)] if self._rules.wants_now(newest, now) else []
+
+    # --- time -------------------------------------------------------------------------------------
+
+    def wake(self, now: float) -> Out:
+        """Decide about suspects whose grace period is over; scan the next batch of the catalog."""
+        out: Out = []
+        if now >= self._decide_at:
+            due = takewhile(lambda suspect: suspect[1] <= now, self._suspects.items())
+            for key, _ in list(islice(due, _BATCH)):
+                self._suspects.pop(key, None)
+                out += self._decide(key, now)
+                self._decide_at = now + _PAUSE
+        if self._scan is None and now >= self._rescan_at:
+            self._scan, self._scan_at, self._rescan_at = iter(list(self._catalog.records())), now, NEVER
+        if self._scan is not None and now >= self._scan_at:
+            batch = list(islice(self._scan, _BATCH))
+            self._scan, self._scan_at = self._scan if len(batch) == _BATCH else None, now + _PAUSE
+            for record in batch:
+                if record.key in self._fallbacks:
+                    out += self._decide(record.key, now)
+                elif not self._catalog.unlisted(record) and self._catalog.get(record.key) is record:
+                    self._suspect(record, now)
+        return out
+
+    def next_wakeup(self) -> float:
+        """Return the nearest deadline."""
+        due = self._rescan_at if self._scan is None else self._scan_at
+        if not self._suspects:
+            return due
+        return min(due, max(self._decide_at, next(iter(self._suspects.values()))))
