@@ -36,6 +36,11 @@ settings.register_profile(
 settings.load_profile("ringgossip")
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    """Keep pytest-xdist from overruling the order that `pytest_collection_modifyitems` chooses."""
+    config.option.loadscopereorder = False
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Skip what only Linux can do elsewhere, and where `tests/portable` has taken that away.
 

@@ -44,6 +44,9 @@ PURE_ROOMS = ("protocol", "wire", "content")
 # The checks of kinds read the user's files.
 ALLOWED = {"ringgossip.content.kinds": frozenset({"os", "pathlib"})}
 
+STOPWATCHES = frozenset({"time.monotonic", "time.perf_counter", "time.process_time", "time.thread_time"})
+POLLERS = frozenset({"until", "until_async", "wait_until", "eventually"})
+
 
 @dataclass(frozen=True)
 class Module:
@@ -136,6 +139,26 @@ def style_violations(module: Module) -> list[str]:
     return found
 
 
+def speed_dependence(module: Module) -> list[str]:
+    """Return where a test module measures real time, or polls with a helper of its own."""
+    used = [
+        (node.lineno, ast.unparse(node))
+        for node in ast.walk(module.tree)
+        if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name)
+    ]
+    found = [
+        f"{module.name}:{line}: {name} makes the test depend on the machine's speed: "
+        "use virtual time, or wait with helpers/waiting.py"
+        for line, name in [*used, *imports(module)]
+        if name.removesuffix("_ns") in STOPWATCHES
+    ]
+    return found + [
+        f"{module.name}:{node.lineno}: defines {node.name}: import it from helpers/waiting.py"
+        for node in module.tree.body
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name.strip("_") in POLLERS
+    ]
+
+
 def cycles(modules: list[Module]) -> list[str]:
     """Return each way that leads from a module back to itself, as `a -> b -> a`."""
     names = {module.name for module in modules}
@@ -190,6 +213,15 @@ def test_every_module_has_a_docstring_and_no_print() -> None:
 
 def test_no_module_imports_itself_by_a_detour() -> None:
     assert cycles(MODULES) == []
+
+
+def test_no_test_reads_a_stopwatch_or_has_its_own_until() -> None:
+    tests = Path(__file__).parent
+    paths = sorted(set(tests.rglob("*.py")) - {tests / "helpers" / "waiting.py"})
+    modules = [
+        Module(str(path.relative_to(tests)), False, path.read_text(encoding="utf-8")) for path in paths
+    ]
+    assert [line for module in modules for line in speed_dependence(module)] == []
 
 
 # --- the checks, on houses that are broken ------------------------------------------
@@ -266,6 +298,13 @@ def test_kinds_may_open_files_and_nothing_more() -> None:
 def test_a_lapse_of_style_is_seen(text: str, complaint: str) -> None:
     [line] = style_violations(module("ringgossip.wire.codec", text))
     assert complaint in line
+
+
+@pytest.mark.parametrize(
+    "text", ["time.monotonic()", "from time import perf_counter_ns", "async def until(true): ..."]
+)
+def test_speed_dependence_is_seen(text: str) -> None:
+    assert len(speed_dependence(module("test_x.py", text))) == 1
 
 
 def test_a_cycle_is_seen() -> None:

@@ -124,9 +124,15 @@ def test_what_others_check_is_really_there() -> None:
         for path in block.marks.get("checked by", "").split():
             assert (REPOSITORY / path).is_file(), f"{block.place}: {path} does not exist"
     ci = (REPOSITORY / ".ci" / "run").read_text()
-    # `pip install .` is what the wheel stage proves; the rest it does word for word.
-    for part in ('install "$scratch/venv" -e', "pip wheel", "-m pytest", "--quick"):
+    # The wheel stage covers `pip install .`; the test command is read from the README and run as it stands.
+    for part in ("pip wheel", "README.md", "--quick"):
         assert part in ci
+
+
+@pytest.mark.parametrize("command", ["ringgossip demo", "pytest "])
+def test_one_line_of_the_readme_installs_and_runs(command: str) -> None:
+    [line] = [line for line in (REPOSITORY / "README.md").read_text().splitlines() if f"&& {command}" in line]
+    assert line.startswith("python3 -m venv .venv && . .venv/bin/activate && pip install ")
 
 
 # --- the machines ------------------------------------------------------------------

@@ -10,13 +10,12 @@ from pathlib import Path
 import pytest
 from cluster import Cluster, Node, Program, each, everywhere, free_port, probe_rounds
 from games import large_games
+from releases import python_of
 from waiting import until
 
 from ringgossip.errors import OperationFailed
 from ringgossip.identity.authority import GOSSIP_KEYS
 from ringgossip.identity.keyring import MAX_KEYS, KeyRing
-
-RELEASED = os.environ.get("RINGGOSSIP_RELEASED")
 
 
 class Machine(Node):
@@ -154,12 +153,9 @@ def test_a_token_in_the_environment_makes_machines_members_until_it_is_revoked(
     assert late.name not in one.states()
 
 
-@pytest.mark.skipif(
-    not RELEASED, reason="RINGGOSSIP_RELEASED names no Python with version 0.1.0; .ci/run makes one"
-)
 def test_a_peer_of_the_first_version_goes_on_as_before(cluster: Cluster, tmp_path: Path) -> None:
     new, old, other = (cluster.node(name) for name in ("new", "old", "other"))
-    for node, python in ((new, None), (old, RELEASED), (other, None)):
+    for node, python in ((new, None), (old, python_of("0.1.0")), (other, None)):
         node.start(python=python)
     cluster.meet(new, old, other)
     machine = Machine(cluster, str(token_of(cluster, new, may="models")["token"])).start()

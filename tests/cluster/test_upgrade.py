@@ -1,20 +1,14 @@
-"""Peers of the first released version and ours in one cluster, as in the middle of an upgrade."""
+"""Peers of each released version and ours in one cluster, as in the middle of an upgrade."""
 
 import os
+import subprocess
 from pathlib import Path
 
-import pytest
 from checkpoints import checkpoint
 from cluster import Cluster, everywhere
 from games import large_games
+from releases import each_release, python_of
 from waiting import TIMEOUT
-
-RELEASED = os.environ.get("RINGGOSSIP_RELEASED")
-
-pytestmark = pytest.mark.skipif(
-    not RELEASED, reason="RINGGOSSIP_RELEASED names no Python with version 0.1.0; .ci/run makes one"
-)
-
 
 # What a program does that adds a kind to its peers.
 WITH_REPLAYS = """
@@ -28,17 +22,25 @@ if __name__ == "__main__":
 """
 
 
+def version_at(python: str) -> str:
+    """Return the version that this interpreter imports, isolated from the checkout."""
+    command = [python, "-I", "-c", "import ringgossip; print(ringgossip.__version__)"]
+    return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
+
+
+@each_release
 def test_old_and_new_peers_replicate_in_both_directions_and_upgrade_in_place(
-    cluster: Cluster, tmp_path: Path
+    cluster: Cluster, tmp_path: Path, version: str
 ) -> None:
+    released = python_of(version)
     old, new, other = (cluster.node(name) for name in ("old", "new", "other"))
-    old.start(python=RELEASED)
+    old.start(python=released)
     program = tmp_path / "with_replays.py"
     program.write_text(WITH_REPLAYS)
     new.start(program=(str(program),))
-    other.start(python=RELEASED)
+    other.start(python=released)
     cluster.meet(old, new, other)
-    assert old.client.status()["counters"].keys() and "faults" not in old.client.status()
+    assert version_at(released) == version
     # The first of a fresh peer, which waits until it has compared its catalog with somebody's.
     (tmp_path / "first.pth").write_bytes(os.urandom(1000))
     assert new.client.publish("models", tmp_path / "first.pth", copies=2, timeout=TIMEOUT).copies == 2
@@ -64,9 +66,10 @@ def test_old_and_new_peers_replicate_in_both_directions_and_upgrade_in_place(
     assert other.counter("protocol_errors") == 0
 
 
-def test_released_peers_hear_nothing_of_folders_and_go_on(cluster: Cluster, tmp_path: Path) -> None:
+def test_peers_of_0_1_hear_nothing_of_folders_and_go_on(cluster: Cluster, tmp_path: Path) -> None:
+    released = python_of("0.1.0")
     old, new, other = (cluster.node(name) for name in ("old", "new", "other"))
-    old.start(python=RELEASED)
+    old.start(python=released)
     new.start()
     other.start()
     cluster.meet(old, new, other)
@@ -79,8 +82,22 @@ def test_released_peers_hear_nothing_of_folders_and_go_on(cluster: Cluster, tmp_
         (tmp_path / f"{node.name}.pth").write_bytes(os.urandom(2**20))
         everywhere((old, new, other), node.client.publish("models", tmp_path / f"{node.name}.pth").artifact)
     old.stop()
-    old.start(python=RELEASED)
+    old.start(python=released)
     cluster.meet(old, new, other)
     assert sorted(old.catalog()) == ["models/new/new.pth", "models/old/old.pth"]
     assert [node.counter("protocol_errors") for node in (old, new, other)] == [0, 0, 0]
     assert (other.client.artifacts("models", name="checkpoint-1/")[0]).complete
+
+
+def test_folders_travel_between_0_2_and_us_and_survive_an_upgrade(cluster: Cluster, tmp_path: Path) -> None:
+    old, new = cluster.node("old").start(python=python_of("0.2.0")), cluster.node("new").start()
+    cluster.meet(old, new)
+    for node in (old, new):
+        folder = checkpoint(tmp_path / f"checkpoint-{node.name}")
+        everywhere((old, new), node.client.publish("models", folder).artifact)
+    assert [node.counter("protocol_errors") for node in (old, new)] == [0, 0]
+    old.stop()
+    old.start()
+    cluster.meet(old, new)
+    assert [artifact.complete for artifact in old.catalog().values()] == [True, True]
+    assert old.counter("chunk_bytes_received") == 0

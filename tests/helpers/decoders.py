@@ -11,7 +11,6 @@ import hashlib
 import json
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -150,13 +149,11 @@ def main() -> None:
         decoder = decoders(Path(folder))[sys.argv[1]]
 
     def once(data: bytes) -> Any:
-        began = time.process_time()  # The machine may be busy with something else.
         with contextlib.suppress(decoder.refuses_with):
             decoder.read(data)
-        assert time.process_time() < began + 5.0, "it took too long"
 
     with _corpus(decoder.samples) as corpus:
-        atheris.Setup([sys.argv[0], *sys.argv[2:], corpus], once)
+        atheris.Setup([sys.argv[0], "-timeout=5", *sys.argv[2:], corpus], once)
         atheris.Fuzz()
 
 

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from games import large_games
 from stores import flip, publish, read_all, record_of
+from waiting import until
 
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
@@ -347,9 +348,7 @@ def test_killed_at_any_instant_a_peer_still_serves_what_it_published_last(
                 work(tmp_path / "data", source, os.open(log, os.O_WRONLY | os.O_APPEND), rng.getrandbits(32))
             finally:
                 os._exit(1)
-        deadline = time.monotonic() + 20
-        while log.stat().st_size < before + 4 and time.monotonic() < deadline:
-            time.sleep(0.001)
+        until(lambda before=before: log.stat().st_size >= before + 4, "the child to publish")
         time.sleep(rng.random() * 0.2)
         os.kill(child, signal.SIGKILL)
         assert os.WIFSIGNALED(os.waitpid(child, 0)[1])

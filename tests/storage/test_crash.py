@@ -19,6 +19,7 @@ from pathlib import Path
 import pytest
 from checkpoints import folder_content
 from stores import bits, content, fill, manifest_of, record_of
+from waiting import until
 
 from ringgossip.content.chunks import chunk_length
 from ringgossip.content.folders import read_listing
@@ -122,13 +123,11 @@ def kill_while_working(data: Path, log: Path, rng: random.Random) -> None:
             (data.parent / "failure").write_text(traceback.format_exc())
         finally:
             os._exit(1)
-    deadline = time.monotonic() + 10
-    while log.stat().st_size == before and time.monotonic() < deadline:
-        time.sleep(0.001)
+    failed = (data.parent / "failure").exists
+    until(lambda: log.stat().st_size > before or failed(), "the child to begin")
     # Counted in what it did: in so many seconds it does nothing where others have the processors.
     began, more = cpu_seconds(child), rng.random() * 0.03
-    while cpu_seconds(child) < began + more and time.monotonic() < deadline:
-        time.sleep(0.001)
+    until(lambda: cpu_seconds(child) >= began + more or failed(), "the child to work")
     time.sleep(rng.random() * 0.03)  # also while it waits for the disk
     os.kill(child, signal.SIGKILL)
     killed = os.WIFSIGNALED(os.waitpid(child, 0)[1])

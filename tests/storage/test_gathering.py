@@ -3,11 +3,11 @@
 import random
 import sqlite3
 import threading
-import time
 from contextlib import closing
 from pathlib import Path
 
 import pytest
+from waiting import until
 
 from ringgossip.content.chunks import hash_stream
 from ringgossip.content.manifest import changed_chunks
@@ -261,10 +261,8 @@ def test_only_changes_are_read_although_the_wal_began_anew_many_times(helper, so
         for row in range(500, ROWS, 500):
             database.execute("UPDATE games SET body = randomblob(3000) WHERE id = ?", (row,))
             for _ in range(3):  # until it has surely looked
-                before, deadline = read_by_helper(), time.monotonic() + 10
-                while read_by_helper() == before:
-                    assert time.monotonic() < deadline, "it does not look at the WAL"
-                    time.sleep(0.05)
+                before = read_by_helper()
+                until(lambda before=before: read_by_helper() > before, "the helper to poll the WAL")
         before = read_by_helper()
         one = take(helper, source, tmp_path / "copy", under.hashes)
         assert read_by_helper() - before < one.size / 3

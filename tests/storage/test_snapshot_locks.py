@@ -7,7 +7,6 @@ import sqlite3
 import subprocess
 import sys
 import textwrap
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -15,6 +14,7 @@ from threading import Event
 
 import pytest
 from games import add_games, count_committed, create_games_db
+from waiting import until
 
 from ringgossip.content.kinds.games import verify_game_count
 from ringgossip.storage.snapshots.helper import SnapshotHelper
@@ -182,15 +182,10 @@ def test_the_helper_ends_when_its_peer_is_killed_even_amid_a_copy(tmp_path: Path
     )
     assert peer.stdout is not None
     helper = int(peer.stdout.readline())
-    deadline = time.monotonic() + 10.0
-    while busy and not (tmp_path / "copy").exists():
-        assert time.monotonic() < deadline
-        time.sleep(0.001)
+    until(lambda: not busy or (tmp_path / "copy").exists(), "a copy to begin")
     peer.kill()
     peer.communicate()
-    while running(helper):
-        assert time.monotonic() < deadline, "the helper outlived its peer"
-        time.sleep(0.01)
+    until(lambda: not running(helper), "the helper to exit")
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])

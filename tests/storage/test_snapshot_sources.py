@@ -36,7 +36,7 @@ HANGING_WRITER = """
     database.execute("BEGIN")
     database.execute("UPDATE game_moves SET move_json = 'uncommitted', policy = randomblob(60)")
     print("ready", flush=True)
-    time.sleep(60)
+    time.sleep(600)
 """
 
 State = dict[str, tuple[int, int, int, str]]
@@ -168,7 +168,7 @@ def test_a_database_that_is_locked_is_postponed_and_said_to_be_locked(
         database.execute(sys.argv[2])
         database.execute("INSERT INTO schema_metadata VALUES ('a', 'b')")
         print("ready", flush=True)
-        time.sleep(60)
+        time.sleep(600)
         """,
     )
     try:

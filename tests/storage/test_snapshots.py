@@ -7,14 +7,13 @@ import sqlite3
 import subprocess
 import sys
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 from games import read_committed, start_writer, stop
-from waiting import TIMEOUT
+from waiting import TIMEOUT, until
 
 import ringgossip
 from ringgossip.content.chunks import hash_stream
@@ -270,7 +269,7 @@ def test_a_source_that_does_not_answer_any_more_is_given_up_in_the_middle_of_a_c
 import time
 from ringgossip.storage.snapshots import process as snapshot_process
 snapshot_process.SYNC_SECONDS = 1e-4
-snapshot_process.copy_database = lambda *_: time.sleep(5)
+snapshot_process.copy_database = lambda *_: time.sleep({TIMEOUT})
 snapshot_process.main()
 """
     )
@@ -310,9 +309,21 @@ def test_closing_ends_a_copy_under_way_and_leaves_nothing(tmp_path: Path) -> Non
     with sqlite3.connect(source) as database:
         database.execute("CREATE TABLE games (b BLOB)")
         database.execute("PRAGMA synchronous=OFF")
-        database.execute("INSERT INTO games VALUES (zeroblob(200000000))")
+        database.execute("INSERT INTO games VALUES (zeroblob(2000000))")
     database.close()
-    helper = SnapshotHelper()
+    # The copy never ends by itself, however fast the disk is.
+    endless = tmp_path / "endless"
+    endless.write_text(
+        f"""#!{sys.executable}
+import time
+from ringgossip.storage.snapshots import process
+copy = process.copy_database
+process.copy_database = lambda *arguments: (copy(*arguments), time.sleep({TIMEOUT}))[0]
+process.main()
+"""
+    )
+    endless.chmod(0o755)
+    helper = SnapshotHelper(str(endless))
     helper.fingerprint(source)
     failures: list[BaseException] = []
 
@@ -324,8 +335,7 @@ def test_closing_ends_a_copy_under_way_and_leaves_nothing(tmp_path: Path) -> Non
 
     thread = threading.Thread(target=snapshot)
     thread.start()
-    while not (tmp_path / "copy").exists():
-        time.sleep(0.001)
+    until((tmp_path / "copy").exists, "the copy to begin")
     helper.close()
     thread.join()
     assert len(failures) == 1, "it was ended at its end only"
