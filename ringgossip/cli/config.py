@@ -189,7 +189,7 @@ def plain(value: Any) -> Any:
     if isinstance(value, Path | Address | Proxy):
         return str(value)
     if is_dataclass(value) and not isinstance(value, type):
-        return {key: plain(entry) for key, entry in asdict(value).items()}
+        return {key.removesuffix("_"): plain(entry) for key, entry in asdict(value).items()}
     if isinstance(value, tuple):
         return [plain(entry) for entry in value]
     return value

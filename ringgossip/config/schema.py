@@ -259,10 +259,12 @@ class ShareBlock(Block):
     metadata: Annotated[dict[str, str | int | float | bool], PlainValidator(_metadata)] | None = None
     fetch: Text | None = None
     folders: bool | None = None
+    as_: Text | None = Field(default=None, alias="as")
 
     @model_validator(mode="after")
     def _fits_together(self) -> "ShareBlock":
-        ShareFolder(kind=self.kind, folder=self.folder, fetch=self.fetch or "", folders=self.folders or False)
+        fetch, folders, as_ = self.fetch or "", self.folders or False, self.as_ or ""
+        ShareFolder(kind=self.kind, folder=self.folder, fetch=fetch, folders=folders, as_=as_)
         return self
 
 
@@ -439,7 +441,7 @@ def block_of(key: str) -> str:
 def block_fields(path: tuple[str | int, ...]) -> list[str]:
     """Return the keys that may stand beside the last key of `path`."""
     block = _BLOCKS.get(path[0]) if len(path) > 1 else NodeFile
-    return list((block or NodeFile).model_fields)
+    return [entry.alias or name for name, entry in (block or NodeFile).model_fields.items()]
 
 
 _BLOCKS: dict[str | int, type[Block]] = {

@@ -130,10 +130,22 @@ class ShareFolder:
         default=False,
         metadata=about("publish each folder whose path matches as one version, and no single files"),
     )
+    as_: str = field(  # `as` in node.yaml
+        default="",
+        metadata=about("publish each match as the next version of this one name"),
+    )
+
+    def name_of(self, path: str) -> str:
+        """Return the artifact name of the match at `path` below the folder."""
+        return self.as_.removesuffix("/") + "/" * self.folders if self.as_ else path
 
     def __post_init__(self) -> None:
         if self.folders and KINDS[self.kind].live:
             raise UsageError(f"folders: {self.kind} are published one by one, not as a folder")
+        if self.as_ and KINDS[self.kind].live:
+            raise UsageError(f"as: each file of {self.kind} needs a name of its own")
+        if self.as_.endswith("/") and not self.folders:
+            raise UsageError(f"as: {self.as_!r} names a folder: add `folders: true`, or remove the slash")
         host, colon, folder = self.fetch.partition(":")
         if self.fetch and not (colon and folder and host and not host.startswith("-")):
             raise UsageError(f"fetch: {self.fetch!r} is not written as HOST:FOLDER")

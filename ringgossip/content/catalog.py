@@ -66,6 +66,7 @@ SETS: Final = (CERTIFICATES, *FIRST_KINDS)
 JOINED: Final = {set_: f"joined/{set_}" for set_ in SETS}
 OF_JOINED: Final = {joined: set_ for set_, joined in JOINED.items()}
 _FOLDERS: Final = "folders/"
+_MAX_SHARED_SEQUENCE: Final = 2**32
 
 _CERTIFICATE_CONTEXT: Final = "ringgossip certificate key"
 _ROOT_CONTEXT: Final = "ringgossip catalog root"
@@ -318,9 +319,17 @@ class Catalog:
         return min(next(stamps, 0) + 1, MAX_STAMP)
 
     def sequence_after(self, key: ArtifactKey) -> int:
-        """Return the sequence of our next publication: above every one seen, whichever store made it."""
+        """Return the sequence of our next publication: above every one seen, whichever store made it.
+
+        A model or npz name has one order across authors. Records of other authors that are not permitted
+        or above 2**32 are ignored, so that no one can use up the numbers of a name.
+        """
         held = self.get(key)
-        return 1 if held is None else min(held.sequence + 1, MAX_SEQUENCE)
+        highest = 0 if held is None else held.sequence
+        for other in () if KINDS[key.kind].live else self.named(key.kind, key.name):
+            if other.sequence <= _MAX_SHARED_SEQUENCE and self.unlisted(other) != "not_permitted":
+                highest = max(highest, other.sequence)
+        return min(highest + 1, MAX_SEQUENCE)
 
     def would_follow(self, key: ArtifactKey, stamp: int, generation: int) -> bool:
         """Tell whether our next publication, with this stamp, would take the place of the newest record."""

@@ -109,6 +109,7 @@ class Life(NamedTuple):
     pinned: bool = False  # The author exempts the artifact from expiry.
     expired: bool = False  # of a withdrawal: the author expired the artifact, so replicas are removed
     since: int = 0  # the sequence of the last withdrawal or expiry; versions up to it are over
+    preexisting: bool = False  # The source was already there when its shared folder was first scanned.
 
     @property
     def expires_at(self) -> int:

@@ -71,11 +71,11 @@ from ringgossip.node.results import (
     sync_result,
     way_text,
 )
+from ringgossip.node.share_records import ShareRecords
 from ringgossip.node.shared_folders import (
     FetchedFolder,
     SharedFolder,
     Skipped,
-    published_already,
     warn_of_unshared,
 )
 from ringgossip.protocol.core import BY_BULK, Published, Tell
@@ -142,6 +142,7 @@ class Peer:
         self._closed = False
         self.skipped = Skipped()  # the files of shared folders that are not published
         self._warnings: list[str] = []
+        self._share_records: dict[object, ShareRecords] = {}
         self.contents = Contents(engine)
         # Whoever watches over this peer's health; the doors do.
         self.judge: Callable[[], Health] | None = None
@@ -807,7 +808,7 @@ class Peer:
                 breaker.peer: breaker.reason for breaker in self.breakers() if breaker.route == BY_BULK
             },
             "trouble": outcomes.last_trouble,
-            "warnings": list(self._warnings),
+            "warnings": sum((one.warnings() for one in self._share_records.values()), self._warnings[:]),
             "faults": {"count": engine.faults.count, "last": engine.faults.last},
             "counters": counters,
         }
@@ -844,9 +845,9 @@ class Peer:
     async def share_folders(self) -> None:
         """Publish finished files of the configured folders, for ever."""
         engine = self._engine
-        known = partial(published_already, engine.store, engine.core.catalog, self.name, engine.pools.index)
         async with trio.open_nursery() as nursery:
             for share in self.config.share:
+                records = self._share_records[share] = ShareRecords(share, engine, self._publisher)
                 pause = self.config.min_interval_seconds
                 lookers, readers, tiny = engine.pools.for_folder()
                 publish = partial(self._publish_shared, readers)
@@ -858,7 +859,7 @@ class Peer:
                     lookers,
                     self._tell,
                     pause,
-                    known,
+                    records,
                     contain,
                     self.skipped,
                     ended,

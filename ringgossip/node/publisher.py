@@ -40,6 +40,10 @@ class Publication:
     inside: Path | None = None  # `source` must lie below this folder, wherever links lead
     versions: int = 1  # how many versions holders keep; 1: as `retention:` says
     lifetime: int = 0  # seconds until it expires; 0: as `retention:` says
+    preexisting: bool = False  # found by the first scan of a shared folder, so possibly a leftover
+    # Sources are read concurrently, but signed in order: this one waits for `after`, then sets `signed`.
+    after: trio.Event | None = None
+    signed: trio.Event | None = None
 
 
 Outcome = tuple[Published, Prepared] | Exception
@@ -63,10 +67,24 @@ class Publisher:
             read = await readers.call(partial(one_by_one, [jobs[place] for place in ready]), self._discard)
             found = dict(enumerate(jobs)) | dict(zip(ready, read, strict=True))
             prepared = {place: one for place, one in found.items() if isinstance(one, Prepared)}
+            await self._wait_for_predecessors(batch, read)
             questions = [(partial(self._sign, one, batch[at]), one) for at, one in prepared.items()]
             for place, answer in zip(prepared, await self._ask(questions, deadline), strict=True):
                 found[place] = self._outcome(prepared[place], answer)
             return list(found.values())
+
+    async def _wait_for_predecessors(self, batch: Sequence[Publication], read: Sequence[object]) -> None:
+        within = {each.signed for each in batch}
+        try:
+            for each in batch:
+                if each.after is not None and each.after not in within:
+                    await each.after.wait()
+        except BaseException:
+            self._discard(read)
+            raise
+        for each in batch:  # The caller signs before any other task runs.
+            if each.signed is not None:
+                each.signed.set()
 
     async def withdraw(self, key: ArtifactKey, deadline: float) -> Record:
         """End an artifact of this node, and return its last record."""
@@ -128,6 +146,7 @@ class Publisher:
     def _sign(self, one: Prepared, what: Publication, ticket: int, now: float) -> list[Effect]:
         content = (one.size, one.chunk_size, one.root, one.metadata)
         life = Life(modified_ns=one.modified_ns, versions=what.versions, lifetime=what.lifetime)
+        life = life._replace(preexisting=what.preexisting)
         draft = Draft(ticket, one.kind, one.name, *content, revive=what.revive, life=life)
         return self._engine.core.publish(draft, now)
 

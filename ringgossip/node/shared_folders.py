@@ -13,7 +13,8 @@ and what was refused is tried again when it changes. So is what no `match:` fits
 typing error there would otherwise be found when the machine is gone. Source: field
 notes, incidents 1, 13, 14 and 21.
 
-With `folders: true` whole folders are published instead.
+With `folders: true` whole folders are published instead. Models and npz that finish in one scan are
+published in order of their modification times; with `as:`, one at a time as versions of one name.
 """
 
 import os
@@ -34,12 +35,10 @@ import trio
 
 from ringgossip.config import ShareFolder
 from ringgossip.config.settings import SshHost
-from ringgossip.content.catalog import Catalog
 from ringgossip.content.chunks import TINY_BYTES
 from ringgossip.content.folders import Entry
 from ringgossip.content.kinds.distcp import METADATA
 from ringgossip.content.metadata import check_artifact_name
-from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import (
     ArtifactRefused,
     OperationFailed,
@@ -55,10 +54,11 @@ from ringgossip.log import log
 from ringgossip.net.routes.ssh import complaint, login_of
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.publisher import Outcome, Publication
+from ringgossip.node.renames import Look, Renames, identity
+from ringgossip.node.share_records import ShareRecords
 from ringgossip.storage.disk import Signature
 from ringgossip.storage.folders import list_folder, scan, signature
 from ringgossip.storage.snapshots.helper import SnapshotPacer
-from ringgossip.storage.store import Store
 
 # --- whole folders ----------------------------------------------------------------------------
 #
@@ -69,7 +69,6 @@ from ringgossip.storage.store import Store
 # settle time. A complete Hugging Face index or a `.metadata` in a subfolder is not enough: the Trainer writes
 # the optimizer state after them. What a writer adds later is the next version.
 
-Look = tuple[int, ...]  # size, mtime, ctime, inode; for a database those of its WAL too
 # A rename gives the folder and the one above their times one after the other, by a clock that ticks.
 _ONE_INSTANT: Final = 10_000_000  # nanoseconds
 
@@ -79,6 +78,7 @@ class FoundFolders:
 
     def __init__(self, share: ShareFolder) -> None:
         self.whole: dict[str, Look] = {}  # how those look that need not lie still
+        self.modified: dict[str, int] = {}  # the mtime of each folder's newest file
         self._share = share
         self._chunk_size = KINDS[share.kind].chunk_size
         self._known: dict[str, tuple[int, Look]] = {}  # what their files said, and the look made of it
@@ -100,6 +100,7 @@ class FoundFolders:
                         found[name] = look
         for name in self._known.keys() - found.keys():
             del self._known[name]
+            del self.modified[name]
             self.whole.pop(name, None)
         return found
 
@@ -140,6 +141,7 @@ class FoundFolders:
         listing, looks = list_folder(top, self._chunk_size)
         look = tuple(signature(top, listing, looks))
         self._known[name] = said, look
+        self.modified[name] = max((file.mtime for file in looks), default=0)
         last_written = max(max(file.mtime, file.ctime) for file in looks)
         # A rename is the last thing that happened to it, and the folder above has the same time.
         renamed = state.st_ctime_ns > max(state.st_mtime_ns, last_written)
@@ -169,7 +171,6 @@ _SIDECARS = ("-wal", "-shm", "-journal")
 
 
 Publish = Callable[[Sequence[Publication]], Awaitable[Sequence[Outcome]]]
-Already = Callable[[ShareFolder, Mapping[str, Look]], Awaitable[Iterable[str]]]
 
 
 @dataclass(slots=True)
@@ -183,6 +184,16 @@ class _Seen:
     busy: bool = False
     not_before: float = 0.0
     noted: bool = False  # what its author should know was logged
+    preexisting: bool = False  # found by the first scan, and not changed since
+    last_found: float = 0.0  # the time of the last scan that found it
+    after: trio.Event | None = None  # see `Publication`
+    signed: trio.Event | None = None
+
+    def release(self) -> None:
+        """End its publication, whatever the outcome, so that the next file can be signed."""
+        if self.signed is not None:
+            self.signed.set()
+        self.busy, self.after, self.signed = False, None, None
 
 
 class _Backlog:
@@ -224,7 +235,7 @@ class SharedFolder:
         workers: Workers,
         tell: Callable[[Event], None],
         min_interval: float = 0.0,
-        already: Already | None = None,
+        records: ShareRecords | None = None,
         contain: Callable[[str, Exception], None] | None = None,
         skipped: "Skipped | None" = None,
         ended: Callable[[], object] = lambda: None,
@@ -242,7 +253,8 @@ class SharedFolder:
         self._publish_tiny = publish_tiny or publish
         self._workers = workers
         self._tell = tell
-        self._already = already
+        self._records = records
+        self._renames = Renames()
         self._contain = contain
         self._min_interval = min_interval  # between two publications of one file
         self._live = KINDS[share.kind].live
@@ -258,7 +270,7 @@ class SharedFolder:
         """Publish what is finished, for ever."""
         ended, first = self._ended(), True
         async with trio.open_nursery() as nursery:
-            usual = _Backlog(nursery, self.publish, _AT_ONCE, 1)
+            usual = _Backlog(nursery, self.publish, 1 if self._share.as_ else _AT_ONCE, 1)
             tiny = _Backlog(nursery, self.publish, _TINY_BATCHES, _TINY_BATCH)
             while True:
                 started = trio.current_time()
@@ -273,21 +285,54 @@ class SharedFolder:
                 if self._ended() != ended:
                     ended, first = self._ended(), True
                     self._seen = {name: seen for name, seen in self._seen.items() if seen.busy}
-                if found and first and not self._live and self._already is not None:
-                    with suppress(StoreError):  # then all are looked into
-                        for name in await self._already(self._share, found):
-                            self._seen.setdefault(name, _Seen(found[name], now, done=found[name]))
-                first = first and not found
-                for name in self.finished(found, now):
-                    seen = self._seen[name]
-                    seen.busy = True
-                    (tiny if self._is_tiny(seen.look) else usual).add(name, seen.look)
+                if first and not self._complained:
+                    first = False
+                    await self._first_scan(found, now)
+                self._enqueue(self.finished(found, now), usual, tiny)
+                if self._records is not None:
+                    self._records.withdraw_renamed(self._renames, nursery)
                 skipped.update(islice(self._refused.items(), MOST_SKIPPED))
                 folder = self._share.folder
                 self._skipped.update(self, {str(folder / name): why for name, why in skipped.items()})
                 # A database is looked at as soon as its next snapshot is allowed.
                 due = [pacer.due - now for pacer in self._pacers.values() if pacer.due > now]
                 await trio.sleep(max(min([LOOK_INTERVAL, *due]), (now - started) / _SHARE_OF_TIME))
+
+    async def _first_scan(self, found: Mapping[str, Look], now: float) -> None:
+        """Note which files were there before us, and which of them are published already."""
+        if self._live:
+            return
+        done: set[str] = set()
+        if found and self._records is not None and not self._share.as_:
+            modified = {name: self._modified(name, look) for name, look in found.items()}
+            with suppress(StoreError):  # then every file is read
+                done.update(await self._records.first_scan(found, modified, self._renames))
+        elif found and self._records is not None:
+            # Of files with one mtime only the last can be our current version.
+            last = {self._modified(name, found[name]): name for name in self._in_order(found, found)}
+            done = found.keys() - last.values()
+        for name, look in found.items():
+            seen = _Seen(look, now, looks=0, done=look if name in done else None, preexisting=True)
+            self._seen.setdefault(name, seen)
+
+    def _modified(self, name: str, look: Look) -> int:
+        return look[1] if self._folders is None else self._folders.modified.get(name, 0)
+
+    def _in_order(self, names: Iterable[str], found: Mapping[str, Look]) -> list[str]:
+        """Sort by mtime. Where it is coarse, `step-9` comes before `step-10`."""
+        return sorted(names, key=lambda name: (self._modified(name, found[name]), len(name), name))
+
+    def _enqueue(self, names: list[str], usual: _Backlog, tiny: _Backlog) -> None:
+        """Queue the finished files of one scan. Each is signed after the one before it in its queue."""
+        previous: dict[_Backlog, trio.Event] = {}
+        for name in names:
+            seen = self._seen[name]
+            seen.busy = True
+            backlog = tiny if self._is_tiny(seen.look) else usual
+            if not self._live:
+                seen.after = previous.get(backlog)
+                seen.signed = previous[backlog] = trio.Event()
+            backlog.add(name, seen.look)
 
     def _look(self) -> tuple[dict[str, Look], dict[str, str]]:
         """Return what `look_through` yields, and what it skips; blocks."""
@@ -298,25 +343,48 @@ class SharedFolder:
 
     def finished(self, found: Mapping[str, Look], now: float) -> list[str]:
         """Take one look into account and return the names that are to be published now."""
-        for name in [name for name, seen in self._seen.items() if name not in found and not seen.busy]:
+        gone = [name for name, seen in self._seen.items() if name not in found and not seen.busy]
+        if not self._live and not self._share.as_:
+            self._follow_renames(gone, found)
+        for name in gone:
             del self._seen[name]
             self._pacers.pop(name, None)
             self._renamed.pop(name, None)
             self._refused.pop(name, None)
-        ready = []
+        ready, settling = [], []
         for name, look in found.items():
             seen = self._seen.get(name)
             if seen is None:
                 seen = self._seen[name] = _Seen(look, now)
             elif seen.look != look:
+                seen.preexisting = seen.preexisting and identity(seen.look) == identity(look)
                 seen.look, seen.since, seen.looks = look, now, 1
             else:
                 seen.looks += 1
+            seen.last_found = now
             if seen.busy or seen.done == look or now < seen.not_before:
                 continue
             if self._is_finished(name, seen, now):
                 ready.append(name)
-        return ready
+            elif seen.preexisting:
+                settling.append(self._modified(name, look))
+        if settling:  # At a start, a file that looks renamed must not overtake older ones.
+            oldest = min(settling)
+            early = {name for name in ready if self._modified(name, found[name]) > oldest}
+            ready = [name for name in ready if not (name in early and self._seen[name].preexisting)]
+        return ready if self._live else self._in_order(ready, found)
+
+    def _follow_renames(self, gone: list[str], found: Mapping[str, Look]) -> None:
+        names: dict[Look, list[str]] = {}
+        for name, seen in self._seen.items() if gone else ():
+            names.setdefault(identity(seen.look), []).append(name)
+        for name in gone:
+            old = self._seen[name]
+            if old.done is not None:
+                same_file = names.get(identity(old.done), ())
+                links = [other for other in same_file if self._seen[other].since < old.last_found]
+                self._renames.disappeared(name, old.done, links)
+        self._renames.update(found)
 
     def _is_finished(self, name: str, seen: _Seen, now: float) -> bool:
         if self._live:
@@ -329,25 +397,51 @@ class SharedFolder:
         return (renamed and seen.looks >= 2) or now - seen.since >= self._share.settle_seconds
 
     def _is_tiny(self, look: Look) -> bool:
-        return not self._live and self._folders is None and look[0] <= TINY_BYTES
+        return not (self._live or self._share.as_) and self._folders is None and look[0] <= TINY_BYTES
 
     async def publish(self, files: Mapping[str, Look]) -> None:
         """Publish finished files together."""
-        share, started = self._share, trio.current_time()
+        started = trio.current_time()
         publish = self._publish_tiny if all(map(self._is_tiny, files.values())) else self._publish
-        # A file that lies here as ever does not take back what a user withdrew.
-        batch = [
-            Publication(
-                share.kind, share.folder / name, name, share.metadata, revive=False, inside=share.folder
-            )
-            for name in files
-        ]
+        files = {name: look for name, look in files.items() if not self._skip_superseded(name, look)}
+        if not files:
+            return
+        batch = [self._publication(name) for name in files]
         try:
             outcomes = await publish(batch)
         except Exception as error:
             outcomes = [error] * len(batch)
         for (name, look), outcome in zip(files.items(), outcomes, strict=True):
             self._note(name, look, outcome, started)
+
+    def _publication(self, name: str) -> Publication:
+        share, seen = self._share, self._seen[name]
+        return Publication(
+            share.kind,
+            share.folder / name,
+            share.name_of(name),
+            share.metadata,
+            replace=bool(share.as_),
+            # An unchanged file does not undo a withdrawal or expiry, unless it was renamed to this name.
+            revive=name in self._renames.targets and not seen.preexisting,
+            inside=share.folder,
+            preexisting=seen.preexisting,
+            after=seen.after,
+            signed=seen.signed,
+        )
+
+    def _skip_superseded(self, name: str, look: Look) -> bool:
+        """With `as:`, skip a file that is older than the source of the current version."""
+        share, seen = self._share, self._seen[name]
+        if not share.as_ or self._records is None:
+            return False
+        if not self._records.is_superseded(share.name_of(name), self._modified(name, look)):
+            return False
+        if not seen.preexisting:
+            log.info("%s is not published: it is older than the current %s", share.folder / name, share.as_)
+        seen.done = look
+        seen.release()
+        return True
 
     def _note(self, name: str, look: Look, outcome: Outcome, started: float) -> None:
         """Remember what became of a file, and when it is tried again."""
@@ -356,7 +450,9 @@ class SharedFolder:
         try:
             if isinstance(outcome, Exception):
                 raise outcome
-            _, prepared = outcome
+            published, prepared = outcome
+            if self._records is not None:
+                self._records.published(name, published.record)
             seen.done = look
             seen.not_before = started + self._min_interval
             self._refused.pop(name, None)
@@ -387,7 +483,7 @@ class SharedFolder:
             self._contain(f"the publication of {self._share.folder / name}", error)
             seen.done = look
         finally:
-            seen.busy = False
+            seen.release()
             if self._live:
                 now = trio.current_time()
                 seconds = now - started if reading is None else reading
@@ -485,46 +581,6 @@ def _sidecar(path: str) -> Look:
         return Signature.of(os.stat(path))  # noqa: PTH116  Called for every database at every look.
     except OSError:
         return ()
-
-
-# --- what is published already -------------------------------------------------------------
-
-_TURN = 256  # files until other tasks get their turn
-
-
-async def published_already(
-    store: Store,
-    catalog: Catalog,
-    origin: str,
-    index: Workers,
-    share: ShareFolder,
-    found: Mapping[str, tuple[int, ...]],
-) -> list[str]:
-    """Return the names in `found` (size, mtime, ctime, inode) whose newest record says what lies there.
-
-    Asked at the first look: after a restart, 20,000 unchanged files are compared with what the
-    index remembers in one question, and none is opened. Whatever does not agree in every point is
-    published as any other file, which finds out.
-    """
-    folder = share.folder.absolute()
-    sources = await index.call(lambda: store.published_sources(share.kind, folder))
-    names = []
-    for number, (name, look) in enumerate(found.items() if sources else ()):
-        if number % _TURN == _TURN - 1:
-            await trio.lowlevel.checkpoint()
-        source = sources.get(name)
-        record = catalog.get(ArtifactKey(share.kind, origin, name))
-        if (
-            source is not None
-            and record is not None
-            and not catalog.unlisted(record)
-            and source.signature == look
-            and source.root == record.root
-            and record.metadata == {**share.metadata, **source.facts}
-            and store.serves(record, folder / name, source.signature)
-        ):
-            names.append(name)
-    return names
 
 
 # --- what is not published, and why --------------------------------------------------------

@@ -697,7 +697,7 @@ class PeerCore:
 
     def _compared(self, out: Out, now: float) -> Out:
         """Catalogs were compared: a fresh store may publish once that came to its end."""
-        if self.anti_entropy.exchanges and not self.authorship.ready:
+        if self.anti_entropy.exchanges and not self.authorship.informed:
             out = out + self.authorship.exchange_completed(now)
         return out
 
@@ -1507,6 +1507,8 @@ class PeerCore:
             return self._settle(self.authorship.again(ticket, record), now)
         out: Out = []
         amended = before is not None and (before.root, before.stamp) == (record.root, record.stamp)
+        if amended and before is not None:  # All leftovers have one stamp; only an amendment keeps the time.
+            amended = before.life.published_at in (0, record.life.published_at)
         if record.withdrawn or (amended and not self.inventory.holds_content(record)):
             out += self._admitted(record, before, None, now)
         else:

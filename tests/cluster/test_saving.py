@@ -167,7 +167,7 @@ def test_the_weights_of_a_trainer_that_takes_over_are_newer(pair: tuple[Node, No
     assert next(versions).artifact.sequence == 3
     save(second.client, {"by": torch.tensor([2, 0])}, "handed.pth").result(60)
     found = next(versions)
-    assert (found.artifact.origin, found.artifact.sequence) == ("node-2", 1)
+    assert (found.artifact.origin, found.artifact.sequence) == ("node-2", 4)
     assert found.state_dict["by"].tolist() == [2, 0]
 
 

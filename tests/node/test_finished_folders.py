@@ -102,6 +102,7 @@ def test_folders_are_found_where_they_match_and_told_where_they_cannot_be_publis
 async def test_each_version_arrives_and_a_restart_publishes_nothing_again(
     nodes, tmp_path, monkeypatch
 ) -> None:
+    monkeypatch.setattr("ringgossip.protocol.catalog.authorship.ALONE", 0.1)
     shared = tmp_path / "shared"
     folder = checkpoint(shared / "checkpoint-1")
     share = ShareFolder(kind="models", folder=shared, folders=True, settle_seconds=0.1)

@@ -19,6 +19,7 @@ from waiting import TIMEOUT, until_async
 from ringgossip import run_in_thread
 from ringgossip.config import PeerConfig, ShareFolder
 from ringgossip.content.catalog import Catalog
+from ringgossip.content.record import Life
 from ringgossip.errors import CredentialsError, OperationFailed, SnapshotPostponed, StoreError
 from ringgossip.events import ArtifactCompleted, StorageTrouble
 from ringgossip.identity import Address
@@ -26,13 +27,14 @@ from ringgossip.kinds import KINDS
 from ringgossip.node import shared_folders
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.publisher import OwnNames
+from ringgossip.node.renames import Renames
+from ringgossip.node.share_records import ShareRecords
 from ringgossip.node.shared_folders import (
     MOST_LISTED,
     SharedFolder,
     Skipped,
     by_folder,
     look_through,
-    published_already,
 )
 from ringgossip.simulation.notary import Authority
 from ringgossip.storage.disk import Signature
@@ -284,6 +286,7 @@ async def test_a_folder_whose_file_server_does_not_answer_holds_up_no_other(
 
 @pytest.mark.trio
 async def test_a_restart_opens_only_what_changed_in_a_folder(configs, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("ringgossip.protocol.catalog.authorship.ALONE", 0.1)
     shared, opened = tmp_path / "shared", []
     shared.mkdir()
     for number in range(4):
@@ -452,8 +455,10 @@ async def names(
     if retired:
         catalog.add_certificate(Authority(CLUSTER).retire("alice"))
     share = ShareFolder(kind="models", folder=FOLDER, metadata={"board_type": "hex8"})
-    index: Any = Index()
-    return await published_already(store, catalog, "alice", index, share, {"a.pth": look, "b.pth": look})
+    core, pools = SimpleNamespace(catalog=catalog, name="alice"), SimpleNamespace(index=Index())
+    records = ShareRecords(share, SimpleNamespace(core=core, pools=pools, store=store), None)
+    found = {"a.pth": look, "b.pth": look}
+    return await records.first_scan(found, dict.fromkeys(found, look.mtime), Renames())
 
 
 @pytest.mark.trio
@@ -461,6 +466,7 @@ async def test_what_lies_as_it_was_published_is_published_and_whatever_differs_i
     assert await names() == ["a.pth"]
     assert await names(look=Signature(1, 2, 9, 4)) == []
     assert await names(root=manifest_of(1, "other").root) == []
+    assert await names(root=manifest_of(1, "other").root, life=Life(published_at=5)) == ["a.pth"]  # rollback
     assert await names(metadata={"board_type": "square8", "entries": 5}) == []
     assert await names(withdrawn=True) == []
     assert await names(retired=True) == []

@@ -9,6 +9,10 @@ store published is published again above it.
 A withdrawal is numbered and signed like a publication, and a publication after
 it is one more. So is an amendment, which changes the retention terms of a version but keeps its stamp,
 so that it never changes which version counts. What the authority retired publishes nothing any more.
+
+A leftover is a file that the first scan of a shared folder found, and that is older than another
+author's version that counts. It gets stamp 0, so it displaces nothing, also at older peers. Telling
+one needs a current catalog: after any start, such files wait for the first exchange.
 """
 
 from collections import deque
@@ -19,6 +23,7 @@ from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Life, Record, make_record
 from ringgossip.errors import UsageError
 from ringgossip.identity.certificate import allows
+from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import (
     NEVER,
     Draft,
@@ -32,6 +37,7 @@ from ringgossip.protocol.replicas.inventory import Inventory
 
 ALONE = 10.0  # seconds without any other member after which a fresh store may publish
 UNHEARD = 60.0  # the same while members are there but no exchange comes to an end
+LEFTOVER_STAMP = 0  # below that of any other publication
 REPUBLICATION = 0  # the ticket of what we publish again by ourselves
 
 
@@ -66,7 +72,8 @@ class Authorship:
         self._catalog = catalog
         self._inventory = inventory
         self._alone = alone
-        self._ready = not fresh
+        self._fresh = fresh
+        self.informed = False  # The first exchange has ended, or we stopped waiting for it.
         self._started = now
         self._alone_since = now
         self._held_back: deque[Draft] = deque()
@@ -75,11 +82,11 @@ class Authorship:
     @property
     def ready(self) -> bool:
         """Tell whether publications go out; a fresh store waits for one exchange."""
-        return self._ready
+        return self.informed or not self._fresh
 
     def publish(self, draft: Draft, now: float) -> Out:
         """Number, sign and write down a publication."""
-        if not self._ready:
+        if not self.informed and (self._fresh or (draft.life.preexisting and not draft.amends)):
             if len(self._held_back) >= 100_000:
                 reason = "too many publications wait for the first exchange"
                 return [PublishRefused(draft.ticket, reason, again=True)]
@@ -146,6 +153,8 @@ class Authorship:
             stamp = self._catalog.stamp_after(draft.kind, draft.name)
             if draft.amends and known is not None:
                 stamp = known.stamp
+            elif self._is_leftover(key, draft.life):
+                stamp = LEFTOVER_STAMP
             if not self._catalog.would_follow(key, stamp, self._notary.certificate.generation):
                 # Somebody had our key, and meant it.
                 remedy = f"`ringgossip revoke` {key.origin}, and enroll it again"
@@ -183,6 +192,16 @@ class Authorship:
             self._lines.pop(key, None)
         return out
 
+    def _is_leftover(self, key: ArtifactKey, life: Life) -> bool:
+        current = self._catalog.latest(key.kind, key.name) if life.preexisting else None
+        if current is None or current.origin == key.origin or KINDS[key.kind].live:
+            return False
+        theirs = current.life
+        if theirs.preexisting:  # Two nodes started with a file each: the order of their starts means nothing.
+            return life.modified_ns <= theirs.modified_ns
+        # Older peers state no time. Keeping their version is the smaller harm: our next save counts anyway.
+        return not theirs.published_at or life.modified_ns // 10**6 < theirs.published_at
+
     def _same(self, known: Record, draft: Draft) -> bool:
         if draft.withdrawn:
             return known.withdrawn
@@ -191,6 +210,8 @@ class Authorship:
         equal = known.root == draft.root and known.metadata == dict(draft.metadata)
         if known.withdrawn or self._catalog.unlisted(known) == "expired":
             return equal and not draft.revive
+        if draft.revive and self._catalog.newer_author(known):
+            return False  # an explicit publication takes the name back
         terms = known.life
         if draft.revive and (terms.versions, terms.lifetime) != (draft.life.versions, draft.life.lifetime):
             return False
@@ -244,15 +265,18 @@ class Authorship:
         return self._release(now)
 
     def _release(self, now: float) -> Out:
-        self._ready = True
+        self.informed = True
         out: Out = []
         while self._held_back:
             out += self.publish(self._held_back.popleft(), now)
         return out
 
+    def _is_waiting(self) -> bool:
+        return not self.ready or bool(self._held_back)
+
     def wake(self, now: float) -> Out:
         """A fresh store that is alone need not wait for ever."""
-        if self._ready:
+        if not self._is_waiting():
             return []
         if not self._alone():
             self._alone_since = now
@@ -262,7 +286,7 @@ class Authorship:
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
-        if self._ready:
+        if not self._is_waiting():
             return NEVER
         return min(self._alone_since + ALONE, self._started + UNHEARD)
 
@@ -274,6 +298,7 @@ def _following(known: Record, draft: Draft, unlisted: str) -> Draft:
     if draft.amends:
         published_at = before.published_at or life.published_at
         life = life._replace(published_at=published_at, modified_ns=before.modified_ns)
+        life = life._replace(preexisting=before.preexisting)
     elif not known.withdrawn:
         life = life._replace(pinned=before.pinned)
         if draft.withdrawn and not life.expired and known.expires_at:

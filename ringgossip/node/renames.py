@@ -1,0 +1,57 @@
+"""Detect renames inside a shared folder by comparing one scan with the next.
+
+A rename keeps a file's size, mtime and inode. A published name that disappears while another name
+appears with those three was renamed; any other disappearance is a deletion, which ends nothing.
+"""
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+Look = tuple[int, ...]  # size, mtime, ctime, inode; for a database those of its WAL too
+
+_MAX_MISSES: Final = 2  # A scan that races with a rename can miss both names.
+
+
+def identity(look: Look) -> Look:
+    """Return the part of a look that a rename keeps."""
+    return look[:2] + look[3:]
+
+
+@dataclass(slots=True)
+class _OldName:
+    identity: Look
+    links: Collection[str]
+    misses: int = 0
+
+
+class Renames:
+    """Old names that wait to be withdrawn, each with the name that its file has now."""
+
+    def __init__(self) -> None:
+        self._old: dict[str, _OldName] = {}
+        self.pending: dict[str, str] = {}  # old name -> current name
+        self.targets: set[str] = set()  # the current names
+
+    def disappeared(self, name: str, look: Look, links: Collection[str] = ()) -> None:
+        """Note that a published name is gone. `links` are other names that the file had before."""
+        self._old[name] = _OldName(identity(look), links)
+
+    def update(self, found: Mapping[str, Look]) -> None:
+        """Follow each old name to its file in this scan, also through several renames."""
+        names: dict[Look, list[str]] = {}
+        for name, look in found.items() if self._old else ():
+            names.setdefault(identity(look), []).append(name)
+        self.pending = {}
+        for name, old in list(self._old.items()):
+            current = next((new for new in names.get(old.identity, ()) if new not in old.links), None)
+            old.misses = old.misses + 1 if current is None else 0
+            if name in found or old.misses > _MAX_MISSES:
+                del self._old[name]
+            elif current is not None:
+                self.pending[name] = current
+        self.targets = set(self.pending.values())
+
+    def forget(self, name: str) -> None:
+        """Stop following an old name."""
+        del self._old[name]

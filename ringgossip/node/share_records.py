@@ -1,0 +1,123 @@
+"""What the catalog and the store know about the files of one shared folder.
+
+The scanner (`node/shared_folders.py`) sees only files. It asks here what is published already, which
+file is a leftover, and when the old name of a renamed file can be withdrawn.
+"""
+
+from collections.abc import Mapping
+from typing import Final
+
+import trio
+
+from ringgossip.config import ShareFolder
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.errors import OperationFailed, StoreError, TimedOut
+from ringgossip.log import log
+from ringgossip.node.engine import Engine
+from ringgossip.node.publisher import Publisher
+from ringgossip.node.renames import Look, Renames
+from ringgossip.protocol.catalog.authorship import LEFTOVER_STAMP
+
+_BATCH: Final = 256  # files between two checkpoints for other tasks
+_WITHDRAW_TIMEOUT: Final = 60.0
+_MAX_WARNINGS: Final = 5
+
+
+class ShareRecords:
+    """Our records of the files of one `share:`."""
+
+    def __init__(self, share: ShareFolder, engine: Engine, publisher: Publisher) -> None:
+        self._share = share
+        self._engine = engine
+        self._catalog = engine.core.catalog
+        self._publisher = publisher
+        self._leftovers: dict[str, tuple[str, Record]] = {}  # by artifact name: the file, and our record then
+
+    def _record(self, name: str) -> Record | None:
+        return self._catalog.get(ArtifactKey(self._share.kind, self._engine.core.name, name))
+
+    async def first_scan(
+        self, found: Mapping[str, Look], modified: Mapping[str, int], renames: Renames
+    ) -> list[str]:
+        """Return the names in `found` that need no publication; note renames since the last run.
+
+        After a restart, 20,000 unchanged files are compared with the index in one query, and none
+        is opened. A file that differs in any point is published like a new one.
+        """
+        share, store = self._share, self._engine.store
+        folder = share.folder.absolute()
+        sources = await self._engine.pools.index.call(lambda: store.published_sources(share.kind, folder))
+        ctimes = {look[2] for look in found.values()}
+        names = []
+        for number, (name, source) in enumerate(sources.items()):
+            if number % _BATCH == _BATCH - 1:
+                await trio.lowlevel.checkpoint()
+            record = self._record(name)
+            if record is None or self._catalog.unlisted(record):
+                continue
+            if name not in found:
+                # Renaming a file changes its ctime; deleting a symlink to it does not.
+                if share.folders or source.signature.ctime not in ctimes:
+                    renames.disappeared(name, source.signature)
+            elif source.signature != found[name]:
+                continue
+            elif source.root != record.root:
+                if record.life.published_at > modified[name] // 10**6:  # a rollback on this node
+                    names.append(name)
+                    self._leftovers[name] = name, record
+            elif record.metadata == {**share.metadata, **source.facts} and store.serves(
+                record, folder / name, source.signature
+            ):
+                names.append(name)
+                self.published(name, record)
+        return names
+
+    def is_superseded(self, name: str, modified_ns: int) -> bool:
+        """Return whether our version of `name` came from a source modified after this time."""
+        record = self._record(name)
+        if record is None:
+            return False
+        # A file dated in the future must not block all that follow it.
+        return modified_ns < min(record.life.modified_ns, record.life.published_at * 10**6)
+
+    def published(self, file: str, record: Record) -> None:
+        """Note the record that a file was published with."""
+        if record.stamp == LEFTOVER_STAMP:
+            self._leftovers[record.name] = file, record
+
+    def warnings(self) -> list[str]:
+        """Return a line for each leftover that still differs from the version that counts."""
+        lines = []
+        for name, (file, record) in list(self._leftovers.items()):
+            current = self._catalog.latest(record.kind, name)
+            if self._record(name) != record or self._catalog.unlisted(record):
+                del self._leftovers[name]
+            elif current is not None and (current.root != record.root or record.stamp != LEFTOVER_STAMP):
+                lines.append(
+                    f"{self._share.folder / file} is a leftover: it is older than version {current.sequence} "
+                    f"of {current.key.text}, which still counts; `ringgossip publish` it to make it count"
+                )
+        if len(lines) > _MAX_WARNINGS:
+            lines[_MAX_WARNINGS:] = [f"{self._share.folder} has {len(lines) - _MAX_WARNINGS} more leftovers"]
+        return lines
+
+    def withdraw_renamed(self, renames: Renames, nursery: trio.Nursery) -> None:
+        """Withdraw each old name whose content another node holds under the new name."""
+        core = self._engine.core
+        for old, new in renames.pending.items():
+            before, after = self._record(old), self._record(new)
+            if before is None or self._catalog.unlisted(before):
+                renames.forget(old)
+            elif after is not None and after.root == before.root and not self._catalog.unlisted(after):
+                alive = core.membership.alive()
+                if any(peer in alive for peer in core.replica_map.confirmed(after) if peer != core.me):
+                    renames.forget(old)
+                    nursery.start_soon(self._withdraw, before.key, new)
+
+    async def _withdraw(self, key: ArtifactKey, new: str) -> None:
+        try:
+            await self._publisher.withdraw(key, trio.current_time() + _WITHDRAW_TIMEOUT)
+        except (OperationFailed, StoreError, TimedOut) as error:
+            log.warning("%s was renamed to %s, but is still listed: %s", key.text, new, error)
+        else:
+            log.info("%s is withdrawn: it was renamed to %s", key.text, new)
