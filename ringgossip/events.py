@@ -200,6 +200,14 @@ class ArtifactLost(Event):
 
 
 @frozen
+class ArtifactExpired(Event):
+    """Its retention has ended: it is unlisted, and replicas that are not pinned are removed."""
+
+    artifact: str
+    sequence: int
+
+
+@frozen
 class NodeRetired(Event):
     """The authority ended a name, up to this generation: what that node published is listed no more."""
 

@@ -30,6 +30,7 @@ _USUAL = (
     events.PeerLeft,
     events.DatagramsBlocked,
     events.ArtifactWithdrawn,
+    events.ArtifactExpired,
     events.NodeRetired,
     events.OrphanGamesRegistered,
     events.CopiesComplete,
@@ -58,6 +59,7 @@ _NEWS = (
     events.OriginEquivocated,
     events.PublicationWithdrawn,
     events.ArtifactWithdrawn,
+    events.ArtifactExpired,
     events.NodeRetired,
     events.VersionLost,
     events.ArtifactLost,
@@ -154,6 +156,8 @@ def _sentence(event: Event) -> str:
             )
         case events.ArtifactLost():
             return f"{event.artifact} is lost: no living node holds any version of it"
+        case events.ArtifactExpired():
+            return f"{_version(event)} expired; its replicas are removed unless they are pinned"
         case events.NodeRetired():
             return f"{event.name} was retired: its artifacts are no longer listed; files stay where they are"
         case events.TransferStarted():

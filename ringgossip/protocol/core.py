@@ -507,11 +507,18 @@ class CertificateHeard:
 
 @frozen
 class LetGo:
-    """This node's `keep` lets a copy go, and `holders` pledged to keep theirs."""
+    """A copy is removed: it expired, or it is beyond `keep` and `holders` pledged to keep theirs."""
 
     record: Record
     reason: str
     holders: tuple[PeerId, ...]
+
+
+@frozen
+class Expired:
+    """The lifetime of this newest record has just ended."""
+
+    record: Record
 
 
 @frozen
@@ -556,6 +563,7 @@ Notice = (
     | NeedCertificate
     | CertificateHeard
     | LetGo
+    | Expired
     | LimitHit
     | ReadableHere
     | UnreadableHere

@@ -27,6 +27,7 @@ from ringgossip.events import (
     ArtifactCompleted,
     ArtifactConflict,
     ArtifactEvicted,
+    ArtifactExpired,
     ArtifactNotPermitted,
     ArtifactRejected,
     ArtifactShrank,
@@ -53,6 +54,7 @@ from ringgossip.protocol.breakers import Breakers
 from ringgossip.protocol.catalog.admission import Admission, Offered
 from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
 from ringgossip.protocol.catalog.authorship import Authorship
+from ringgossip.protocol.catalog.retention_rules import RetentionRules
 from ringgossip.protocol.catalog.rumors import Rumors
 from ringgossip.protocol.cluster_clock import ClusterClock
 from ringgossip.protocol.connections import Dialing, Overlay, Unsent
@@ -70,6 +72,7 @@ from ringgossip.protocol.core import (
     Draw,
     Effect,
     Evict,
+    Expired,
     LetGo,
     LimitHit,
     LinkId,
@@ -85,6 +88,7 @@ from ringgossip.protocol.core import (
     Persist,
     PersistCertificate,
     Published,
+    PublishRefused,
     PulseHeard,
     ReadableHere,
     Restored,
@@ -118,8 +122,10 @@ from ringgossip.protocol.policy.persisted_flags import TRIES, PersistedFlags
 from ringgossip.protocol.policy.rules import DISK_STOPPED, OUR_DISK, Rules
 from ringgossip.protocol.rate_limits import TOO_MANY, Guests, LimitsHit, Strangers, Troubles
 from ringgossip.protocol.reachability import Reachability
+from ringgossip.protocol.replicas.expiry import Expiry
 from ringgossip.protocol.replicas.history import History
 from ringgossip.protocol.replicas.inventory import Inventory, Versions
+from ringgossip.protocol.replicas.keep_rules import KeepRules
 from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.replicas.repair import Pushes, Repair
 from ringgossip.protocol.replicas.replica_map import Relaying, ReplicaMap, entries_of, entry_of, version_of
@@ -350,9 +356,15 @@ class PeerCore:
             settings.replicas, catalog, membership, dialing, rules, replica_map, placement, rng, now
         )
         self.repair = Repair(settings.replicas, placement, rules, versions, serving, rng, now)
+        self.keep = KeepRules(name, catalog, membership, self.clock, rules, flags, versions, placement)
+        rules.would_evict = self.keep.would_evict
+        self.expiry = Expiry(
+            catalog, self.clock, inventory, flags, rules, lambda: self.anti_entropy.exchanges > 0
+        )
+        self.retention_rules = RetentionRules(name, catalog, rules, placement, authorship)
         self.retention = Retention(
             settings.replicas,
-            name,
+            self.keep,
             catalog,
             dialing,
             rules,
@@ -461,7 +473,7 @@ class PeerCore:
             self.breakers, self.dialing, self.overlay, self.rules, self.serving,
             self.replica_map, self.transfer, self.rumors, self.anti_entropy, self.authorship, self.requests,
             self.pushes, self.repair, self.retention, self.relaying, self.shared_storage, self.key_rotation,
-            self._strangers, self.history, self.survivors,
+            self.expiry, self.retention_rules, self._strangers, self.history, self.survivors,
         )  # fmt: skip
         # When the first of them is due; None: ask them again. Probes, which come all the time, move none,
         # and what is said of chunks only those that move them.
@@ -486,6 +498,8 @@ class PeerCore:
             self.catalog.admit(record)
         self.versions.restore(restored.holdings, restored.unpinned)
         self.replica_map.restore()
+        self.expiry.restore(restored.flags)
+        self.keep.restore(restored.flags, restored.holdings)
         self.membership.catalog_changed(lambda: self.catalog.root)
         for key, sequence, priority in self.flags.asked():
             self.rules.ask(key, sequence, priority)
@@ -623,6 +637,9 @@ class PeerCore:
                 return self._ask_certificate(notice, now)
             case LetGo():
                 return self._let_go(notice, now)
+            case Expired():
+                record = notice.record
+                return [Tell(ArtifactExpired(record.key.text, record.sequence)), *self._ended(record, now)]
             case LimitHit():
                 self.limits_hit.note(notice, now)
             case ReadableHere():
@@ -777,7 +794,9 @@ class PeerCore:
 
     def _admitted(self, record: Record, before: Record | None, sender: PeerId | None, now: float) -> Out:
         """A record is new in our catalog; `before` is what it replaced, `sender` who brought it."""
-        out: Out = []
+        was_listed = before is not None and not self.catalog.unlisted(before)
+        out = self.expiry.admitted(record, now)
+        self.retention_rules.changed(record, now)
         if before is not None:
             self.history.replaced(before, record)
         ended = self.catalog.unlisted(record)
@@ -787,6 +806,10 @@ class PeerCore:
             out += self._troubles.tell(record.origin, told, now)
         if listed:
             out.append(Tell(ArtifactAnnounced(record.key.text, record.sequence, record.size)))
+            if record.origin != self.name:
+                self.keep.admitted(record, now)
+        elif ended == "expired":
+            out += [Tell(ArtifactExpired(record.key.text, record.sequence))] if was_listed else []
         elif record.withdrawn:
             out.append(Tell(ArtifactWithdrawn(record.key.text, record.sequence)))
         # The others hear of it, whatever it says.
@@ -833,9 +856,10 @@ class PeerCore:
     def _ended(self, record: Record, now: float) -> Out:
         """An artifact is listed no more: nobody wants it any longer, however it was asked for.
 
-        Its files stay where they are and are served to who asks; only this node's own `keep` lets them go.
+        Unless it expired, its files stay and are still served; only this node's own `keep` removes them.
         """
         key = record.key
+        self.expiry.check(key, now)
         self.shared_storage.forget(key)
         self.rules.forget(key)
         self.repair.gone(key)
@@ -890,6 +914,7 @@ class PeerCore:
                     out += self.transfer.unwant(record.key, now)
                 out += self.transfer.copy_confirmed(record.key, holder, now)
                 out += self.repair.copied(record.key, now)
+                self.retention_rules.changed(record, now)
         return out + self.shared_storage.copied(holder, entries, now)
 
     def _became_visible(self, record: Record, now: float) -> Out:
@@ -909,7 +934,7 @@ class PeerCore:
             out.append(Tell(ArtifactShrank(record.key.text, record.sequence, kept_as, shrank)))
         self.offers.here(record.key)
         out += self.requests.held(self.me, record.key.hash, record.sequence, now)
-        self.retention.arrived(record, now)
+        self.expiry.check(record.key, now)
         self.relaying.held(record, now)
         if record.origin == self.name and self.versions.visible(record.key) == record:
             out += self.repair.published(record, now)
@@ -922,13 +947,13 @@ class PeerCore:
         if self.versions.visible(record.key) is None:
             self.repair.gone(record.key)
         out = self.replica_map.dropped(record, self.shared_storage.concerned(record), now)
-        out += self.serving.root_lost(record.root, now)
+        out += self.serving.root_lost(record.root, now) + self.keep.gone(record)
         if not self.replica_map.has(entry_of(record)):
             self.relaying.dropped(record, now)
         return out
 
     def _let_go(self, leaving: LetGo, now: float) -> Out:
-        """This node's `keep` lets a copy go."""
+        """Remove a copy that expired, or that is beyond this node's `keep`."""
         record = leaving.record
         names = tuple(sorted(map(self.membership.name_of, leaving.holders)))
         newest = self.versions.visible(record.key) == record
@@ -936,7 +961,7 @@ class PeerCore:
         out: Out = []
         if newest:
             self.rules.forget(record.key)
-            out += self.flags.evict(record)
+            out += [] if self.catalog.is_over(record.key) else self.flags.evict(record)
         out += self._no_longer_held(record, now)
         told = ArtifactEvicted(record.key.text, record.sequence, leaving.reason, names)
         return [*out, Evict(record), Tell(told)]
@@ -1031,6 +1056,7 @@ class PeerCore:
 
     def start(self, now: float) -> list[Effect]:
         """Begin: join the cluster, and pull what we know of and lack."""
+        self.retention_rules.changed(None, now)
         proof = self.catalog.ended(self._notary.certificate)
         out: Out = [] if proof is None else self._outdated(proof)
         out += [PersistCertificate(self._notary.certificate.der), *self.membership.start(now)]
@@ -1056,6 +1082,8 @@ class PeerCore:
         out = self.rules.change_settings(settings, now)
         if settings.keep != keep:
             self.retention.rules_changed(now)
+            self.keep.tick(now)
+        self.retention_rules.changed(None, now)
         out += self.serving.set_limits(settings.bandwidth.send_bytes_per_second, settings.budget, now)
         self.forwarding.change(settings.forward, now)
         out += self.transfer.set_limits(settings.bandwidth.receive_bytes_per_second, now)
@@ -1070,7 +1098,9 @@ class PeerCore:
         """The world tells the wall clock, in Unix seconds: members whose certificates expired are none."""
         self.reports.count_traffic(now)
         out = self.membership.clock_read(int(wall), now) + self._showing.look(int(wall))
-        return self._settle(out + self.clock.read(wall, now), now)
+        out += self.clock.read(wall, now)
+        self.keep.tick(now)
+        return self._settle(out + self.expiry.clock_changed(now), now)
 
     def hides_names(self) -> bool:
         """Tell whether our certificate is only for those who show that they know the cluster."""
@@ -1365,6 +1395,7 @@ class PeerCore:
                 certificate = self._valid_certificate(sender)
                 if certificate is not None and certificate.grant is None:
                     self.clock.heard(sender, message, now)
+                    return self.expiry.clock_changed(now)
             case NewGossipKey():
                 return self.key_rotation.ordered(message.order, sender, now)
             case DialMe():
@@ -1466,11 +1497,27 @@ class PeerCore:
 
     def publish(self, draft: Draft, now: float) -> list[Effect]:
         """Publish content that the store has prepared; `Published` or `PublishRefused` answers."""
-        return self._settle(self.authorship.publish(draft, now), now)
+        return self._settle(self.authorship.publish(self.retention_rules.applied(draft), now), now)
 
     def withdraw(self, ticket: int, key: ArtifactKey, now: float) -> list[Effect]:
         """End an artifact of ours; `Published` with its last record, or `PublishRefused`, answers."""
         return self._settle(self.authorship.withdraw(ticket, key, now), now)
+
+    def pin(self, ticket: int, key: ArtifactKey, pinned: bool, now: float) -> list[Effect]:
+        """Set or clear a pin; `Published` or `PublishRefused` answers. An author signs it for all nodes."""
+        record = self.catalog.get(key)
+        if record is None:
+            return [PublishRefused(ticket, "no node has published it: see `ringgossip artifacts`")]
+        if pinned and self.catalog.unlisted(record) and self.versions.visible(key) is None:
+            return [PublishRefused(ticket, f"it is {self.catalog.unlisted(record)}, and no copy is here")]
+        out = self.flags.pin(key, pinned)
+        self.expiry.check(key, now)
+        self.retention.rules_changed(now)
+        if key.origin == self.name:
+            out += self.authorship.amend(ticket, record, record.life._replace(pinned=pinned), now)
+        else:
+            out.append(Published(ticket, record, unchanged=True))
+        return self._settle(out, now)
 
     def order(self, der: bytes, now: float) -> tuple["NodeCertificate", list[Effect]]:
         """Take an order of the authority that retires a name; it spreads as certificates do.

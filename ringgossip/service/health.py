@@ -12,6 +12,7 @@ import trio
 from ringgossip.events import (
     ArtifactAnnounced,
     ArtifactCompleted,
+    ArtifactExpired,
     ArtifactRejected,
     ArtifactWithdrawn,
     BadChunk,
@@ -462,7 +463,7 @@ class Tally:
                 _keep(self._sizes, event.artifact, event.size)
             case TransferStarted():
                 _keep(self._began, event.artifact, now)
-            case ArtifactWithdrawn():
+            case ArtifactWithdrawn() | ArtifactExpired():
                 self._began.pop(event.artifact, None)
                 self.stalled.pop(event.artifact, None)
                 self.outcomes.pop(event.artifact, None)

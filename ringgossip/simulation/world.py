@@ -38,7 +38,7 @@ from ringgossip.protocol.settings import ProtocolSettings, RuleSettings
 from ringgossip.simulation.checks.invariants import Changes, Checks, data_problems, problems, view_problems
 from ringgossip.simulation.disk import Disk
 from ringgossip.simulation.faults import Fault, FaultSchedule, fault_text
-from ringgossip.simulation.kernel import EPOCH, VERB, Kernel, TraceLine, garbage_seldom_collected
+from ringgossip.simulation.kernel import EPOCH, OTHER, VERB, Kernel, TraceLine, garbage_seldom_collected
 from ringgossip.simulation.net.bandwidth import Pieces, carrier_of
 from ringgossip.simulation.net.links import DIALECTS, Links, Presence, Wire
 from ringgossip.simulation.net.network import Network, Weather
@@ -175,7 +175,10 @@ class World:
             self._add(spec)
         if trace is not None:
             self.kernel.say = Words([node.name for node in self.nodes], self._called, self.network.owner_at)
-        self._something_expires = any(spec.certificate_life is not None for spec in self.specs)
+        self._something_expires = any(
+            spec.certificate_life is not None or spec.rules.retention
+            for spec in self.specs
+        )
         self._seeds = tuple(self.nodes[i].home for i in seeds if i < len(self.nodes))
 
     def _add(self, spec: PeerSpec) -> None:
@@ -233,9 +236,11 @@ class World:
         boot = self._last_boot[index] = max(self._last_boot[index] + 1, node.clock.wall())
         generator = self.kernel.generator("peer", index, boot)
         node.boot(lambda now: self._core(node, self.specs[index], boot, generator, now))
-        # Worlds in which nothing expires need no calendar.
+        # Where nothing expires, one reading of the wall clock is enough.
         if self._something_expires:
             node.follow_calendar()
+        elif node.core is not None:
+            node.give(OTHER, 3, node.core.clock_read, node.clock.wall())
         self.links.wake_stalled()
 
     def _core(self, node: Node, spec: PeerSpec, boot: int, generator: Random, now: float) -> PeerCore:

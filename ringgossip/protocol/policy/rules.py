@@ -115,6 +115,8 @@ class Rules:
         self.choose: Choose | None = None  # whom to gossip with, if a program decides that
         # Whether a member that was chosen to hold a version need not get it; `placement` knows the copies.
         self.is_spared: Callable[[PeerId, Record], bool] = lambda peer, record: False
+        self.would_evict: Callable[[Record], bool] = lambda record: False  # see `keep_rules`
+        self._short: dict[ArtifactKey, int] = {}  # versions beyond `keep:` whose copies fall short
         self._refused: dict[tuple[PeerId, str], str] = {}  # what was told of a push that was refused
         self._settled_at = now + timing.first_choice
         self._unsettled_since = now
@@ -331,6 +333,20 @@ class Rules:
     def forget(self, key: ArtifactKey) -> None:
         """Nobody here asks for it any more."""
         self._asked.pop(key, None)
+        self._short.pop(key, None)
+
+    def copies_fall_short(self, record: Record) -> Out:
+        """Want this version even though `keep:` evicted it, or would evict it."""
+        if self.would_evict(record):
+            self._short[record.key] = record.sequence
+        return self._flags.forget_eviction(record.key)
+
+    def _is_beyond_keep(self, record: Record) -> bool:
+        if self._flags.is_evicted(record):
+            return True
+        if not self.settings.keep or self._short.get(record.key) == record.sequence:
+            return False
+        return self._held_sequence(record.key) < record.sequence and self.would_evict(record)
 
     def asked(self) -> dict[ArtifactKey, tuple[int, str]]:
         """Return what was asked for: the version, and how urgently."""
@@ -346,7 +362,7 @@ class Rules:
     def wanting(self, record: Record) -> Wanted | Verdict:
         """Return why we want a version, or why not."""
         asked = self.is_asked(record)
-        if not asked and self._flags.is_evicted(record):
+        if not asked and not self.catalog.unlisted(record) and self._is_beyond_keep(record):
             return No("evicted", f"{self._name}: {CODES['evicted']}")
         verdict = self.wanting_of(self.me, record, asked)
         if isinstance(verdict, No) and verdict.code == "storage_group" and self._is_unreadable(record, asked):

@@ -23,11 +23,11 @@ from ringgossip.protocol.connections import Dialing
 from ringgossip.protocol.core import LINK, NEVER, Draw, LetGo, Out, Send
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.inventory import Versions
+from ringgossip.protocol.replicas.keep_rules import KeepRules
 from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.replicas.replica_map import ReplicaMap, entries_of, entry_of
 from ringgossip.protocol.settings import ReplicaSettings
 from ringgossip.protocol.upload.serving import Serving
-from ringgossip.text import bytes_text, seconds_text
 from ringgossip.wire.messages import Message, Pledged, PledgeWanted
 
 _SOON = 2.0  # when `keep` was changed
@@ -53,7 +53,7 @@ class Retention:
     def __init__(
         self,
         settings: ReplicaSettings,
-        name: str,
+        keep: KeepRules,
         catalog: Catalog,
         dialing: Dialing,
         rules: Rules,
@@ -65,7 +65,7 @@ class Retention:
         now: float,
     ) -> None:
         self._settings = settings
-        self._name = name
+        self._keep = keep
         self._catalog = catalog
         self._dialing = dialing
         self._rules = rules
@@ -74,21 +74,12 @@ class Retention:
         self._replica_map = replica_map
         self._placement = placement
         self._rng = rng
-        self._started = now
-        self._arrived: dict[tuple[ArtifactKey, int], tuple[float, int]] = {}  # when, and in which order
-        self._order = 0
         self._leaving: dict[bytes, _Leaving] = {}  # entry -> what goes
         self._pledges: dict[bytes, float] = {}  # entry -> until when we keep it
         self._look_at = now + settings.evict_interval * (0.5 + rng.random())
 
-    def arrived(self, record: Record, now: float) -> None:
-        """A version became visible here."""
-        self._order += 1
-        self._arrived[record.key, record.sequence] = (now, self._order)
-
     def gone(self, record: Record) -> None:
         """It is no longer here."""
-        self._arrived.pop((record.key, record.sequence), None)
         self._leaving.pop(entry_of(record), None)
 
     def rules_changed(self, now: float) -> None:
@@ -107,8 +98,9 @@ class Retention:
         # Two nodes that always look at the same moment would refuse each other for ever.
         self._look_at = now + self._settings.evict_interval * (0.5 + self._rng.random())
         self._pledges = {entry: until for entry, until in self._pledges.items() if until > now}
-        out: Out = []
-        for record, reason in self._beyond(now):
+        self._keep.tick(now)
+        out = self._keep.persist()
+        for record, reason in self._beyond():
             if len(self._leaving) >= _AT_ONCE:
                 break
             entry = entry_of(record)
@@ -133,39 +125,14 @@ class Retention:
             newest.withdrawn or self._catalog.unlisted(newest) not in ("", "retired")
         )
 
-    def _evictable(self, kind: str) -> list[Record]:
-        """Return the versions of a kind that no user made here and nobody pulls."""
-        return [
-            record
-            for record in (*self._versions.all_visible(), *self._versions.kept())
-            if record.kind == kind
-            and record.origin != self._name
-            and not self._serving.is_pulled(record.root)
-        ]
-
-    def _beyond(self, now: float) -> list[tuple[Record, str]]:
-        """Return what the rules let go, the oldest first, and why."""
-        found: dict[tuple[ArtifactKey, int], tuple[Record, str]] = {}
+    def _beyond(self) -> list[tuple[Record, str]]:
+        """Return the copies that are beyond a rule and that no peer is pulling, each with the reason."""
+        held = [*self._versions.all_visible(), *self._versions.kept()]
+        held = [record for record in held if not self._serving.is_pulled(record.root)]
+        found: dict[Record, str] = {}
         for rule in self._rules.settings.keep:
-            held = sorted(self._evictable(rule.kind), key=self._age_key)
-            total = sum(record.size for record in held)
-            for place, record in enumerate(held):
-                age = now - self._age_key(record)[0]
-                if rule.newest is not None and place < len(held) - rule.newest:
-                    reason = f"this node keeps only the newest {rule.newest} {rule.kind}"
-                elif rule.seconds is not None and age >= rule.seconds:
-                    reason = f"this node keeps {rule.kind} for {seconds_text(rule.seconds)}"
-                elif rule.bytes is not None and total > rule.bytes:
-                    reason = f"this node gives {bytes_text(rule.bytes)} to {rule.kind}"
-                else:
-                    continue
-                total -= record.size
-                found.setdefault((record.key, record.sequence), (record, reason))
-        return list(found.values())
-
-    def _age_key(self, record: Record) -> tuple[float, int, int, str]:
-        when, order = self._arrived.get((record.key, record.sequence), (self._started, 0))
-        return (when, order, record.stamp, record.key.text)
+            found = dict(self._keep.beyond(rule, held)) | found
+        return list(found.items())
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""

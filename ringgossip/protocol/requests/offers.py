@@ -241,7 +241,7 @@ class Offers:
             code, out = "present", []
         else:
             # An offer that no user made says that copies fall short: an eviction counts no more.
-            freed = self._flags.forget_eviction(record.key)
+            freed = self._rules.copies_fall_short(record)
             verdict = self._rules.wanting(record)
             code = verdict.code if isinstance(verdict, No) else ""
             out = freed if code else [*freed, *self._transfer.want(record, now)]

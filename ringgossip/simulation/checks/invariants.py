@@ -239,6 +239,9 @@ class Checks:
         holding = node.disk.holdings.get((record.key, record.sequence))
         if holding is None:
             return
+        catalog = None if node.core is None else node.core.catalog
+        if catalog is not None and catalog.unlisted(catalog.get(record.key) or record) == "expired":
+            return  # On its author too: a user's file only stops being served.
         if holding.of_user or record.origin == node.name:
             self.fail("S2", node, f"evicts {holding.path}, which is not its own to evict")
         others = [other for other in self._nodes if other is not node]

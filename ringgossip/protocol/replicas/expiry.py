@@ -1,0 +1,141 @@
+"""Expiry on every node: unlist artifacts whose lifetime has ended, and remove the replicas of expired ones.
+
+The catalog unlists every record that expires by `catalog.expired_until`. This machine advances that
+horizon, but only while the cluster confirms our clock, and persists it so that a restart relists nothing.
+Replicas go without pledges, since the author signed their end. They go only after this boot's first
+catalog exchange: a newer version may have been published while we were down.
+"""
+
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from ringgossip.content.catalog import Catalog
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.protocol.cluster_clock import MAX_SKEW, ClusterClock
+from ringgossip.protocol.core import NEVER, Expired, LetGo, Out, Remember
+from ringgossip.protocol.policy.persisted_flags import PersistedFlags
+from ringgossip.protocol.policy.rules import OUR_DISK, Rules
+from ringgossip.protocol.replicas.inventory import Inventory
+from ringgossip.protocol.timers import Deadlines
+
+_HORIZON: Final = "expired_until"  # the persisted flag
+_SWEEP_DELAY: Final = 1.0  # One pass over our holdings serves everything that expires in this time.
+_BATCH: Final = 200  # replicas removed per sweep
+
+
+class Expiry:
+    """The state machine for expiry by age and for the removal of expired replicas."""
+
+    def __init__(
+        self,
+        catalog: Catalog,
+        clock: ClusterClock,
+        inventory: Inventory,
+        flags: PersistedFlags,
+        rules: Rules,
+        caught_up: Callable[[], bool],
+    ) -> None:
+        self._catalog = catalog
+        self._clock = clock
+        self._inventory = inventory
+        self._flags = flags
+        self._rules = rules
+        self._caught_up = caught_up
+        self._deadlines = Deadlines()  # by key hash, in Unix seconds
+        self._persisted = 0
+        self._advance_at = NEVER
+        self._sweep_at = NEVER
+        self._sweep_after_exchange = True
+
+    def restore(self, flags: Iterable[tuple[ArtifactKey, str, int]]) -> None:
+        """Take the persisted horizon, once the catalog has its records."""
+        self._persisted = next((number for _, flag, number in flags if flag == _HORIZON), 0)
+        self._catalog.expired_until = self._persisted
+        self._schedule_all()
+
+    def _schedule_all(self) -> None:
+        for record in self._catalog.records():
+            if record.expires_at > self._catalog.expired_until:
+                self._deadlines.set(("", record.key.hash), record.expires_at)
+
+    def admitted(self, record: Record, now: float) -> Out:
+        """Schedule a new record. Call this before asking whether it is listed: it may be expired already."""
+        name = ("", record.key.hash)
+        self._deadlines.cancel(name)
+        if not record.expires_at:
+            return []
+        out = self._advance(now)
+        if record.expires_at <= self._catalog.expired_until:
+            return out + self._persist(record.expires_at)
+        self._deadlines.set(name, record.expires_at)
+        self._advance_at = min(self._advance_at, now + max(0.0, record.expires_at - self._clock.wall(now)))
+        return out
+
+    def check(self, key: ArtifactKey, now: float) -> None:
+        """Schedule a sweep if this artifact is expired."""
+        if self._is_expired(key):
+            self._sweep_at = min(self._sweep_at, now + _SWEEP_DELAY)
+
+    def clock_changed(self, now: float) -> Out:
+        """Advance the horizon after a reading of our clock or of another member's."""
+        if self._sweep_after_exchange and self._caught_up():
+            self._sweep_after_exchange, self._sweep_at = False, now
+        if self._deadlines.next() == NEVER and not self._catalog.expired_until:
+            return []
+        return self._advance(now)
+
+    def _advance(self, now: float) -> Out:
+        catalog, wall = self._catalog, self._clock.confirmed(now)
+        self._advance_at = NEVER
+        if wall is None:
+            return []
+        out: Out = []
+        if wall < catalog.expired_until - MAX_SKEW:
+            # The clocks were far ahead and have been corrected: what expired too early is listed again.
+            catalog.expired_until = int(wall)
+            self._persisted = 0
+            out += self._persist(catalog.expired_until)
+            self._schedule_all()
+            self._rules.members_changed(now)
+        catalog.expired_until = max(catalog.expired_until, int(wall))
+        while (name := self._deadlines.pop_due(catalog.expired_until)) is not None:
+            assert isinstance(name[1], bytes)
+            record = catalog.with_key_hash(name[1])
+            if record is not None:
+                out += [*self._persist(record.expires_at), Expired(record)]
+        # A little late, so that rounding cannot wake us before the second has begun.
+        self._advance_at = now + self._deadlines.next() - wall + 0.01
+        return out
+
+    def _persist(self, needed: int) -> Out:
+        if needed <= self._persisted:
+            return []
+        self._persisted = self._catalog.expired_until
+        return [Remember(OUR_DISK, _HORIZON, self._persisted)]
+
+    def _is_expired(self, key: ArtifactKey) -> bool:
+        newest = self._catalog.get(key)
+        return newest is not None and self._catalog.unlisted(newest) == "expired"
+
+    def wake(self, now: float) -> Out:
+        """Expire what is due, and remove replicas."""
+        out = self._advance(now) if now >= self._advance_at else []
+        if now < self._sweep_at:
+            return out
+        self._sweep_at = NEVER
+        if not self._caught_up():
+            return out
+        expired = [
+            record
+            for record in self._inventory.versions()
+            if self._is_expired(record.key) and not self._flags.is_pinned(record.key)
+        ]
+        if len(expired) > _BATCH:
+            self._sweep_at = now + _SWEEP_DELAY / 10
+        # Oldest first: removing the visible version first would make its predecessor the only one.
+        expired.sort(key=lambda record: record.sequence)
+        return out + [LetGo(record, "it has expired", ()) for record in expired[:_BATCH]]
+
+    def next_wakeup(self) -> float:
+        """Return the nearest deadline."""
+        return min(self._advance_at, self._sweep_at)

@@ -1,0 +1,178 @@
+"""Decide what is beyond this node's `keep:`: which copies may go, and what is not worth pulling.
+
+A version's age runs from the earlier of its publication and the time this node first saw its record. The
+second matters only for records of 0.1.0 and 0.2.0, which have no publication time, and for authors whose
+clock is ahead; only then is it stored.
+
+What `keep:` would evict at once is treated as evicted: it is pulled only if a user asks for it, or if
+another node offers it because copies fall short.
+"""
+
+from collections.abc import Iterable
+from typing import Final
+
+from ringgossip.config.settings import Keep
+from ringgossip.content.catalog import Catalog
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.kinds import KINDS
+from ringgossip.protocol.cluster_clock import ClusterClock
+from ringgossip.protocol.core import Out, Remember
+from ringgossip.protocol.membership.membership import Membership
+from ringgossip.protocol.policy.persisted_flags import PersistedFlags
+from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.policy.wanting import row_of
+from ringgossip.protocol.replicas.inventory import Versions
+from ringgossip.protocol.replicas.placement import Placement
+from ringgossip.text import bytes_text, seconds_text
+
+_FIRST_SEEN: Final = "first_seen"  # the persisted flag, in Unix milliseconds
+_TOLERANCE: Final = 5000  # milliseconds by which an author's clock may be ahead without any bookkeeping
+# The cutoff is recomputed when one record in this many is new, so a large catalog costs O(n log n) in all.
+_STALE_SHARE: Final = 8
+
+_Order = tuple[int, int, int, str]
+
+
+class KeepRules:
+    """Orders versions by age, and applies `keep:` to them."""
+
+    def __init__(
+        self,
+        name: str,
+        catalog: Catalog,
+        membership: Membership,
+        clock: ClusterClock,
+        rules: Rules,
+        flags: PersistedFlags,
+        versions: Versions,
+        placement: Placement,
+    ) -> None:
+        self._name = name
+        self._catalog = catalog
+        self._membership = membership
+        self._clock = clock
+        self._rules = rules
+        self._flags = flags
+        self._versions = versions
+        self._placement = placement
+        self._time = 0  # Unix milliseconds at the last input; 0 before the first reading of the clock
+        self._first_seen: dict[ArtifactKey, dict[int, int]] = {}  # by sequence
+        self._persisted: dict[ArtifactKey, int] = {}
+        # By kind: the newest version that is beyond the rules, and how many more records that serves.
+        self._cutoffs: dict[str, tuple[_Order | None, int]] = {}
+
+    # --- age ----------------------------------------------------------------------------------------
+
+    def restore(self, flags: Iterable[tuple[ArtifactKey, str, int]], held: Iterable[Record]) -> None:
+        """Take the persisted times. One is stored per artifact, and stands for all of its held versions."""
+        self._persisted = {key: number for key, flag, number in flags if flag == _FIRST_SEEN}
+        for record in held:
+            if record.key in self._persisted:
+                self._first_seen.setdefault(record.key, {})[record.sequence] = self._persisted[record.key]
+
+    def tick(self, now: float) -> None:
+        """Read the clock, and drop the cutoffs that were computed earlier."""
+        self._time = int(1000 * self._clock.wall(now))
+        self._cutoffs.clear()
+
+    def admitted(self, record: Record, now: float) -> None:
+        """Note when a listed record of another node was first seen."""
+        self._time = int(1000 * self._clock.wall(now))
+        if not 0 < record.life.published_at <= self._time + _TOLERANCE:
+            held = self._placement.held_sequence(record.key)
+            known = self._first_seen.get(record.key, {})
+            older = {sequence: seen for sequence, seen in known.items() if sequence <= held}
+            self._first_seen[record.key] = older | {record.sequence: self._time}
+        if (cached := self._cutoffs.pop(record.kind, None)) is not None and cached[1]:
+            self._cutoffs[record.kind] = cached[0], cached[1] - 1
+
+    def gone(self, record: Record) -> Out:
+        """Forget the time of a version that is no longer held."""
+        key = record.key
+        if self._catalog.get(key) != record:
+            self._first_seen.get(key, {}).pop(record.sequence, None)
+        if self._versions.visible(key) is None and self._persisted.pop(key, None):
+            return [Remember(key, _FIRST_SEEN, 0)]
+        return []
+
+    def _born(self, record: Record) -> int:
+        """Return the time from which a version ages, in Unix milliseconds."""
+        published = record.life.published_at
+        seen = self._first_seen.get(record.key, {}).get(record.sequence)
+        if seen is None:
+            if 0 < published <= self._time + _TOLERANCE:
+                return published
+            seen = self._first_seen.setdefault(record.key, {})[record.sequence] = self._time
+        return min(published or seen, seen)
+
+    def _order(self, record: Record) -> _Order:
+        return self._born(record), record.life.modified_ns, record.sequence, record.key.text
+
+    def persist(self) -> Out:
+        """Store the first-seen times of the copies that `keep:` covers, and drop those that are outdated."""
+        kinds = {rule.kind for rule in self._rules.settings.keep}
+        out: Out = []
+        for record in self._versions.all_visible():
+            if record.kind in kinds and record.origin != self._name:
+                seen = self._first_seen.get(record.key, {}).get(record.sequence, 0)
+                if seen != self._persisted.get(record.key, 0):
+                    self._persisted[record.key] = seen
+                    out.append(Remember(record.key, _FIRST_SEEN, seen))
+        return out
+
+    # --- the rules ------------------------------------------------------------------------------------
+
+    def beyond(self, rule: Keep, records: Iterable[Record]) -> list[tuple[Record, str]]:
+        """Return those of `records` that a rule does not keep, oldest first, each with the reason."""
+        counted = [
+            (self._order(record), record)
+            for record in records
+            if record.kind == rule.kind and record.origin != self._name
+            if not self._flags.is_pinned(record.key)
+        ]
+        counted.sort(key=lambda each: each[0])
+        total = sum(record.size for _, record in counted)
+        found = []
+        for index, (order, record) in enumerate(counted):
+            if rule.newest is not None and index < len(counted) - rule.newest:
+                reason = f"this node keeps only the newest {rule.newest} {rule.kind}"
+            elif rule.seconds is not None and self._time - order[0] >= 1000 * rule.seconds:
+                reason = f"this node keeps {rule.kind} for {seconds_text(rule.seconds)}"
+            elif rule.bytes is not None and total > rule.bytes:
+                reason = f"this node gives {bytes_text(rule.bytes)} to {rule.kind}"
+            else:
+                break
+            total -= record.size
+            found.append((record, reason))
+        return found
+
+    def would_evict(self, record: Record) -> bool:
+        """Return whether a version that is not here would be beyond `keep:` as soon as it arrived."""
+        settings = self._rules.settings
+        rules = [rule for rule in settings.keep if rule.kind == record.kind]
+        if not rules or record.origin == self._name or self._flags.is_pinned(record.key):
+            return False
+        if settings.collects and KINDS[record.kind].live:
+            return False  # The collector must read it once; after that it is evicted, which is remembered.
+        if not self._time:
+            return True  # The first scan of the catalog decides, a few seconds after the start.
+        order = self._order(record)
+        if any(rule.seconds is not None and self._time - order[0] >= 1000 * rule.seconds for rule in rules):
+            return True
+        if record.kind not in self._cutoffs:
+            self._cutoffs[record.kind] = self._cutoff(record.kind, rules)
+        cutoff = self._cutoffs[record.kind][0]
+        return cutoff is not None and order <= cutoff
+
+    def _cutoff(self, kind: str, rules: list[Keep]) -> tuple[_Order | None, int]:
+        """Apply the rules to what this node would hold if it pulled everything that it wants."""
+        coming = {record.key: record for record in self._versions.all_visible() if record.kind == kind}
+        records = list(self._catalog.records(kind))
+        if kind in row_of(self._rules.myself()):
+            alive = frozenset(self._membership.alive())
+            for record in records:
+                listed = not self._catalog.unlisted(record)
+                if listed and not alive.isdisjoint(self._placement.sources(record)):
+                    coming[record.key] = record
+        beyond = [found[-1][0] for rule in rules if (found := self.beyond(rule, coming.values()))]
+        return max(map(self._order, beyond), default=None), len(records) // _STALE_SHARE
