@@ -323,6 +323,7 @@ class CollectBlock(Block):
     enabled: Switch = True  # Whoever writes the block wants it.
     min_free_bytes: _FloorBytes | None = None
     games_at_once: Annotated[Whole, Field(ge=1, le=10_000)] | None = None
+    max_game_bytes: Annotated[_WholeBytes, Field(ge=10**6, le=10**9)] | None = None
     tables: Annotated[list[CollectTableBlock], Field(max_length=100), _One] | None = None
 
 

@@ -348,6 +348,7 @@ class Collect:
         metadata=about("the most in one transaction", "games"),
     )
     tables: tuple[CollectTable, ...] = field(default=(), metadata=about("what is collected beside games"))
+    max_game_bytes: int = field(default=64 * 2**20, metadata=about("a larger game is skipped", "bytes"))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -163,6 +163,7 @@ class Collector:
             "folder": str(self._engine.store.data / FOLDER),
             "min_free_bytes": settings.min_free_bytes,
             "games_at_once": settings.games_at_once,
+            "max_game_bytes": settings.max_game_bytes,
             "tables": [(table.root, table.by) for table in settings.tables],
         }
         with suppress(trio.BrokenResourceError):  # `_hear` sees its end.
