@@ -24,6 +24,7 @@ import trio
 from ringgossip.content.chunks import compress, looks_compressed
 from ringgossip.identity import PeerId
 from ringgossip.net.core_host import CoreHost
+from ringgossip.net.segments import Head
 from ringgossip.net.thread_pools import Mailbox, Workers
 from ringgossip.protocol.core import AcceptBody, DiscardBody, Effect, SendChunk
 from ringgossip.wire.messages import GetChunks
@@ -272,16 +273,6 @@ _ASKED_AT_REST = 64
 
 
 @dataclass(frozen=True, slots=True)
-class Head:
-    """What comes before a body on a bulk connection; `counter` is the head's own, the body has the next."""
-
-    counter: int
-    request: int
-    index: int
-    length: int
-
-
-@dataclass(frozen=True, slots=True)
 class Verdict:
     """What a bulk connection's thread found; `problem` is our disk's, else a body is stored or wrong.
 
@@ -374,13 +365,13 @@ class Inbox:
         if question is None:
             return None
         try:
-            return Verdict(self._write(question.request, question.root, head.index, body, None))
+            return Verdict(self._write(question.request, question.root, head.chunk, body, None))
         except Exception as error:
             return Verdict(False, _said(error))
 
     def arrived(self, peer: PeerId, head: Head, began: float, came: memoryview | Verdict) -> None:
         """A body is here, in a borrowed buffer or proven: ask the core now whether anybody wants it."""
-        accepted = self._ask(peer, head.request, head.index, head.length, began)
+        accepted = self._ask(peer, head.request, head.chunk, head.total, began)
         if isinstance(came, Verdict):
             if accepted is not None:
                 self._tell(accepted, came.good, came.problem)
@@ -393,7 +384,7 @@ class Inbox:
         """A body of a link that has ended is in its place: nobody need be asked for it again."""
         question = self._asked.get(head.request)
         if verdict.good and question is not None:
-            body = AcceptBody(peer, head.request, question.root, head.index, head.length, b"")
+            body = AcceptBody(peer, head.request, question.root, head.chunk, head.total, b"")
             self._tell(body, True, None)
 
     # --- common -------------------------------------------------------------------------------
@@ -479,14 +470,6 @@ class Body:
         return self.buffer[: self.length]
 
 
-class BodySender(Protocol):
-    """What an outbox needs of a bulk connection."""
-
-    def post(self, chunk: SendChunk) -> None:
-        """Read and send a chunk, or tell its problem, when all before it have left."""
-        ...
-
-
 class Outbox:
     """The bodies of one link, in the order in which they were granted."""
 
@@ -508,17 +491,12 @@ class Outbox:
         self._ahead: deque[Body] = deque()  # those for the link itself
         self._under_way = self._bytes_under_way = 0
         self._closed = False
-        # Once there is a bulk connection, what is granted from then on leaves on it.
-        self.bulk: BodySender | None = None
 
     def __bool__(self) -> bool:
         return bool(self._under_way or self._waiting)
 
     def add(self, chunk: SendChunk) -> None:
-        """Queue a granted chunk."""
-        if self.bulk is not None:
-            self.bulk.post(chunk)
-            return
+        """Queue a granted chunk for the link itself."""
         self._waiting.append(chunk)
         self._read_ahead()
 

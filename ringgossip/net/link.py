@@ -5,7 +5,7 @@ of what the link moves, and before every piece all control messages go first.
 At most one body is under way in each direction.
 """
 
-import math
+import contextlib
 import socket
 import ssl
 from collections import deque
@@ -18,14 +18,29 @@ from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import Address
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.identity.credentials import why_refused
-from ringgossip.net.bulk_connection import LEAST_RATE, BulkConnection
-from ringgossip.net.chunk_bodies import Arriving, Body, Head, Inbox, Outbox, Verdict
+from ringgossip.net.chunk_bodies import Arriving, Body, Inbox, Outbox, Verdict
 from ringgossip.net.core_host import CoreHost
+from ringgossip.net.path import BlackHoles, RoundTripTime, is_black_hole, is_stalled
+from ringgossip.net.ports import plain_address
 from ringgossip.net.routes import Route
-from ringgossip.net.tls import TlsStream, is_near, limit_unsent, line_rate
+from ringgossip.net.segments import Head
+from ringgossip.net.streams import LinkStreams, StreamBudget
+from ringgossip.net.tcp import limit_unsent, tcp_info
+from ringgossip.net.tls import TlsStream
 from ringgossip.protocol.core import Dial, LinkId, SendChunk
 from ringgossip.wire.codec import FrameReader, UnknownMessage, decode, encode, pack_frame
-from ringgossip.wire.messages import BodyLane, BridgeOffered, BridgeWanted, ChunkPiece, Interest, Message
+from ringgossip.wire.messages import (
+    BodyLane,
+    BridgeOffered,
+    BridgeWanted,
+    ChunkPiece,
+    Hello,
+    Interest,
+    Message,
+    RoundTrip,
+    SegmentsReceived,
+    StreamsWanted,
+)
 
 # A peer that reads nothing while so much waits for it is cut off at once, ...
 MOST_CONTROL_BYTES = 64 * 2**20
@@ -37,8 +52,8 @@ PATIENCE = 30.0
 _BATCH = 64 * 1024  # control bytes joined for one call of OpenSSL
 _MOST_UNSENT = 256 * 1024
 _FLUSH = 1.0  # seconds that a closed link has to send what is queued
-_BULK_GRACE = 0.2  # seconds between the ends of two connections to a process that ended
-_BULK_PROVEN = 1.0  # a bulk connection that moved bodies for so long works
+# Bytes of bodies over TLS after which a bulk connection is opened, if no transfer was announced before.
+BULK_AFTER = 2**20
 _TURN = 0.010  # seconds after which what came in one go waits for everybody else's turn
 
 
@@ -64,6 +79,9 @@ class Link:
         way: Way | None,
         host: CoreHost,
         inbox: Inbox,
+        make_outbox: Callable[[Callable[[], None]], Outbox],
+        budget: StreamBudget,
+        black_holes: BlackHoles,
     ) -> None:
         self.number = number
         self.peer = certificate.peer_id
@@ -74,7 +92,11 @@ class Link:
         self.bridged = way is not None and way.route.name == "relay"  # a third member joins its two ends
         self.sending = Meter()
         self.receiving = Meter()
-        self.outbox: Outbox | None = None
+        self.outbox = make_outbox(self.wake_sender)
+        self.socket = stream.socket
+        self.rtt = RoundTripTime(stream.socket)
+        self.bbr_problem = budget.choose_congestion_control(stream.socket)  # "": in use; None: not wanted
+        self.streams = LinkStreams(self, host, inbox, budget)
         self.end_reason: str | None = None
         self.pages_asked = 0
         self._host = host
@@ -95,13 +117,10 @@ class Link:
         self._body_at = trio.current_time()
         self._scope = trio.CancelScope()
         self._unsent = 0
-        self._bulk: BulkConnection | None = None
-        self._bulk_since = math.inf  # since when it moves bodies; -inf: it is known to work
-        self._bulk_over = False
-        self._bulk_wanted = False
+        self._bodies_over_tls = 0  # bytes
+        self._black_holes = black_holes
+        self._examining = False  # whether a stall is that of a black hole
         self._nursery: trio.Nursery | None = None
-        self.offered: tuple[bytes, bytes] | None = None  # token and keys that the other side told
-        self.open_bulk: Callable[[Link], Awaitable[None]] | None = None
         self.hear_of_bridge: Callable[[Link, Message], None] | None = None
 
     # --- what others ask of it --------------------------------------------------------
@@ -120,6 +139,17 @@ class Link:
         """Queue a control message, and wake who sends."""
         self.queue(frame)
         self._bell.set()
+
+    def say(self, message: Message) -> None:
+        """Send a message that concerns only the link itself."""
+        self.queue(pack_frame(encode(message)))
+        self.flush()
+
+    def spawn(self, work: Callable[..., Awaitable[None]], *arguments: object) -> bool:
+        """Start a task that ends with the link; return False if the link is not running."""
+        if self._nursery is not None:
+            self._nursery.start_soon(work, *arguments)
+        return self._nursery is not None
 
     def queue(self, frame: bytes) -> None:
         """Queue a control message; `flush` must follow."""
@@ -148,8 +178,8 @@ class Link:
 
     def send_chunk(self, chunk: SendChunk) -> None:
         """Queue a body."""
-        if not self.ended and self.outbox is not None:
-            self.outbox.add(chunk)
+        if not self.ended:
+            self.streams.send_chunk(chunk)
 
     def wake_sender(self) -> None:
         """There may be something to send."""
@@ -175,14 +205,40 @@ class Link:
             waited = now - self._sent_at
             if waited > PATIENCE or (waited > SHORT_PATIENCE and self._control_bytes > MUCH_CONTROL_BYTES):
                 self.break_off("it does not read what we send")
-        if self._bulk is not None and self._bulk.stalled(now, PATIENCE):
-            self.break_off("its connection for chunks does not move")
-        if now > self._bulk_since + _BULK_PROVEN and not self._bulk_over:
-            self._bulk_since = math.inf
-            self._host.perform(self._host.core.bulk_opened(self.peer, now))
         if self._arriving is not None and now - self._body_at > PATIENCE:
             self.break_off("it stopped in the middle of a chunk")
-        return bool(self._control) or self._body is not None or self._arriving is not None
+        self._probe(now)
+        if not self._examining and (stalled := next(filter(is_stalled, self.sockets()), None)) is not None:
+            self._examining = self.spawn(self._examine, stalled)
+        moving = bool(self._control) or self._body is not None or self._arriving is not None
+        return self.streams.watch(now) or moving
+
+    def sockets(self) -> list[socket.socket]:
+        """Return its own socket, and those of its bulk connections."""
+        return [self.socket, *(connection.socket for connection in self.streams.connections)]
+
+    # --- the path ------------------------------------------------------------------------
+
+    def _probe(self, now: float) -> None:
+        if self._host.core.max_streams(self.peer) and self.rtt.begin_probe(now):
+            self.say(RoundTrip(False))
+
+    def _round_trip(self, message: RoundTrip, now: float) -> None:
+        if not message.reply:
+            self.say(RoundTrip(True))
+            return
+        self.rtt.answered(now)
+        self._host.core.link_measured(self.peer, self.rtt.seconds)
+        if self.rtt.warming_up:
+            self._probe(now)
+
+    async def _examine(self, stalled: socket.socket) -> None:
+        if await is_black_hole(stalled):
+            self._host.count("mtu_black_holes")
+            with contextlib.suppress(OSError):
+                self._black_holes.found(plain_address(stalled.getpeername()).host, trio.current_time())
+            self.break_off("large packets vanish on the way (path MTU black hole); trying smaller ones")
+        self._examining = False
 
     # --- life ----------------------------------------------------------------------------
 
@@ -201,32 +257,32 @@ class Link:
                         # takes no task once its last one has ended, which may be before `run` goes on.
                         self._nursery = None
         finally:
+            self.end_reason = self.end_reason or "this peer stops"
             if self._arriving is not None:
                 self._inbox.abandon(self._arriving)
                 self._arriving = None
-            if self.outbox is not None:
-                if self._body is not None:
-                    self.outbox.finished(self._body)
-                self.outbox.close()
+            if self._body is not None:
+                self.outbox.finished(self._body)
+            self.outbox.close()
             self._body = None
             self._control.clear()
-            if self._bulk is not None:
-                self._bulk.close()
+            self.streams.close()
             self._stream.say_goodbye()
             self._stream.close()
-        return self.end_reason or "this peer stops"
+        return self.end_reason
 
     async def _guarded(self, work: Callable[[], Awaitable[str]]) -> None:
         try:
             reason = await work()
         except (PeerMisbehaved, OSError) as error:
-            reason = self._explain(error)
+            reason = self.explain(error)
         except Exception as error:
             self._host.contain(f"the link to {self.certificate.name}", error)
             reason = "a bug of ringgossip ended it"
         self.break_off(reason)
 
-    def _explain(self, error: PeerMisbehaved | OSError) -> str:
+    def explain(self, error: PeerMisbehaved | OSError) -> str:
+        """Return why a connection ended; a peer that misbehaved is reported to the core."""
         if isinstance(error, ssl.SSLError):
             return f"TLS failed: {why_refused(error)}"
         if isinstance(error, OSError):
@@ -234,58 +290,17 @@ class Link:
         self._host.perform(self._host.core.misbehaved(self.peer, str(error), trio.current_time()))
         return str(error)
 
-    # --- the bulk connection --------------------------------------------------------------
+    # --- bulk connections -----------------------------------------------------------------
 
     def expect_bodies(self) -> None:
-        """Many chunks will follow. A near peer's line is taken to be fast, so that none goes over TLS."""
-        if self.dialled and not self._bulk_wanted and is_near(self._stream.socket):
-            self._consider_bulk(near=True)
+        """Many chunks will follow: open a bulk connection now, so that none goes over TLS."""
+        self.streams.open(1)
 
-    def _consider_bulk(self, near: bool = False) -> None:
-        """Open a bulk connection once the link has proven to be fast; the side that dialled does."""
-        if self._bulk_wanted or not self.dialled or self.open_bulk is None or self._nursery is None:
-            return
-        # What we measure is less than the line could do where processors are what is short.
-        rate = max(self.sending.rate, self.receiving.rate) or line_rate(self._stream.socket)
-        if near or max(rate, self.sending.line) >= LEAST_RATE:
-            self._bulk_wanted = True
-            self._nursery.start_soon(self.open_bulk, self)
-
-    def attach(self, bulk: BulkConnection) -> bool:
-        """Move bodies over a bulk connection from now on; False if the link has ended or has one.
-
-        Raises `OSError` if it cannot be started.
-        """
-        if self.ended or self._bulk is not None or self._nursery is None or self.outbox is None:
-            return False
-        self._bulk = self.outbox.bulk = bulk
-        try:
-            bulk.start(
-                self.outbox,
-                sent=self._sent_in_bulk,
-                unreadable=self._unreadable,
-                received=self._received_in_bulk,
-                ended=self._bulk_ended,
-            )
-        except OSError:
-            self._bulk = self.outbox.bulk = None
-            bulk.close()
-            raise
-        return True
-
-    def _bulk_ended(self, ending: str | PeerMisbehaved | OSError) -> None:
-        """Its bulk connection has ended: end the link too, with all that was asked on it."""
-        if self.end_reason is None and not self._bulk_over and self._nursery is not None:
-            self._bulk_over = True
-            self._nursery.start_soon(self._end_after_bulk, ending)
-
-    async def _end_after_bulk(self, ending: str | PeerMisbehaved | OSError) -> None:
-        # If the other side has stopped, the link ends by itself now, and bulk connections are not to blame.
-        await trio.sleep(_BULK_GRACE)
-        reason = ending if isinstance(ending, str) else self._explain(ending)
-        self._host.count("lanes_broken")
-        self._host.perform(self._host.core.bulk_failed(self.peer, reason, True, trio.current_time()))
-        self.break_off(reason)
+    def _moved_over_tls(self, length: int) -> None:
+        self._bodies_over_tls += length
+        if self._bodies_over_tls >= BULK_AFTER:
+            self._bodies_over_tls = 0
+            self.streams.open(1)
 
     async def open_beside(self) -> socket.socket | None:
         """Open another connection the same way; None: it would gain nothing."""
@@ -321,7 +336,7 @@ class Link:
         self._sent_at = trio.current_time()
 
     def _next_body(self) -> bool:
-        body = self.outbox.take() if self.outbox is not None else None
+        body = self.outbox.take()
         if body is None:
             return False
         now = trio.current_time()
@@ -329,14 +344,13 @@ class Link:
             self._body, self._offset, self._busy = body, 0, 0.0
             self._sent_at = now
             self.sending.begin(now)
-            self.sending.line = line_rate(self._stream.socket)
+            self.sending.line = tcp_info(self.socket).delivery_rate
             return True
         self._unreadable(body)
         return True
 
     def _unreadable(self, body: Body) -> None:
         """A body could not be read."""
-        assert self.outbox is not None
         self.outbox.finished(body)
         if self.end_reason is not None:
             return
@@ -345,11 +359,12 @@ class Link:
             self._host.core.chunk_unreadable(self.peer, chunk.request, chunk.root, chunk.index, now)
         )
 
-    def _sent_in_bulk(self, body: Body, began: float, ended: float) -> None:
-        """A body has left on the bulk connection."""
-        if self.end_reason is not None:
+    def body_left(self, body: Body, began: float, ended: float) -> None:
+        """A body has left on the bulk connections, or could not be read for them."""
+        if body.problem is not None:
+            self._unreadable(body)
+        if body.problem is not None or self.end_reason is not None:
             return
-        self._bulk_since = min(self._bulk_since, ended)
         self.sending.begin(began)
         self.sending.moved(body.length, ended)
         self._tell_sent(body, trio.current_time(), ended - began)
@@ -359,17 +374,16 @@ class Link:
         chunk, core = body.chunk, self._host.core
         self._host.perform(core.chunk_sent(self.peer, chunk.request, chunk.index, body.length, now, seconds))
 
-    def _received_in_bulk(self, head: Head, began: float, ended: float, came: memoryview | Verdict) -> None:
-        """A body came on the bulk connection: it is verified, or lies in a borrowed buffer."""
+    def body_came(self, head: Head, began: float, ended: float, came: memoryview | Verdict) -> None:
+        """A body came on the bulk connections: it is verified, or lies in a borrowed buffer."""
         if self.end_reason is not None:
             if isinstance(came, Verdict):
                 self._inbox.kept(self.peer, head, came)
             else:
                 self._inbox.give_back(came)
             return
-        self._bulk_since = min(self._bulk_since, ended)
         self.receiving.begin(began)
-        self.receiving.moved(head.length, ended)
+        self.receiving.moved(head.total, ended)
         self._inbox.arrived(self.peer, head, began, came)
 
     async def _send_piece(self, body: Body) -> None:
@@ -383,11 +397,10 @@ class Link:
         now = self._sent_at = trio.current_time()
         self._busy += now - began
         self.sending.moved(size, now)
-        self._consider_bulk()
+        self._moved_over_tls(size)
         if self._offset < body.length:
             return
         self._body = None
-        assert self.outbox is not None
         self.outbox.finished(body)
         self._tell_sent(body, now, self._busy)
 
@@ -435,8 +448,10 @@ class Link:
                 return message
             if isinstance(message, UnknownMessage):
                 host.count("unknown_messages")
-            elif isinstance(message, BodyLane):
-                self.offered = (message.token, message.dialler_key + message.acceptor_key)
+            elif isinstance(message, (SegmentsReceived, StreamsWanted, BodyLane)):
+                self.streams.hear(message, now)
+            elif isinstance(message, RoundTrip):
+                self._round_trip(message, now)
             elif isinstance(message, (BridgeWanted, BridgeOffered)):
                 if self.hear_of_bridge is not None:
                     self.hear_of_bridge(self, message)
@@ -444,6 +459,8 @@ class Link:
                 if isinstance(message, Interest) and message.wanted:
                     self.expect_bodies()
                 host.perform(host.core.receive(message, self.peer, self.number, now))
+                if isinstance(message, Hello):  # Its card says whether it answers probes.
+                    self._probe(now)
             frame = None if self.ended or now > until else self._reader.next_frame()
         return None
 
@@ -470,7 +487,7 @@ class Link:
             return False
         self._body_at = trio.current_time()
         self.receiving.moved(piece.length, self._body_at)
-        self._consider_bulk()
+        self._moved_over_tls(piece.length)
         if piece.offset + piece.length < piece.total:
             self._header = piece
             return True

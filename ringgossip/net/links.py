@@ -14,38 +14,34 @@ from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 import trio
 from cryptography.exceptions import UnsupportedAlgorithm
 
+from ringgossip.config.settings import Streams
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.events import RouteUnavailable, StorageTrouble
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.certificate import expired
 from ringgossip.identity.credentials import Credentials
-from ringgossip.net.bulk_connection import (
-    CIPHERS,
-    KEY_BYTES,
-    MAGIC,
-    TOKEN_BYTES,
-    BulkConnection,
-    BulkResources,
-    new_token_and_keys,
-    quickest_cipher,
-)
+from ringgossip.net.body_cipher import CIPHERS
+from ringgossip.net.bulk_connection import MAGIC, TOKEN_BYTES
 from ringgossip.net.chunk_bodies import BufferPool, ChunkReader, Inbox, Outbox
 from ringgossip.net.core_host import CoreHost
 from ringgossip.net.link import Link, Way
+from ringgossip.net.path import BlackHoles
 from ringgossip.net.ports import plain_address
 from ringgossip.net.routes import Ranking, Route, RouteDown
 from ringgossip.net.routes.direct import GREETING, DirectRoute, knock
 from ringgossip.net.routes.relay import LEG, Bridges
 from ringgossip.net.sockets import Resolver, receive_exactly
+from ringgossip.net.streams import StreamBudget
 from ringgossip.net.thread_pools import Workers
 from ringgossip.net.tls import HANDSHAKE_TIMEOUT, Handshaker, HttpsPort, Refused, TlsStream, Verified
 from ringgossip.protocol.core import Dial, Knock, LinkId, SendChunk, Tell
 from ringgossip.wire.codec import encode, pack_frame
-from ringgossip.wire.messages import BodyLane, GetChunks, Interest, Message, merged
+from ringgossip.wire.messages import GetChunks, Interest, Message, merged
 
 # --- the limit on handshakes ------------------------------------------------------------------
 #
@@ -148,6 +144,13 @@ class AcceptLimiter:
         return source
 
 
+def _peer_host(sock: socket.socket) -> str:
+    try:
+        return plain_address(sock.getpeername()).host if sock.family != socket.AF_UNIX else ""
+    except OSError:
+        return ""
+
+
 def _network(host: str) -> str:
     """Return whose address it is: one machine may have all of an IPv6 /64."""
     if ":" not in host:
@@ -170,11 +173,6 @@ _NO_MORE_FILES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS)
 _STARVED_TOLD_AGAIN = 30.0
 
 
-# Longer than the other side has to answer: if we gave up while it attaches the connection, the link would
-# end with it. Bodies go on over TLS meanwhile.
-_BULK_PATIENCE = 4 * HANDSHAKE_TIMEOUT
-
-
 class Links:
     """All links of one peer. Methods other than `run` and `listen` never wait."""
 
@@ -189,10 +187,13 @@ class Links:
         sending: BufferPool,
         nursery: trio.Nursery,
         ranking: Ranking | None = None,
+        streams: Streams | None = None,
+        black_holes: BlackHoles | None = None,
     ) -> None:
         self._handshaker = Handshaker(credentials, lambda: host.core.hides_names())
         self._host = host
-        self._direct = DirectRoute(resolver)
+        self._black_holes = black_holes or BlackHoles()
+        self._direct = DirectRoute(resolver, self._black_holes)
         self._ranking = ranking or Ranking([self._direct])
         self._inbox = inbox
         self._reader = reader
@@ -205,7 +206,7 @@ class Links:
         # Of each peer the links in the order of opening; the last is current.
         self._current: dict[PeerId, list[Link]] = {}
         self._limiter = AcceptLimiter()
-        self._bulk = BulkResources(lambda: host.core.lag.slack > 0)
+        self._budget = StreamBudget(streams or Streams(), lambda: host.core.lag.slack > 0)
         self._dials = trio.CapacityLimiter(MOST_DIALS)
         self.bridges = Bridges(host, self.current, self._accept_bridged, nursery)
         self._starved_told = -math.inf
@@ -291,6 +292,7 @@ class Links:
         """Accept links for ever; at the HTTPS port (`web`) also those who speak HTTP."""
         # Whoever crowds one port keeps nobody out of the other.
         limiter = self._limiter if web is None else AcceptLimiter()
+        self._black_holes.listeners.append(sock)
         while True:
             await limiter.wait_for_room()
             try:
@@ -370,7 +372,6 @@ class Links:
 
     async def _accept_bulk(self, sock: socket.socket) -> Refused | None:
         """Attach a bulk connection to the link that announced it; return the refusal if none did."""
-        bulk = None
         attached = False
         try:
             with trio.fail_after(HANDSHAKE_TIMEOUT):
@@ -381,22 +382,13 @@ class Links:
                     await self.bridges.arrived(sock, words[-TOKEN_BYTES:])
                     attached = True
                     return None
-                cipher = CIPHERS.get(words[len(MAGIC) : -TOKEN_BYTES])
-                link = None
-                while words[: len(MAGIC)] == MAGIC and cipher is not None and link is None:
-                    # The token goes over the link, which may take longer than this connection.
-                    token = words[-TOKEN_BYTES:]
-                    link = next(
-                        (link for link in self.all() if link.offered and link.offered[0] == token), None
-                    )
-                    if link is None:
-                        await trio.sleep(_OFFER_POLL)
-                if link is None or link.offered is None or cipher is None:
+                letter, token = words[len(MAGIC) : -TOKEN_BYTES], words[-TOKEN_BYTES:]
+                if not words.startswith(MAGIC) or letter.lower() not in CIPHERS:
                     return Refused("it spoke plain text, not TLS", stranger=True)
-                bulk = BulkConnection(sock, link.offered[1], cipher, False, self._inbox, self._bulk)
-                link.offered = None
-                await bulk.shake_hands()
-            attached = link.attach(bulk)
+                # The token goes over the link, which may take longer than this connection.
+                while not (found := [link for link in self.all() if token in link.streams.offers]):
+                    await trio.sleep(_OFFER_POLL)
+                attached = await found[0].streams.accept(sock, letter, token)
             return None
         except (OSError, trio.TooSlowError, PeerMisbehaved, UnsupportedAlgorithm, ValueError):
             return Refused("it opened a connection for chunks that no link announced", stranger=True)
@@ -417,35 +409,6 @@ class Links:
             return Refused("it knocked, and nobody asked it to", stranger=True)
         sock.send(answer)
         return None
-
-    async def _open_bulk(self, link: Link) -> None:
-        """Open a bulk connection beside a link that we dialled; if that fails, bodies go on over TLS."""
-        core = self._host.core
-        if not core.may_open_bulk(link.peer, trio.current_time()):
-            return
-        token, keys = new_token_and_keys()
-        sock = None
-        attached = False
-        try:
-            with trio.fail_after(_BULK_PATIENCE):
-                sock = await link.open_beside()
-                if sock is None:
-                    return
-                link.send(pack_frame(encode(BodyLane(token, keys[:KEY_BYTES], keys[KEY_BYTES:]))))
-                cipher = quickest_cipher()
-                bulk = BulkConnection(sock, keys, CIPHERS[cipher], True, self._inbox, self._bulk)
-                sock.send(MAGIC + cipher + token)
-                await bulk.shake_hands()
-            attached = link.attach(bulk)
-        except Exception as error:
-            if not isinstance(error, (OSError, trio.TooSlowError, PeerMisbehaved)):
-                self._host.contain(f"the second connection to {link.certificate.name}", error)
-            self._host.count("lanes_not_opened")
-            reason = "nobody answers" if isinstance(error, trio.TooSlowError) else str(error)
-            self._host.perform(core.bulk_failed(link.peer, reason, False, trio.current_time()))
-        finally:
-            if sock is not None and not attached:
-                sock.close()
 
     # --- dialling ----------------------------------------------------------------------------------
 
@@ -507,7 +470,10 @@ class Links:
                 reason = getattr(error, "strerror", None) or str(error)
                 self._way_failed(route, dial, reason, isinstance(error, RouteDown))
                 return Refused(reason, stranger=False)
+            host = _peer_host(sock)
             opened = await self._handshaker.shake_hands(sock, dial.address, server=False)
+        if isinstance(opened, Refused) and opened.lost_packets:
+            self._black_holes.found(host, trio.current_time())
         if isinstance(opened, Verified):
             self._ranking.worked(route, dial)
         elif opened.foreign or not (opened.stranger or opened.keyless):
@@ -549,12 +515,13 @@ class Links:
         self._last += 1
         number = LinkId(self._last)
         certificate = opened.certificate
-        link = Link(number, opened.stream, opened.reader, certificate, address, way, self._host, self._inbox)
-        link.open_bulk = self._open_bulk
+        outbox = partial(
+            Outbox, self._reader, self._readers, self._sending, compressed=self._inbox.compressed
+        )
+        shared = self._host, self._inbox, outbox, self._budget, self._black_holes
+        link = Link(number, opened.stream, opened.reader, certificate, address, way, *shared)
         link.hear_of_bridge = self.bridges.hear
         link.bridged |= bridged
-        compressed = self._inbox.compressed
-        link.outbox = Outbox(self._reader, self._readers, self._sending, link.wake_sender, compressed)
         self._links[number] = link
         self._current.setdefault(link.peer, []).append(link)
         self._host.perform(
@@ -562,6 +529,7 @@ class Links:
                 number, link.peer, certificate, address, link.dialled, trio.current_time()
             )
         )
+        self._host.core.link_measured(link.peer, link.rtt.seconds)
         try:
             reason = await link.run()
         finally:
@@ -582,8 +550,9 @@ class Links:
         resting = False
         while True:
             await trio.sleep(_WATCH_INTERVAL * (_WHEN_RESTING if resting else 1))
-            resting = self._sending.rest() & self._inbox.rest() & self._bulk.plain.rest()
+            resting = self._sending.rest() & self._inbox.rest() & self._budget.channels.plain.rest()
             now, wall = trio.current_time(), time.time()
+            self._black_holes.expire(now)
             for link in self.all():
                 try:
                     resting &= not link.watch(now)

@@ -16,16 +16,19 @@ from typing import Protocol
 import trio
 
 from ringgossip.identity import Address
+from ringgossip.net.tcp import limit_mss
 from ringgossip.net.thread_pools import Workers
 
 # --- connecting and reading -------------------------------------------------------------------
 
 
-async def connect(place: Address) -> socket.socket:
-    """Return a socket that is connected to an IP address, or raise `OSError`."""
+async def connect(place: Address, mss: int = 0) -> socket.socket:
+    """Return a socket that is connected to an IP address, or raise `OSError`. `mss` limits its packets."""
     sock = socket.socket(socket.AF_INET6 if ":" in place.host else socket.AF_INET, socket.SOCK_STREAM)
     try:
         sock.setblocking(False)
+        if mss:
+            limit_mss(sock, mss)
         try:
             sock.connect(place)
         except BlockingIOError:

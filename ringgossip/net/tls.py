@@ -15,8 +15,6 @@ import contextlib
 import secrets
 import socket
 import ssl
-import struct
-import sys
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -35,6 +33,8 @@ from ringgossip.identity.credentials import (
     why_refused,
 )
 from ringgossip.identity.web import WebIdentity
+from ringgossip.net.path import handshake_lost_packets
+from ringgossip.net.tcp import tune
 from ringgossip.processes import close_in_children
 from ringgossip.wire.codec import MAX_FRAME_BYTES, FrameReader, UnknownMessage, decode, encode, pack_frame
 from ringgossip.wire.messages import Message
@@ -46,67 +46,6 @@ from ringgossip.wire.proof import NONCE_BYTES, KeysUnknown, KeyTalk, NoSharedKey
 _TURN = 1 << 20
 # Both happen only while OpenSSL changes keys, when the other task is about to resolve it.
 _OTHER_WAY = 0.005
-
-KEEPALIVE_IDLE = 10
-KEEPALIVE_INTERVAL = 5
-KEEPALIVE_PROBES = 4
-USER_TIMEOUT = 30.0
-
-
-def tune(sock: socket.socket) -> None:
-    """Make a TCP socket tell of dead peers and send small messages at once."""
-    sock.setblocking(False)
-    _set(sock, socket.IPPROTO_TCP, "TCP_NODELAY", 1)
-    _set(sock, socket.SOL_SOCKET, "SO_KEEPALIVE", 1)
-    # macOS calls the first TCP_KEEPALIVE and lacks the last: the links' own watch over progress must do.
-    _set(sock, socket.IPPROTO_TCP, "TCP_KEEPIDLE", KEEPALIVE_IDLE)
-    _set(sock, socket.IPPROTO_TCP, "TCP_KEEPALIVE", KEEPALIVE_IDLE)
-    _set(sock, socket.IPPROTO_TCP, "TCP_KEEPINTVL", KEEPALIVE_INTERVAL)
-    _set(sock, socket.IPPROTO_TCP, "TCP_KEEPCNT", KEEPALIVE_PROBES)
-    _set(sock, socket.IPPROTO_TCP, "TCP_USER_TIMEOUT", int(USER_TIMEOUT * 1000))
-
-
-def limit_unsent(sock: socket.socket, amount: int) -> None:
-    """Let the kernel hold about `amount` unsent bytes, so that control messages overtake bodies."""
-    _set(sock, socket.IPPROTO_TCP, "TCP_NOTSENT_LOWAT", amount)
-
-
-_DELIVERY_RATE = struct.Struct("@160xQ")  # `tcpi_delivery_rate` in `struct tcp_info` of linux/tcp.h
-_LEAST_ROUND_TRIP = struct.Struct("=148xI")  # `tcpi_min_rtt`
-_NEAR_MICROSECONDS = 1000
-
-
-def line_rate(sock: socket.socket) -> float:
-    """Return how many bytes a second the line took lately, as the kernel saw it; 0 where it does not say.
-
-    What we measure ourselves is less where processors are short: the line waits for us then.
-    """
-    return float(_tcp_info(sock, _DELIVERY_RATE))
-
-
-def is_near(sock: socket.socket) -> bool:
-    """Tell whether the other end is in the same data centre, by the shortest round trip so far."""
-    return 0 < _tcp_info(sock, _LEAST_ROUND_TRIP) < _NEAR_MICROSECONDS
-
-
-def _tcp_info(sock: socket.socket, field: struct.Struct) -> int:
-    """Return a field of Linux's `struct tcp_info`; 0 where there is none."""
-    option = getattr(socket, "TCP_INFO", None)
-    if option is None or sys.platform != "linux":
-        return 0
-    try:
-        told = sock.getsockopt(socket.IPPROTO_TCP, option, field.size)
-    except OSError:
-        return 0
-    return int(field.unpack(told)[0]) if len(told) == field.size else 0
-
-
-def _set(sock: socket.socket, level: int, name: str, value: int) -> None:
-    """Set an option where the system has it; the BSDs refuse it for a connection that has just ended."""
-    option = getattr(socket, name, None)
-    if option is not None:
-        with contextlib.suppress(OSError):
-            sock.setsockopt(level, option, value)
 
 
 class TlsStream:
@@ -245,12 +184,14 @@ class Refused:
     """Why there is no link; `stranger` if one side does not accept the other as a member.
 
     `foreign`: whoever answers there is of no use to us, so another way may lead to a member.
+    `lost_packets`: the handshake timed out with packets missing, as in a path MTU black hole.
     """
 
     reason: str
     stranger: bool
     keyless: str = ""  # who shares no gossip key with us: a node of our cluster, or where it answers
     foreign: bool = False
+    lost_packets: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -328,7 +269,8 @@ class Handshaker:
                 return stream
             certificate = self._credentials.peer_certificate(stream.socket)
         except trio.TooSlowError:
-            return Refused("it did not complete the TLS handshake in time", stranger=False)
+            lost = handshake_lost_packets(stream.socket)
+            return Refused("it did not complete the TLS handshake in time", stranger=False, lost_packets=lost)
         except PeerMisbehaved as error:
             return Refused(str(error), stranger=True, foreign=True)
         except OSError as error:
@@ -360,7 +302,8 @@ class Handshaker:
                 await _part(verified)
             return Refused(_keyless(theirs.name, server), stranger=True, keyless=theirs.name)
         except trio.TooSlowError:
-            return Refused("it said nothing after the TLS handshake", stranger=False)
+            lost = handshake_lost_packets(verified.stream.socket)
+            return Refused("it said nothing after the TLS handshake", stranger=False, lost_packets=lost)
         except PeerMisbehaved as error:
             return Refused(str(error), stranger=True)
         except _Ended:

@@ -27,6 +27,7 @@ from ringgossip.identity.keyring import KeyOrder
 from ringgossip.net.chunk_bodies import BufferPool, Inbox
 from ringgossip.net.datagrams import Datagrams, boot_nonce
 from ringgossip.net.links import Links
+from ringgossip.net.path import BlackHoles
 from ringgossip.net.ports import Ports
 from ringgossip.net.routes import Ranking, Route
 from ringgossip.net.routes.direct import DirectRoute, HttpsRoute
@@ -145,6 +146,7 @@ class Engine:
         )
         keys, cluster = credentials.gossip_keys, credentials.cluster
         self.resolver = Resolver(pools.names)
+        self._black_holes = BlackHoles()
         self.datagrams = Datagrams(
             ports.udp,
             Sealer(cluster, keys, credentials.peer_id, nonce),
@@ -195,6 +197,8 @@ class Engine:
                 self.sending,
                 nursery,
                 Ranking(self._routes(nursery)),
+                self.config.streams,
+                self._black_holes,
             )
             nursery.start_soon(self._mailbox.run, self._batch)
             self.perform(self._core.start(trio.current_time()))
@@ -213,7 +217,7 @@ class Engine:
 
     def _routes(self, nursery: trio.Nursery) -> list[Route]:
         """Return the ways to other peers that this node has."""
-        core, direct = self._core, DirectRoute(self.resolver)
+        core, direct = self._core, DirectRoute(self.resolver, self._black_holes)
         routes: list[Route] = [direct, HttpsRoute(direct, self._https_port)]
         if self.config.proxy is not None:
             routes.append(ProxyRoute(self.config.proxy, self.resolver))

@@ -48,6 +48,9 @@ class RecordingCore:
     inputs: deque[tuple[Any, ...]] = field(default_factory=lambda: deque(maxlen=10_000))
     wanted: dict[tuple[int, int], bytes] = field(default_factory=dict)  # (request, index) -> hash
     strict: bool = False  # whoever dials must show that it knows the cluster
+    streams: int = 16  # the limit on the other side's card; 0: an older release
+    queued: int = 0  # bytes that the other side has requested
+    rtt: float = 0.0
     on_input: Callable[[tuple[Any, ...]], list[Effect]] = field(default=lambda told: [])
 
     def _note(self, *told: Any) -> list[Effect]:
@@ -64,6 +67,18 @@ class RecordingCore:
 
     def may_open_bulk(self, peer: PeerId, now: float) -> bool:
         return True
+
+    def max_streams(self, peer: PeerId) -> int:
+        return self.streams
+
+    def backlog(self, peer: PeerId) -> int:
+        return self.queued
+
+    def link_measured(self, peer: PeerId, rtt: float) -> None:
+        self.rtt = rtt
+
+    def sent(self, length: int, now: float) -> list[Effect]:
+        return self._note("sent", length)
 
     def may_bridge(self, peer: PeerId) -> bool:
         return True

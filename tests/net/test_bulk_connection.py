@@ -3,6 +3,7 @@
 import contextlib
 import os
 import socket
+import struct
 import sys
 import threading
 from typing import Any
@@ -15,22 +16,14 @@ from recording import Node, open_node
 from waiting import TIMEOUT, until_async
 
 from ringgossip.errors import PeerMisbehaved
-from ringgossip.net import link as link_module
 from ringgossip.net import links as links_module
-from ringgossip.net.bulk_connection import (
-    CIPHERS,
-    MAGIC,
-    TAG_BYTES,
-    BodyOpener,
-    BodySealer,
-    Cipher,
-    Head,
-    quickest_cipher,
-)
-from ringgossip.net.chunk_bodies import CompressedChunks, Outbox
+from ringgossip.net import streams as streams_module
+from ringgossip.net.body_cipher import CIPHERS, TAG_BYTES, BodyOpener, BodySealer, Cipher, quickest_cipher
+from ringgossip.net.bulk_connection import MAGIC, BulkConnection
+from ringgossip.net.segments import Head
 from ringgossip.net.sockets import wait_for_bytes
 from ringgossip.net.thread_pools import TurnLock
-from ringgossip.protocol.core import LINK, Send, SendChunk
+from ringgossip.protocol.core import LINK, Send
 from ringgossip.wire.messages import GetChunks, Interest
 
 KEY = bytes(range(32))
@@ -38,15 +31,28 @@ MEGABYTE = 1 << 20
 
 
 def sealed(sealer: BodySealer, data: bytes) -> tuple[bytes, bytearray]:
-    counter = sealer.reserve()
-    body = bytearray(len(data) + TAG_BYTES)
-    sealer.seal(counter, memoryview(data), memoryview(body))
-    return sealer.head(counter, 1, 2, len(data)), body
+    head, body = sealer.head(Head(1, 2, len(data), len(data))), bytearray(len(data) + TAG_BYTES)
+    sealer.seal(memoryview(data), memoryview(body))
+    return head, body
 
 
 def opened(opener: BodyOpener, head: Head, body: bytearray) -> bytes | None:
     plain = bytearray(head.length)
-    return bytes(plain) if opener.open(head, memoryview(body), memoryview(plain)) else None
+    return bytes(plain) if opener.open(memoryview(body), memoryview(plain)) else None
+
+
+def test_the_format_for_older_releases_does_not_change() -> None:
+    head, body = sealed(BodySealer(KEY, AESGCM, segmented=False), b"one")
+    aead, counters = AESGCM(KEY), [number.to_bytes(8) for number in (0, 1)]
+    assert head == counters[0] + aead.encrypt(b"body" + counters[0], struct.pack(">IQI", 1, 2, 3), None)
+    assert body == aead.encrypt(b"body" + counters[1], b"one", None)
+    assert BodyOpener(KEY, AESGCM, segmented=False).read_head(head) == Head(1, 2, 3, 3)
+
+
+@pytest.mark.parametrize("head", [Head(1, 2, 10, 8, 3, whole=False), Head(1, 2, 10, 8), Head(1, 2, 2**25, 1)])
+def test_a_segment_outside_its_body_is_refused(head: Head) -> None:
+    with pytest.raises(PeerMisbehaved):
+        BodyOpener(KEY, AESGCM).read_head(BodySealer(KEY, AESGCM).head(head))
 
 
 @pytest.mark.parametrize("cipher", CIPHERS.values())
@@ -57,7 +63,7 @@ def test_a_body_is_opened_as_it_was(length: int, cipher: Cipher) -> None:
     head, body = sealed(BodySealer(KEY, cipher), data)
     assert length < 16 or data[:16] not in body
     told = opener.read_head(head)
-    assert (told.request, told.index, told.length) == (1, 2, length)
+    assert (told.request, told.chunk, told.length) == (1, 2, length)
     assert opened(opener, told, body) == data
 
 
@@ -82,43 +88,34 @@ def test_a_head_is_heard_once_and_only_with_the_right_key() -> None:
         BodyOpener(bytes(32), AESGCM).read_head(first)
 
 
-async def link_with_bulk(monkeypatch, alice: Node, bob: Node) -> None:
-    monkeypatch.setattr(link_module, "LEAST_RATE", 1.0)
-    monkeypatch.setattr("ringgossip.net.link._SAMPLE", 1e-6)
+def bulk_of(node: Node) -> BulkConnection | None:
+    return next(iter(node.links.all()[0].streams.connections), None)
+
+
+async def link_with_bulk(alice: Node, bob: Node, older: bool = False) -> None:
+    if older:
+        alice.core.streams = bob.core.streams = 0
     await alice.link(bob)
-    number = 0
-    with trio.fail_after(TIMEOUT):
-        while not (alice.links.all()[0]._bulk and bob.links.all()[0]._bulk):
-            number += 1
-            alice.perform([alice.give(bob, 1, number, bytes(65536))])
-            await bob.core.until("chunk_stored", number)
-            await trio.sleep(0.01)
+    alice.links.all()[0].expect_bodies()
+    await until_async(lambda: bulk_of(alice) and bulk_of(bob))
 
 
 @pytest.mark.trio
-@pytest.mark.skipif(not hasattr(socket, "TCP_INFO"), reason="the kernel does not tell round trips")
 @pytest.mark.parametrize("dialler_pulls", [True, False])
-@pytest.mark.parametrize("near", [True, False])
-async def test_only_a_near_peer_gets_a_bulk_connection_before_the_first_body(
-    nodes, monkeypatch, dialler_pulls, near
-) -> None:
-    if not near:
-        monkeypatch.setattr("ringgossip.net.tls._NEAR_MICROSECONDS", 1)
+async def test_a_bulk_connection_is_opened_before_the_first_body(nodes, dialler_pulls) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         await alice.link(bob)
         puller, holder = (alice, bob) if dialler_pulls else (bob, alice)
         puller.perform([Send(holder.peer_id, Interest(bytes(32), True), LINK)])
-        with trio.move_on_after(10 if near else 0.3):
-            await until_async(lambda: bob.links.all()[0]._bulk)
-        assert bool(bob.links.all()[0]._bulk) == near
+        await until_async(lambda: bulk_of(bob))
 
 
 @pytest.mark.trio
 async def test_a_lagging_peer_does_not_wait_for_the_network_during_a_turn(nodes, monkeypatch) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
-        await link_with_bulk(monkeypatch, alice, bob)
+        await link_with_bulk(alice, bob)
         alice.core.lag.slack, before = 1.0, len(bob.core.told("chunk_stored"))
-        turn, in_turn, go_on = alice.links._bulk.sending._lock, [], threading.Event()
+        turn, in_turn, go_on = alice.links._budget.channels.sending._lock, [], threading.Event()
         read, borrow = alice.chunks.read_chunk, bob.links._inbox.borrow
         monkeypatch.setattr(alice.chunks, "read_chunk", lambda *a: in_turn.append(turn.locked()) or read(*a))
         monkeypatch.setattr(bob.links._inbox, "borrow", lambda *a: go_on.wait(TIMEOUT) and borrow(*a))
@@ -158,11 +155,11 @@ def test_turns_follow_each_other_but_nobody_waits_for_one_that_hangs() -> None:
 
 
 @pytest.mark.trio
-@pytest.mark.parametrize("slack", [0.0, 1.0])
-async def test_a_fast_link_gets_a_bulk_connection_and_bodies_go_both_ways(nodes, monkeypatch, slack) -> None:
+@pytest.mark.parametrize(("slack", "older"), [(0.0, False), (1.0, False), (0.0, True)])
+async def test_bodies_go_both_ways_on_a_bulk_connection(nodes, slack, older) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         alice.core.lag.slack = bob.core.lag.slack = slack
-        await link_with_bulk(monkeypatch, alice, bob)
+        await link_with_bulk(alice, bob, older)
         before = len(bob.core.told("chunk_stored"))
         bodies = {1000 + number: os.urandom(700_000) for number in range(8)}
         alice.perform([alice.give(bob, 2, index, body) for index, body in bodies.items()])
@@ -176,58 +173,20 @@ async def test_a_fast_link_gets_a_bulk_connection_and_bodies_go_both_ways(nodes,
 
 
 @pytest.mark.trio
-async def test_a_slow_link_gets_no_bulk_connection(nodes, monkeypatch) -> None:
-    monkeypatch.setattr(link_module, "LEAST_RATE", 1e15)
-    monkeypatch.setattr("ringgossip.net.link._SAMPLE", 1e-6)
+async def test_a_few_small_bodies_get_no_bulk_connection_but_a_megabyte_does(nodes) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         await alice.link(bob)
         alice.perform([alice.give(bob, 1, number, bytes(65536)) for number in range(3)])
         await bob.core.until("chunk_stored", 3)
-        await trio.testing.wait_all_tasks_blocked(0.01)
-        [link] = alice.links.all()
-        assert link.sending.rate > 0 and not link._bulk_wanted
-
-
-class Posted:
-    """A bulk connection that only writes down what it is to send."""
-
-    def __init__(self) -> None:
-        self.posted = []
-
-    def post(self, chunk) -> None:
-        self.posted.append(chunk)
-
-
-@pytest.mark.trio
-async def test_bodies_go_over_the_link_until_there_is_a_bulk_connection(nodes) -> None:
-    async with open_node(nodes.alice) as alice:
-        ready, way = trio.Event(), Posted()
-        outbox = Outbox(alice.chunks, alice.workers, alice.sending, ready.set, CompressedChunks())
-        alice.chunks.chunks = {0: b"plain", 1: b"sealed"}
-        outbox.add(SendChunk(alice.peer_id, 1, bytes(32), 0, 5))
-        outbox.bulk = way
-        for index in (1, 2):
-            outbox.add(SendChunk(alice.peer_id, 1, bytes(32), index, 6))
-        with trio.fail_after(TIMEOUT):
-            await ready.wait()
-        plain = outbox.take()
-        assert (plain.chunk.index, outbox.take()) == (0, None)
-        there, absent = (outbox.borrow(chunk, lambda: False) for chunk in way.posted)
-        for body in (there, absent):
-            outbox.read(body, body.data)
-        assert (there.chunk.index, there.problem, bytes(there.data)) == (1, None, b"sealed")
-        assert (absent.chunk.index, absent.problem) == (2, "chunk 2 is not here")
-        outbox.give_back(there)
-        outbox.give_back(absent)
-        outbox.finished(plain)
-        outbox.close()
-        assert alice.sending.used == 0 and not outbox
+        assert alice.links._budget.open == 0
+        alice.perform([alice.give(bob, 1, 3, bytes(MEGABYTE))])
+        await until_async(lambda: bulk_of(bob))
 
 
 @pytest.mark.trio
 async def test_the_thread_that_receives_a_body_verifies_and_writes_it(nodes, monkeypatch) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
-        await link_with_bulk(monkeypatch, alice, bob)
+        await link_with_bulk(alice, bob)
         writers = []
         write = bob.chunks.verify_and_write
         stored = len(bob.core.told("chunk_stored"))
@@ -263,12 +222,12 @@ async def test_the_thread_that_receives_a_body_verifies_and_writes_it(nodes, mon
 async def test_a_bulk_connection_has_the_cipher_that_is_quickest_where_it_was_dialled(
     nodes, monkeypatch, cipher: bytes
 ) -> None:
-    monkeypatch.setattr(links_module, "quickest_cipher", lambda: cipher)
+    monkeypatch.setattr(streams_module, "quickest_cipher", lambda: cipher)
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
-        await link_with_bulk(monkeypatch, alice, bob)
+        await link_with_bulk(alice, bob)
         alice.perform([alice.give(bob, 9, 5000, b"a body")])
         await bob.core.until("chunk_stored", len(bob.core.told("chunk_stored")) + 1)
-        connections = [node.links.all()[0]._bulk for node in (alice, bob)]
+        connections = [bulk_of(node) for node in (alice, bob)]
         assert {type(bulk.sealer._aead) for bulk in connections} == {CIPHERS[cipher]}
 
 
@@ -291,7 +250,7 @@ def test_a_cipher_that_does_not_work_as_expected_is_not_used(monkeypatch) -> Non
 def test_of_the_ciphers_the_quicker_is_chosen(monkeypatch) -> None:
     for slow, quick in ((AESGCM, b"o"), (AESOCB3, b"g")):
         monkeypatch.setattr(
-            "ringgossip.net.bulk_connection._seconds", lambda cipher, slow=slow: float(cipher is slow)
+            "ringgossip.net.body_cipher._seconds", lambda cipher, slow=slow: float(cipher is slow)
         )
         quickest_cipher.cache_clear()
         assert quickest_cipher() == quick
@@ -301,7 +260,7 @@ def test_of_the_ciphers_the_quicker_is_chosen(monkeypatch) -> None:
 @pytest.mark.trio
 async def test_unreadable_dropped_and_unwanted_bodies_do_not_stop_the_others(nodes, monkeypatch) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
-        await link_with_bulk(monkeypatch, alice, bob)
+        await link_with_bulk(alice, bob)
         unwanted, unreadable = (alice.give(bob, 5, index, bytes(300_000)) for index in (2000, 2001))
         del alice.chunks.chunks[2001]
         del bob.core.wanted[5, 2000]
@@ -317,10 +276,10 @@ async def test_unreadable_dropped_and_unwanted_bodies_do_not_stop_the_others(nod
 
 
 @pytest.mark.trio
-async def test_a_broken_bulk_connection_ends_its_link(nodes, monkeypatch) -> None:
+async def test_with_an_older_release_a_broken_bulk_connection_ends_its_link(nodes) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
-        await link_with_bulk(monkeypatch, alice, bob)
-        alice.links.all()[0]._bulk._socket.shutdown(socket.SHUT_RDWR)
+        await link_with_bulk(alice, bob, older=True)
+        bulk_of(alice).socket.shutdown(socket.SHUT_RDWR)
         await bob.core.until("link_broken")
         await alice.core.until("link_broken")
         # Each side knows that only the bulk connection failed, and opens none to this peer for a while.
@@ -330,7 +289,7 @@ async def test_a_broken_bulk_connection_ends_its_link(nodes, monkeypatch) -> Non
 @pytest.mark.trio
 async def test_a_bulk_connection_is_not_blamed_where_the_whole_link_ends(nodes, monkeypatch) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
-        await link_with_bulk(monkeypatch, alice, bob)
+        await link_with_bulk(alice, bob)
         [link] = bob.links.all()
         link.break_off("the test ends it")
         await alice.core.until("link_broken")
@@ -343,7 +302,7 @@ async def test_a_body_that_was_written_as_its_link_ended_is_told_all_the_same(
     nodes, monkeypatch, right
 ) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
-        await link_with_bulk(monkeypatch, alice, bob)
+        await link_with_bulk(alice, bob)
         write = bob.chunks.verify_and_write
         [link] = bob.links.all()
 
@@ -381,23 +340,23 @@ async def test_a_bulk_connection_that_was_not_announced_is_refused(nodes, monkey
 
 
 @pytest.mark.trio
-async def test_a_body_that_was_damaged_on_its_way_ends_the_link_and_makes_nobody_a_liar(
+async def test_a_body_that_was_damaged_on_its_way_comes_again_and_nobody_is_blamed(
     nodes, monkeypatch
 ) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
-        await link_with_bulk(monkeypatch, alice, bob)
+        await link_with_bulk(alice, bob)
         seal = BodySealer.seal
 
-        def seal_and_flip(sealer: BodySealer, counter: int, plain: memoryview, sealed: memoryview) -> None:
-            seal(sealer, counter, plain, sealed)
+        def seal_and_flip(sealer: BodySealer, plain: memoryview, sealed: memoryview) -> None:
+            seal(sealer, plain, sealed)
             sealed[500] ^= 1
 
         monkeypatch.setattr(BodySealer, "seal", seal_and_flip)
         alice.perform([alice.give(bob, 7, 3000, bytes(300_000))])
-        [(_, reason)] = await bob.core.until("link_broken")
-        assert reason == "a chunk was damaged on its way"
-        assert not bob.core.told("chunk_bad")
-        assert 3000 not in bob.chunks.written
+        await bob.core.until("chunk_stored")
+        await alice.core.until("bulk_failed")
+        assert bob.chunks.written[3000] == bytes(300_000)
+        assert not (bob.core.told("chunk_bad") or bob.core.told("misbehaved") or bob.core.told("link_broken"))
         assert bob.receiving.used == 0
 
 
@@ -411,43 +370,42 @@ async def test_where_no_more_threads_may_be_started_bodies_stay_on_the_link(node
         start(thread)
 
     monkeypatch.setattr(threading.Thread, "start", refuse_bulk)
-    monkeypatch.setattr(link_module, "LEAST_RATE", 1.0)
-    monkeypatch.setattr("ringgossip.net.link._SAMPLE", 1e-6)
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         await alice.link(bob)
-        alice.perform([alice.give(bob, 1, 0, bytes(65536))])
+        alice.links.all()[0].expect_bodies()
         await alice.core.until("bulk_failed")
-        await alice.core.until("link_broken")
-        await alice.link(bob)
+        alice.perform([alice.give(bob, 1, 0, bytes(65536))])
+        await bob.core.until("chunk_stored")
+        assert not alice.core.told("link_broken") and alice.links._budget.open == 0
 
 
 @pytest.mark.trio
 async def test_a_body_that_trickles_does_not_hold_a_buffer_for_ever(nodes, monkeypatch) -> None:
     # All bulk connections share a few buffers: one member could keep everybody from receiving.
     monkeypatch.setattr(links_module, "_WATCH_INTERVAL", 0.05)
-    monkeypatch.setattr(link_module, "PATIENCE", 1.5)
-    monkeypatch.setattr("ringgossip.net.bulk_connection._LOOK_SECONDS", 1)
+    monkeypatch.setattr(streams_module, "STALL_TIMEOUT", 0.5)
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
-        await link_with_bulk(monkeypatch, alice, bob)
-        bulk = alice.links.all()[0]._bulk
-        bulk._socket.sendall(bulk.sealer.head(bulk.sealer.reserve(), 9, 9, MEGABYTE))
-        with trio.fail_after(TIMEOUT):
-            while not bob.core.told("link_broken"):
-                with contextlib.suppress(OSError):
-                    bulk._socket.sendall(b".")
-                await trio.sleep(0.05)
-        assert bob.core.told("link_broken") == [(1, "its connection for chunks does not move")]
+        await link_with_bulk(alice, bob)
+        bulk = bulk_of(alice)
+        bulk.socket.sendall(bulk.sealer.head(Head(9, 9, MEGABYTE, MEGABYTE)))
+
+        def trickle() -> bool:
+            with contextlib.suppress(OSError):
+                bulk.socket.sendall(b".")
+            return not bulk_of(bob)
+
+        await until_async(trickle)
         await until_async(lambda: not bob.receiving.used)
 
 
 @pytest.mark.trio
-async def test_a_bulk_connection_that_ends_after_its_peer_starts_nothing(nodes, monkeypatch) -> None:
+async def test_a_bulk_connection_that_ends_after_its_peer_starts_nothing(nodes) -> None:
     async with open_node(nodes.bob) as bob:
         async with open_node(nodes.alice) as alice:
-            await link_with_bulk(monkeypatch, alice, bob)
+            await link_with_bulk(alice, bob)
             [link] = alice.links.all()
-        assert (link.end_reason, link._bulk_over) == (None, False)
-        link._bulk_ended("its thread was late")
+        link.streams.failed(None, "its thread was late")
+        assert not alice.core.told("bulk_failed") and alice.links._budget.open == 0
 
 
 @pytest.mark.trio

@@ -12,8 +12,7 @@ from ringgossip.config import PeerConfig
 from ringgossip.events import BulkConnectionFailed
 from ringgossip.identity import Address
 from ringgossip.net import link as link_module
-from ringgossip.net.bulk_connection import BodySealer, quickest_cipher
-from ringgossip.net.link import Link
+from ringgossip.net.body_cipher import BodySealer, quickest_cipher
 from ringgossip.net.links import Links
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
@@ -28,8 +27,7 @@ def failed(peer: Peer) -> int:
 async def test_a_bulk_connection_that_failed_five_times_in_a_row_is_not_tried_a_sixth_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(link_module, "LEAST_RATE", 1.0)
-    monkeypatch.setattr("ringgossip.net.link._SAMPLE", 1e-6)
+    monkeypatch.setattr(link_module, "BULK_AFTER", 1)
 
     # As behind a firewall that lets nothing but TLS pass: bulk connections are refused.
     async def no_bulk(links: Links, sock: object) -> bool:
@@ -37,15 +35,6 @@ async def test_a_bulk_connection_that_failed_five_times_in_a_row_is_not_tried_a_
 
     monkeypatch.setattr(Links, "_is_bulk", no_bulk)
 
-    # Links that asked for a bulk connection and know what became of it.
-    decided: list[Link] = []
-    open_bulk = Links._open_bulk
-
-    async def noted(links: Links, link: Link) -> None:
-        await open_bulk(links, link)
-        decided.append(link)
-
-    monkeypatch.setattr(Links, "_open_bulk", noted)
     make_cluster(tmp_path, "alice", "bob")
 
     def config(node: str, *seeds: Address) -> PeerConfig:
@@ -96,15 +85,14 @@ async def test_a_bulk_connection_that_failed_five_times_in_a_row_is_not_tried_a_
                 [link] = blocked._engine.links.all()
                 if link.dialled:
                     break
-            await until_async(lambda: link in decided)
+            await until_async(lambda: link.streams._open_at > 0, "its breaker to refuse")
         assert failed(blocked) == 5
 
 
 async def test_where_sealing_fails_in_use_bodies_go_over_tls_and_everybody_is_told(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(link_module, "LEAST_RATE", 1.0)
-    monkeypatch.setattr("ringgossip.net.link._SAMPLE", 1e-6)
+    monkeypatch.setattr(link_module, "BULK_AFTER", 1)
     quickest_cipher()  # The trial still works.
 
     def refuse(*_: object) -> None:

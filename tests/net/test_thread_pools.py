@@ -17,8 +17,8 @@ from ringgossip.net.link import LARGEST_PIECE, SMALLEST_PIECE, Meter
 from ringgossip.net.links import FAILURES, MOST_HANDSHAKES, AcceptLimiter
 from ringgossip.net.ports import open_ports
 from ringgossip.net.sockets import FAILURE_FACTOR, KEPT_FAILURE, MOST_WAITING, Resolver
+from ringgossip.net.tcp import tcp_info
 from ringgossip.net.thread_pools import PAUSE, Batches, Mailbox, Workers, one_by_one
-from ringgossip.net.tls import line_rate
 
 
 @pytest.fixture
@@ -237,8 +237,8 @@ def test_the_kernel_tells_how_fast_a_line_is() -> None:
         for _ in range(20):
             one.sendall(bytes(2**18))
             other.recv(2**18, socket.MSG_WAITALL)
-        assert line_rate(one) > 1e6
-    assert line_rate(one) == 0.0, "it is closed"
+        assert tcp_info(one).delivery_rate > 1e6
+    assert tcp_info(one).delivery_rate == 0.0, "it is closed"
 
 
 def test_idle_time_is_not_slowness() -> None:

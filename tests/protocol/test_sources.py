@@ -10,12 +10,12 @@ MIB = 2**20
 
 def test_a_window_is_what_the_link_brings_in_time_but_two_chunks_at_least() -> None:
     source = Source(peer(1))
-    assert source.window(65536, 0.25, 16 * MIB) == 2 * MIB, "nothing is known yet"
+    assert source.window(65536, 0.25, 16 * MIB, 0.0) == 2 * MIB, "nothing is known yet"
     source.rate = 100_000.0
-    assert source.window(65536, 0.25, 16 * MIB) == 2 * 65536
+    assert source.window(65536, 0.25, 16 * MIB, 0.0) == 2 * 65536
     source.rate = 1e9
-    assert source.window(65536, 0.25, 16 * MIB) == 16 * MIB
-    assert source.window(16 * MIB, 0.25, 16 * MIB) == 32 * MIB
+    assert source.window(65536, 0.25, 16 * MIB, 0.0) == 16 * MIB
+    assert source.window(16 * MIB, 0.25, 16 * MIB, 0.0) == 32 * MIB
 
 
 def test_the_rate_is_what_came_in_a_tenth_of_a_second_smoothed() -> None:
@@ -46,3 +46,13 @@ def test_a_wrong_chunk_is_forgiven_after_many_good_ones() -> None:
     for _ in range(FORGIVEN_AFTER):
         source.received(1, 1.0)
     assert source.rank(0.0) == (0, 0)
+
+
+def test_a_long_link_gets_a_window_of_several_bandwidth_delay_products() -> None:
+    source = Source(bytes(16), rtt=0.1)
+    assert source.window(MIB, 0.25, 16 * MIB, 0.0) == 8 * MIB, "slow start must not wait for requests"
+    source.asked(Ask(1, bytes(32), {0: MIB}, 0.0), 0.0)
+    source.rate = 100 * MIB
+    assert source.window(MIB, 0.25, 16 * MIB, 5.0) == 56 * MIB
+    source.rate = MIB
+    assert source.window(MIB, 0.25, 16 * MIB, 5.0) == 2 * MIB

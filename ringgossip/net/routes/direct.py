@@ -7,6 +7,7 @@ import trio
 
 from ringgossip.identity import Address, PeerId
 from ringgossip.net.bulk_connection import MAGIC, TOKEN_BYTES
+from ringgossip.net.path import SMALL_MSS, BlackHoles, has_small_mss
 from ringgossip.net.routes import LONGEST_PAUSE
 from ringgossip.net.sockets import Finder, connect, receive_exactly
 from ringgossip.protocol.core import Dial
@@ -24,8 +25,9 @@ class DirectRoute:
     rests = False
     longest_pause = LONGEST_PAUSE
 
-    def __init__(self, resolver: Finder) -> None:
+    def __init__(self, resolver: Finder, black_holes: BlackHoles | None = None) -> None:
         self._resolver = resolver
+        self._black_holes = black_holes or BlackHoles()
 
     def rank(self, dial: Dial) -> int:
         """Nothing is cheaper."""
@@ -39,13 +41,14 @@ class DirectRoute:
         """Look up the name and connect."""
         try:
             with trio.fail_after(CONNECT_TIMEOUT):
-                return await connect(await self._resolver.find(dial.address))
+                place = await self._resolver.find(dial.address)
+                return await connect(place, self._black_holes.mss(place.host, trio.current_time()))
         except trio.TooSlowError:
             raise OSError("nobody answers") from None
 
     async def open_beside(self, dial: Dial, first: socket.socket) -> socket.socket:
         """Connect to the very address that answered: a name may have several."""
-        return await connect(Address(*first.getpeername()[:2]))
+        return await connect(Address(*first.getpeername()[:2]), SMALL_MSS * has_small_mss(first))
 
 
 # --- to the HTTPS port, where firewalls let nothing else through ----------------------------------

@@ -23,7 +23,7 @@ from ringgossip.net.bulk_connection import MAGIC, TOKEN_BYTES
 from ringgossip.net.core_host import CoreHost
 from ringgossip.net.link import Link
 from ringgossip.net.sockets import receive_exactly
-from ringgossip.net.tls import tune
+from ringgossip.net.tcp import tune
 from ringgossip.protocol.core import NEVER, Dial
 from ringgossip.wire.codec import encode, pack_frame
 from ringgossip.wire.messages import BridgeOffered, BridgeWanted, Message

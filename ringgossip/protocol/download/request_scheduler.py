@@ -1,7 +1,7 @@
 """Decide which chunks to ask of which peer, and when.
 
-Every source has a window of what its link brings in a quarter of a second; all
-of them share one budget of bytes in flight and one token bucket.
+Every source has a window of what its link brings in a quarter of a second and four round
+trips; all of them share one budget of bytes in flight and one token bucket.
 
 - **Source selection**: who misbehaved or is slow is asked only for what nobody better has. A whole holder
   is asked only for what no other puller has yet, while those that do are at work: otherwise, where
@@ -349,7 +349,7 @@ class RequestScheduler:
             return []
         chunk_size = pull.record.chunk_size
         slack = self._lag.slack
-        window = source.window(chunk_size, settings.window_seconds + slack, settings.largest_window)
+        window = source.window(chunk_size, settings.window_seconds + slack, settings.largest_window, now)
         if slack and pull.partial_holders and holding != ALL:
             # Its rate says how seldom it had something new: ask at once for all that it has told of.
             window = max(window, int(settings.largest_window * slack))

@@ -20,6 +20,10 @@ from ringgossip.protocol.timers import Lag
 from ringgossip.wire.messages import Interest
 
 RATE_SAMPLE = 0.1  # seconds; shorter samples measure the scheduler, not the link
+# With loss most chunks wait for a retransmission, and are stored 2 to 3.5 round trips after the request.
+_WINDOW_ROUNDS = 4
+# While TCP's slow start doubles the rate each round trip, the measured one says little: this one is assumed.
+_SLOW_START_ROUNDS, _ASSUMED_RATE = 10, 64e6
 FIRST_DOUBT = 5.0  # seconds; doubles with each wrong chunk
 LONGEST_DOUBT = 300.0
 _REFERRED = 3.0  # seconds for which only others are asked for chunks that a holder gave to them
@@ -72,18 +76,24 @@ class Source:
     looked_at: dict[bytes, float] = field(default_factory=dict)  # when for a second ask, of which pull
     taken: float = 0.0  # of our line, when it is too thin for all: see `DownloadFairness`
     _good: int = 0
+    _busy_from: float = -NEVER  # when it was last asked while it owed nothing
     _sample_start: float = -NEVER
     _sample_bytes: int = 0
 
-    def window(self, chunk_size: int, seconds: float, largest: int) -> int:
-        """Return how many bytes may be outstanding: what `seconds` bring, at least two chunks."""
+    def window(self, chunk_size: int, seconds: float, largest: int, now: float) -> int:
+        """Return how many bytes may be outstanding: at least two chunks.
+
+        That is what `seconds` bring, up to `largest`, plus a multiple of the bandwidth-delay product.
+        """
         least = 2 * chunk_size if self.rate else max(2 * chunk_size, 2**21)
-        return max(least, min(largest, int(self.rate * seconds)))
+        if not self.chunks or now < self._busy_from + _SLOW_START_ROUNDS * self.rtt:
+            least += int(_ASSUMED_RATE * self.rtt) // chunk_size * chunk_size
+        return max(least, min(largest, int(self.rate * seconds)) + int(self.rate * _WINDOW_ROUNDS * self.rtt))
 
     def asked(self, ask: Ask, now: float) -> None:
         """Note a request that was sent."""
         if not self.chunks:
-            self.last_progress = now
+            self.last_progress = self._busy_from = now
             self._sample_start, self._sample_bytes = now, 0
         self.asks[ask.request] = ask
         self.outstanding += sum(ask.waiting.values())

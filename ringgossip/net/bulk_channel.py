@@ -1,0 +1,502 @@
+"""Move chunk bodies over the bulk connections of one link, with one thread for each direction.
+
+The two threads do all the work on a body, however many connections there are: read, verify, encrypt
+and send; or receive, decrypt, verify and write. Trio's thread is told afterwards. This keeps the bytes
+in the cache of one core: a GiB takes 4.0 to 6.1 CPU seconds, against 5.7 to 7.9 when it is handed from
+thread to thread (`benchmarks/one_file.py`).
+
+Bodies are striped over the connections in segments (`segments.py`). On a local link, and to an older
+release, there is one connection and a segment is the whole body, for which the threads block in the
+kernel. Where processors are short, the threads of all links take turns with such bodies: at once they
+would get no more done, with a buffer each. No thread waits for the network during a turn.
+"""
+
+import contextlib
+import errno
+import math
+import os
+import queue
+import select
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Protocol
+
+import trio
+
+from ringgossip.errors import PeerMisbehaved
+from ringgossip.log import log
+from ringgossip.net.body_cipher import TAG_BYTES
+from ringgossip.net.bulk_connection import BulkConnection
+from ringgossip.net.chunk_bodies import Body, BufferPool, Inbox, Outbox, Verdict
+from ringgossip.net.segments import Head, OpenBody, Reassembly, Segment, SendLedger
+from ringgossip.net.sockets import wait_for_bytes
+from ringgossip.net.thread_pools import TurnLock
+from ringgossip.protocol.core import SendChunk
+
+Ending = str | PeerMisbehaved | OSError
+
+_MAX_UNSENT_WHOLE = 1 << 20
+_UNSENT_SEGMENTS = 4  # that the kernel may hold for one connection; it wakes us at half of that
+# Chunks on their way through a cipher: few at a time, so that they stay in the processor's cache.
+_PLAIN_BYTES = 4 * 2**20
+_LARGE_BODY = 256 * 1024
+_WHOLE_WITHIN = 1.0  # seconds for which a body may gather in the kernel
+_AT_ONCE = contextlib.nullcontext()
+_TICK = 0.02  # seconds between checks for late segments and new connections
+_LAZY_ACKS = 16  # whole bodies that are acknowledged together
+_ABANDONED = 120.0  # seconds without a segment, long after which the sender has given up its bodies
+
+
+class ChannelResources:
+    """What the channels of all links share."""
+
+    def __init__(self, lags: Callable[[], bool]) -> None:
+        """`lags` tells any thread whether processors are short."""
+        self._lags = lags
+        self.plain = BufferPool(_PLAIN_BYTES)
+        self.sending, self.receiving = TurnLock(), TurnLock()
+
+    def takes_turns(self, length: int) -> bool:
+        """Return whether a body of this length waits for its turn."""
+        return length >= _LARGE_BODY and self._lags()
+
+
+class ChannelEvents(Protocol):
+    """What a channel reports, in trio's thread."""
+
+    def sent(self, body: Body, began: float, ended: float) -> None:
+        """The kernel has taken all of a body, or the body has a `problem`."""
+
+    def resent(self, length: int) -> None:
+        """This many bytes leave a second time."""
+
+    def returned(self, chunks: list[SendChunk]) -> None:
+        """No connection is left to send these chunks."""
+
+    def received(self, head: Head, began: float, ended: float, came: memoryview | Verdict) -> None:
+        """A body has arrived: it is verified, or is in a borrowed buffer."""
+
+    def send_acks(self) -> None:
+        """`take_acks` has numbers that should not wait."""
+
+    def failed(self, connection: BulkConnection | None, ending: Ending) -> None:
+        """A connection has ended, and `remove` must follow; None: a thread has ended, and so the channel."""
+
+
+@dataclass(slots=True)
+class _Cutting:
+    """The body that is being cut into segments."""
+
+    body: Body
+    data: memoryview
+    entry: OpenBody
+    began: float
+    offset: int = 0
+
+
+class BulkChannel:
+    """Call `start`, `add` connections, and `close` in the end; all public methods are for trio's thread."""
+
+    def __init__(
+        self, segmented: bool, inbox: Inbox, outbox: Outbox, shared: ChannelResources, events: ChannelEvents
+    ) -> None:
+        """`segmented` is False with an older release, which knows neither segments nor acknowledgements."""
+        self.segmented = segmented
+        self.connections: tuple[BulkConnection, ...] = ()
+        self.stripes = 0  # the connections that segments are sent on; 0: whole bodies on the first
+        self.blocked_at = -math.inf  # when no connection had room for a segment
+        self._inbox, self._outbox, self._shared, self._events = inbox, outbox, shared, events
+        self._mailbox = inbox.mailbox
+        # Threads read the same clock as trio's, but have no trio to ask.
+        self._clock_offset = trio.current_time() - time.perf_counter()
+        self._closed = False
+        self._chunks: queue.SimpleQueue[SendChunk | None] = queue.SimpleQueue()  # None only wakes the thread
+        self._ledger, self._lock = SendLedger(), threading.Lock()
+        self._cutting: _Cutting | None = None
+        self._reread: tuple[OpenBody, memoryview] | None = None
+        self._reassembly = Reassembly()
+        self._acks: deque[int] = deque()
+        self._acks_posted = False
+        self._bell = -1  # a pipe that wakes the receiving thread
+
+    # --- in trio's thread ------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Start the threads; raises `OSError` where no more may be started."""
+        wakeups, self._bell = os.pipe()
+        os.set_blocking(self._bell, False)
+        try:
+            for work, name in ((self._send, "send"), (partial(self._receive, wakeups), "receive")):
+                threading.Thread(
+                    target=self._run, args=(work,), name=f"ringgossip-bulk-{name}", daemon=True
+                ).start()
+        except RuntimeError as error:
+            self.close()
+            os.close(wakeups)
+            raise OSError(errno.EAGAIN, "no more threads may be started here") from error
+
+    def add(self, connection: BulkConnection) -> None:
+        """Use one more connection."""
+        self.connections += (connection,)
+        self._wake()
+
+    def remove(self, connection: BulkConnection) -> bool:
+        """Close a connection; return whether it had unacknowledged data, which is sent again."""
+        self.connections = tuple(other for other in self.connections if other is not connection)
+        connection.close()
+        with self._lock:
+            lost = self._ledger.broken(connection)
+        self._wake()
+        return lost
+
+    def close(self) -> None:
+        """End both threads and all connections; what they have not sent is dropped."""
+        self._closed = True
+        for connection in self.connections:
+            self.remove(connection)
+        self._wake()
+        os.close(self._bell)
+        self._bell = -1
+
+    def _wake(self) -> None:
+        self._chunks.put(None)
+        with contextlib.suppress(OSError):
+            os.write(self._bell, b"!")
+
+    def post(self, chunk: SendChunk) -> None:
+        """Read and send a chunk, or report its problem, when all before it have left."""
+        self._chunks.put(chunk)
+
+    def acknowledged(self, numbers: Sequence[int], now: float) -> tuple[int, float]:
+        """Take the peer's acknowledgements; return the bytes delivered, and the usual delay in seconds."""
+        with self._lock:
+            return self._ledger.acknowledged(numbers, now), self._ledger.delay
+
+    def take_acks(self) -> list[int]:
+        """Return the numbers of the segments that have arrived since the last call."""
+        self._acks_posted = False
+        return [self._acks.popleft() for _ in range(len(self._acks))]
+
+    def stalled_for(self, connection: BulkConnection, now: float) -> float:
+        """Return for how long a connection has delivered nothing, or has been receiving one payload.
+
+        All links share a few buffers, so one body that trickles in would hold up every other.
+        """
+        blocked, arriving = connection.blocked_since, connection.arriving_since
+        with self._lock:
+            silent = self._ledger.silent_for(connection, now) if blocked is None else now - blocked
+        return max(silent, 0.0 if arriving is None else now - arriving)
+
+    def in_flight(self, connection: BulkConnection) -> int:
+        """Return the bytes that a connection has sent and the peer has not acknowledged."""
+        with self._lock:
+            return self._ledger.in_flight(connection)
+
+    # --- in both threads -------------------------------------------------------------------------
+
+    def _run(self, work: Callable[[], None]) -> None:
+        try:
+            work()
+        except Exception as error:
+            log.exception("a bug of ringgossip ends a fast connection for chunks")
+            ending = f"a bug of ringgossip: {error!r}; the log has the traceback"
+            self._mailbox.post(partial(self._events.failed, None, ending))
+
+    def _fail(self, connection: BulkConnection, error: Ending) -> None:
+        connection.closed = True
+        self._mailbox.post(partial(self._events.failed, connection, error))
+
+    def _now(self) -> float:
+        return time.perf_counter() + self._clock_offset
+
+    @contextlib.contextmanager
+    def _plain_buffer(self, length: int) -> Iterator[memoryview]:
+        buffer = self._shared.plain.take_blocking(length, lambda: self._closed)
+        if buffer is None:
+            raise OSError("closed")
+        try:
+            yield buffer[:length]
+        finally:
+            self._shared.plain.give(buffer)
+
+    # --- sending ---------------------------------------------------------------------------------
+
+    def _send(self) -> None:
+        try:
+            while not self._closed:
+                self._send_next()
+        finally:
+            if self._cutting is not None:
+                self._outbox.give_back(self._cutting.body)
+
+    def _send_next(self) -> None:
+        """Send one segment or whole body, or wait a moment for the chance to."""
+        connections = self.connections
+        if not connections:
+            self._return_all()
+            return
+        with self._lock:
+            waiting, full = self._ledger.waiting, self._ledger.full
+        if self._cutting is not None or waiting:
+            connection = self._with_room(connections)
+            if connection is None or self._send_segment(connection):
+                return
+        if full:
+            time.sleep(_TICK)
+            return
+        self._reread = None
+        try:
+            chunk = self._chunks.get(timeout=_TICK if waiting else None)
+        except queue.Empty:
+            return
+        if chunk is None or self._closed:
+            return
+        connections = self.connections
+        if not connections:
+            self._mailbox.post(partial(self._events.returned, [chunk]))
+        elif self.stripes or len(connections) > 1 or connections[0].unsent:
+            self._begin_cutting(chunk)
+        else:
+            self._send_whole(chunk, connections[0])
+
+    def _return_all(self) -> None:
+        """Hand back what no connection is left for, and wait for the next chunk or connection."""
+        with self._lock:
+            bodies = self._ledger.abandon()
+        cutting, self._cutting = self._cutting, None
+        if cutting is not None:
+            self._outbox.give_back(cutting.body)
+        if bodies:
+            self._mailbox.post(partial(self._events.returned, [body.chunk for body in bodies]))
+            # Bodies that were reported as sent are charged to no limit otherwise.
+            again = sum(body.total for body in bodies if cutting is None or body is not cutting.entry)
+            self._mailbox.post(partial(self._events.resent, again))
+        if (chunk := self._chunks.get()) is not None:
+            self._mailbox.post(partial(self._events.returned, [chunk]))
+
+    def _register(self, body: Body, data: memoryview) -> OpenBody:
+        with self._lock:
+            compressed = bytes(data) if body.length < body.chunk.length else None
+            return self._ledger.begin(body.chunk, body.length, compressed)
+
+    def _finished(self, body: Body, began: float) -> None:
+        self._outbox.give_back(body)
+        post = self._mailbox.post_later if body.problem is None else self._mailbox.post
+        post(partial(self._events.sent, body, began, self._now()))
+
+    # Whole bodies.
+
+    def _send_whole(self, chunk: SendChunk, connection: BulkConnection) -> None:
+        in_turn, body, began = self._shared.takes_turns(chunk.length), None, self._now()
+        connection.limit_unsent(_MAX_UNSENT_WHOLE)
+        try:
+            with self._shared.sending.turn() if in_turn else _AT_ONCE:
+                body = self._outbox.borrow(chunk, lambda: self._closed)
+                if body is None:
+                    return
+                self._seal_whole(body, connection)
+                began = connection.used_at = connection.blocked_since = self._now()
+                if connection.unsent and in_turn:
+                    connection.push(wait=False)
+            while connection.unsent:
+                if connection.push(wait=True):
+                    connection.blocked_since = self._now()
+        except OSError as error:
+            self._fail(connection, error)  # The ledger has the body, and sends it again.
+        finally:
+            connection.blocked_since, connection.unsent = None, []
+            if body is not None:
+                self._finished(body, began)
+
+    def _seal_whole(self, body: Body, connection: BulkConnection) -> None:
+        with self._plain_buffer(body.length) as plain:
+            data = self._outbox.read(body, plain)
+            if body.problem is not None:
+                return
+            head = Head(body.chunk.request, body.chunk.index, body.length, body.length)
+            if self.segmented:
+                head = self._note_sent(self._register(body, data), 0, body.length, connection, whole=True)
+            assert body.buffer is not None
+            connection.seal(head, data, body.buffer)
+
+    def _note_sent(
+        self, entry: OpenBody, offset: int, length: int, connection: BulkConnection, whole: bool = False
+    ) -> Head:
+        with self._lock:
+            head = self._ledger.send(entry, offset, length, connection, self._now(), whole)
+            if connection not in self.connections:  # removed since it was chosen
+                self._ledger.broken(connection)
+        return head
+
+    # Segments.
+
+    def _begin_cutting(self, chunk: SendChunk) -> None:
+        body = self._outbox.borrow(chunk, lambda: self._closed)
+        if body is None:
+            return
+        data = self._outbox.read(body, body.data)
+        if body.problem is None:
+            self._cutting = _Cutting(body, data, self._register(body, data), self._now())
+        else:
+            self._finished(body, self._now())
+
+    def _with_room(self, connections: Sequence[BulkConnection]) -> BulkConnection | None:
+        """Return the connection that takes the next segment; None if none has room within a tick."""
+        now, ledger = self._now(), self._ledger
+        alive = [connection for connection in connections if not connection.closed]
+        with self._lock:
+            usable = [connection for connection in alive if not ledger.is_behind(connection, now)] or alive
+        usable = usable[: self.stripes or 1]
+        polled = {each.fileno: each for each in alive if each.unsent or each in usable}
+        poll = select.poll()
+        for fileno in polled:
+            poll.register(fileno, select.POLLOUT)
+        ready = poll.poll(0)
+        if not ready:
+            self.blocked_at = now
+            ready = poll.poll(1000 * _TICK)
+        found = []
+        for connection in (polled[fileno] for fileno, _ in ready):
+            if connection.unsent:
+                self._push(connection)
+            else:
+                found.append(connection)
+        with self._lock:
+            return min(found, key=ledger.in_flight, default=None)
+
+    def _send_segment(self, connection: BulkConnection) -> bool:
+        """Send a segment that is due again, or else the next one; return False if there is neither."""
+        with self._lock:
+            late = self._ledger.due(self._now(), connection)
+            size = self._ledger.segment_size(connection)
+        connection.limit_unsent(_UNSENT_SEGMENTS * size)
+        if late is not None:
+            self._resend(late, connection)
+            return True
+        cutting = self._cutting
+        if cutting is None:
+            return False
+        data = cutting.data[cutting.offset : cutting.offset + size]
+        self._transmit(cutting.entry, cutting.offset, data, connection)
+        cutting.offset += len(data)
+        if cutting.offset == len(cutting.data):
+            self._cutting = None
+            self._finished(cutting.body, cutting.began)
+        return True
+
+    def _resend(self, segment: Segment, connection: BulkConnection) -> None:
+        entry, segment.resent = segment.body, True
+        if entry.compressed is not None:
+            self._reread = entry, memoryview(entry.compressed)
+        elif self._reread is None or self._reread[0] is not entry:
+            # Not from the pool: the body that is being cut holds a buffer, and waiting could deadlock.
+            body = Body(replace(entry.chunk, compress=False), entry.total)
+            data = self._outbox.read(body, memoryview(bytearray(entry.total)))
+            if body.problem is not None:
+                with self._lock:
+                    self._ledger.forget(entry)
+                self._mailbox.post(partial(self._events.sent, body, 0.0, 0.0))
+                return
+            self._reread = entry, data
+        data = self._reread[1][segment.offset : segment.offset + segment.length]
+        self._transmit(entry, segment.offset, data, connection)
+        self._mailbox.post_later(partial(self._events.resent, segment.length))
+
+    def _transmit(self, entry: OpenBody, offset: int, data: memoryview, connection: BulkConnection) -> None:
+        head = self._note_sent(entry, offset, len(data), connection)
+        connection.seal(head, data, memoryview(bytearray(len(data) + TAG_BYTES)))
+        connection.used_at = self._now()
+        self._push(connection)
+
+    def _push(self, connection: BulkConnection) -> None:
+        try:
+            connection.push(wait=False)
+        except OSError as error:
+            self._fail(connection, error)
+
+    # --- receiving -------------------------------------------------------------------------------
+
+    def _receive(self, wakeups: int) -> None:
+        try:
+            while not self._closed:
+                self._receive_until_changed(wakeups)
+        finally:
+            os.close(wakeups)
+
+    def _receive_until_changed(self, wakeups: int) -> None:
+        """Read from the present connections in turn, until there are others."""
+        polled = {each.fileno: each for each in self.connections if not each.closed}
+        poll = select.poll()
+        for fileno in (wakeups, *polled):
+            poll.register(fileno, select.POLLIN)
+        while True:
+            ready = poll.poll(1000 * _ABANDONED if self._reassembly.size else None)
+            if not ready:
+                self._reassembly.clear()
+            for fileno, _ in ready:
+                if fileno == wakeups:
+                    os.read(wakeups, 4096)
+                    return
+                try:
+                    self._receive_from(polled[fileno])
+                except (OSError, PeerMisbehaved) as error:
+                    self._fail(polled[fileno], error)
+                    return
+
+    def _receive_from(self, connection: BulkConnection) -> None:
+        head = connection.read_head()
+        if head is None:
+            return
+        now = connection.used_at = self._now()
+        if head.whole:
+            self._receive_whole(connection, head, now)
+            return
+        began = connection.arriving_since = connection.arriving_since or now
+        data = connection.read_segment()
+        if data is None:
+            return
+        connection.arriving_since = None
+        self._acknowledge(head)
+        if (done := self._reassembly.add(head, data, began)) is None:
+            return
+        came: memoryview | Verdict | None = self._inbox.prove(head, done[0])
+        if came is None and (came := self._inbox.borrow(head.total, lambda: self._closed)) is not None:
+            came[: head.total] = done[0]
+        if came is not None:
+            self._mailbox.post_later(partial(self._events.received, head, done[1], now, came))
+
+    def _acknowledge(self, head: Head) -> None:
+        self._acks.append(head.number)
+        if not self._acks_posted and (not head.whole or len(self._acks) >= _LAZY_ACKS):
+            self._acks_posted = True
+            self._mailbox.post_later(self._events.send_acks)
+
+    def _receive_whole(self, connection: BulkConnection, head: Head, began: float) -> None:
+        in_turn = self._shared.takes_turns(head.total) and wait_for_bytes(
+            connection.socket, head.total + TAG_BYTES, _WHOLE_WITHIN
+        )
+        waited = self._now() - began
+        with self._shared.receiving.turn() if in_turn else _AT_ONCE:
+            buffer = self._inbox.borrow(head.total, lambda: self._closed)
+            if buffer is None:
+                return
+            began = connection.arriving_since = self._now() - waited
+            kept = False
+            try:
+                sealed = buffer[: head.total + TAG_BYTES]
+                connection.read_whole(sealed)
+                connection.arriving_since, ended = None, self._now()
+                with self._plain_buffer(head.total) as plain:
+                    verdict = self._inbox.prove(head, connection.open(sealed, plain))
+                    if verdict is None:  # Its request is unknown here: trio's thread decides.
+                        buffer[: head.total], kept = plain, True
+            finally:
+                if not kept:
+                    self._inbox.give_back(buffer)
+        if self.segmented:
+            self._acknowledge(head)
+        self._mailbox.post_later(partial(self._events.received, head, began, ended, verdict or buffer))

@@ -1,0 +1,144 @@
+"""The network path under a link: its round-trip time, and whether it drops large packets.
+
+A *path MTU black hole* (RFC 2923) drops packets that are too large for a tunnel without sending the ICMP
+error, so TCP retransmits them for ever. Linux works around it only if the administrator has set
+`tcp_mtu_probing`. The MSS of an open connection cannot be lowered, so the link is opened again with a
+small one.
+"""
+
+import math
+import socket
+from collections.abc import Callable
+
+import trio
+
+from ringgossip.net.tcp import limit_mss, tcp_info
+from ringgossip.protocol.upload.stream_count import LOCAL_RTT
+
+# --- the round-trip time ----------------------------------------------------------------------
+
+_FIRST_PROBES, _MAX_PROBES = 3, 8
+_PROXIED = 0.010  # seconds by which probes must take longer than the kernel says, to be believed instead
+
+
+class RoundTripTime:
+    """The round-trip time of a link without queues.
+
+    The kernel's figure is exact, but ends at the first proxy or user-space tunnel. Probes on the link go
+    from end to end, but include the time that either peer waits for a processor.
+    """
+
+    def __init__(self, sock: socket.socket) -> None:
+        self._kernel = tcp_info(sock).min_rtt
+        self._probed = math.inf
+        self._probes = 0
+        self._sent_at: float | None = None
+        self.seconds = self._kernel
+
+    @property
+    def local(self) -> bool:
+        """Whether the peer is in the same data centre, or nothing is known."""
+        return self.seconds < LOCAL_RTT
+
+    @property
+    def warming_up(self) -> bool:
+        """Whether the next probe should follow at once."""
+        return self._probes < _FIRST_PROBES
+
+    def begin_probe(self, now: float) -> bool:
+        """Return whether another probe is of use; if so, the caller sends it now."""
+        unsettled = self.seconds > self._kernel and self._probes < _MAX_PROBES
+        if self._sent_at is not None or not (self.warming_up or unsettled):
+            return False
+        self._sent_at = now
+        return True
+
+    def answered(self, now: float) -> None:
+        """The reply to a probe has arrived."""
+        if self._sent_at is None:
+            return
+        self._probed, self._sent_at = min(self._probed, now - self._sent_at), None
+        self._probes += 1
+        if not self.warming_up:
+            proxied = not self._kernel or self._probed > self._kernel + _PROXIED
+            self.seconds = self._probed if proxied else self._kernel
+
+
+# --- black holes ------------------------------------------------------------------------------
+
+SMALL_MSS = 1200  # fits the smallest MTU that IPv6 allows, 1,280
+_POLL = 0.25
+_REMEMBERED = 24 * 3600.0  # seconds for which a host is dialled with the small MSS
+_ACCEPTING = 120.0  # seconds in which the other side dials again; all that dial us get the small MSS then
+_MAX_HOSTS = 1024
+
+
+def has_small_mss(sock: socket.socket) -> bool:
+    """Return whether either side opened this connection with `SMALL_MSS`."""
+    return 0 < tcp_info(sock).mss <= SMALL_MSS
+
+
+def is_stalled(sock: socket.socket) -> bool:
+    """Return whether retransmissions go unanswered on a connection whose packets could be smaller."""
+    info = tcp_info(sock)
+    return info.timeouts >= 2 and info.mss > SMALL_MSS
+
+
+async def is_black_hole(sock: socket.socket) -> bool:
+    """Watch a stalled connection; return True if small packets pass while retransmissions still do not.
+
+    Returns False as soon as it moves or ends. A live peer sends a keepalive after 10 s at the latest.
+    """
+    start = tcp_info(sock)
+
+    async def stalled_until(condition: Callable[[], bool]) -> bool:
+        while is_stalled(sock) and tcp_info(sock).bytes_acked == start.bytes_acked:
+            if condition():
+                return True
+            await trio.sleep(_POLL)
+        return False
+
+    if not await stalled_until(lambda: tcp_info(sock).packets_in != start.packets_in):
+        return False
+    # An outage that has just ended looks the same, until the next retransmission gets through.
+    timeouts = tcp_info(sock).timeouts
+    if not await stalled_until(lambda: tcp_info(sock).timeouts > timeouts):
+        return False
+    await trio.sleep(1.0 + 2 * start.min_rtt)
+    return await stalled_until(lambda: True)
+
+
+def handshake_lost_packets(sock: socket.socket) -> bool:
+    """Return whether a handshake that timed out lacks packets, rather than the other side being slow."""
+    info = tcp_info(sock)
+    return info.mss > SMALL_MSS and (info.timeouts >= 2 or info.out_of_order > 0)
+
+
+class BlackHoles:
+    """The hosts behind a black hole, with which new connections get `SMALL_MSS`."""
+
+    def __init__(self) -> None:
+        self.listeners: list[socket.socket] = []
+        self._until: dict[str, float] = {}
+        self._accepting_until = math.inf
+
+    def found(self, host: str, now: float) -> None:
+        """Large packets to or from this IP address vanish. Either side may be the one that dials again."""
+        self._until.pop(host, None)
+        self._until[host] = now + _REMEMBERED
+        if len(self._until) > _MAX_HOSTS:
+            del self._until[next(iter(self._until))]
+        self._accepting_until = now + _ACCEPTING
+        for listener in self.listeners:
+            limit_mss(listener, SMALL_MSS)
+
+    def mss(self, host: str, now: float) -> int:
+        """Return the MSS for a new connection to this IP address; 0: the system's."""
+        return SMALL_MSS if now < self._until.get(host, -math.inf) else 0
+
+    def expire(self, now: float) -> None:
+        """Let the listening sockets accept full-size packets again when it is time."""
+        if now >= self._accepting_until:
+            self._accepting_until = math.inf
+            for listener in self.listeners:
+                limit_mss(listener, 0)

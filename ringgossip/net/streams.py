@@ -1,0 +1,367 @@
+"""Open and close the bulk connections of a link, within the limits of `streams:` in node.yaml.
+
+Control messages stay on the TLS link, so they never wait behind a body. The sender of chunks decides how
+many connections it wants (`protocol/upload/stream_count.py`); the side that dialled the link opens them,
+and either side closes those that are idle. While there is none, bodies go over the link itself.
+
+A connection that breaks takes nothing with it. Only with an older release, which acknowledges nothing,
+does it end the link.
+"""
+
+import math
+import resource
+import socket
+from collections.abc import Awaitable, Callable
+from typing import Protocol
+
+import trio
+
+from ringgossip.config.settings import MAX_STREAMS_PER_PEER, Streams
+from ringgossip.errors import PeerMisbehaved
+from ringgossip.identity import PeerId
+from ringgossip.net.body_cipher import CIPHERS, KEY_BYTES, quickest_cipher
+from ringgossip.net.bulk_channel import BulkChannel, ChannelResources, Ending
+from ringgossip.net.bulk_connection import MAGIC, BulkConnection, new_token_and_keys
+from ringgossip.net.chunk_bodies import Body, Inbox, Outbox, Verdict
+from ringgossip.net.core_host import CoreHost
+from ringgossip.net.path import RoundTripTime
+from ringgossip.net.segments import Head
+from ringgossip.net.tcp import tcp_info, use_bbr
+from ringgossip.net.tls import HANDSHAKE_TIMEOUT
+from ringgossip.protocol.core import SendChunk
+from ringgossip.protocol.upload.stream_count import BACKLOG, IDLE_TIMEOUT, LOCAL_RTT, StreamCount
+from ringgossip.wire.messages import BodyLane, Message, SegmentsReceived, StreamsWanted
+
+STALL_TIMEOUT = 30.0  # seconds in which a connection must deliver something
+LAST_IDLE_TIMEOUT = 300.0  # The last connection keeps its congestion window for the next update.
+RETRY_PAUSE = 10.0  # seconds after a connection could not be opened
+
+# Longer than the other side has to answer: an older release ends the link if we give up while it attaches.
+_OPEN_TIMEOUT = 4 * HANDSHAKE_TIMEOUT
+_GRACE = 0.2  # seconds between the ends of two connections to a process that ended
+_PROVEN = 1.0  # seconds after its first body at which a channel counts as working
+_ASK_AGAIN = 1.0  # seconds between two requests for the same number of connections
+_HOLD_ROUNDS = 4  # round trips for which a large transfer waits for its first connection
+_QUEUEING = 0.03  # seconds; an acknowledgement may wait this long for its batch
+_MAX_ACKS = 1024  # in one message
+
+
+class StreamBudget:
+    """The limits and resources that the bulk connections of all links share."""
+
+    def __init__(self, settings: Streams, lags: Callable[[], bool]) -> None:
+        self.settings = settings
+        self.channels = ChannelResources(lags)
+        files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        self.total = settings.total if files < 0 else min(settings.total, files // 4)
+        self.open = 0  # connections, with those that are being opened
+        self.senders: set[LinkStreams] = set()  # that want more than one
+
+    def share(self) -> int:
+        """Return how many connections one sender may want."""
+        return max(1, self.total // max(1, len(self.senders)))
+
+    def choose_congestion_control(self, sock: socket.socket) -> str | None:
+        """Use BBR on a socket that is not local; return "" if it does, why it cannot, or None if unwanted."""
+        if self.settings.congestion != "bbr" or tcp_info(sock).min_rtt < LOCAL_RTT:
+            return None
+        return use_bbr(sock)
+
+
+class StreamsLink(Protocol):
+    """What `LinkStreams` needs of its link."""
+
+    peer: PeerId
+    dialled: bool
+    rtt: RoundTripTime
+    outbox: Outbox
+    bbr_problem: str | None
+
+    @property
+    def ended(self) -> bool: ...
+
+    def say(self, message: Message) -> None: ...
+
+    def spawn(self, work: Callable[..., Awaitable[None]], *arguments: object) -> bool: ...
+
+    def break_off(self, reason: str) -> None: ...
+
+    def explain(self, error: PeerMisbehaved | OSError) -> str: ...
+
+    async def open_beside(self) -> socket.socket | None: ...
+
+    def body_left(self, body: Body, began: float, ended: float) -> None: ...
+
+    def body_came(self, head: Head, began: float, ended: float, came: memoryview | Verdict) -> None: ...
+
+
+class LinkStreams:
+    """The bulk connections of one link. Everything here runs in trio's thread."""
+
+    def __init__(self, link: StreamsLink, host: CoreHost, inbox: Inbox, budget: StreamBudget) -> None:
+        self._link, self._host, self._inbox, self._budget = link, host, inbox, budget
+        self.channel: BulkChannel | None = None
+        self.offers: dict[bytes, bytes] = {}  # token -> keys, of connections that the dialler announced
+        self.packets = self.retransmitted = 0  # sent on connections that are closed
+        self._count = StreamCount()
+        self._opening = 0
+        self._open_at = -math.inf  # no connection is opened before then
+        self._asked = (0, -math.inf)  # how many connections we last asked for, and when
+        self._held: list[SendChunk] | None = None
+        self._first_body_at = math.inf  # since there is a connection; -inf: it is known to work
+        self._backlog_at = -math.inf
+
+    @property
+    def connections(self) -> tuple[BulkConnection, ...]:
+        """The open connections."""
+        return () if self.channel is None else self.channel.connections
+
+    def _pair_limit(self) -> int:
+        return max(1, min(self._budget.settings.per_peer, self._host.core.max_streams(self._link.peer)))
+
+    def _has_room(self) -> bool:
+        count = len(self.connections) + self._opening
+        return not count or (count < self._pair_limit() and self._budget.open < self._budget.total)
+
+    # --- sending ---------------------------------------------------------------------------------
+
+    def send_chunk(self, chunk: SendChunk) -> None:
+        """Send a granted chunk over the bulk connections, or else over the link."""
+        link = self._link
+        if not link.rtt.local:
+            self._check_backlog(trio.current_time())
+        if self.channel is not None and self.channel.connections:
+            self.channel.stripes = 0 if link.rtt.local or not self.channel.segmented else self._count.wanted
+            self.channel.post(chunk)
+        elif self._held is not None:
+            self._held.append(chunk)
+        else:
+            link.outbox.add(chunk)
+
+    def _check_backlog(self, now: float) -> None:
+        link, senders = self._link, self._budget.senders
+        if self in senders and now < self._backlog_at + _ASK_AGAIN:
+            return
+        if self._pair_limit() == 1 or self._host.core.backlog(link.peer) <= BACKLOG:
+            return
+        begins, self._backlog_at = self not in senders, now
+        senders.add(self)
+        self._count.backlog(now, link.rtt.seconds, self._limit(), bbr=link.bbr_problem == "")
+        self._ask(now)
+        # A chunk on the link would take several round trips, and the next is granted only after it.
+        if begins and not self.connections and self._held is None and (self._opening or not link.dialled):
+            self._held = []
+            link.spawn(self._release_later)
+
+    def _limit(self) -> int:
+        return min(self._pair_limit(), self._budget.share())
+
+    async def _release_later(self) -> None:
+        await trio.sleep(_HOLD_ROUNDS * self._link.rtt.seconds)
+        self._release()
+
+    def _release(self) -> None:
+        held, self._held = self._held or [], None
+        self.returned(held)
+
+    def _ask(self, now: float) -> None:
+        """Have more connections opened, if fewer are open than we want."""
+        wanted, (asked, asked_at) = self._count.wanted, self._asked
+        if len(self.connections) < wanted and (wanted > asked or now >= asked_at + _ASK_AGAIN):
+            self._asked = wanted, now
+            if self._link.dialled:
+                self.open(wanted)
+            else:
+                self._link.say(StreamsWanted(wanted))
+
+    def hear(self, message: BodyLane | StreamsWanted | SegmentsReceived, now: float) -> None:
+        """Handle a message about bulk connections."""
+        if isinstance(message, StreamsWanted):
+            self.open(message.count)
+        elif isinstance(message, BodyLane):
+            self.offers[message.token] = message.dialler_key + message.acceptor_key
+            if len(self.offers) > MAX_STREAMS_PER_PEER:
+                del self.offers[next(iter(self.offers))]
+        elif (channel := self.channel) is not None:
+            length, delay = channel.acknowledged(message.numbers, now)
+            if channel.stripes and self in self._budget.senders:
+                rtt = self._link.rtt.seconds
+                # Behind a proxy with large buffers no socket is ever full, but the data queues all the same.
+                limited = now < channel.blocked_at + rtt + _QUEUEING or delay > 2 * rtt + _QUEUEING
+                self._count.delivered(length, limited, now, rtt, self._limit())
+                channel.stripes = self._count.wanted
+                self._ask(now)
+
+    # --- opening ---------------------------------------------------------------------------------
+
+    def open(self, count: int) -> None:
+        """Open connections until there are `count`, if we dialled the link and the limits allow it."""
+        link, now = self._link, trio.current_time()
+        if not link.dialled or link.ended or now < self._open_at:
+            return
+        if not (self.connections or self._opening or self._host.core.may_open_bulk(link.peer, now)):
+            self._open_at = now + RETRY_PAUSE
+            return
+        while len(self.connections) + self._opening < count and self._has_room() and link.spawn(self._dial):
+            self._reserve(1)
+
+    def _reserve(self, count: int) -> None:
+        self._opening += count
+        self._budget.open += count
+
+    async def _dial(self) -> None:
+        link, sock = self._link, None
+        token, keys = new_token_and_keys()
+        segmented = self.channel.segmented if self.channel else self._host.core.max_streams(link.peer) > 0
+        try:
+            with trio.fail_after(_OPEN_TIMEOUT):
+                sock = await link.open_beside()
+                if sock is None:
+                    self._open_at = math.inf
+                    return
+                link.say(BodyLane(token, keys[:KEY_BYTES], keys[KEY_BYTES:]))
+                cipher = quickest_cipher()
+                connection = BulkConnection(sock, keys, CIPHERS[cipher], True, segmented)
+                sock.send(MAGIC + (cipher.upper() if segmented else cipher) + token)
+                await connection.shake_hands()
+            if self._attach(connection):
+                sock = None
+        except Exception as error:
+            if not isinstance(error, (OSError, trio.TooSlowError, PeerMisbehaved)):
+                self._host.contain("a bulk connection", error)
+            self._not_opened("nobody answers" if isinstance(error, trio.TooSlowError) else str(error))
+        finally:
+            self._reserve(-1)
+            if sock is not None:
+                sock.close()
+
+    def _not_opened(self, reason: str) -> None:
+        now = trio.current_time()
+        self._host.count("lanes_not_opened")
+        self._open_at = now + RETRY_PAUSE
+        if not self.connections and self._opening == 1:
+            self._host.perform(self._host.core.bulk_failed(self._link.peer, reason, False, now))
+            self._release()
+
+    async def accept(self, sock: socket.socket, letter: bytes, token: bytes) -> bool:
+        """Take a connection that the dialler announced with `token`; False if it is over a limit.
+
+        Raises `OSError` or `PeerMisbehaved` if it lacks the keys.
+        """
+        keys = self.offers.pop(token)
+        if not self._has_room():
+            return False
+        self._reserve(1)
+        try:
+            connection = BulkConnection(sock, keys, CIPHERS[letter.lower()], False, letter.isupper())
+            await connection.shake_hands()
+            return self._attach(connection)
+        finally:
+            self._reserve(-1)
+
+    def _attach(self, connection: BulkConnection) -> bool:
+        """Move bodies over this connection too; raises `OSError` if the threads cannot be started."""
+        link = self._link
+        if link.ended or (self.channel is not None and self.channel.segmented != connection.segmented):
+            return False
+        if self.channel is None:
+            channel = BulkChannel(connection.segmented, self._inbox, link.outbox, self._budget.channels, self)
+            channel.start()
+            self.channel = channel
+        self._budget.choose_congestion_control(connection.socket)
+        self._budget.open += 1
+        self.channel.add(connection)
+        self._release()
+        return True
+
+    # --- closing ---------------------------------------------------------------------------------
+
+    def watch(self, now: float) -> bool:
+        """Close connections that stall or are idle; return whether to watch again soon."""
+        if now > self._backlog_at + IDLE_TIMEOUT and self in self._budget.senders:
+            self._budget.senders.discard(self)
+            self._count, self._asked = StreamCount(), (0, -math.inf)
+        channel = self.channel
+        if channel is None:
+            return False
+        self.send_acks()
+        if now > self._first_body_at + _PROVEN > -math.inf and channel.connections:
+            self._first_body_at = -math.inf
+            self._host.perform(self._host.core.bulk_opened(self._link.peer, now))
+        # Both sides keep the same one, or each might close the other's last.
+        last = min(channel.connections, key=lambda connection: connection.name, default=None)
+        for connection in channel.connections:
+            timeout = LAST_IDLE_TIMEOUT if connection is last else IDLE_TIMEOUT
+            if channel.stalled_for(connection, now) > STALL_TIMEOUT:
+                self.failed(connection, "its connection for chunks does not move")
+            elif (
+                channel.segmented and now > connection.used_at + timeout and not channel.in_flight(connection)
+            ):
+                self._remove(connection)
+        return len(channel.connections) > 1
+
+    def _remove(self, connection: BulkConnection) -> bool:
+        assert self.channel is not None
+        info = tcp_info(connection.socket)
+        self.packets += info.packets_out
+        self.retransmitted += info.retransmitted
+        self._budget.open -= 1
+        return self.channel.remove(connection)
+
+    def close(self) -> None:
+        """The link has ended."""
+        self._budget.senders.discard(self)
+        for connection in self.connections:
+            self._remove(connection)
+        if self.channel is not None:
+            self.channel.close()
+
+    # --- what the channel reports ------------------------------------------------------------------
+
+    def failed(self, connection: BulkConnection | None, ending: Ending) -> None:
+        """A connection has ended; None: the whole channel."""
+        if self._link.ended or (connection is not None and connection not in self.connections):
+            return
+        lost = connection is not None and self._remove(connection)
+        fatal = connection is None or not connection.segmented or isinstance(ending, PeerMisbehaved)
+        if fatal or lost:  # Otherwise the other side has closed an idle one, or reports the loss itself.
+            self._open_at = math.inf if fatal else self._open_at
+            self._link.spawn(self._report, ending, fatal, not self.connections)
+
+    async def _report(self, ending: Ending, fatal: bool, was_last: bool) -> None:
+        # If the other side has stopped, the link ends by itself now, and bulk connections are not to blame.
+        await trio.sleep(_GRACE)
+        link = self._link
+        reason = ending if isinstance(ending, str) else link.explain(ending)
+        self._host.count("lanes_broken")
+        if fatal or was_last:
+            self._first_body_at = math.inf
+            self._host.perform(self._host.core.bulk_failed(link.peer, reason, fatal, trio.current_time()))
+        if fatal:
+            link.break_off(reason)
+
+    def sent(self, body: Body, began: float, ended: float) -> None:
+        """The kernel has taken all of a body, or the body has a `problem`."""
+        self._first_body_at = min(self._first_body_at, trio.current_time())
+        self._link.body_left(body, began, ended)
+
+    def received(self, head: Head, began: float, ended: float, came: memoryview | Verdict) -> None:
+        """A body has arrived."""
+        self._first_body_at = min(self._first_body_at, ended)
+        self._link.body_came(head, began, ended, came)
+
+    def resent(self, length: int) -> None:
+        """Charge bytes that leave a second time to the limits and the budget."""
+        self._host.count("bytes_resent", length)
+        self._host.perform(self._host.core.sent(length, trio.current_time()))
+
+    def returned(self, chunks: list[SendChunk]) -> None:
+        """Send these chunks in whichever way is left."""
+        for chunk in () if self._link.ended else chunks:
+            self.send_chunk(chunk)
+
+    def send_acks(self) -> None:
+        """Acknowledge the segments that have arrived."""
+        numbers = [] if self.channel is None else self.channel.take_acks()
+        for start in range(0, len(numbers), _MAX_ACKS):
+            self._link.say(SegmentsReceived(tuple(numbers[start : start + _MAX_ACKS])))

@@ -1,0 +1,168 @@
+"""Several bulk connections beside one link, on real sockets that are told that they are far apart."""
+
+import os
+import socket
+import threading
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+from recording import Node, open_node
+from waiting import until_async
+
+from ringgossip.config import Streams
+from ringgossip.content.chunks import hash_bytes
+from ringgossip.net import links as links_module
+from ringgossip.net import streams as streams_module
+from ringgossip.net.bulk_connection import BulkConnection
+from ringgossip.net.path import RoundTripTime
+from ringgossip.net.streams import StreamBudget
+from ringgossip.net.tcp import congestion_control, tcp_info, use_bbr
+from ringgossip.protocol.upload.stream_count import FIRST
+
+pytestmark = pytest.mark.trio
+MEGABYTE = 2**20
+
+
+def connections(node: Node) -> tuple[BulkConnection, ...]:
+    return node.links.all()[0].streams.connections
+
+
+@asynccontextmanager
+async def far_pair(nodes, monkeypatch) -> AsyncIterator[tuple[Node, Node]]:
+    """Yield the dialler and the acceptor; each believes that much is requested of it."""
+    monkeypatch.setattr(RoundTripTime, "begin_probe", lambda *_: False)
+    monkeypatch.setattr("ringgossip.protocol.upload.stream_count._MIN_STARTUP_SAMPLE", 1e9)
+    async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
+        await alice.link(bob)
+        for node in (alice, bob):
+            node.links.all()[0].rtt.seconds, node.core.queued = 0.05, 100 * MEGABYTE
+        yield alice, bob
+        assert not (alice.core.told("link_broken") or bob.core.told("link_broken"))
+        assert not (alice.core.told("misbehaved") or bob.core.told("misbehaved"))
+
+
+def give(sender: Node, receiver: Node, count: int) -> dict[int, bytes]:
+    first = len(sender.chunks.chunks)
+    bodies = {index: os.urandom(MEGABYTE - index) for index in range(first, first + count)}
+    sender.perform([sender.give(receiver, 1, index, body) for index, body in bodies.items()])
+    return bodies
+
+
+async def arrived(receiver: Node, bodies: dict[int, bytes]) -> None:
+    await until_async(lambda: bodies.keys() <= receiver.chunks.written.keys())
+    assert all(hash_bytes(receiver.chunks.written[index]) == hash_bytes(bodies[index]) for index in bodies)
+
+
+async def warm_up(sender: Node, receiver: Node, count: int = FIRST) -> None:
+    await arrived(receiver, give(sender, receiver, 1))
+    await until_async(lambda: len(connections(sender)) == len(connections(receiver)) == count)
+
+
+@pytest.mark.parametrize("dialler_sends", [True, False])
+async def test_bodies_are_striped_over_several_connections_by_two_threads(nodes, monkeypatch, dialler_sends):
+    before = set(threading.enumerate())
+    async with far_pair(nodes, monkeypatch) as (alice, bob):
+        sender, receiver = (alice, bob) if dialler_sends else (bob, alice)
+        await warm_up(sender, receiver)
+        used = [connection.used_at for connection in connections(sender)]
+        await arrived(receiver, give(sender, receiver, 6))
+        assert sum(each.used_at > at for each, at in zip(connections(sender), used, strict=True)) > 1
+        assert sum("bulk" in thread.name for thread in set(threading.enumerate()) - before) == 4
+        await until_async(lambda: sender.sending.used == receiver.receiving.used == 0)
+        assert len(await sender.core.until("chunk_sent", 7)) == 7
+
+
+@pytest.mark.parametrize("broken", [1, FIRST])
+async def test_what_broken_connections_swallowed_is_sent_again_and_charged(nodes, monkeypatch, broken):
+    async with far_pair(nodes, monkeypatch) as (alice, bob):
+        await warm_up(alice, bob)
+        victims, push = connections(alice)[:broken], BulkConnection.push
+
+        def swallow(connection: BulkConnection, wait: bool) -> bool:
+            if connection in victims:
+                connection.socket.shutdown(socket.SHUT_RDWR)
+            return push(connection, wait)
+
+        monkeypatch.setattr(BulkConnection, "push", swallow)
+        await arrived(bob, give(alice, bob, 4))
+        await alice.core.until("sent")
+        await until_async(lambda: alice.counters.get("lanes_broken"))
+
+
+async def test_a_connection_that_delivers_nothing_does_not_hold_up_a_body(nodes, monkeypatch):
+    monkeypatch.setattr(streams_module, "STALL_TIMEOUT", 1e9)
+    async with far_pair(nodes, monkeypatch) as (alice, bob):
+        await warm_up(alice, bob)
+        mute, push = connections(alice)[0], BulkConnection.push
+        monkeypatch.setattr(
+            BulkConnection, "push", lambda one, wait: one.unsent.clear() if one is mute else push(one, wait)
+        )
+        await arrived(bob, give(alice, bob, 4))
+        await alice.core.until("sent")
+        assert mute in connections(alice)
+
+
+async def test_idle_connections_are_closed_except_one_and_that_is_no_failure(nodes, monkeypatch):
+    monkeypatch.setattr(links_module, "_WATCH_INTERVAL", 0.05)
+    async with far_pair(nodes, monkeypatch) as (alice, bob):
+        await warm_up(alice, bob)
+        monkeypatch.setattr(streams_module, "IDLE_TIMEOUT", 0.0)
+        await until_async(lambda: len(connections(alice)) == len(connections(bob)) == 1)
+        assert alice.links._budget.open == 1
+        monkeypatch.setattr(streams_module, "LAST_IDLE_TIMEOUT", 0.0)
+        await until_async(lambda: alice.links._budget.open == bob.links._budget.open == 0)
+        assert not alice.core.told("bulk_failed") and not bob.core.told("bulk_failed")
+        monkeypatch.setattr(streams_module, "IDLE_TIMEOUT", 1e9)
+        monkeypatch.setattr(streams_module, "LAST_IDLE_TIMEOUT", 1e9)
+        await warm_up(alice, bob)
+
+
+@pytest.mark.parametrize(
+    ("limit", "count"), [("per_peer", 1), ("per_peer", 3), ("total", 2), ("card", 4), ("their total", 2)]
+)
+async def test_the_limits_of_both_sides_hold(nodes, monkeypatch, limit, count):
+    async with far_pair(nodes, monkeypatch) as (alice, bob):
+        if limit == "per_peer":
+            alice.links._budget.settings = Streams(per_peer=count)
+        elif limit == "card":
+            alice.core.streams = count
+        else:
+            (alice if limit == "total" else bob).links._budget.total = count
+        alice.links.all()[0].streams.open(64)
+        await until_async(lambda: alice.links._budget.open == len(connections(alice)) == count)
+        await arrived(bob, give(alice, bob, 3))
+        assert len(connections(bob)) == count
+        assert not alice.core.told("bulk_failed") and not bob.core.told("packet_refused")
+
+
+async def test_an_older_release_keeps_its_single_connection(nodes, monkeypatch):
+    async with far_pair(nodes, monkeypatch) as (alice, bob):
+        alice.core.streams = bob.core.streams = 0
+        await warm_up(alice, bob, count=1)
+        await arrived(bob, give(alice, bob, 3))
+        assert [connection.segmented for connection in connections(bob)] == [False]
+
+
+async def test_probes_find_the_round_trip_time_behind_a_proxy(nodes):
+    async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
+        await alice.link(bob)
+        [link] = alice.links.all()
+        await until_async(lambda: not link.rtt.warming_up)
+        rtt = RoundTripTime(link.socket)
+        for sent, took in enumerate((0.3, 0.1, 0.2)):
+            assert rtt.seconds == pytest.approx(tcp_info(link.socket).min_rtt, abs=0.01)
+            assert rtt.begin_probe(sent) and not rtt.begin_probe(sent)
+            rtt.answered(sent + took)
+        assert rtt.seconds == pytest.approx(0.1) and not rtt.local
+
+
+@pytest.mark.parametrize(("setting", "local"), [("bbr", False), ("bbr", True), ("system", False)])
+async def test_bbr_is_chosen_only_for_links_that_are_not_local(monkeypatch, setting, local):
+    monkeypatch.setattr(streams_module, "LOCAL_RTT", 1e9 if local else 0.0)
+    with socket.socket() as sock, socket.socket() as trial:
+        if problem := use_bbr(trial):
+            pytest.skip(problem)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")
+        StreamBudget(Streams(congestion=setting), lambda: False).choose_congestion_control(sock)
+        assert congestion_control(sock) == ("bbr" if setting == "bbr" and not local else "reno")

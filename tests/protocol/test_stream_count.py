@@ -1,0 +1,46 @@
+"""The number of connections follows the measured rate."""
+
+from statistics import mode
+
+import pytest
+
+from ringgossip.protocol.upload.stream_count import FIRST, IDLE_TIMEOUT, StreamCount
+
+RTT = 0.1
+
+
+def send(count: StreamCount, each: float, link: float, start: float, seconds: float, limit: int = 16) -> int:
+    """Send over connections that carry `each`, on a link that carries `link`; return the usual count."""
+    seen = []
+    for step in range(int(seconds / 0.05)):
+        count.delivered(int(0.05 * min(link, each * count.wanted)), True, start + step * 0.05, RTT, limit)
+        seen.append(count.wanted)
+    return mode(seen)
+
+
+@pytest.mark.parametrize("bbr", [True, False])
+@pytest.mark.parametrize(("each", "link", "enough"), [(1e6, 125e6, 16), (35e6, 125e6, 4), (35e6, 2.5e6, 1)])
+def test_it_settles_at_the_fewest_that_fill_the_link(
+    bbr: bool, each: float, link: float, enough: int
+) -> None:
+    count = StreamCount()
+    count.backlog(0.0, RTT, 16, bbr)
+    assert count.wanted == FIRST
+    assert send(count, each, link, 0.0, 120.0) == enough
+
+
+def test_it_grows_again_when_loss_sets_in_and_obeys_a_lower_limit() -> None:
+    count = StreamCount()
+    count.backlog(0.0, RTT, 16, True)
+    assert send(count, 35e6, 30e6, 0.0, 120.0) == 1
+    assert send(count, 1e6, 30e6, 120.0, 600.0) == 16
+    assert send(count, 1e6, 30e6, 720.0, 10.0, limit=3) == 3
+
+
+def test_a_local_link_and_a_transfer_after_a_pause_begin_with_one() -> None:
+    count = StreamCount()
+    count.backlog(0.0, 0.0002, 16, False)
+    assert send(count, 1e6, 1e9, 0.0, 30.0) == 1
+    count.backlog(30.0, RTT, 16, False)
+    count.delivered(1, True, 31.0 + IDLE_TIMEOUT, RTT, 16)
+    assert count.wanted == 1
