@@ -1,0 +1,302 @@
+#!/usr/bin/env python3
+"""One file over a long, lossy link with the kernel's real TCP: plain streams, rsync, aria2, and ours.
+
+Each host is a network namespace. `_line.c` joins them, and delays, drops and rate-limits their packets.
+Routes ask for CUBIC, as most distributions do; a program may choose otherwise for its sockets. In the row
+"no BBR" it may not, as in a container whose host has not loaded the module.
+
+"Ours" runs from the call of `publish` to the last receipt, so it includes hashing, the announcement, the
+manifest, fsync and the receipt. The others only move bytes, to one receiver, and are stopped after 20 s.
+Random loss makes single runs vary by a factor of two; compare medians, and ratios within one run.
+Needs root, `ip` and a C compiler; without them it says so and measures nothing.
+
+    python benchmarks/wan.py                     all rows, 3 rounds: about half an hour
+    python benchmarks/wan.py --rows loss swarm   some rows
+    python benchmarks/wan.py --quick             one small file: a self-check
+"""
+
+import argparse
+import contextlib
+import filecmp
+import json
+import os
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from statistics import median
+
+from _cluster import random_file, scratch, table, wait_until
+
+from ringgossip.client import Client, connect
+from ringgossip.errors import RinggossipError
+from ringgossip.identity.authority import create_cluster, enroll
+
+
+@dataclass(frozen=True)
+class Row:
+    """A link and a file; `least` is the share of the best plain TCP row that ours should reach."""
+
+    rtt_ms: float = 100
+    loss: float = 0.001
+    mbit: float = 1000
+    mb: int = 150
+    receivers: int = 1
+    bbr: bool = True
+    least: float = 0.5
+
+
+ROWS = {
+    "clean": Row(loss=0, mb=400, least=0.7),
+    "loss": Row(),
+    "no-bbr": Row(bbr=False, least=0.7),
+    "bad": Row(rtt_ms=150, loss=0.01, mbit=200, least=0.6),
+    "swarm": Row(receivers=7, mb=100, least=0.25),
+}
+SENDER = "10.77.0.1"
+Host = list[str]  # the prefix that runs a command there
+
+PLAIN = f"""
+import socket, sys, threading, time
+side, algorithm, (streams, size, port, seconds) = sys.argv[1], sys.argv[2], map(int, sys.argv[3:])
+def send():
+    with server.accept()[0] as connection:
+        if algorithm != "cubic":
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, algorithm.encode())
+        connection.sendall(bytes(size // streams))
+def receive():
+    connection, buffer = socket.create_connection(("{SENDER}", port)), bytearray(1 << 20)
+    while time.monotonic() < began + seconds and (count := connection.recv_into(buffer)):
+        counts.append(count)
+if side == "send":
+    server = socket.create_server(("", port))
+    print(flush=True)
+counts, began = [], time.monotonic()
+threads = [threading.Thread(target=globals()[side]) for _ in range(streams)]
+[thread.start() for thread in threads], [thread.join() for thread in threads]
+print(sum(counts) / (time.monotonic() - began))
+"""
+
+# Python's own file server knows no ranges, which aria2 needs for several connections.
+HTTP = """
+import http.server, os, re, sys
+class Ranges(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        size = os.path.getsize(sys.argv[1])
+        asked = re.match(r"bytes=(\\d+)-(\\d*)", self.headers.get("Range", ""))
+        first, last = (int(asked[1]), int(asked[2] or size - 1)) if asked else (0, size - 1)
+        self.send_response(206 if asked else 200)
+        self.send_header("Content-Range", f"bytes {first}-{last}/{size}")
+        self.send_header("Content-Length", str(last + 1 - first))
+        self.end_headers()
+        with open(sys.argv[1], "rb") as file:
+            self.connection.sendfile(file, first, last + 1 - first)
+http.server.ThreadingHTTPServer.request_queue_size = 64
+http.server.ThreadingHTTPServer(("", 8000), Ranges).serve_forever()
+"""
+
+
+def run(*words: object) -> str:
+    return subprocess.run([*map(str, words)], capture_output=True, text=True, check=True).stdout
+
+
+@contextlib.contextmanager
+def running(*words: object, **more: object) -> Iterator["subprocess.Popen[bytes]"]:
+    options = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL} | more
+    with subprocess.Popen([*map(str, words)], **options) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+# --- the link ---------------------------------------------------------------------------------
+
+
+@contextlib.contextmanager
+def hosts(row: Row, line: Path) -> Iterator[list[Host]]:
+    """Make namespaces with the addresses 10.77.0.1, .2, ..., joined by the program `line`."""
+    names = [f"wan{os.getpid()}-{number}" for number in range(1, row.receivers + 2)]
+    with contextlib.ExitStack() as stack:
+        for name in names:
+            run("ip", "netns", "add", name)
+            stack.callback(run, "ip", "netns", "del", name)
+        link = line, row.rtt_ms / 2, row.loss, row.mbit, *names
+        if not stack.enter_context(
+            running(*link, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        ).stdout.readline():
+            raise OSError("no TUN device can be made")
+        for number, name in enumerate(names, 1):
+            for step in (
+                "link set lo up",
+                "link set wan up txqueuelen 20000",
+                f"addr add 10.77.0.{number}/32 dev wan",
+                f"route add 10.77.0.0/24 dev wan congctl {'' if row.bbr else 'lock'} cubic",
+            ):
+                run("ip", "-n", name, *step.split())
+        yield [["ip", "netns", "exec", name] for name in names]
+
+
+def prepare(line: Path) -> str:
+    """Compile the link and try it; return why nothing can be measured here, or nothing."""
+    try:
+        run("cc", "-O2", "-o", line, Path(__file__).with_name("_line.c"))
+        with hosts(Row(), line):
+            return ""
+    except subprocess.CalledProcessError as error:
+        return f"`{' '.join(error.cmd[:3])}` failed: {error.stderr.strip()[:200]}"
+    except OSError as error:
+        return str(error)
+
+
+def has_bbr() -> bool:
+    return "bbr" in Path("/proc/sys/net/ipv4/tcp_available_congestion_control").read_text().split()
+
+
+# --- the tools: each returns bytes a second ---------------------------------------------------
+
+
+def plain(on: Sequence[Host], streams: int, algorithm: str, size: int, seconds: int) -> float:
+    words = algorithm, streams, size, 9000 + streams + 100 * (algorithm == "bbr"), seconds
+    with running(*on[0], sys.executable, "-c", PLAIN, "send", *words, stdout=subprocess.PIPE) as sender:
+        sender.stdout.readline()
+        return float(run(*on[1], sys.executable, "-c", PLAIN, "receive", *words))
+
+
+def download(on: Sequence[Host], port: int, command: Sequence[object], target: Path, seconds: int) -> float:
+    """Run a client once its server listens; count the blocks it has written when it ends or is stopped."""
+    wait_until(lambda: f":{port:04X} " in run(*on[0], "cat", "/proc/net/tcp"), 60, f"port {port}")
+    began = time.monotonic()
+    with running(*on[1], *command) as client, contextlib.suppress(subprocess.TimeoutExpired):
+        client.wait(seconds)
+    rate = (target.stat().st_blocks * 512 if target.exists() else 0) / (time.monotonic() - began)
+    target.unlink(missing_ok=True)
+    return rate
+
+
+def rsync(on: Sequence[Host], source: Path, seconds: int) -> float:
+    config, target = source.with_name("rsyncd.conf"), source.with_name("by-rsync")
+    config.write_text(f"use chroot = no\n[files]\npath = {source.parent}\nuid = {os.getuid()}\n")
+    with running(
+        *on[0], "rsync", "--daemon", "--no-detach", "-4", f"--config={config}", stdin=subprocess.DEVNULL
+    ):
+        command = "rsync", "-W", "--inplace", f"rsync://{SENDER}/files/{source.name}", target
+        return download(on, 873, command, target, seconds)
+
+
+def aria2(on: Sequence[Host], source: Path, seconds: int) -> float:
+    options = (
+        "--no-conf",
+        "-x16",
+        "-s16",
+        "-k1M",
+        "--file-allocation=none",
+        "--disk-cache=0",
+        "--no-proxy",
+        SENDER,
+    )
+    with running(*on[0], sys.executable, "-c", HTTP, source):
+        command = "aria2c", *options, "-d", source.parent, "-o", "by-aria2", f"http://{SENDER}:8000/"
+        return download(on, 8000, command, source.with_name("by-aria2"), seconds)
+
+
+def ours(on: Sequence[Host], source: Path, timeout: float) -> float:
+    home = source.parent
+    create_cluster(home / "authority", "bench")
+    with contextlib.ExitStack() as stack:
+        for number, host in enumerate(on, 1):
+            name = f"n{number}"
+            enroll(home / "authority", name, home / name)
+            keys = {"cluster": "bench", "node": name, "role": "training", "data": "data"}
+            places = {"advertise": [f"10.77.0.{number}:7946"], "seeds": [f"{SENDER}:7946"]}
+            (home / name / "node.yaml").write_text(json.dumps(keys | places))
+            peer = sys.executable, "-m", "ringgossip", "peer", "--config", home / name / "node.yaml"
+            stack.enter_context(running(*host, *peer))
+        clients = [stack.enter_context(client_of(home / f"n{number + 1}/data")) for number in range(len(on))]
+        wait_until(
+            lambda: all(len(client.status()["links"]) == len(on) - 1 for client in clients), 60, "the links"
+        )
+        began = time.monotonic()
+        clients[0].publish("models", source, copies=len(on) - 1, timeout=timeout)
+        seconds = time.monotonic() - began
+        for client in clients[1:]:
+            if not filecmp.cmp(
+                source, client.wait_for("models", source.name, timeout=timeout).path, shallow=False
+            ):
+                raise SystemExit("a copy differs from the file")
+            dead = [member["name"] for member in client.members() if member["state"] == "dead"]
+            if dead:
+                raise SystemExit(f"{dead[0]} was declared dead while the link was saturated")
+    return source.stat().st_size / seconds
+
+
+def client_of(data: Path) -> Client:
+    found: list[Client] = []
+
+    def answers() -> bool:
+        with contextlib.suppress(RinggossipError):
+            found.append(connect(data))
+        return bool(found)
+
+    wait_until(answers, 60, f"the peer of {data}")
+    return found[0]
+
+
+def measure(row: Row, line: Path, folder: str | None, seconds: int, compare: str) -> dict[str, float]:
+    """Run each tool once over a new link."""
+    rates = {}
+    with scratch(folder) as home, hosts(row, line) as on:
+        source, size = home / "weights.pth", row.mb * 10**6
+        random_file(source, size)
+        if compare != "none":
+            rivals = [(16, "cubic"), *([(4, "bbr")] if row.bbr and has_bbr() else [])]
+            rates = {
+                f"{count} {name.upper()}": plain(on, count, name, size, seconds) for count, name in rivals
+            }
+        for program, tool in (("rsync", rsync), ("aria2c", aria2)):
+            if compare == "all" and shutil.which(program):
+                rates[tool.__name__] = tool(on, source, seconds)
+        return rates | {"ours": ours(on, source, timeout=300)}
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("--quick", action="store_true")
+    parser.add_argument("--rows", nargs="+", choices=ROWS, default=list(ROWS))
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--compare", choices=("all", "plain", "none"), default="all")
+    parser.add_argument("--seconds", type=int, default=20, help="after which the other tools are stopped")
+    parser.add_argument("--folder", help="where to work; default: the temporary folder")
+    options = parser.parse_args()
+    rows = {name: ROWS[name] for name in options.rows}
+    if options.quick:
+        rows, options.rounds, options.seconds = {"loss": replace(ROWS["loss"], mb=20)}, 1, 2
+    columns = "4 BBR", "16 CUBIC", "rsync", "aria2", "ours"
+    lines = []
+    with scratch(options.folder) as folder:
+        if problem := prepare(folder / "line"):
+            print(f"skipped, since it needs root, network namespaces and a C compiler: {problem}")
+            return 0
+        for name, row in rows.items():
+            runs = []
+            for _ in range(options.rounds):
+                runs.append(measure(row, folder / "line", options.folder, options.seconds, options.compare))
+                shown = ", ".join(f"{tool} {rate / 1e6:.1f}" for tool, rate in runs[-1].items())
+                print(f"  {name}: {shown} (load {os.getloadavg()[0]:.1f})", file=sys.stderr)
+            rates = {tool: median(each[tool] for each in runs) for tool in runs[0]}
+            best = max(rates.get(tool, 0.0) for tool in columns[:2])
+            link = (
+                f"{row.rtt_ms:g} ms, {row.loss:.1%} loss, {row.mbit:g} Mbit/s, {row.mb} MB to {row.receivers}"
+            )
+            cells = [f"{rates[tool] / 1e6:.1f}" if tool in rates else "" for tool in columns]
+            lines.append([name, link, *cells, f"{rates['ours'] / best:.2f}" if best else "", f"{row.least}"])
+    print(f"One file over a long link, MB/s, {options.rounds} round(s), medians")
+    print(table(["row", "link", *columns, "of best plain", "target"], lines))
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
