@@ -101,6 +101,10 @@ class MembersCore:
     def change_facts(self, facts: MemberFacts, now: float) -> Out:
         return self._settle(self.membership.change_facts(facts, now), now)
 
+    def clock_read(self, wall: float, now: float) -> Out:
+        """Do nothing: membership needs no wall clock."""
+        return []
+
     def link_opened(
         self,
         link: LinkId,
