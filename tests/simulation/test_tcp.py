@@ -51,6 +51,11 @@ def test_steady_rate_of_one_connection(streams: Streams, rtt: float, loss: float
     assert steady_rate(streams, rtt, loss) == pytest.approx(rate, rel=0.1)
 
 
+def test_loss_halves_what_a_full_send_buffer_delivers() -> None:
+    # Five of six flights of 1800 segments lose one, and then take two round trips.
+    assert steady_rate(ONE_BBR, 0.1, 0.001) == pytest.approx(MAX_WINDOW / 0.1 / (1 + 5 / 6), rel=0.01)
+
+
 @pytest.mark.parametrize(("streams", "restarts"), [(ONE_BBR, False), (ONE_CUBIC, True)])
 def test_only_cubic_restarts_slow_start_after_idle(streams: Streams, restarts: bool) -> None:
     connections = Connections(Sender(streams), 16)
@@ -120,6 +125,10 @@ def count(world: World) -> int:
 @pytest.mark.parametrize(
     ("rtt", "loss", "mbit", "megabytes", "streams", "measured"),
     [
+        (0.1, 0.0, 1000, 400, BBR, 74),
+        (0.1, 0.001, 1000, 150, BBR, 48),
+        (0.1, 0.001, 1000, 150, CUBIC, 44),
+        (0.15, 0.01, 200, 150, BBR, 16),
         (0.1, 0.0, 1000, 400, ONE_BBR, 25),
         (0.1, 0.001, 1000, 150, ONE_BBR, 14),
         (0.1, 0.001, 1000, 48, ONE_CUBIC, 1.2),
