@@ -46,6 +46,14 @@ class Contents:
         record = core.versions.visible(key)
         return None if record is None or core.catalog.unlisted(record) else record
 
+    async def verify(self, record: Record, deadline: float) -> bool:
+        """Return whether our copy has the published bytes; False also if hashing it outlasts `deadline`."""
+        step = partial(self._engine.store.verify, record, _HASHED_AT_ONCE)
+        while (intact := await self._engine.pools.readers.call(step)) is None:
+            if trio.current_time() >= deadline:
+                return False
+        return intact
+
     def holders(self, key: ArtifactKey) -> tuple[str, ...]:
         """Return which other nodes hold the newest version of an artifact; empty if nobody knows it."""
         core = self._engine.core

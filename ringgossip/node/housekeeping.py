@@ -1,9 +1,9 @@
 """What a peer looks after by itself: its copies, its data folder and its certificate.
 
-- Copies are read again, slowly and one after the other; a damaged one is moved
-  aside and fetched again from peers that still have it (field notes, incident 18).
-  While chunks move, scrubbing slows down; it never stops.
-  Copies in a folder that was moved or restored come first: quickly, and even if scrubbing is switched off.
+- Every few seconds some copies are compared with their recorded size, time and inode. Those that differ,
+  because another program wrote to them or the data folder was moved, are hashed at once.
+- All copies are hashed again slowly (scrubbing; field notes, incident 18). While chunks move, scrubbing
+  slows down; it never stops. A damaged copy is repaired from peers that still have it.
 - How full the disk is decides what this peer takes.
 - A data folder that cannot be written, or was removed while the peer runs, is reported as long as that lasts.
 - A certificate that is about to expire is reported in time: afterwards nobody lets us in.
@@ -29,6 +29,7 @@ from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.storage.store import Store
 
 SCRUB_INTERVAL = 2.0
+SWEEP_FILES = 500  # per interval: a few milliseconds
 UNSURE_BYTES_PER_SECOND = 128 * 2**20  # A guess: a disk of today notices it little.
 BUSY_SHARE = 0.1  # of the rate, while chunks come or go
 FOLDER_INTERVAL = 30.0
@@ -72,16 +73,20 @@ class Housekeeping:
     # --- copies ---------------------------------------------------------------------------
 
     async def _scrub(self) -> None:
-        moved = 0
-        while (unsure := self._store.unsure()[0]) or self._scrubbing.bytes_per_second:
+        moved, rest_until = 0, -math.inf
+        while True:
             # Not in step with the others: peers that share a disk were often started together.
             await trio.sleep(SCRUB_INTERVAL * (0.75 + random.random() / 2))
             before, moved = moved, self._moved()
-            rate = self._scrubbing.bytes_per_second
-            budget = (max(rate, UNSURE_BYTES_PER_SECOND) if unsure else rate) * SCRUB_INTERVAL
-            if moved != before:
-                budget *= BUSY_SHARE
             try:
+                swept = await self._workers.call(partial(self._store.sweep_next, SWEEP_FILES))
+                self._host.count("damaged_copies", len(swept))
+                rate = self._scrubbing.bytes_per_second if trio.current_time() >= rest_until else 0
+                if self._store.unsure()[0]:
+                    rate = max(self._scrubbing.bytes_per_second, UNSURE_BYTES_PER_SECOND)
+                if not rate:
+                    continue
+                budget = rate * SCRUB_INTERVAL * (1 if moved == before else BUSY_SHARE)
                 scrubbed = await self._workers.call(partial(self._store.scrub_next, int(budget)))
             except (StoreError, OperationFailed):
                 continue  # The disk or its index refuses, and is told of; or there is no thread for a moment.
@@ -89,7 +94,7 @@ class Housekeeping:
             self._host.count("damaged_copies", len(scrubbed.damaged))
             if scrubbed.round_done:
                 self._host.count("scrub_rounds")
-                await trio.sleep(self._scrubbing.rest_seconds * (0.75 + random.random() / 2))
+                rest_until = trio.current_time() + self._scrubbing.rest_seconds * (0.75 + random.random() / 2)
 
     def _moved(self) -> int:
         counters = self._host.counters

@@ -448,7 +448,11 @@ class Peer:
             ended = "" if record is None else core.catalog.unlisted(record)
             shown = None if record is None or ended else core.versions.visible(record.key)
             if shown is not None and (newer_than is None or shown.sequence > newer_than):
-                return self._artifact(shown)
+                intact = await self.contents.verify(shown, deadline)
+                if core.versions.visible(shown.key) != shown:
+                    continue  # It was lost or superseded meanwhile.
+                if intact:
+                    return self._artifact(shown)
             lent = None if record is None or ended else core.shared_storage.shown(record.key)
             if lent is not None and (newer_than is None or lent.record.sequence > newer_than):
                 return self._artifact(lent.record)

@@ -27,6 +27,8 @@ _NOT_BY_KERNEL: Final = (errno.EXDEV, errno.EINVAL, errno.ENOSYS, errno.EOPNOTSU
 _fallocate = getattr(ctypes.CDLL(None, use_errno=True), "fallocate", None)  # Linux only
 _sync_file_range = getattr(ctypes.CDLL(None), "sync_file_range", None) if sys.platform == "linux" else None
 _SYNC_FILE_RANGE_WRITE: Final = 2
+_renameat2 = getattr(ctypes.CDLL(None), "renameat2", None) if sys.platform == "linux" else None
+_AT_FDCWD, _RENAME_EXCHANGE = -100, 2
 _fstatfs = getattr(ctypes.CDLL(None), "fstatfs", None) if sys.platform == "linux" else None
 # ext2 to ext4, XFS, Btrfs, tmpfs and F2FS: nobody reads their files but through this kernel, which counts who
 # has them open. Behind network and FUSE mounts there are others, and a mapping of an overlay's file is not
@@ -61,6 +63,7 @@ class NoRoom(StoreError):
 
 
 _PACKED: Final = struct.Struct("<qqqq")
+SIGNATURE_BYTES: Final = _PACKED.size
 
 
 class Signature(NamedTuple):
@@ -275,6 +278,13 @@ def is_open_here_alone(fd: int) -> bool:
     except (AttributeError, OSError):  # not on Linux; somebody has it open, or it is another user's
         return False
     return True
+
+
+def exchange(one: Path, other: Path) -> bool:
+    """Swap two paths atomically; return False where that is not supported. Source: renameat2(2)."""
+    if _renameat2 is None:
+        return False
+    return not _renameat2(_AT_FDCWD, os.fsencode(one), _AT_FDCWD, os.fsencode(other), _RENAME_EXCHANGE)
 
 
 def is_known_who_reads(fd: int) -> bool:

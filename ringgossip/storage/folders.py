@@ -27,7 +27,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
-from threading import Event, Lock, RLock
+from threading import Event, RLock
 from typing import Final
 
 from ringgossip.content.chunks import HASH_BYTES, hash_bytes
@@ -43,9 +43,11 @@ from ringgossip.content.folders import (
 from ringgossip.content.manifest import Manifest
 from ringgossip.errors import ArtifactRefused
 from ringgossip.storage.disk import (
+    PASSING,
     Handle,
     Signature,
     begin_to_write,
+    clone,
     copy_range,
     is_known_who_reads,
     is_open_here_alone,
@@ -76,7 +78,7 @@ class FolderFiles:
         self._below = f"{top}/"  # paths of 10,000 files are joined much faster as text
         self._flags = flags
         self._open: OrderedDict[int, Handle[int]] = OrderedDict()
-        self._lock = Lock()
+        self._lock = RLock()
         self._written: set[int] = set()  # since the last sync
         self.linked: set[int] = set()  # files of an older version too, which must not change
 
@@ -162,16 +164,36 @@ class FolderFiles:
             with path.open("rb") as older:
                 if read_at(older.fileno(), there, part.offset) == len(piece) and there == piece:
                     return True
-                own = self.top.with_suffix(".own")  # a crash must leave nothing among the files
-                with own.open("wb") as file:
-                    os.fchmod(file.fileno(), os.fstat(older.fileno()).st_mode)
-                    copy_range(older.fileno(), 0, self.listing.entries[part.file].size, file.fileno(), 0)
-                own.rename(path)
-            self.linked.discard(part.file)
-            handle = self._open.pop(part.file, None)
+            self.unshare(part.file)
+        return False
+
+    def unshare(self, number: int) -> None:
+        """Replace a hard-linked file by a copy of the listed size. Raises `OSError`."""
+        entry = self.listing.entries[number]
+        own = self.top.with_suffix(".own")  # a crash must leave nothing among the files
+        with self._lock:
+            with (self.top / entry.path).open("rb") as older, own.open("wb") as file:
+                os.fchmod(file.fileno(), os.fstat(older.fileno()).st_mode)
+                copy_range(older.fileno(), 0, entry.size, file.fileno(), 0)
+                file.truncate(entry.size)
+            own.rename(self.top / entry.path)
+            self.linked.discard(number)
+            self._written.add(number)
+            handle = self._open.pop(number, None)
         if handle is not None:
             handle.close()
-        return False
+
+    def reflink(self, number: int, source: Path) -> bool:
+        """Create a file that shares the blocks of `source`; return whether the file system can."""
+        path = self.top / self.listing.entries[number].path
+        with source.open("rb") as old, os.fdopen(os.open(path, _WRITE, self._mode(number)), "wb") as new:
+            cloned = clone(old.fileno(), new.fileno())
+        if not cloned:
+            path.unlink()
+            return False
+        with self._lock:
+            self._written.add(number)
+        return True
 
     @contextmanager
     def _file(self, number: int) -> Iterator[int]:
@@ -236,6 +258,7 @@ class OlderFolder:
     """A version that is here already; `proven` are its chunks that need not be hashed, as a bit set."""
 
     top: Path
+    signature: Signature
     listing: Listing
     manifest: Manifest
     proven: int
@@ -268,7 +291,7 @@ class ArrivingFolder:
     ) -> None:
         """Make or go on with the folder at `top`. Raises `OSError`.
 
-        Files that are the same in `older` are linked, and take no room twice.
+        Files that are the same in `older` are reflinked or hard-linked, and take no room twice.
 
         `listing` is what `keep` was given by an earlier process. `keep` remembers it, and forgets which
         chunks are on the disk, since some of them move; its answer comes when both are on the disk too.
@@ -279,6 +302,7 @@ class ArrivingFolder:
         self._top, self._manifest, self._older = top, manifest, older
         self._size, self._chunk_size = size, chunk_size = manifest.size, manifest.chunk_size
         self._early = top.with_suffix(".early")
+        self._shared: dict[int, Signature] = {}  # hard-linked files, as they were when we linked them
         self._keep = keep
         self._kept: Pending[None] | None = None  # until then a crash takes us back to the early file
         self._files: FolderFiles | None = None
@@ -291,6 +315,7 @@ class ArrivingFolder:
         if listing:
             self._files = files = FolderFiles(top, read_listing(listing, size, chunk_size), _WRITE)
             files.linked.update(file for file, _, _ in files.listing.whole_chunks() if files.has_links(file))
+            self._shared = {file: self._signature(files.listing, file) for file in files.linked}
             self.known.set()
             remove(self._early)
         else:
@@ -363,10 +388,10 @@ class ArrivingFolder:
         for folder in _folders(self._top, listing):
             folder.mkdir(mode=0o777)
         files = FolderFiles(self._top, listing, _WRITE)
-        self._link(listing, files)
+        reused = self._link(listing, files)
         for number, entry in enumerate(listing.entries):
             path = self._top / entry.path
-            if number in files.linked:
+            if number in reused:
                 continue
             if entry.target:
                 path.symlink_to(entry.target)
@@ -393,18 +418,55 @@ class ArrivingFolder:
         self._early_file.close()
         self._early_file = None
 
-    def _link(self, listing: Listing, files: FolderFiles) -> None:
-        """Give files that an older version has, as far as its chunks tell, a second name here."""
-        older = self._older
-        for file, first, count, at in () if older is None else older.same_files(listing, self._manifest):
-            assert older is not None
+    def _link(self, listing: Listing, files: FolderFiles) -> set[int]:
+        """Reuse the files that the older version has too; return their numbers. The rest is copied."""
+        older, reused = self._older, dict[int, tuple[int, int, int]]()
+        self._shared.clear()
+        if older is None:
+            return set()
+        # `onnx.load` refuses external data that has several hard links, in either folder.
+        entries = (*listing.entries, *older.listing.entries)
+        may_link, may_clone = not any(entry.path.lower().endswith(".onnx") for entry in entries), True
+        for file, first, count, at in older.same_files(listing, self._manifest):
             path = listing.entries[file].path
             try:
-                os.link(older.top / path, self._top / path, follow_symlinks=False)
+                if not (may_clone := may_clone and files.reflink(file, older.top / path)):
+                    if not may_link:
+                        break
+                    os.link(older.top / path, self._top / path, follow_symlinks=False)
+                    self._shared[file] = self._signature(listing, file)
             except OSError:
-                return  # It went, or the file system has no links: what is the same is copied.
-            files.linked.add(file)
-            self.linked.append((first, count, ~(older.proven >> at) & ((1 << count) - 1)))
+                remove(self._top / path)
+                break
+            reused[file] = first, count, ~(older.proven >> at) & ((1 << count) - 1)
+        # Checked last, so that no write can fall between the check and the link.
+        if reused and not ((found := look(older.top, older.listing)) and found.same_file(older.signature)):
+            for file in reused:
+                remove(self._top / listing.entries[file].path)
+            self._shared.clear()
+            return set()
+        files.linked.update(self._shared)
+        self.linked += reused.values()
+        return set(reused)
+
+    def _signature(self, listing: Listing, file: int) -> Signature:
+        return Signature.of((self._top / listing.entries[file].path).lstat())
+
+    def unshare_changed(self) -> bool:
+        """Unshare the hard-linked files that were written to since; return whether there were any."""
+        files = self._files
+        if files is None:
+            return False
+        changed = [
+            file
+            for file, linked in self._shared.items()
+            if not self._signature(files.listing, file).same_file(linked)
+        ]
+        for file in changed:
+            if file in files.linked:
+                files.unshare(file)
+            del self._shared[file]
+        return bool(changed)
 
     def sync(self, *, names: bool) -> None:
         """As `FolderFiles.sync`; also raises `StoreError` if the index could not be written."""
@@ -567,24 +629,45 @@ def list_folder(top: Path, chunk_size: int) -> tuple[Listing, list[Signature]]:
     return listing, [Signature.of(found[entry]) for entry in listing.entries if entry.is_file]
 
 
-def look(top: Path, listing: Listing) -> Signature | None:
-    """Return what tells this folder from a changed one without reading it; None if it has other files."""
+def survey(top: Path, listing: Listing) -> list[Signature] | None:
+    """Return the signature of each entry; None if one is missing, or has another type or size.
+
+    Raises `OSError` for a failure that says nothing about the folder, such as a file server's timeout.
+    """
     looks, below = [], f"{top}/"
     for entry in listing.entries:
         try:
             found = os.lstat(below + entry.path)
-        except OSError:
+            if entry.target:
+                same = stat.S_ISLNK(found.st_mode) and os.readlink(below + entry.path) == entry.target  # noqa: PTH115
+            elif entry.is_folder:
+                same = stat.S_ISDIR(found.st_mode)
+            else:
+                same = stat.S_ISREG(found.st_mode) and found.st_size == entry.size
+        except OSError as problem:
+            if problem.errno in PASSING:
+                raise
             return None
-        if entry.target:
-            if not stat.S_ISLNK(found.st_mode) or _target(top, entry.path) != entry.target:
-                return None
-        elif entry.is_folder != stat.S_ISDIR(found.st_mode) or (
-            entry.is_file and (not stat.S_ISREG(found.st_mode) or found.st_size != entry.size)
-        ):
+        if not same:
             return None
-        if entry.is_file:
-            looks.append(Signature.of(found))
-    return signature(top, listing, looks)
+        looks.append(Signature.of(found))
+    return looks
+
+
+def file_signatures(top: Path, listing: Listing) -> list[Signature] | None:
+    """Return what `survey` finds of the regular files; None also if it fails."""
+    with contextlib.suppress(OSError):
+        if (looks := survey(top, listing)) is not None:
+            return [found for found, entry in zip(looks, listing.entries, strict=True) if entry.is_file]
+    return None
+
+
+def look(top: Path, listing: Listing) -> Signature | None:
+    """Return what tells this folder from a changed one without reading it; None if it has other files."""
+    with contextlib.suppress(OSError):
+        if (looks := file_signatures(top, listing)) is not None:
+            return signature(top, listing, looks)
+    return None
 
 
 def signature(top: Path, listing: Listing, looks: list[Signature]) -> Signature:

@@ -1,47 +1,43 @@
-"""Track which versions we hold and where their bytes lie, and verify chunks as they are read.
+"""Track which versions we hold and where they are stored, and detect changes by other programs.
 
-Whatever leaves this room was hashed by this process: what it wrote or checked
-itself is trusted until it ends, a replica of an earlier process is hashed when
-it is first read, a user's file at every read. A file of ours that fails is
-moved to the damaged ones; a user's file is only no longer served.
+Any file in the data folder may be changed by another program. `inspect` compares a file's size,
+modification time and inode with what we recorded. If they differ, the place becomes `unsure`: every chunk
+is hashed again before it is used, and `verify` hashes the rest. Otherwise a chunk that this process wrote
+or hashed is trusted. A user's own file is hashed at every read.
 
-A place may lean on another, its base, for chunks that are equal. A base is kept
-while a place leans on it, or is about to, whether or not it is a version's own
-copy still; when it is lost, so is all that leans on it.
+A place whose bytes are wrong is lost (`lose`). A replica then stays at its path, as `damaged`, until a
+download replaces it; the download copies the chunks that are still good.
 
-A folder that was visible is deleted later: who began to read it may not have opened all files.
+A delta file stores only the chunks that differ from its base. A base is kept while a delta needs it,
+even if it is no version's copy any more; when it is lost, so are its deltas.
 
-Locks are held for looking and linking, never while a disk works.
+`_lock` protects the tables and is never held during I/O.
 """
 
 import contextlib
 import errno
+import math
 import os
-import resource
 import sqlite3
-from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
-from enum import StrEnum
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from threading import Lock, RLock
+from threading import RLock
 from time import monotonic
 from typing import Final
-from weakref import WeakValueDictionary
 
-from ringgossip.content.chunks import HASH_BYTES, chunk_count, chunk_length, hash_bytes
+from ringgossip.content.chunks import chunk_length, hash_bytes
 from ringgossip.content.folders import Listing, read_listing
-from ringgossip.content.manifest import HASHES_PER_PAGE, Manifest
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
-from ringgossip.storage import manifests, tables
+from ringgossip.kinds import KINDS
+from ringgossip.protocol.replicas.inventory import Inventory, Versions
+from ringgossip.storage import manifests, sqlite_files, tables
 from ringgossip.storage.disk import (
     PASSING,
-    AnyFile,
     ChunkChanged,
     ChunkMissing,
-    Handle,
     NoRoom,
     Signature,
     prefetch,
@@ -49,285 +45,19 @@ from ringgossip.storage.disk import (
     remove,
     trouble,
 )
-from ringgossip.storage.folders import FolderFiles, look, remove_all
-from ringgossip.storage.index import Index, IndexBroken
+from ringgossip.storage.folders import remove_all
+from ringgossip.storage.index import Index
 from ringgossip.storage.layout import Layout
-
-MAX_OPEN: Final = 256  # Design, section 7.
-_SHARE: Final = 4  # of the descriptors that this process may have: it needs others for links and databases
-
-
-class PlaceKind(StrEnum):
-    """Whose file it is, and what may be done with it."""
-
-    USER = "user"  # Used where it lies; never changed, moved or deleted.
-    CLONE = "clone"  # Shares the bytes of a user's file; ours.
-    SNAPSHOT = "snapshot"  # Of a live database; ours.
-    CHANGES = "changes"  # What of a snapshot differs from an older one, its base; ours.
-    REPLICA = "replica"  # Received, visible.
-    KEPT = "kept"  # A version that was visible, at `<name>@<sequence>`.
-
-
-class BitSet:
-    """A fixed number of bits; setting one costs the same however many there are."""
-
-    __slots__ = ("_bytes", "count", "length")
-
-    def __init__(self, length: int, packed: bytes = b"") -> None:
-        self.length = length
-        self._bytes = bytearray((length + 7) // 8)
-        if len(packed) == len(self._bytes):
-            self._bytes[:] = packed
-            if length % 8:
-                self._bytes[-1] &= (1 << length % 8) - 1
-        self.count = int.from_bytes(self._bytes, "little").bit_count()
-
-    def __contains__(self, index: int) -> bool:
-        return bool(self._bytes[index >> 3] >> (index & 7) & 1)
-
-    def add(self, index: int) -> bool:
-        """Set a bit; return whether it was clear."""
-        if index in self:
-            return False
-        self._bytes[index >> 3] |= 1 << (index & 7)
-        self.count += 1
-        return True
-
-    @property
-    def full(self) -> bool:
-        return self.count == self.length
-
-    def packed(self) -> bytes:
-        return bytes(self._bytes)
-
-    def as_int(self) -> int:
-        """The machines' form: bit i is chunk i."""
-        return int.from_bytes(self._bytes, "little")
-
-
-def bit_set(chunks: int, length: int) -> BitSet:
-    """Return a set from the machines' form."""
-    return BitSet(length, chunks.to_bytes((length + 7) // 8, "little"))
-
-
-@dataclass(slots=True, eq=False)
-class Place:
-    """A file that has the bytes of a root, and the versions of which it is the copy.
-
-    `proven` are chunks that need not be hashed again before they are sent; None:
-    all, since this process wrote or read and hashed them. A user's file is
-    hashed at every read. A place with `base` holds only its `own` chunks; the
-    others are equal to those of the content `base`.
-
-    `unsure`: a file of the right size lies where the index says, but it is not the very file that
-    it remembers. So is every file of a folder that was moved or restored. The scrubber reads it soon.
-    """
-
-    kind: PlaceKind
-    path: Path
-    signature: Signature
-    root: bytes
-    chunk_size: int
-    pinned: bool = False
-    records: list[Record] = field(default_factory=list)
-    proven: BitSet | None = None
-    own: BitSet | None = None
-    base: bytes | None = None
-    unsure: bool = False
-    complained: bool = False  # that it cannot be read was told
-    forgotten: bool = False  # whoever opens it from now on must not keep it open
-    listing: Listing | None = None  # of a folder: what is in it
-    patched: bool = False  # it came as patches of the version before
-
-    @property
-    def size(self) -> int:
-        return self.signature.size
-
-    def unproven(self) -> "Place":
-        """Forget what was proven; done for files of an earlier process."""
-        self.proven = BitSet(chunk_count(self.size, self.chunk_size))
-        return self
-
-    def is_proven(self, index: int) -> bool:
-        return self.kind is not PlaceKind.USER and (self.proven is None or index in self.proven)
-
-    def is_written_over(self, older: "Place") -> bool:
-        """Tell whether this is a user's file into which this version was written over an older one."""
-        users = self.kind is PlaceKind.USER is older.kind and self.path == older.path
-        if self.listing is not None:
-            return False  # Who publishes folders looks at each of their files.
-        return users and self.signature.inode == older.signature.inode and self.root != older.root
-
-    def open(self) -> Handle[AnyFile]:
-        """Open the file; raise `ChunkChanged` when a user's file is no longer the one that was published."""
-        if self.listing is not None:
-            if self.kind is PlaceKind.USER:
-                there = look(self.path, self.listing)
-                if there is None or not there.same_file(self.signature):
-                    raise ChunkChanged(f"{self.path} was changed or replaced")
-            return Handle(FolderFiles(self.path, self.listing))
-        flags = os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK
-        fd = os.open(self.path, flags if self.kind is PlaceKind.USER else flags | os.O_NOFOLLOW)
-        found = Signature.of(os.fstat(fd))
-        if self.kind is PlaceKind.USER and not found.same_file(self.signature):
-            os.close(fd)
-            raise ChunkChanged(f"{self.path} was changed or replaced")
-        return Handle(fd)
-
-
-class OpenFiles:
-    """The descriptors of the places read lately: 256, or fewer where few are allowed. Thread-safe."""
-
-    def __init__(self) -> None:
-        allowed, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        self._limit = MAX_OPEN if allowed < 0 else min(MAX_OPEN, allowed // _SHARE)  # below 0: no limit
-        self._handles: OrderedDict[Place, Handle[AnyFile]] = OrderedDict()
-        self._lock = Lock()
-
-    def get(self, place: Place) -> Handle[AnyFile]:
-        """Return a handle on the place, opened if need be. Raises what `Place.open` raises."""
-        with self._lock:
-            handle = self._handles.get(place)
-            if handle is not None:
-                self._handles.move_to_end(place)
-                return handle
-        return self.put(place, place.open())
-
-    def put(self, place: Place, handle: Handle[AnyFile]) -> Handle[AnyFile]:
-        """Keep an open handle; of two that were opened at once the first stays."""
-        evicted = []
-        with self._lock:
-            known = self._handles.get(place)
-            if place.forgotten:
-                # Opened while it went: what is deleted must not keep its room on the disk.
-                evicted.append(handle)
-            elif known is None:
-                self._handles[place] = handle
-                while len(self._handles) > self._limit:
-                    evicted.append(self._handles.popitem(last=False)[1])
-            else:
-                evicted.append(handle)
-        for old in evicted:
-            old.close()
-        return known or handle
-
-    def reopen(self, place: Place) -> None:
-        """Have the next reader open what lies there now."""
-        with self._lock:
-            handle = self._handles.pop(place, None)
-        if handle is not None:
-            handle.close()
-
-    def forget(self, place: Place) -> None:
-        """Close the place's file when its last reader is done."""
-        with self._lock:
-            place.forgotten = True
-        self.reopen(place)
-
-    def close(self) -> None:
-        with self._lock:
-            handles, self._handles = self._handles, OrderedDict()
-        for handle in handles.values():
-            handle.close()
-
-    def __len__(self) -> int:
-        return len(self._handles)
-
-
-# Seconds for which a folder stays that was superseded: guesses. The last one may be a large model that
-# somebody loads; where new versions follow each other quickly, they are loaded quickly.
-LINGER: Final = 20.0
-LINGER_LAST: Final = 600.0
-LINGER_READ: Final = 3600.0  # at most, while one of its files is open
+from ringgossip.storage.manifest_cache import ManifestCache
+from ringgossip.storage.old_folders import OldFolders
+from ringgossip.storage.places import OpenFiles, Place, PlaceKind
 
 PREVIOUS_SECONDS: Final = 600.0  # A guess; who takes longer for a change gets it without the version before.
 
-_CACHE_BYTES: Final = 32 * 2**20
-_MANIFEST_BYTES: Final = 512  # of memory for each, besides its hashes: small files have one hash
-_AT_ONCE: Final = 4096  # chunks
+DAMAGED_SIZE: Final = -1  # Marks the index row of a damaged replica: no file has this size.
 
 Told = Callable[[str], None]
 Lost = Callable[[Record, str], None]
-
-
-class ManifestCache:
-    """The manifests used lately, in 32 MiB, or one manifest. Thread-safe."""
-
-    def __init__(self, index: Index, path: Path) -> None:
-        self._index = index
-        self._path = path
-        self._known: OrderedDict[bytes, Manifest] = OrderedDict()
-        self._in_use: WeakValueDictionary[bytes, Manifest] = WeakValueDictionary()  # of those that had to go
-        self._bytes = 0
-        self._lock = RLock()
-
-    def cached(self, root: bytes) -> Manifest | None:
-        """Return a manifest that is in memory; never waits for a disk."""
-        with self._lock:
-            manifest = self._known.get(root)
-            if manifest is not None:
-                self._known.move_to_end(root)
-            return manifest or self._in_use.get(root)
-
-    def has_chunk(self, root: bytes, index: int, hash_: bytes) -> bool:
-        """Tell whether a content has this chunk at this place; of a large manifest one page is read.
-
-        Two manifests of 50 GB do not fit here, and would push each other out at every chunk.
-        """
-        page, place = divmod(index, HASHES_PER_PAGE)
-        manifest = self.cached(root)
-        if manifest is None and self._index.read(partial(manifests.length, root=root)) <= _CACHE_BYTES // 4:
-            manifest = self.get(root)
-        if manifest is not None:
-            return manifest.hashes.startswith(hash_, index * HASH_BYTES)
-        hashes = self._index.read(lambda database: manifests.page_of(database, root, 0, page))
-        return hashes is not None and hashes.startswith(hash_, place * HASH_BYTES)
-
-    def get(self, root: bytes, *, stale: bool = False) -> Manifest | None:
-        """Return a manifest. `stale`: it does no harm to miss one that was stored a moment ago."""
-        if (manifest := self.cached(root)) is not None:
-            return manifest
-        manifest = self._index.read(lambda database: manifests.get(database, root), stale=stale)
-        if manifest is not None:
-            if manifest.root != root:
-                # Good files would be taken for damaged ones.
-                raise IndexBroken(
-                    f"{self._path} is damaged: the manifest of {root.hex()[:16]} is not what was signed; "
-                    "stop the peer, move that file away and start it again: replicas/ is used as it is"
-                )
-            self.put(manifest)
-        return manifest
-
-    def put(self, manifest: Manifest) -> None:
-        with self._lock:
-            if manifest.root in self._known:
-                return
-            self._known[manifest.root] = manifest
-            self._bytes += len(manifest.hashes) + _MANIFEST_BYTES
-            while self._bytes > _CACHE_BYTES and len(self._known) > 1:
-                root, oldest = self._known.popitem(last=False)
-                self._in_use[root] = oldest
-                self._bytes -= len(oldest.hashes) + _MANIFEST_BYTES
-
-    def store(self, manifest: Manifest, like: bytes = b"") -> None:
-        """Write a manifest to the index; what is asked of the index later finds it there.
-
-        `like` is the root of a version before it.
-        """
-        older = self.cached(like)
-        self.put(manifest)
-        index = self._index
-        if manifest.chunk_count <= _AT_ONCE:
-            index.call(lambda database: _store_small(database, manifest))
-            return
-        # A page at a time: others wait for the index too.
-        for page in index.ask(lambda database: manifests.put(database, manifest, older)):
-            index.call(partial(manifests.put_chunks, page=page))
-
-    def ensure(self, database: sqlite3.Connection, root: bytes) -> None:
-        """In the index: write a manifest again whose `store`, for which nobody waits, met a full disk."""
-        if not manifests.has(database, root) and (manifest := self.cached(root)) is not None:
-            _store_small(database, manifest)
 
 
 def _is_lost(place: Place, problem: OSError) -> bool:
@@ -346,10 +76,16 @@ def _remembered(place: Place) -> Signature:
     return place.signature._replace(ctime=0, inode=0) if place.unsure else place.signature
 
 
-def _store_small(database: sqlite3.Connection, manifest: Manifest) -> None:
-    for page in manifests.put(database, manifest):
-        if not manifest.is_tiny:  # which is found by its root
-            manifests.put_chunks(database, page)
+def is_database(record: Record) -> bool:
+    """Return whether this is a version of an SQLite database."""
+    return record.kind in KINDS and KINDS[record.kind].live
+
+
+def damaged_slot(damaged: Record, successor: Record) -> ArtifactKey | None:
+    """Return the slot in damaged/ for a replaced copy; None if it may be the last copy of its data."""
+    versions = Versions(Inventory(), lambda _: False)
+    versions.restore((damaged,))
+    return damaged.key if versions.shrinks(successor) is None else None
 
 
 class Holdings:
@@ -360,6 +96,8 @@ class Holdings:
         self.index = index
         self.files = OpenFiles()
         self.manifests = ManifestCache(index, layout.index)
+        self.old_folders = OldFolders(layout, index, on_trouble)
+        self.renaming = RLock()  # Held while we rename a place, so that `inspect` does not report it.
         # Takes the file of a place that goes for another use, or leaves it to be deleted.
         self.reuse: Callable[[Place], bool] = lambda _: False
         self._on_trouble = on_trouble
@@ -368,7 +106,8 @@ class Holdings:
         self._contents: dict[bytes, list[Place]] = {}
         self._versions: dict[ArtifactKey, dict[Record, Place]] = {}
         self._awaited: list[Place] = []  # bases on which something is about to lean
-        self._leaving: dict[Path, tuple[float, Place]] = {}  # folders, and since when they are not needed
+        self._damaged: dict[ArtifactKey, tuple[Record, Place]] = {}  # replicas that await their repair
+        self._unsure: dict[Place, None] = {}  # some may have been verified or dropped since
         self._leaners: list[Place] = []  # few of very many places; some may have gone meanwhile
         # What newer versions are sent as changes of: its root, and since when it is only kept for that.
         self._previous: dict[ArtifactKey, tuple[bytes, float]] = {}
@@ -423,6 +162,9 @@ class Holdings:
                 self._note_leaner(place)
             if record not in place.records:
                 place.records.append(record)
+            place.is_database = is_database(record)
+            if place.unsure:
+                self._unsure[place] = None
             versions = self._versions.setdefault(record.key, {})
             before = versions.get(record)
             versions[record] = place
@@ -483,7 +225,7 @@ class Holdings:
                 return False
             known[known.index(old)] = new
             self._note_leaner(new)
-            new.records = list(old.records)
+            new.records, new.is_database = list(old.records), old.is_database
             for record in new.records:
                 self._versions[record.key][record] = new
         if close:
@@ -503,6 +245,9 @@ class Holdings:
         gone = self.unlink(record)
         if gone is not None:
             self.files.forget(gone)
+            if gone.kind is not PlaceKind.USER:
+                with contextlib.suppress(OSError):
+                    sqlite_files.remove_sidecars(self.sidecars(record, gone.path))
             if not keep(record, gone):
                 self._delete(gone)
         self._clear_base(record.root)  # It may have had another copy.
@@ -563,9 +308,11 @@ class Holdings:
 
     def await_base(self, root: bytes) -> Place | None:
         """Return a whole snapshot on which something will lean, if there is one; kept until `base_taken`."""
+        for place in self.places(root):
+            self.is_unchanged(place)
         with self._lock:
             for place in self._contents.get(root, ()):
-                if place.kind is PlaceKind.SNAPSHOT and place.own is None:
+                if place.kind is PlaceKind.SNAPSHOT and place.own is None and not place.unsure:
                     self._awaited.append(place)
                     return place
         return None
@@ -584,6 +331,9 @@ class Holdings:
                 if place.path == base.path:
                     return place
             known.append(base)
+            base.is_database = True
+            if base.unsure:
+                self._unsure[base] = None
         return base
 
     def _clear_base(self, root: bytes) -> None:
@@ -615,8 +365,7 @@ class Holdings:
         )
 
     def recognise(self, place: Place) -> None:
-        """All of a place was read and is what was signed: remember the file that lies there."""
-        place.unsure = False
+        """Record the signature of a place in the index."""
         rows = [self.row(record, place) for record in list(place.records)]
         with self._lock:
             leaning = [other for other in self._leaning(place.root) if other.kind is PlaceKind.CHANGES]
@@ -639,47 +388,9 @@ class Holdings:
                 elif place.kind is PlaceKind.CLONE:  # nobody else reads there
                     remove_all(place.path)
                 else:
-                    with self._lock:
-                        self._leaving[place.path] = monotonic(), place
+                    self.old_folders.add(place)
             except OSError as problem:
                 self._on_trouble(str(trouble(problem, f"{place.path} cannot be deleted")))
-
-    def delete_folders(self, *, is_room: bool = True, at_once: bool = False) -> bool:
-        """Delete folders that hardly anybody reads any more, or `at_once` all; return whether any went."""
-        with self._lock:
-            leaving = list(self._leaving.values())
-        last = {str(place.path).rpartition("@")[0]: place for _, place in leaving}
-        gone = False
-        for since, place in leaving:
-            age = monotonic() - since
-            is_last = last[str(place.path).rpartition("@")[0]] is place
-            if not at_once and age < (LINGER_LAST if is_last and is_room else LINGER):
-                continue
-            assert place.listing is not None
-            if not at_once and age < LINGER_READ and FolderFiles(place.path, place.listing).is_read():
-                continue
-            self.delete_folder(place.path)
-            gone = True
-        return gone
-
-    def delete_folder(self, path: Path) -> None:
-        """Delete a folder that is not needed any more, if it is one."""
-        with self._lock:
-            if self._leaving.pop(path, None) is None:
-                return
-        try:
-            # Out of sight in one step, whatever happens then.
-            gone = self.layout.partial / f"{os.urandom(8).hex()}.gone"
-            try:
-                path.rename(gone)
-            except OSError:
-                gone = path  # another file system
-            remove_all(gone)
-            link = path.with_name(path.name.rpartition("@")[0])
-            if link.is_symlink() and not link.exists():
-                link.unlink()
-        except OSError as problem:
-            self._on_trouble(str(trouble(problem, f"{path} cannot be deleted")))
 
     def _forget(self, record: Record) -> None:
         """In the index, after the file: a crash between the two leaves nothing lying about."""
@@ -722,14 +433,21 @@ class Holdings:
             raise ChunkMissing(str(problem)) from None
 
     def _read_place(self, place: Place, index: int, view: memoryview) -> None:
+        proven = place.proven  # `inspect` replaces the set when the file changes.
         if place.own is not None and index not in place.own:
             assert place.base is not None
             if not self.places(place.base):
                 return self.lose(place, f"{place.path} has lost the snapshot that it leans on")
             self.read(place.base, index, view)
-            return self._prove(place, index, view)
-        self.read_file(place, index, view)
-        return self._prove(place, index, view)
+        else:
+            self.read_file(place, index, view)
+            self.inspect(place, index)  # After the read, so that no write can fall between the two.
+        if place.proven is not proven or not place.is_proven(index):
+            if not self.matches(place.root, index, view):
+                return self.lose(place, f"{place.path} was changed: chunk {index} is not what was signed")
+            if proven is not None:
+                proven.add(index)
+        return None
 
     def read_file(self, place: Place, index: int, view: memoryview) -> None:
         """Fill `view` with a chunk of this very file, unproven. One that cannot be read any more is lost."""
@@ -745,33 +463,56 @@ class Holdings:
                     got = read_at(fd, view, index * place.chunk_size)
         except ChunkChanged as problem:
             return self.lose(place, str(problem))
-        except FileNotFoundError:
-            return self.lose(place, f"{place.path} is gone")
         except OSError as problem:
-            reason = trouble(problem, f"{place.path} cannot be read")
-            if _is_lost(place, problem):
-                return self.lose(place, str(reason))
-            if not place.complained:
-                place.complained = True  # once: whoever asks for it again and again fills no log
-                self._on_trouble(str(reason))
-            raise reason from None
+            return self._unreadable(place, problem)
         return None if got == len(view) else self.lose(place, f"{place.path} was cut short")
 
-    def _prove(self, place: Place, index: int, view: memoryview) -> None:
-        if not place.is_proven(index):
-            if not self.matches(place.root, index, view):
-                return self.lose(place, f"{place.path} was changed: chunk {index} is not what was signed")
-            if place.proven is not None:
-                place.proven.add(index)
-        return None
+    def _unreadable(self, place: Place, problem: OSError) -> None:
+        """Raise `ChunkChanged` if this error loses the place, otherwise `StoreError`."""
+        if isinstance(problem, FileNotFoundError):
+            self.lose(place, f"{place.path} is gone")
+        reason = trouble(problem, f"{place.path} cannot be read")
+        if _is_lost(place, problem):
+            self.lose(place, str(reason))
+        if not place.complained:
+            place.complained = True  # once: whoever asks for it again and again fills no log
+            self._on_trouble(str(reason))
+        raise reason from None
 
     def matches(self, root: bytes, index: int, view: memoryview) -> bool:
-        """Tell whether these are the bytes of a chunk."""
-        hash_ = hash_bytes(view)
+        """Return whether `view` is this chunk. First undoes, in `view`, a reader's switch to WAL mode."""
+        if self._has_hash(root, index, hash_bytes(view)):
+            return True
+        if index or not sqlite_files.is_database(view):
+            return False
+        header = self.index.read(partial(tables.header, root=root))
+        if header is None:
+            return False
+        sqlite_files.undo_mode_switch(view, header)
+        return self._has_hash(root, index, hash_bytes(view))
+
+    def _has_hash(self, root: bytes, index: int, hash_: bytes) -> bool:
         if self.manifests.has_chunk(root, index, hash_):
             return True
         manifest = self.manifests.get(root)  # which raises if it is the index that is damaged
         return manifest is not None and hash_ == manifest.chunk_hash(index)
+
+    def keep_header(self, record: Record, path: Path) -> None:
+        """Store the header of a database for `matches`; call this before a reader can find `path`."""
+        if is_database(record):
+            with contextlib.suppress(OSError), path.open("rb", buffering=0) as file:
+                header = file.read(sqlite_files.HEADER_BYTES)
+                if sqlite_files.is_database(memoryview(header)):
+                    self.index.call(partial(tables.put_header, root=record.root, header=header))
+
+    def sidecars(self, record: Record, path: Path) -> list[Path]:
+        """Return the paths at which a reader's SQLite puts files beside this copy."""
+        return [
+            Path(f"{path}{suffix}")
+            for suffix in (sqlite_files.SIDECARS if is_database(record) else ())
+            # Another artifact may have such a name.
+            if not self.versions(record.key._replace(name=record.name + suffix))
+        ]
 
     def prefetch(self, root: bytes, indices: Sequence[int]) -> None:
         """Have the disk begin to read these chunks of a content: patches will need them one by one."""
@@ -783,35 +524,154 @@ class Holdings:
             with contextlib.suppress(OSError, StoreError), self.files.get(place) as fd:
                 prefetch(fd, inside, place.chunk_size)
 
-    def lose(self, place: Place, reason: str) -> None:
-        """Stop serving a place, move a damaged file of ours aside, tell; always raises `ChunkChanged`.
+    # --- changes by other programs ------------------------------------------------------------------
 
-        What leans on it, and cannot be read elsewhere, is lost with it.
+    def inspect(self, place: Place, chunk: int | None = None) -> None:
+        """Compare a place of ours with its signature, without reading it; of a folder only `chunk`'s files.
+
+        A changed place becomes `unsure`. Raises `ChunkChanged` if it is missing or has another size,
+        and `StoreError` if the disk fails for now.
         """
-        lost = self._take_out(place)
-        self.files.forget(place)
-        if lost:
-            if place.kind is not PlaceKind.USER and os.path.lexists(place.path):
-                try:
-                    moved = self.layout.set_aside(place.path)
-                    reason = f"{reason}; moved to {moved}, and pulled again from whoever has it"
-                except OSError as problem:
-                    reason = f"{reason}; {trouble(problem, 'it could not be moved aside')}"
-            elif place.kind is not PlaceKind.USER:
-                reason = f"{reason}; it is pulled again from whoever has it"
-            if place.kind is not PlaceKind.USER:
-                # What a user did to a file of theirs is no trouble of the disk; `_on_lost` tells of it.
+        with contextlib.suppress(OSError):
+            if place.kind is PlaceKind.USER or place.is_untouched(chunk):
+                return None
+        with self.renaming:
+            try:
+                found, looks = place.look()
+            except OSError as problem:
+                return self._unreadable(place, problem)
+            if found is None or found.size != place.size:
+                what = "size or type" if place.listing is None else "files"
+                return self.lose(place, f"{place.path} was changed by another program (its {what})")
+            if not found.same_file(place.signature):
+                self.files.reopen(place)
+                place.unproven().unsure, place.signature = True, found
+                with self._lock:
+                    self._unsure[place] = None
+            place.looks = looks
+        return None
+
+    def is_unchanged(self, place: Place) -> bool:
+        """Return whether a place is known to be intact, without reading it."""
+        try:
+            self.inspect(place)
+            unchanged = place.kind is not PlaceKind.USER or place.is_untouched(None)
+        except (OSError, StoreError):
+            return False
+        if place.base is not None and not any(map(self.is_unchanged, self.places(place.base))):
+            return False
+        return unchanged and not place.unsure and not place.forgotten
+
+    def verify(self, place: Place, budget: float = math.inf) -> int:
+        """Inspect a place and, if it is `unsure`, hash about `budget` bytes of it; return how many.
+
+        It stops being `unsure` when all chunks are verified. Raises as `inspect`.
+        """
+        self.inspect(place)
+        if not place.unsure:
+            return 0
+        proven = place.proven or place.unproven().proven
+        assert proven is not None
+        buffer, length = memoryview(bytearray(min(place.chunk_size, place.size))), 0
+        for index in proven.missing():
+            if place.forgotten or place.proven is not proven or length >= max(1, budget):
+                return length
+            if place.own is None or index in place.own:
+                view = buffer[: chunk_length(index, place.size, place.chunk_size)]
+                self._read_place(place, index, view)
+                length += len(view)
+        with self.renaming:
+            self.inspect(place)
+            if place.proven is proven and not place.forgotten:
+                place.unsure = False
+                self.recognise(place)
+        return length
+
+    def unsure(self) -> list[Place]:
+        """Return the places that await `verify`."""
+        with self._lock:
+            self._unsure = {place: None for place in self._unsure if place.unsure and not place.forgotten}
+            return list(self._unsure)
+
+    def lose(self, place: Place, reason: str) -> None:
+        """Stop serving a place and its deltas, and report the versions as lost; raises `ChunkChanged`."""
+        with self.renaming:
+            lost = [] if self._hand_over(place) else self._take_out(place)
+            self.files.forget(place)
+            # What a user did to a file of theirs is no trouble of the disk; `_on_lost` tells of it.
+            if lost and place.kind is not PlaceKind.USER:
+                reason = f"{reason}; {self.quarantine(place, lost[0][1])}"
                 self._on_trouble(reason)
+        if lost:
             for gone, records in lost:
                 if gone is not place:
                     self._delete(gone)
                 for record in records:
-                    self._forget(record)
+                    if self.damaged(record.key) != (record, gone):
+                        self._forget(record)
                     self._on_lost(record, reason)
             self.index.call(partial(manifests.drop, root=place.root))
             if place.base is not None:
                 self._clear_base(place.base)
         raise ChunkChanged(reason)
+
+    def _hand_over(self, place: Place) -> bool:
+        """Move the versions of a user's file to our private copy of it; return whether there is one."""
+        with self._lock:
+            known = self._contents.get(place.root, [])
+            copy = next((one for one in known if one.kind is PlaceKind.CLONE and not one.records), None)
+            if copy is None or place.kind is not PlaceKind.USER or place not in known:
+                return False
+            copy.unsure, copy.pinned = True, place.pinned  # It was never hashed or synced.
+            for record in list(place.records):
+                self.link(record, copy)
+            rows = [self.row(record, copy) for record in copy.records]
+        for row in rows:
+            self.index.call(partial(tables.put_holding, row=row))
+        return True
+
+    def quarantine(self, place: Place, records: Sequence[Record]) -> str:
+        """Deal with the file of a lost place; return what happens to it, for the log."""
+        record = max(records, key=lambda held: held.sequence, default=None)
+        if not os.path.lexists(place.path):
+            return "it is downloaded again if a peer has it"
+        if record is not None and place.kind is PlaceKind.REPLICA:
+            with self._lock:
+                self._damaged[record.key] = record, place
+            row = replace(self.row(record, place), signature=Signature(DAMAGED_SIZE, 0, 0, 0))
+            self.tidy(partial(tables.put_holding, row=row))
+            return "it stays in place until it is repaired from a peer"
+        try:
+            if record is None and place.kind is PlaceKind.CLONE:
+                remove_all(place.path)
+                return "it was only a cache"
+            # A later version supersedes it, or we can make it again from its source.
+            superseded = record is not None and not place.pinned and bool(self.versions(record.key))
+            slot = record.key if record and (superseded or place.kind is not PlaceKind.KEPT) else None
+            if place.listing is not None:
+                self.old_folders.rescue(place.path, place.listing)
+            return f"moved to {self.layout.set_aside(place.path, slot)}"
+        except OSError as problem:
+            return str(trouble(problem, "it could not be moved aside"))
+
+    def damaged(self, key: ArtifactKey) -> tuple[Record, Place] | None:
+        """Return the replica of an artifact that awaits its repair, and its version."""
+        with self._lock:
+            return self._damaged.get(key)
+
+    def damaged_paths(self) -> set[Path]:
+        """Return the paths of all replicas that await their repair."""
+        with self._lock:
+            return {place.path for _, place in self._damaged.values()}
+
+    def repaired(self, record: Record) -> None:
+        """Forget the damaged replica that this version has replaced."""
+        with self._lock:
+            before, place = self._damaged.pop(record.key, (record, None))
+        if place is not None and place.listing is not None and before.sequence != record.sequence:
+            self.old_folders.add(place, damaged=True, slot=damaged_slot(before, record))
+        if before != record:
+            self._forget(before)
 
     def _take_out(self, place: Place) -> list[tuple[Place, list[Record]]]:
         """In memory: nothing can be read here, nor where it leant on it; return places and versions."""

@@ -9,13 +9,16 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import lru_cache
+from itertools import count
 from pathlib import Path
 from threading import RLock
 from typing import IO, Final
 
+from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import StoreError
 from ringgossip.processes import close_in_children
 from ringgossip.storage.disk import NoRoom, free_bytes, sync_folder, trouble
+from ringgossip.storage.folders import remove_all
 from ringgossip.storage.index import is_index
 
 # --- paths ------------------------------------------------------------------------------------
@@ -28,7 +31,8 @@ from ringgossip.storage.index import is_index
 #     <data>/partial/<root>.part  files in progress, and folders
 #     <data>/published/           clones of users' files, where the file system can
 #     <data>/snapshots/           snapshots of live databases
-#     <data>/damaged/             what turned out to be damaged; never deleted by us
+#     <data>/damaged/             damaged copies: the latest of each artifact, and all that may be the last
+#     <data>/rescued/             users' own files from received folders; never deleted by us
 #
 # Rule of this file: a name is checked again here, although admission did, and every folder on the way is
 # opened without following links. Whatever else is broken, nothing outside the data folder is touched.
@@ -70,6 +74,7 @@ class Layout:
         self.published = self.data / "published"
         self.snapshots = self.data / "snapshots"
         self.damaged = self.data / "damaged"
+        self.rescued = self.data / "rescued"
 
     # --- one process per store ----------------------------------------------------------
 
@@ -164,18 +169,40 @@ class Layout:
         """Tell whether an earlier peer left copies here."""
         return any(any((self.data / name).iterdir()) for name in ("replicas", "published", "snapshots"))
 
-    def set_aside(self, path: Path) -> Path:
-        """Move a file of ours to the damaged ones and return its new path."""
+    def set_aside(self, path: Path, slot: ArtifactKey | None = None, *, in_place: bool = False) -> Path:
+        """Move a file or folder of ours to damaged/ and return its new path.
+
+        With `slot` it replaces that artifact's earlier copy; without, it is never replaced.
+        With `in_place` a file also keeps its old name, so that a rename can replace it atomically.
+        """
         if not path.is_relative_to(self.data):
             raise StoreError(f"{path} is not ours to move")
-        flat = str(path.relative_to(self.data)).replace("/", "-")[-200:]
-        number = 0
-        while True:
-            target = self.damaged / (f"{flat}.{number}" if number else flat)
-            if not os.path.lexists(target):
-                shutil.move(path, target)  # `replicas` may be another disk
-                return target
-            number += 1
+        self.damaged.mkdir(mode=0o700, exist_ok=True)
+        if slot is not None:
+            # No artifact's name ends in @0, and the hash tells apart names that flatten alike.
+            target = self.damaged / f"{_flat(slot.text.rstrip('/'))}.{slot.hash.hex()[:8]}@0"
+            remove_all(target)
+        else:
+            flat = _flat(str(path.relative_to(self.data)))
+            targets = (self.damaged / (f"{flat}.{number}" if number else flat) for number in count())
+            target = next(one for one in targets if not os.path.lexists(one))
+        if not in_place or not stat.S_ISREG(path.lstat().st_mode):
+            shutil.move(path, target)  # `replicas` may be another disk
+            return target
+        try:
+            os.link(path, target)
+        except OSError:
+            try:
+                shutil.copyfile(path, target)
+            except OSError:
+                remove_all(target)
+                shutil.move(path, target)
+        return target
+
+
+def _flat(path: str) -> str:
+    """Return a file name for a relative path."""
+    return os.fsencode(path.replace("/", "-"))[-200:].decode(errors="ignore")
 
 
 class ReplicaFolders(contextlib.ExitStack):

@@ -240,6 +240,7 @@ def drop(database: sqlite3.Connection, root: bytes) -> None:
     database.execute("DELETE FROM content_pages WHERE root = ?", (root,))
     database.execute("DELETE FROM contents WHERE root = ?", (root,))
     database.execute("DELETE FROM folders WHERE root = ?", (root,))
+    database.execute("DELETE FROM headers WHERE root = ?", (root,))
     for page, level in pages:
         _release(database, page, level)
 

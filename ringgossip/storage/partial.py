@@ -21,10 +21,11 @@ from threading import Condition, Lock, Thread
 from time import monotonic
 from typing import Final
 
-from ringgossip.content.chunks import HASH_BYTES, chunk_length
+from ringgossip.content.chunks import HASH_BYTES, chunk_length, hash_bytes
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
+from ringgossip.protocol.download.chunk_picker import bits_of, set_of
 from ringgossip.storage import tables
 from ringgossip.storage.disk import (
     AnyFile,
@@ -41,8 +42,8 @@ from ringgossip.storage.disk import (
     written_ranges,
 )
 from ringgossip.storage.folders import ArrivingFolder, OlderFolder, early_of, remove_all
-from ringgossip.storage.holdings import BitSet, bit_set
 from ringgossip.storage.index import Index, Pending
+from ringgossip.storage.places import BitSet, bit_set
 from ringgossip.storage.spares import Basis, IdleFile
 
 SYNC_BYTES: Final = 32 * 2**20  # Written bytes after which a file is synced in the background...
@@ -96,7 +97,7 @@ class Partial:
             self._open_folder(known, index, older)
         else:
             self._open_file(known, basis)
-        hashed = basis.hashed if basis is not None else 0 if known is None else known.hashed
+        hashed = basis.have.as_int() if basis is not None else 0 if known is None else known.hashed
         self._unhashed = self.written.as_int() & ~hashed  # an earlier process said that these are right
         # What a sync brought to the disk.
         self.synced = (
@@ -202,11 +203,6 @@ class Partial:
         """The written chunks that this process hashed, as a bit set."""
         return self.have & ~self._unhashed
 
-    @property
-    def proven(self) -> BitSet | None:
-        """The same for a place; None: all of them."""
-        return bit_set(self.hashed, self.written.length) if self._unhashed else None
-
     def handle(self) -> Handle[AnyFile]:
         """The open file, for whoever writes many chunks at once."""
         return self._handle
@@ -302,6 +298,7 @@ class Partial:
         with self._lock:
             if index >= self.written.length or index not in self.written or self._failed:
                 raise ChunkMissing("not here yet")
+            unhashed = self._unhashed >> index & 1
         try:
             with self._handle as fd:
                 got = read_at(fd, view, index * self.record.chunk_size)
@@ -309,6 +306,33 @@ class Partial:
             raise trouble(problem, f"{self.path} cannot be read") from None
         if got < len(view):
             raise StoreError(f"{self.path} was cut short")
+        if unhashed and hash_bytes(view) != self.manifest.chunk_hash(index):
+            raise ChunkMissing("it was changed on disk")
+
+    def verify(self) -> None:
+        """Hash the chunks that this process has not hashed, or that another program may have changed.
+
+        Raises `StoreError` if some are wrong; they count as missing when the download resumes.
+        """
+        try:
+            if self.folder is not None and self.folder.unshare_changed():
+                self._unhashed = self.have
+        except OSError as problem:
+            raise trouble(problem, f"{self.record.key.text} cannot be written") from None
+        if not self._unhashed:
+            return
+        buffer, wrong = memoryview(bytearray(self.record.chunk_size)), []
+        for index in bits_of(self._unhashed):
+            view = buffer[: self.length(index)]
+            if self.read_back(index, view) < len(view) or hash_bytes(view) != self.manifest.chunk_hash(index):
+                wrong.append(index)
+        with self._lock:
+            self.written = bit_set(self.written.as_int() & ~set_of(wrong), self.written.length)
+            self._unhashed = 0
+        if wrong:
+            raise StoreError(
+                f"{len(wrong)} chunks of {self.path} were changed by another program: they are fetched again"
+            )
 
     def length(self, index: int) -> int:
         return chunk_length(index, self.record.size, self.record.chunk_size)

@@ -47,8 +47,9 @@ from ringgossip.storage.disk import (
     trouble,
 )
 from ringgossip.storage.folders import FolderFiles, copy_folder, list_folder, look, remove_all, signature
-from ringgossip.storage.holdings import Holdings, Place, PlaceKind
+from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.index import Pending
+from ringgossip.storage.places import Place, PlaceKind
 from ringgossip.storage.snapshots.keeping import LiveDatabases
 
 _PENDING: Final = 4096  # Prepared and not yet signed.
@@ -202,6 +203,8 @@ class Publishing:
                 self.holdings.manifests.ensure(database, record.root)
                 tables.set_publication(database, record.kind, record.name, waiting.source)
 
+        if waiting is not None and place is not None and place.own is None:
+            self.holdings.keep_header(record, place.path)
         committed = self.holdings.index.call(work)
         yield
         committed.result()
@@ -301,6 +304,10 @@ class Publishing:
 
     def _held(self, root: bytes, path: Path, signature: Signature | None) -> Place | None:
         """Return the place of a source's content, which is in the store or waits to be signed."""
+        for place in self.holdings.places(root):
+            if place.kind is not PlaceKind.USER:
+                with contextlib.suppress(StoreError):
+                    self.holdings.verify(place)
         with self._lock:
             waiting = [entry.place for entry in self._waiting.values() if entry.place.root == root]
             for place in self.holdings.places(root) + waiting:

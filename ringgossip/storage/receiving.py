@@ -29,9 +29,11 @@ from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused, PeerMisbehaved, StoreError
 from ringgossip.storage import tables
 from ringgossip.storage.disk import (
+    ChunkChanged,
     ChunkMissing,
     Signature,
     Steps,
+    exchange,
     in_step,
     remove,
     rename_into,
@@ -39,12 +41,14 @@ from ringgossip.storage.disk import (
     trouble,
 )
 from ringgossip.storage.folders import OlderFolder, look, rename_folder
-from ringgossip.storage.holdings import PREVIOUS_SECONDS, BitSet, Holdings, Place, PlaceKind
+from ringgossip.storage.holdings import PREVIOUS_SECONDS, Holdings, damaged_slot
 from ringgossip.storage.layout import ReplicaFolders, Space
 from ringgossip.storage.partial import Keeper, Partial
+from ringgossip.storage.places import BitSet, Place, PlaceKind
 from ringgossip.storage.reuse import Reuse, twin
 from ringgossip.storage.snapshots.keeping import thin_superseded
 from ringgossip.storage.spares import IdleFile, Spares
+from ringgossip.storage.sqlite_files import remove_sidecars
 
 _SHORTER = 4  # times; a guess for what makes it worth keeping the version before
 
@@ -67,7 +71,7 @@ class Receiving:
 
         def tidy() -> None:
             holdings.forget_all_previous(PREVIOUS_SECONDS if space.is_plenty() else 0.0)
-            holdings.delete_folders(is_room=space.is_plenty())
+            holdings.old_folders.delete_due(is_room=space.is_plenty())
             thin_superseded(holdings)
             spares.tidy()
 
@@ -92,7 +96,7 @@ class Receiving:
         try:
             self._space.reserve(
                 *(record.root, record.size, self._spares.path_for(record)),
-                lambda _: self._spares.evict(record) or self._holdings.delete_folders(at_once=True),
+                lambda _: self._spares.evict(record) or self._holdings.old_folders.delete_due(at_once=True),
             )
         except OSError as problem:
             raise trouble(problem, f"{self._layout.data} cannot be looked at") from None
@@ -100,6 +104,8 @@ class Receiving:
 
     def older(self, record: Record) -> Manifest | None:
         """Return the manifest of the newest version of the artifact that can be read here."""
+        for place in self._holdings.versions(record.key):
+            self._holdings.is_unchanged(place)  # A missing file is no delta base.
         for place in self._holdings.versions(record.key):
             if place.chunk_size == record.chunk_size and place.root != record.root:
                 return self._holdings.manifests.get(place.root)
@@ -134,7 +140,7 @@ class Receiving:
             if partial is not None:
                 partial.close()
             if known is not None:
-                self._spares.put(known.row, known.hashed)
+                self._spares.put(known.row, known.hashed, known.signature)
             raise
         with self._lock:
             self._open[root] = partial
@@ -153,8 +159,9 @@ class Receiving:
             manifest = self._holdings.manifests.get(place.root)
             ours = place.kind is not PlaceKind.USER and place.chunk_size == record.chunk_size
             if ours and place.listing is not None and manifest is not None:
-                proven = -1 if place.proven is None else place.proven.as_int()
-                return OlderFolder(place.path, place.listing, manifest, proven)
+                signature, hashed = place.signature, place.hashed
+                if self._holdings.is_unchanged(place):
+                    return OlderFolder(place.path, signature, place.listing, manifest, hashed)
         return None
 
     def _siblings(self, record: Record) -> list[Partial]:
@@ -175,6 +182,8 @@ class Receiving:
         """Return a file at the replica's place that the index, which must be a new one, does not know."""
         path = self._layout.replica_path(*record.key)
         if any(place.path == path for place in self._holdings.versions(record.key)):
+            return None
+        if self._holdings.damaged(record.key) is not None:
             return None
         return path if path.is_file() and not path.is_symlink() else None
 
@@ -274,6 +283,7 @@ class Receiving:
         partial = self._open.get(record.root)
         if partial is None or not partial.written.full:
             raise StoreError(f"{record.key.text} is not complete")
+        partial.verify()
         partial.begin_flush()
         yield
         partial.flush()
@@ -296,6 +306,7 @@ class Receiving:
             self._index.ask(lambda database: tables.put_partial(database, row))
         if keep_predecessor:
             self._keep_visible(record)
+        self._holdings.keep_header(record, partial.path)
         try:
             place, before = yield from self._show(record, partial, folders)
         except OSError as problem:
@@ -312,9 +323,14 @@ class Receiving:
         partial.close()
         self._space.release(record.root)
         self._spares.forget_older(record)
-        if place.listing is not None and place.kind is PlaceKind.REPLICA:
-            self.lead_to(record, place)
+        self._became_visible(record, place)
         return place.path
+
+    def _became_visible(self, record: Record, place: Place) -> None:
+        if place.kind is PlaceKind.REPLICA:
+            if place.listing is not None:
+                self.lead_to(record, place)
+            self._holdings.repaired(record)
 
     def _keep_visible(self, record: Record) -> None:
         """Have the index know that the visible version stays, before a crash can leave that open."""
@@ -344,12 +360,18 @@ class Receiving:
             # Visible sequences never go back: an older version that took longer gets its own name.
             kind = PlaceKind.KEPT
             path = self._layout.replica_path(*record.key, kept=record.sequence)
+        # Taken before the rename: a reader may write to the file as soon as it is visible.
+        signature = Signature.of(partial.path.lstat())
+        sidecars = self._holdings.sidecars(record, path)
+        remove_sidecars(sidecars)
         rename_into(folder, path.name, partial.path)
+        remove_sidecars(sidecars)  # those that a reader of the old file made in between
+        found = Signature.of(os.stat(path.name, dir_fd=folder, follow_symlinks=False))
         yield
         folders.sync(folder)
-        signature = Signature.of(os.stat(path.name, dir_fd=folder, follow_symlinks=False))
-        place = Place(kind, path, signature, record.root, record.chunk_size, proven=partial.proven)
-        return place if signature.inode == partial.inode else place.unproven(), before
+        if found.inode != partial.inode:  # It was copied to another file system.
+            return Place(kind, path, found, record.root, record.chunk_size).unproven(), before
+        return Place(kind, path, signature, record.root, record.chunk_size), before
 
     def _show_folder(self, record: Record, partial: Partial) -> tuple[Place, Place | None]:
         """Give a folder its own name, `<name>@<sequence>`; return as `_show`. One rename, and all is there.
@@ -365,19 +387,34 @@ class Receiving:
                 for held in list(other.records):
                     self._holdings.drop(held, pinned=True)
         with self._layout.replica_folder(*record.key, create=True) as (folder, _):
-            self._holdings.delete_folder(path)  # This very version was here, and went.
-            if os.path.lexists(path):
-                moved = self._layout.set_aside(path)
-                self._on_trouble(f"{path} was unknown to the index: moved to {moved}")
-            rename_folder(partial.path, path)
+            self._holdings.old_folders.delete(path)  # This very version was here, and went.
+            listing = partial.folder.files.listing
+            signature = look(partial.path, listing)
+            if signature is None:
+                self.abandon(record.root, keep=False)
+                raise StoreError(f"{partial.path} was changed by another program")
+            if not self._exchange_folder(record, path, partial):
+                rename_folder(partial.path, path)
             sync_folder(folder)
-        listing = partial.folder.files.listing
-        found = look(path, listing)
-        if found is None:
-            raise StoreError(f"{path} was changed by another program")
-        place = Place(PlaceKind.KEPT, path, found, record.root, record.chunk_size, proven=partial.proven)
+        place = Place(PlaceKind.KEPT, path, signature, record.root, record.chunk_size)
+        if Signature.of(path.lstat()).inode != signature.inode:  # It was copied to another file system.
+            place.unproven().signature = look(path, listing) or signature
         place.listing = listing
         return place, self._make_newest(record, place) if self._is_newest(record) else None
+
+    def _exchange_folder(self, record: Record, path: Path, partial: Partial) -> bool:
+        """Move what is at `path` to damaged/; return whether the new folder took its place atomically."""
+        assert partial.folder is not None and partial.folder.files is not None
+        if not os.path.lexists(path):
+            return False
+        self._holdings.old_folders.rescue(path, partial.folder.files.listing)
+        damaged = self._holdings.damaged(record.key)
+        slot = damaged_slot(damaged[0], record) if damaged and damaged[1].path == path else None
+        exchanged = exchange(partial.path, path)
+        moved = self._layout.set_aside(partial.path if exchanged else path, slot)
+        if slot is None:
+            self._on_trouble(f"{path} was unknown to the index: moved to {moved}")
+        return exchanged
 
     def _make_newest(self, record: Record, place: Place) -> Place | None:
         """Note that this folder is the newest version; return the place of the one that was."""
@@ -414,7 +451,9 @@ class Receiving:
         """Return the place of another version with the same content: then only the record is new."""
         for place in self._holdings.versions(record.key):
             if place.root == record.root and place.own is None:
-                return place
+                with contextlib.suppress(ChunkChanged):
+                    self._holdings.verify(place)
+                    return place
         return None
 
     def _rename_version(self, record: Record, place: Place, keep_predecessor: bool) -> Path:
@@ -442,8 +481,7 @@ class Receiving:
         self._holdings.link(record, place)
         for held in before:
             self._holdings.unlink(held)
-        if place.listing is not None and place.kind is PlaceKind.REPLICA:
-            self.lead_to(record, place)
+        self._became_visible(record, place)
         self.abandon(record.root, keep=False)
         return place.path
 
@@ -457,10 +495,13 @@ class Receiving:
         path = self._layout.replica_path(*record.key)
         with self._layout.replica_folder(*record.key, create=True) as (folder, base):
             before = self._make_way(record, lambda: None, path, folder, base)
-            os.rename(place.path.name, base, src_dir_fd=folder, dst_dir_fd=folder)
+            remove_sidecars(
+                self._holdings.sidecars(record, path) + self._holdings.sidecars(record, place.path)
+            )
+            with self._holdings.renaming:
+                os.rename(place.path.name, base, src_dir_fd=folder, dst_dir_fd=folder)
+                place.path, place.kind, place.pinned = path, PlaceKind.REPLICA, False
             sync_folder(folder)
-            place.signature = Signature.of(os.stat(base, dir_fd=folder, follow_symlinks=False))
-        place.path, place.kind, place.pinned = path, PlaceKind.REPLICA, False
         return before
 
     def _make_way(
@@ -470,23 +511,32 @@ class Receiving:
         try:
             found = os.stat(base, dir_fd=folder, follow_symlinks=False)
         except FileNotFoundError:
+            for place in self._holdings.versions(record.key):
+                self._holdings.is_unchanged(place)  # Else dropping it would delete its successor.
             return None
         if stat.S_ISDIR(found.st_mode) and self._has_replicas_in(path):
             raise StoreError(f"{path} is a folder: another artifact's name begins with {record.name!r}")
         for place in self._holdings.versions(record.key):
             if place.path != path:
                 continue
-            if Signature.of(found).inode != place.signature.inode:
-                with contextlib.suppress(StoreError):
-                    self._holdings.lose(place, f"{path} was replaced by another program")
-                return None
-            older = max(held.sequence for held in place.records if held.key == record.key)
-            self._give_name(path, folder, base, f"{base}@{older}", found.st_ino)
-            place.path = path.with_name(f"{base}@{older}")
-            place.kind = PlaceKind.KEPT
+            with self._holdings.renaming:
+                try:
+                    self._holdings.inspect(place)
+                except ChunkChanged:
+                    break
+                older = max(held.sequence for held in place.records if held.key == record.key)
+                self._give_name(path, folder, base, f"{base}@{older}", found.st_ino)
+                place.path, place.kind = path.with_name(f"{base}@{older}"), PlaceKind.KEPT
             return place
-        if found.st_ino != orphan():
-            moved = self._layout.set_aside(path)
+        if stat.S_ISREG(found.st_mode) and not found.st_size:
+            return None  # SQLite creates an empty file when a reader opens a deleted replica.
+        damaged = self._holdings.damaged(record.key)
+        if damaged is not None:
+            # A folder in the replica's place is the user's, so nothing may replace it later.
+            slot = None if stat.S_ISDIR(found.st_mode) else damaged_slot(damaged[0], record)
+            self._layout.set_aside(path, slot, in_place=True)
+        elif found.st_ino != orphan():
+            moved = self._layout.set_aside(path, in_place=True)
             self._on_trouble(f"{path} was unknown to the index: moved to {moved}")
         return None
 

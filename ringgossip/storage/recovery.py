@@ -3,21 +3,22 @@
 import contextlib
 import os
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from threading import Lock
 from typing import Final
 
 from ringgossip.content.chunks import chunk_count, chunk_length
 from ringgossip.content.folders import Listing
-from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
 from ringgossip.protocol.core import Restored
 from ringgossip.storage import manifests, tables
 from ringgossip.storage.disk import ChunkChanged, Signature, remove
-from ringgossip.storage.folders import early_of, look, remove_all
-from ringgossip.storage.holdings import BitSet, Holdings, Place, PlaceKind
+from ringgossip.storage.folders import early_of, file_signatures, look, remove_all
+from ringgossip.storage.holdings import DAMAGED_SIZE, Holdings
+from ringgossip.storage.places import BitSet, Place, PlaceKind
 from ringgossip.storage.receiving import Receiving
 
 # --- at the start -----------------------------------------------------------------------------
@@ -31,11 +32,11 @@ from ringgossip.storage.receiving import Receiving
 _SAME_TIME: Final = 2 * 10**9  # nanoseconds
 
 
-def restore(holdings: Holdings, receiving: Receiving) -> Restored:
+def restore(holdings: Holdings, receiving: Receiving, on_trouble: Callable[[str], None]) -> Restored:
     """Fill the table of places from the index and the disk."""
     ask = holdings.index.ask
     _finish_renames(holdings)
-    _restore_copies(holdings)
+    _restore_copies(holdings, on_trouble)
     rows = [row for row in ask(tables.partials) if _is_there(holdings, row)]
     gone = [row.record.root for row in ask(tables.partials) if row not in rows]
 
@@ -91,9 +92,9 @@ def _finish_renames(holdings: Holdings) -> None:
                 holdings.tidy(work)
 
 
-def _restore_copies(holdings: Holdings) -> None:
+def _restore_copies(holdings: Holdings, on_trouble: Callable[[str], None]) -> None:
     layout = holdings.layout
-    lost: list[Record] = []
+    lost: list[tables.HoldingRow] = []
     rows = holdings.index.ask(lambda database: list(tables.holdings(database)))
     changes = holdings.index.ask(tables.changes)
     found = [(row, _place(holdings, row)) for row in rows]
@@ -108,13 +109,17 @@ def _restore_copies(holdings: Holdings) -> None:
         if place is not None and place.kind is PlaceKind.CHANGES and place.base is None:
             place = _leaning(holdings, place, changes.get(row.record.root))
         if place is None:
-            lost.append(row.record)
+            lost.append(row)
             continue
         if layout.shown(place.path) != row.path:
             moved = holdings.row(row.record, place)
             holdings.index.call(lambda database, moved=moved: tables.put_holding(database, moved))  # type: ignore[misc]
         holdings.link(row.record, place)
-    holdings.forget_rows(lost)
+    for row in reversed(lost):
+        _quarantine(holdings, row, at, on_trouble)
+    holdings.forget_rows(
+        row.record for row in lost if row.record not in (holdings.damaged(row.record.key) or ())
+    )
     # Rows come older versions first, so `newest` has the last of each.
     newest = {row.record.key: row.record for row in rows if holdings.version(row.record) is not None}
     for row in rows:
@@ -123,6 +128,36 @@ def _restore_copies(holdings: Holdings) -> None:
         # While the newest one is not proven, the one before may be all there is.
         if last is not row.record and place is not None and not place.unsure:
             holdings.drop(row.record)
+
+
+def _quarantine(
+    holdings: Holdings, row: tables.HoldingRow, at: dict[Path, Place], on_trouble: Callable[[str], None]
+) -> None:
+    """Handle a received copy that is still there, but was damaged or changed its size."""
+    record, kind, path = row.record, PlaceKind(row.place), holdings.layout.found(row.path)
+    if kind not in (PlaceKind.REPLICA, PlaceKind.KEPT) or path in at or not os.path.lexists(path):
+        return
+    if holdings.damaged(record.key) or any(one.kind is kind for one in holdings.versions(record.key)):
+        kind = PlaceKind.KEPT
+    signature = row.signature._replace(size=record.size)
+    at[path] = place = Place(kind, path, signature, record.root, record.chunk_size, pinned=row.pinned)
+    place.listing = holdings.listing(record)
+    outcome = holdings.quarantine(place, [record])
+    if row.signature.size != DAMAGED_SIZE:
+        on_trouble(f"{path} was changed by another program; {outcome}")
+
+
+def _has_same_times(holdings: Holdings, row: tables.HoldingRow, path: Path, listing: Listing | None) -> bool:
+    """Return whether a user's file or folder has its recorded times, as far as an archive keeps them."""
+    now, before = [_look(path, follow=True)], [row.signature]
+    if listing is not None:
+        stored = holdings.index.ask(partial(tables.folder, root=row.record.root))
+        now = list(file_signatures(path, listing) or ())
+        before = Signature.unpack_all(stored[1] if stored else b"")
+    return len(now) == len(before) and all(
+        one is not None and abs(one.mtime - other.mtime) <= _SAME_TIME
+        for one, other in zip(now, before, strict=True)
+    )
 
 
 def _place(holdings: Holdings, row: tables.HoldingRow) -> Place | None:
@@ -141,7 +176,8 @@ def _place(holdings: Holdings, row: tables.HoldingRow) -> Place | None:
         found = _look(path, listing, follow=kind is PlaceKind.USER)
         if found is None or found.size != row.signature.size:
             continue
-        if kind is PlaceKind.USER and abs(found.mtime - row.signature.mtime) > _SAME_TIME:
+        touched = kind is PlaceKind.USER and found.mtime != row.signature.mtime
+        if touched and not _has_same_times(holdings, row, path, listing):
             continue  # Its owner wrote to it.
         place = Place(as_kind, path, found, record.root, record.chunk_size, pinned=row.pinned)
         place.listing = listing
@@ -186,12 +222,21 @@ def _is_there(holdings: Holdings, row: tables.PartialRow) -> bool:
     return there and (chunk_count(row.record.size, row.record.chunk_size) + 7) // 8 == len(row.have)
 
 
-def _old_folders(holdings: Holdings) -> Iterator[Path]:
-    """Yield the folders of all versions that lie here, also of those that were about to be deleted."""
+def _clear_old_folders(holdings: Holdings) -> None:
+    """Delete the folder versions that were waiting for that when the last process ended."""
+    layout = holdings.layout
+    known = {place.path for place in holdings.all_places()} | holdings.damaged_paths()
+    for shown, listing in holdings.index.ask(tables.old_folders).items():
+        if layout.found(shown) not in known:
+            holdings.old_folders.remove(layout.found(shown), listing)
+    # Earlier releases kept no such list. Below a version that we hold, its listing tells what is ours.
     for key in holdings.index.ask(tables.folder_keys):
-        path = holdings.layout.replica_path(*key)
+        path, held = layout.replica_path(*key), holdings.versions(key)
         with contextlib.suppress(OSError):
-            yield from (found for found in path.parent.iterdir() if _is_version(found, path.name))
+            for found in list(path.parent.iterdir()) if held and held[0].listing is not None else ():
+                if found not in known and _is_version(found, path.name):
+                    assert held[0].listing is not None
+                    holdings.old_folders.remove(found, held[0].listing, damaged=True, slot=key)
 
 
 def _is_version(path: Path, name: str) -> bool:
@@ -205,10 +250,7 @@ def _clear_leftovers(holdings: Holdings, wanted: set[Path]) -> None:
     A new index names nothing: then copies may be the last ones, and are only moved aside.
     """
     layout = holdings.layout
-    known = {place.path for place in holdings.all_places()}
-    for path in () if holdings.index.born else _old_folders(holdings):
-        if path not in known:
-            remove_all(path)
+    _clear_old_folders(holdings)
     wanted |= {early_of(path) for path in wanted}
     wanted |= {place.path for place in holdings.all_places()}
     for folder in (layout.partial, layout.snapshots, layout.published):
@@ -229,9 +271,8 @@ def _clear_leftovers(holdings: Holdings, wanted: set[Path]) -> None:
 #
 # Read our copies again, slowly and one after the other, to find damage.
 #
-# Disks forget without telling. What fails is moved aside and told, so that it is pulled again from those who
-# still have it. First come the files of a data folder that was moved or restored, until the index knows them
-# again. Source: field notes, incident 18.
+# Disks lose data silently, which only hashing finds. Changes by other programs show in a file's signature, so
+# `sweep` finds them much sooner. Unsure places are hashed first. Source: field notes, incident 18.
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,51 +289,47 @@ class Scrubber:
 
     def __init__(self, holdings: Holdings) -> None:
         self._holdings = holdings
-        self._unsure: list[Place] = []  # read before all others, the next one last
+        self._unswept: list[Place] = []
         self._ahead: list[Place] = []  # of this round, the next one last
         self._chunk = 0
         self._lock = Lock()
 
-    def begin(self) -> None:
-        """Have those read first, from the smallest on, that lie in other files than the index remembers."""
-        unsure = [place for place in self._holdings.all_places() if place.unsure]
-        self._unsure = sorted(unsure, key=lambda place: place.size, reverse=True)
-
-    def unsure(self) -> tuple[int, int]:
-        """Return how many files, and bytes, are not yet known to be what the index remembers."""
-        left = [place.size for place in list(self._unsure) if place.unsure]
-        return len(left), sum(left)
+    def sweep(self, files: int) -> tuple[str, ...]:
+        """Inspect the next places, about so many files; return what was found damaged."""
+        self._unswept = self._unswept or self._holdings.all_places()
+        damaged: list[str] = []
+        while self._unswept and files > 0:
+            place = self._unswept.pop()
+            files -= 1 if place.listing is None else len(place.listing.entries)
+            with _noting(damaged, place):
+                if not place.forgotten:
+                    self._holdings.inspect(place)
+        return tuple(damaged)
 
     def scrub(self, budget: int) -> Scrubbed:
         """Read at most `budget` bytes, and one chunk at least if there is one."""
         with self._lock:
             length = 0
             damaged: list[str] = []
-            moved = bool(self._unsure)  # these are no round: it begins when they are done
-            queue = self._unsure or self._ahead
-            if not queue:
-                queue += [
-                    place
-                    for place in self._holdings.all_places()
-                    if place.kind is not PlaceKind.USER or place.unsure
-                ]
-            while queue:
-                place = queue[-1]
-                try:
-                    for amount in self._read_on(place):
+            unsure = sorted(self._holdings.unsure(), key=lambda place: place.size)
+            for place in unsure:
+                with _noting(damaged, place):
+                    length += self._holdings.verify(place, budget - length)
+                if length >= budget:
+                    break
+            if length or damaged:
+                return Scrubbed(length, tuple(damaged), False)
+            if not self._ahead:
+                self._ahead = [one for one in self._holdings.all_places() if one.kind is not PlaceKind.USER]
+            while self._ahead:
+                with _noting(damaged, self._ahead[-1]):
+                    for amount in self._read_on(self._ahead[-1]):
                         length += amount
                         if length >= budget:
                             return Scrubbed(length, tuple(damaged), False)
-                    if place.unsure:
-                        self._holdings.recognise(place)
-                except ChunkChanged as problem:
-                    if place.kind is not PlaceKind.USER:  # else its owner did it
-                        damaged.append(str(problem))
-                except StoreError:
-                    pass  # It was told, and is tried again in the next round.
-                queue.pop()
+                self._ahead.pop()
                 self._chunk = 0
-            return Scrubbed(length, tuple(damaged), not moved)
+            return Scrubbed(length, tuple(damaged), True)
 
     def _read_on(self, place: Place) -> Iterator[int]:
         """Read the chunks of a file from where we were, and yield their lengths."""
@@ -313,3 +350,15 @@ class Scrubber:
             if not self._holdings.matches(place.root, index, view):
                 self._holdings.lose(place, f"{place.path} is damaged: chunk {index} is not what was signed")
             yield len(view)
+
+
+@contextlib.contextmanager
+def _noting(damaged: list[str], place: Place) -> Iterator[None]:
+    """Collect why a place of ours was lost. Other errors were reported, and the next round retries."""
+    try:
+        yield
+    except ChunkChanged as problem:
+        if place.kind is not PlaceKind.USER:
+            damaged.append(str(problem))
+    except StoreError:
+        pass

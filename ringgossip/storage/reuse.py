@@ -38,8 +38,9 @@ from ringgossip.storage.disk import (
     write_at,
 )
 from ringgossip.storage.folders import ArrivingFolder
-from ringgossip.storage.holdings import BitSet, Holdings
+from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.partial import Partial
+from ringgossip.storage.places import BitSet, PlaceKind
 
 _PIECE: Final = 1 * 2**20
 _TELL_BYTES: Final = 64 * 2**20
@@ -125,6 +126,8 @@ class Reuse:
         record, manifest = self._partial.record, self._partial.manifest
         seen = set()
         candidates = [*self._holdings.versions(record.key)[:_VERSIONS], *self._holdings.places(record.root)]
+        if (damaged := self._holdings.damaged(record.key)) is not None:
+            candidates.append(damaged[1])  # Every copied chunk is hashed, so the good ones can be used.
         for place in candidates:
             if not missing:
                 break
@@ -135,8 +138,13 @@ class Reuse:
             if other is None:
                 continue
             same, missing = _split(missing, manifest, other)
+            handle: Handle[AnyFile] | None
             try:
-                handle: Handle[AnyFile] | None = self._holdings.files.get(place)
+                if place.kind is PlaceKind.USER:
+                    handle = self._holdings.files.get(place)
+                else:
+                    # Our own descriptor stays open if the place turns out to be damaged meanwhile.
+                    self._opened.append(handle := place.open())
             except (OSError, StoreError):
                 handle = None
             self._add(same, handle, place.root)

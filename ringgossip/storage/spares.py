@@ -5,9 +5,11 @@ new version of a database differs little from its predecessors: the file of one 
 brought up to date in place, so that the disk takes what changed and not the whole file. Where
 files can share blocks (reflinks), a clone of the visible version does as well, and no spare is kept.
 
-Nobody may notice. A file that was visible is written again only if nobody has it open or
-mapped, which the kernel tells, if it has no second name, and if it is not changed since it was
-received. It lies where no user opens it by then. Else a new file is written, and this one goes.
+Readers must not notice. A file that was visible is reused only if no process has it open or mapped,
+which the kernel reports, and if it has no second name. Otherwise a new file is written.
+
+A chunk of a spare counts only if this process hashed it and the file's signature has not changed since.
+All other chunks are compared with the verified ones, and written where they differ.
 
 A crash at any instant leaves either what was there or a partial file of the new version: the
 index names the chunks that both have, and only others are written.
@@ -22,7 +24,7 @@ import os
 import sqlite3
 import stat
 from collections.abc import Container
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial as bound
 from pathlib import Path
 from threading import Lock, RLock
@@ -41,8 +43,9 @@ from ringgossip.storage.disk import (
     sync_folder,
 )
 from ringgossip.storage.folders import early_of, remove_all
-from ringgossip.storage.holdings import BitSet, Holdings, Place, PlaceKind, bit_set
+from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.layout import Space
+from ringgossip.storage.places import BitSet, Place, PlaceKind, bit_set
 
 # Guesses. A smaller file is written anew in no time; with less in common little is saved.
 SPARE_FROM: Final = 4 * 2**20
@@ -51,11 +54,10 @@ _LEAST_COMMON: Final = 0.5
 
 @dataclass(frozen=True, slots=True)
 class Basis:
-    """An open file that has chunks of a new version already; `hashed` are those that this process proved."""
+    """An open file that has verified chunks of a new version already."""
 
     fd: int
     have: BitSet
-    hashed: int
     synced: bool  # what it has is surely on the disk...
     whole: Manifest | None  # ... and so is all the rest of this version, which lies there
 
@@ -66,6 +68,11 @@ class IdleFile:
 
     row: tables.PartialRow
     hashed: int = 0
+    signature: Signature | None = None  # of the file when they were
+
+    def is_unchanged(self, found: Signature | None) -> bool:
+        """Return whether `hashed` still holds for a file with this signature."""
+        return found is not None and self.signature is not None and found.same_file(self.signature)
 
 
 class Spares:
@@ -85,15 +92,27 @@ class Spares:
 
     # --- what is there ----------------------------------------------------------------------
 
-    def put(self, row: tables.PartialRow, hashed: int = 0) -> None:
-        """Nobody fills this file any more."""
+    def put(self, row: tables.PartialRow, hashed: int = 0, signature: Signature | None = None) -> None:
+        """Register a file that no download fills; `signature` defaults to its current one."""
+        if row.record.is_folder:
+            hashed = 0  # The signature of a folder says nothing about its files.
+        idle = IdleFile(row, hashed, signature or self._signature(row.record.root))
         with self._lock:
-            self._idle[row.record.root] = IdleFile(row, hashed)
+            self._idle[row.record.root] = idle
 
     def pop(self, root: bytes) -> IdleFile | None:
         """Return what is known of a file that is filled from now on."""
         with self._lock:
-            return self._idle.pop(root, None)
+            idle = self._idle.pop(root, None)
+        if idle is None or idle.row.record.is_folder or idle.is_unchanged(self._signature(root)):
+            return idle
+        return IdleFile(replace(idle.row, inode=0))  # Like a moved file, it is verified in place.
+
+    def _signature(self, root: bytes) -> Signature | None:
+        try:
+            return Signature.of(self._layout.part(root).lstat())
+        except OSError:
+            return None
 
     def of_artifact(self, record: Record) -> list[tables.PartialRow]:
         """Return what lies here of versions of the same artifact."""
@@ -138,7 +157,7 @@ class Spares:
         except (OSError, StoreError):
             self._index.call(bound(tables.drop_partial, root=record.root))
             return False
-        self.put(row, whole if place.proven is None else place.proven.as_int())
+        self.put(row, place.hashed, place.signature)
         return True
 
     def _is_worth_keeping(self, record: Record, place: Place) -> bool:
@@ -150,8 +169,11 @@ class Spares:
         if place.kind is not PlaceKind.KEPT or not versions or not self._space.is_plenty():
             return False
         found = os.lstat(place.path)
-        if found.st_nlink != 1 or not Signature.of(found).same_file(place.signature):
-            return False  # A user's hard link is his copy, and what was changed is of no use.
+        if found.st_nlink != 1 or (found.st_size, found.st_ino) != (
+            place.size,
+            place.signature.inode % 2**64,
+        ):
+            return False  # A hard link is the user's copy.
         if versions[0].patched or self._clones:
             return versions[0].patched
         ours, theirs = (self._holdings.manifests.get(root) for root in (versions[0].root, place.root))
@@ -204,7 +226,10 @@ class Spares:
                 in_use = _is_whole(before) and not is_open_here_alone(fd)
             if not ours or found.st_nlink != 1 or in_use:
                 raise StoreError(f"{path} is in use")
-            have = bit_set(same, manifest.chunk_count)
+            trusted = idle.hashed if idle.is_unchanged(Signature.of(found)) else 0
+            if not _is_whole(before) and same & ~trusted:
+                raise StoreError(f"{path} is not verified")  # Its chunks are copied, which hashes them.
+            have = bit_set(same & trusted, manifest.chunk_count)
             row = tables.PartialRow(record, before.inode, have.packed())
 
             def work(database: sqlite3.Connection) -> None:
@@ -221,7 +246,7 @@ class Spares:
             with self._lock:
                 self._idle[before.record.root] = idle
             return None
-        return Basis(fd, have, same & idle.hashed, True, theirs if _is_whole(before) else None)
+        return Basis(fd, have, True, theirs if _is_whole(before) else None)
 
     def _clone(self, record: Record, manifest: Manifest) -> Basis | None:
         """Return a file that shares the blocks of the newest version here, where the file system can."""
@@ -238,10 +263,9 @@ class Spares:
                 with self._holdings.files.get(place) as source:
                     assert isinstance(source, int)
                     self._clones = clone(source, fd)
-                    same = Signature.of(os.fstat(source)).same_file(place.signature)
-                if self._clones and same:
-                    hashed = have.as_int() & (-1 if place.proven is None else place.proven.as_int())
-                    return Basis(fd, have, hashed, False, theirs)
+                self._holdings.inspect(place)
+                if self._clones:
+                    return Basis(fd, bit_set(have.as_int() & place.hashed, have.length), False, theirs)
             except (OSError, StoreError):
                 pass  # What is wrong with it, its readers will tell.
             os.close(fd)

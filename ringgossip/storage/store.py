@@ -25,6 +25,7 @@ from ringgossip.protocol.catalog.authorship import UNHEARD
 from ringgossip.protocol.core import Restored, Spent
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.storage import manifests, tables
+from ringgossip.storage.adoption import Strays
 from ringgossip.storage.disk import (
     ChunkChanged,
     ChunkMissing,
@@ -37,15 +38,17 @@ from ringgossip.storage.disk import (
     remove,
     trouble,
 )
-from ringgossip.storage.holdings import Holdings, PlaceKind
+from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.index import Index, IndexBroken, IndexDamaged
 from ringgossip.storage.layout import Layout, Space
+from ringgossip.storage.places import PlaceKind
 from ringgossip.storage.publishing import Prepared, Progress, Publishing
 from ringgossip.storage.receiving import Receiving
 from ringgossip.storage.recovery import Scrubbed, Scrubber, restore
 from ringgossip.storage.snapshots.helper import SnapshotHelper
 from ringgossip.storage.snapshots.keeping import CHANGES_FROM, LiveDatabases
 from ringgossip.storage.spares import Spares
+from ringgossip.storage.sqlite_files import discard_abandoned_writes
 
 __all__ = ["MIN_FREE_BYTES", "ChunkChanged", "ChunkMissing", "NoRoom", "Prepared", "Store"]
 
@@ -89,8 +92,8 @@ class Store:
         self._scrubber = Scrubber(self._holdings)
         self._boot, self._boot_written = 0, True
         try:
-            self.restored: Restored = restore(self._holdings, self._receiving)
-            self._scrubber.begin()
+            self.restored: Restored = restore(self._holdings, self._receiving, on_trouble)
+            self._strays = Strays(self._holdings)
         except BaseException as problem:
             self._receiving.close()
             if isinstance(problem, OSError):
@@ -416,9 +419,47 @@ class Store:
         """Read about `budget` bytes of our copies again and compare them with what was signed."""
         return self._scrubber.scrub(budget)
 
+    def sweep_next(self, files: int) -> tuple[str, ...]:
+        """Compare about so many files with their signatures; return what was found damaged."""
+        return self._scrubber.sweep(files)
+
     def unsure(self) -> tuple[int, int]:
-        """Return how many files, and bytes, of a moved or restored folder are still to be read again."""
-        return self._scrubber.unsure()
+        """Return how many changed, moved or restored copies are still to be hashed, and their bytes."""
+        places = self._holdings.unsure()
+        return len(places), sum(place.size for place in places)
+
+    def is_intact(self, record: Record) -> bool:
+        """Return whether our copy is there, verified and unchanged since; reads no data."""
+        place = self._holdings.version(record)
+        return place is not None and self._holdings.is_unchanged(place)
+
+    def verify(self, record: Record, budget: int) -> bool | None:
+        """Return whether our copy may be handed to a program; hashes it if it was changed.
+
+        None: `budget` bytes were not enough, call again. A user's own file is not checked.
+        """
+        place = self._holdings.version(record)
+        if place is None or place.kind is PlaceKind.USER:
+            return place is not None
+        try:
+            self._holdings.verify(place, budget)
+        except StoreError:
+            return False
+        if place.unsure:
+            return None
+        discard_abandoned_writes(self._holdings.sidecars(record, place.path))
+        return True
+
+    def may_adopt(self, record: Record) -> bool:
+        """Return whether replicas/ has an unknown file that may be this version; never blocks."""
+        return self._strays.may_have(record)
+
+    def adopt(self, record: Record) -> Path | None:
+        """Hash that file, and hold it if it is this version; return its path."""
+        place = self._strays.adopt(record)
+        if place is not None and place.listing is not None:
+            self._receiving.lead_to(record, place)
+        return None if place is None else place.path
 
     def trouble(self) -> str | None:
         """Return what keeps this store from its work, and what to do about it; None if it can be written."""

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from ringgossip.content.chunks import hash_bytes
+from ringgossip.content.folders import Listing, read_listing
 from ringgossip.content.record import ArtifactKey, Record, unpack_record
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.protocol.core import Spent
@@ -57,6 +58,11 @@ LATER: Final = (
     "CREATE INDEX IF NOT EXISTS pages_by_base ON page_chains(base)",
     # What the files of a content are that is a folder; and, where a user has it, when each was seen last.
     "CREATE TABLE IF NOT EXISTS folders(root BLOB PRIMARY KEY, listing BLOB, looks BLOB)",
+    # The listings of superseded folders that are not deleted yet.
+    """CREATE TABLE IF NOT EXISTS old_folders(
+    path TEXT PRIMARY KEY, listing BLOB, size INTEGER, chunk_size INTEGER)""",
+    # The first 100 bytes of each database, as published (`sqlite_files.py`).
+    "CREATE TABLE IF NOT EXISTS headers(root BLOB PRIMARY KEY, header BLOB) WITHOUT ROWID",
 )
 
 
@@ -260,6 +266,17 @@ def changes(database: sqlite3.Connection) -> dict[bytes, ChangesRow]:
     }
 
 
+def put_header(database: sqlite3.Connection, root: bytes, header: bytes) -> None:
+    """Keep the header of a database for as long as its manifest."""
+    database.execute("INSERT OR IGNORE INTO headers VALUES(?, ?)", (root, header))
+
+
+def header(database: sqlite3.Connection, root: bytes) -> bytes | None:
+    """Return what `put_header` kept."""
+    row = database.execute("SELECT header FROM headers WHERE root = ?", (root,)).fetchone()
+    return None if row is None else bytes(row[0])
+
+
 # --- folders --------------------------------------------------------------------------------
 
 
@@ -272,6 +289,21 @@ def folder(database: sqlite3.Connection, root: bytes) -> tuple[bytes, bytes] | N
     """Return what `put_folder` kept."""
     row = database.execute("SELECT listing, looks FROM folders WHERE root = ?", (root,)).fetchone()
     return None if row is None else (bytes(row[0]), bytes(row[1]))
+
+
+def put_old_folder(database: sqlite3.Connection, path: str, listing: Listing) -> None:
+    row = (path, listing.packed, listing.size, listing.chunk_size)
+    database.execute("INSERT OR REPLACE INTO old_folders VALUES(?, ?, ?, ?)", row)
+
+
+def drop_old_folder(database: sqlite3.Connection, path: str) -> None:
+    database.execute("DELETE FROM old_folders WHERE path = ?", (path,))
+
+
+def old_folders(database: sqlite3.Connection) -> dict[str, Listing]:
+    """Return the listings of the folders that wait to be deleted, by path."""
+    rows = database.execute("SELECT path, listing, size, chunk_size FROM old_folders")
+    return {path: read_listing(*listing) for path, *listing in rows}
 
 
 def folder_keys(database: sqlite3.Connection) -> list[ArtifactKey]:

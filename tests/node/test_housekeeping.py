@@ -77,7 +77,7 @@ async def test_a_copy_that_rotted_is_found_moved_aside_and_pulled_again(
         await until_async(lambda: [a.complete for a in bob.artifacts("models")] == [True])
         assert replica.read_bytes() == path.read_bytes()
         [trouble] = [event for event in heard if isinstance(event, StorageTrouble)]
-        assert "is not what was signed; moved to" in trouble.reason
+        assert "is not what was signed; it stays" in trouble.reason
         nursery.cancel_scope.cancel()
     assert len(list((tmp_path / "data" / "bob" / "damaged").iterdir())) == 1
 

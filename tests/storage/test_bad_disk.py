@@ -152,7 +152,7 @@ def test_a_snapshot_that_the_index_cannot_note_does_not_stay_on_the_full_disk(
     full = sqlite3.OperationalError("database or disk is full")
     with Store.open(tmp_path / "data") as store:
         monkeypatch.setattr(
-            "ringgossip.storage.holdings.ManifestCache.store", lambda *_: _raise(explain(full))
+            "ringgossip.storage.manifest_cache.ManifestCache.store", lambda *_: _raise(explain(full))
         )
         with pytest.raises(StoreError):
             store.prepare("games", tmp_path / "games.db", "games.db")
@@ -227,7 +227,7 @@ def test_a_replica_in_whose_place_a_folder_lies_is_found_and_comes_again(tmp_pat
             path.unlink()
             path.mkdir()
             if scrubbing:
-                assert "moved to" in store.scrub_next(MIB).damaged[0] and lost == [record.name]
+                assert "Is a directory" in store.scrub_next(MIB).damaged[0] and lost == [record.name]
     with Store.open(tmp_path) as store:
         assert store.restored.holdings == ()
         assert receive(store, data)[1].read_bytes() == data
@@ -243,13 +243,11 @@ def test_a_file_that_its_server_gave_another_number_is_opened_again(
         assert bytes(store.read_chunk(record.root, 0)) == content(MIB) and told == []
 
 
-def test_a_replica_that_we_may_not_read_is_moved_aside(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_replica_that_we_may_not_read_is_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     told: list[str] = []
     with Store.open(tmp_path, on_trouble=told.append) as store:
         record, path = receive(store, content(MIB))
         monkeypatch.setattr(holdings, "read_at", failing_once(holdings.read_at, errno.EACCES))
-        with pytest.raises(ChunkChanged, match="permission denied; look at its owner and mode; moved to"):
+        with pytest.raises(ChunkChanged, match="permission denied; look at its owner and mode; it stays"):
             store.read_chunk(record.root, 0)
-        assert len(told) == 1 and not path.exists()
+        assert len(told) == 1 and path.exists() and store.path_of(record) is None

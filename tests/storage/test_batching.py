@@ -6,7 +6,7 @@ import pytest
 from stores import content, fill, manifest_of, publish, read_all, receive, record_of
 
 from ringgossip.errors import ArtifactRefused, StoreError
-from ringgossip.storage import holdings, layout
+from ringgossip.storage import layout, manifest_cache
 from ringgossip.storage.disk import NoRoom
 from ringgossip.storage.store import Store
 
@@ -62,7 +62,7 @@ def test_a_manifest_that_met_a_full_disk_is_written_with_its_copy(tmp_path, monk
     data, source = content(5000), tmp_path / "net.bin"
     source.write_bytes(data)
     with Store.open(tmp_path / "data") as store:
-        monkeypatch.setattr(holdings, "_store_small", refuse)
+        monkeypatch.setattr(manifest_cache, "_store_small", refuse)
         record = publish(store, source) if ours else receive(store, data)[0]
     with Store.open(tmp_path / "data") as store:
         assert read_all(store, record) == data

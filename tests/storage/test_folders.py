@@ -16,7 +16,7 @@ from stores import MIB, content, fill, flip, manifest_of, publish, read_all, rec
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused, StoreError
-from ringgossip.storage import folders, holdings, layout
+from ringgossip.storage import folders, layout, old_folders
 from ringgossip.storage.disk import Handle, is_known_who_reads
 from ringgossip.storage.folders import FolderFiles
 from ringgossip.storage.store import Store
@@ -174,15 +174,15 @@ def test_who_reads_the_older_version_reads_on(tmp_path: Path, monkeypatch: pytes
         _, second, _ = received(one, two, folder, 2)
         assert (link.resolve(), tree(link)) == (second, tree(folder))
         assert two.drop(record, superseded=True)
-        two._holdings.delete_folders()
+        two._holdings.old_folders.delete_due()
         assert tree(first) == before
         # However long it takes, as long as it has a file open.
-        monkeypatch.setattr(holdings, "LINGER_LAST", 0)
+        monkeypatch.setattr(old_folders, "LINGER_LAST", 0)
         with (first / "a.bin").open("rb") as file:
             if is_known_who_reads(file.fileno()):  # on Linux, on its own file systems
-                two._holdings.delete_folders()
+                two._holdings.old_folders.delete_due()
                 assert tree(first) == before
-        two._holdings.delete_folders()
+        two._holdings.old_folders.delete_due()
         assert not first.exists()
         assert tree(second) == tree(folder)
 
@@ -304,7 +304,9 @@ def test_a_damaged_file_is_found_and_the_folder_fetched_again(tmp_path: Path) ->
         assert two.scrub_next(10 * MIB).damaged
         assert "is not what was signed" in told[0]
         assert two.path_of(record) is None
-        move(one, two, record)
+        manifest = one._holdings.manifests.get(record.root)
+        assert manifest is not None
+        assert fill(two, record, manifest, read_all(one, record)) == [3]
         assert tree(two.finalise(record)) == tree(folder)
 
 

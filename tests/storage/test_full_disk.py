@@ -169,7 +169,9 @@ def test_replicas_may_lie_on_a_disk_of_their_own(tmp_path: Path) -> None:
             assert path.read_bytes() == read_all(store, record) == content(3 * MIB, 1)
             assert sorted(left.name for left in path.parent.iterdir()) == ["net.bin", "net.bin@1"]
             flip(path, 5)
-            assert "moved to" in store.scrub_next(8 * MIB).damaged[0] and not path.exists()
+            assert "stays in place" in store.scrub_next(8 * MIB).damaged[0]
+            assert receive(store, content(3 * MIB, 1), sequence=2)[1].read_bytes() == content(3 * MIB, 1)
+            assert len(list((store.data / "damaged").iterdir())) == 1
             assert len(told) == 1
 
     (tmp_path / "data").mkdir()

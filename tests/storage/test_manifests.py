@@ -14,7 +14,7 @@ from games import large_games
 
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.manifest import Manifest
-from ringgossip.storage import holdings, manifests, tables
+from ringgossip.storage import manifest_cache, manifests, tables
 from ringgossip.storage.disk import NoRoom, Signature
 from ringgossip.storage.store import Store
 from ringgossip.storage.tables import ChangesRow
@@ -106,7 +106,7 @@ def test_a_version_with_one_new_chunk_adds_one_row(tmp_path: Path) -> None:
 def test_manifests_of_many_small_files_take_no_more_memory_than_their_cache_has(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ringgossip.storage.holdings._CACHE_BYTES", 2**18)
+    monkeypatch.setattr("ringgossip.storage.manifest_cache._CACHE_BYTES", 2**18)
     with Store.open(tmp_path) as store:
         cache = store._holdings.manifests
         tracemalloc.start()
@@ -118,7 +118,7 @@ def test_manifests_of_many_small_files_take_no_more_memory_than_their_cache_has(
 
 
 def test_manifests_that_do_not_fit_the_cache_are_not_read_whole_for_a_chunk(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr("ringgossip.storage.holdings._CACHE_BYTES", 1)
+    monkeypatch.setattr("ringgossip.storage.manifest_cache._CACHE_BYTES", 1)
     chunks = [memoryview(number.to_bytes(8)) for number in range(2500)]
     with Store.open(tmp_path) as store:
         holdings = store._holdings
@@ -265,7 +265,7 @@ def test_who_stores_a_large_manifest_hears_that_the_disk_is_full(tmp_path) -> No
 
 def test_author_and_receiver_store_the_next_version_of_a_database_as_deltas(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(manifests, "SPARSE_FROM", 1)
-    monkeypatch.setattr(holdings, "_AT_ONCE", 0)
+    monkeypatch.setattr(manifest_cache, "_AT_ONCE", 0)
     games = large_games(tmp_path / "games.db", 300)
 
     def deltas(store):

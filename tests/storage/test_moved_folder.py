@@ -59,9 +59,9 @@ def test_other_bytes_in_a_moved_folder_are_found_before_they_leave(tmp_path: Pat
     flip(path, 2 * MIB)
     with Store.open(tmp_path / "data", on_lost=lambda record, _: lost.append(record.name)) as store:
         store.read_chunk(record.root, 0)
-        with pytest.raises(ChunkChanged, match="chunk 2 is not what was signed; moved to"):
+        with pytest.raises(ChunkChanged, match="chunk 2 is not what was signed; it stays"):
             store.read_chunk(record.root, 2)
-        assert lost == ["net.bin"] and not path.exists()
+        assert lost == ["net.bin"] and path.exists()
 
 
 def test_chunks_of_a_moved_partial_file_are_proven_and_not_fetched_again(tmp_path: Path) -> None:

@@ -170,14 +170,13 @@ def test_a_users_hard_link_is_his_copy(receiver: Receiver, tmp_path: Path) -> No
     assert (tmp_path / "mine").read_bytes() == FIRST
 
 
-def test_what_somebody_wrote_to_is_no_spare(receiver: Receiver) -> None:
+def test_writes_to_a_replica_do_not_reach_the_version_that_recycles_it(receiver: Receiver) -> None:
     path = receiver.store.path_of(receiver.held[0])
     assert path is not None
     with path.open("r+b") as file:
         file.seek(4 * MIB)
         file.write(b"scribbled")
     receiver.receive(SECOND)
-    assert receiver.spares == []
     receiver.receive(THIRD)
 
 
@@ -196,7 +195,7 @@ def test_where_it_cannot_be_told_who_reads_a_new_file_is_written(
 
 
 @linux
-def test_a_spare_outlives_a_restart_and_its_chunks_are_proven_when_they_are_read(
+def test_a_spare_outlives_a_restart_and_its_chunks_are_verified_before_use(
     tmp_path: Path, written: list[int]
 ) -> None:
     with Store.open(tmp_path / "data") as store:
@@ -213,7 +212,7 @@ def test_a_spare_outlives_a_restart_and_its_chunks_are_proven_when_they_are_read
         path = store.finalise(record)
         assert sum(written) == 3 * 4096
         place = store._holdings.version(record)
-        assert place is not None and place.proven is not None and place.proven.count == 3
+        assert place is not None and place.proven is None
         assert path.read_bytes() == read_all(store, record) == THIRD
 
 

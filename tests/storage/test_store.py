@@ -16,7 +16,7 @@ from waiting import TIMEOUT
 from ringgossip.errors import ArtifactRefused, StoreError, UsageError
 from ringgossip.storage import partial
 from ringgossip.storage.disk import Handle
-from ringgossip.storage.holdings import Place
+from ringgossip.storage.places import Place
 from ringgossip.storage.store import ChunkChanged, ChunkMissing, NoRoom, Store
 
 
@@ -551,7 +551,9 @@ def test_the_floor_of_free_space_is_kept(tmp_path: Path) -> None:
 # --- damage --------------------------------------------------------------------------------------------
 
 
-def test_a_damaged_replica_is_moved_aside_when_it_is_read(tmp_path: Path, told: list[str]) -> None:
+def test_a_damaged_replica_is_found_when_it_is_read_and_repaired_from_its_good_chunks(
+    tmp_path: Path, told: list[str]
+) -> None:
     lost = []
     with Store.open(tmp_path) as first:
         record, path = receive(first, content(2 * MIB))
@@ -561,10 +563,10 @@ def test_a_damaged_replica_is_moved_aside_when_it_is_read(tmp_path: Path, told: 
         assert bytes(second.read_chunk(record.root, 0)) == content(2 * MIB)[:MIB]
         with pytest.raises(ChunkChanged):
             second.read_chunk(record.root, 1)
-        assert not path.exists() and len(list((tmp_path / "damaged").iterdir())) == 1
-        assert lost[0][0] == record and "moved to" in told[0]
-        assert fill(second, record, manifest_of(content(2 * MIB)), content(2 * MIB)) == [0, 1]
+        assert path.exists() and lost[0][0] == record and "stays in place" in told[0]
+        assert fill(second, record, manifest_of(content(2 * MIB)), content(2 * MIB)) == [1]
         assert second.finalise(record).read_bytes() == content(2 * MIB)
+        assert len(list((tmp_path / "damaged").iterdir())) == 1
 
 
 def test_a_damaged_manifest_is_told_and_takes_no_good_file_for_a_damaged_one(tmp_path: Path) -> None:
@@ -601,7 +603,7 @@ def test_a_slow_scrub_finds_what_nobody_reads(store: Store) -> None:
         rounds += scrubbed.round_done
         calls += 1
     assert len(found) == 1 and "bad.bin" in found[0]
-    assert good.exists() and not bad.exists() and calls >= 6
+    assert good.exists() and bad.exists() and calls >= 6
 
 
 def test_a_replica_that_vanished_is_no_longer_held(tmp_path: Path) -> None:
@@ -617,7 +619,7 @@ def test_the_scrubber_says_of_a_replica_removed_by_hand_that_it_is_gone(store: S
     store._holdings.files.close()
     path.unlink()
     [found] = store.scrub_next(MIB).damaged
-    assert found == f"{path} is gone; it is pulled again from whoever has it"
+    assert found == f"{path} is gone; it is downloaded again if a peer has it"
 
 
 def test_bit_sets_of_the_protocol_are_integers() -> None:

@@ -27,6 +27,7 @@ from threading import get_ident
 from time import time
 from typing import Final
 
+from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.manifest import Manifest, changed_chunks
 from ringgossip.errors import StoreError
 from ringgossip.storage.disk import (
@@ -39,8 +40,9 @@ from ringgossip.storage.disk import (
     trouble,
     write_at,
 )
-from ringgossip.storage.holdings import PREVIOUS_SECONDS, BitSet, Holdings, Place, PlaceKind
+from ringgossip.storage.holdings import PREVIOUS_SECONDS, Holdings
 from ringgossip.storage.layout import Space
+from ringgossip.storage.places import BitSet, Place, PlaceKind
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
 
 # A guess: what is smaller is written in a second, and its owner may like to have it as a file.
@@ -250,6 +252,8 @@ class LiveDatabases:
         path = place.path.with_name(f"{token_hex(8)}.tmp")
         try:
             manifest = None if place.unsure else self.holdings.manifests.get(place.root)
+            if manifest is not None and place.own is None and not _has_first_chunk(place.path, manifest):
+                manifest = None  # A reader switched it to WAL mode.
             place.path.rename(path)
         except (OSError, StoreError):
             return False
@@ -299,6 +303,11 @@ def _named(temporary: Path, root: bytes, chunk_size: int) -> Place:
             with contextlib.suppress(OSError):
                 remove(left)
         raise trouble(problem, f"{path} cannot be kept") from None
+
+
+def _has_first_chunk(path: Path, manifest: Manifest) -> bool:
+    with path.open("rb") as file:
+        return hash_bytes(file.read(manifest.chunk_size)) == manifest.chunk_hash(0)
 
 
 def _differing(manifest: Manifest, base: bytes) -> BitSet:

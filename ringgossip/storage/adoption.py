@@ -1,0 +1,108 @@
+"""Adopt files in replicas/ that the index does not know, as after it was lost or restored from a backup.
+
+When the record of such a file is known, the file is hashed. If that gives the record's root, it is
+held again, and no other peer is needed.
+"""
+
+import contextlib
+import os
+import re
+import sqlite3
+from pathlib import Path
+from threading import Lock
+
+from ringgossip.content.chunks import hash_stream
+from ringgossip.content.folders import Listing
+from ringgossip.content.manifest import Manifest
+from ringgossip.content.record import Record
+from ringgossip.errors import ArtifactRefused, StoreError
+from ringgossip.storage import tables
+from ringgossip.storage.disk import Signature, read_at
+from ringgossip.storage.folders import list_folder, signature
+from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.places import Place, PlaceKind
+
+_VERSION = re.compile(r"@[0-9]+\Z")
+
+
+class Strays:
+    """The unknown files and folder versions that were in replicas/ at the start. Thread-safe."""
+
+    def __init__(self, holdings: Holdings) -> None:
+        self._holdings = holdings
+        self._lock = Lock()
+        known = {
+            str(path) for path in (*(one.path for one in holdings.all_places()), *holdings.damaged_paths())
+        }
+        self._tried: dict[str, bytes] = {}  # path -> the root that it was last compared with
+        pending = [str(holdings.layout.data / "replicas")]
+        while pending:
+            with contextlib.suppress(OSError), os.scandir(pending.pop()) as entries:
+                for entry in entries:
+                    if entry.is_dir(follow_symlinks=False) and not _VERSION.search(entry.name):
+                        pending.append(entry.path)
+                    elif entry.path not in known and not entry.is_symlink():
+                        self._tried[entry.path] = b""
+
+    def _path(self, record: Record) -> Path:
+        kept = record.sequence if record.is_folder else None
+        return self._holdings.layout.replica_path(*record.key, kept=kept)
+
+    def may_have(self, record: Record) -> bool:
+        """Return whether `adopt` is worth calling; does no I/O."""
+        try:
+            return bool(self._tried) and self._tried.get(str(self._path(record)), record.root) != record.root
+        except StoreError:
+            return False
+
+    def adopt(self, record: Record) -> Place | None:
+        """Hold the stray at this version's path if it has the right bytes; return its place."""
+        holdings = self._holdings
+        with self._lock:
+            if not self.may_have(record) or record.withdrawn:
+                return None
+            path = self._path(record)
+            self._tried[str(path)] = record.root
+        try:
+            if holdings.versions(record.key) or (place := _place(record, path)).size != record.size:
+                return None
+            manifest = _manifest(place)
+            if manifest.root != record.root or not place.is_untouched(None) or holdings.versions(record.key):
+                return None
+        except (OSError, ArtifactRefused):
+            return None
+        holdings.manifests.store(manifest)
+        holdings.keep_header(record, path)
+
+        def work(database: sqlite3.Connection) -> None:
+            tables.put_holding(database, holdings.row(record, place))
+            if place.listing is not None:
+                tables.put_folder(database, record.root, place.listing.packed)
+
+        holdings.index.ask(work)
+        holdings.link(record, place)
+        with self._lock:
+            self._tried.pop(str(path), None)
+        return place
+
+
+def _place(record: Record, path: Path) -> Place:
+    listing: Listing | None = None
+    found = Signature.of(path.lstat())
+    if record.is_folder:
+        listing, looks = list_folder(path, record.chunk_size)
+        found = signature(path, listing, looks)
+    return Place(PlaceKind.REPLICA, path, found, record.root, record.chunk_size, listing=listing)
+
+
+def _manifest(place: Place) -> Manifest:
+    offset = 0
+    with contextlib.closing(place.open()) as handle, handle as file:
+
+        def read(view: memoryview) -> int:
+            nonlocal offset
+            count = read_at(file, view, offset)
+            offset += count
+            return count
+
+        return Manifest(place.size, place.chunk_size, hash_stream(read, place.size, place.chunk_size))

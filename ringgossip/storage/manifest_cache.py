@@ -1,0 +1,104 @@
+"""Cache the manifests of index.db in memory."""
+
+import sqlite3
+from collections import OrderedDict
+from functools import partial
+from pathlib import Path
+from threading import RLock
+from typing import Final
+from weakref import WeakValueDictionary
+
+from ringgossip.content.chunks import HASH_BYTES
+from ringgossip.content.manifest import HASHES_PER_PAGE, Manifest
+from ringgossip.storage import manifests
+from ringgossip.storage.index import Index, IndexBroken
+
+_CACHE_BYTES: Final = 32 * 2**20
+_MANIFEST_BYTES: Final = 512  # of memory for each, besides its hashes: small files have one hash
+_AT_ONCE: Final = 4096  # chunks
+
+
+class ManifestCache:
+    """The manifests used lately, in 32 MiB, or one manifest. Thread-safe."""
+
+    def __init__(self, index: Index, path: Path) -> None:
+        self._index = index
+        self._path = path
+        self._known: OrderedDict[bytes, Manifest] = OrderedDict()
+        self._in_use: WeakValueDictionary[bytes, Manifest] = WeakValueDictionary()  # of those that had to go
+        self._bytes = 0
+        self._lock = RLock()
+
+    def cached(self, root: bytes) -> Manifest | None:
+        """Return a manifest that is in memory; never waits for a disk."""
+        with self._lock:
+            manifest = self._known.get(root)
+            if manifest is not None:
+                self._known.move_to_end(root)
+            return manifest or self._in_use.get(root)
+
+    def has_chunk(self, root: bytes, index: int, hash_: bytes) -> bool:
+        """Tell whether a content has this chunk at this place; of a large manifest one page is read.
+
+        Two manifests of 50 GB do not fit here, and would push each other out at every chunk.
+        """
+        page, place = divmod(index, HASHES_PER_PAGE)
+        manifest = self.cached(root)
+        if manifest is None and self._index.read(partial(manifests.length, root=root)) <= _CACHE_BYTES // 4:
+            manifest = self.get(root)
+        if manifest is not None:
+            return manifest.hashes.startswith(hash_, index * HASH_BYTES)
+        hashes = self._index.read(lambda database: manifests.page_of(database, root, 0, page))
+        return hashes is not None and hashes.startswith(hash_, place * HASH_BYTES)
+
+    def get(self, root: bytes, *, stale: bool = False) -> Manifest | None:
+        """Return a manifest. `stale`: it does no harm to miss one that was stored a moment ago."""
+        if (manifest := self.cached(root)) is not None:
+            return manifest
+        manifest = self._index.read(lambda database: manifests.get(database, root), stale=stale)
+        if manifest is not None:
+            if manifest.root != root:
+                # Good files would be taken for damaged ones.
+                raise IndexBroken(
+                    f"{self._path} is damaged: the manifest of {root.hex()[:16]} is not what was signed; "
+                    "stop the peer, move that file away and start it again: replicas/ is used as it is"
+                )
+            self.put(manifest)
+        return manifest
+
+    def put(self, manifest: Manifest) -> None:
+        with self._lock:
+            if manifest.root in self._known:
+                return
+            self._known[manifest.root] = manifest
+            self._bytes += len(manifest.hashes) + _MANIFEST_BYTES
+            while self._bytes > _CACHE_BYTES and len(self._known) > 1:
+                root, oldest = self._known.popitem(last=False)
+                self._in_use[root] = oldest
+                self._bytes -= len(oldest.hashes) + _MANIFEST_BYTES
+
+    def store(self, manifest: Manifest, like: bytes = b"") -> None:
+        """Write a manifest to the index; what is asked of the index later finds it there.
+
+        `like` is the root of a version before it.
+        """
+        older = self.cached(like)
+        self.put(manifest)
+        index = self._index
+        if manifest.chunk_count <= _AT_ONCE:
+            index.call(lambda database: _store_small(database, manifest))
+            return
+        # A page at a time: others wait for the index too.
+        for page in index.ask(lambda database: manifests.put(database, manifest, older)):
+            index.call(partial(manifests.put_chunks, page=page))
+
+    def ensure(self, database: sqlite3.Connection, root: bytes) -> None:
+        """In the index: write a manifest again whose `store`, for which nobody waits, met a full disk."""
+        if not manifests.has(database, root) and (manifest := self.cached(root)) is not None:
+            _store_small(database, manifest)
+
+
+def _store_small(database: sqlite3.Connection, manifest: Manifest) -> None:
+    for page in manifests.put(database, manifest):
+        if not manifest.is_tiny:  # which is found by its root
+            manifests.put_chunks(database, page)

@@ -1,0 +1,242 @@
+"""A place is a file or folder that stores one content; `OpenFiles` caches their descriptors."""
+
+import os
+import resource
+import stat
+from collections import OrderedDict
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from enum import StrEnum
+from pathlib import Path
+from threading import Lock
+from typing import Final
+
+from ringgossip.content.chunks import chunk_count
+from ringgossip.content.folders import Listing
+from ringgossip.content.record import Record
+from ringgossip.storage.disk import (
+    SIGNATURE_BYTES,
+    AnyFile,
+    ChunkChanged,
+    Handle,
+    Signature,
+)
+from ringgossip.storage.folders import FolderFiles, look, signature, survey
+
+MAX_OPEN: Final = 256  # Design, section 7.
+_SHARE: Final = 4  # of the descriptors that this process may have: it needs others for links and databases
+
+
+class PlaceKind(StrEnum):
+    """Whose file it is, and what may be done with it."""
+
+    USER = "user"  # Used where it lies; never changed, moved or deleted.
+    CLONE = "clone"  # Shares the bytes of a user's file; ours.
+    SNAPSHOT = "snapshot"  # Of a live database; ours.
+    CHANGES = "changes"  # What of a snapshot differs from an older one, its base; ours.
+    REPLICA = "replica"  # Received, visible.
+    KEPT = "kept"  # A version that was visible, at `<name>@<sequence>`.
+
+
+class BitSet:
+    """A fixed number of bits; setting one costs the same however many there are."""
+
+    __slots__ = ("_bytes", "count", "length")
+
+    def __init__(self, length: int, packed: bytes = b"") -> None:
+        self.length = length
+        self._bytes = bytearray((length + 7) // 8)
+        if len(packed) == len(self._bytes):
+            self._bytes[:] = packed
+            if length % 8:
+                self._bytes[-1] &= (1 << length % 8) - 1
+        self.count = int.from_bytes(self._bytes, "little").bit_count()
+
+    def __contains__(self, index: int) -> bool:
+        return bool(self._bytes[index >> 3] >> (index & 7) & 1)
+
+    def add(self, index: int) -> bool:
+        """Set a bit; return whether it was clear."""
+        if index in self:
+            return False
+        self._bytes[index >> 3] |= 1 << (index & 7)
+        self.count += 1
+        return True
+
+    @property
+    def full(self) -> bool:
+        return self.count == self.length
+
+    def missing(self) -> Iterator[int]:
+        """Yield the bits that are clear, in ascending order."""
+        first = 8 * (len(self._bytes) - len(self._bytes.lstrip(b"\xff")))
+        return (index for index in range(first, self.length) if index not in self)
+
+    def packed(self) -> bytes:
+        return bytes(self._bytes)
+
+    def as_int(self) -> int:
+        """The machines' form: bit i is chunk i."""
+        return int.from_bytes(self._bytes, "little")
+
+
+def bit_set(chunks: int, length: int) -> BitSet:
+    """Return a set from the machines' form."""
+    return BitSet(length, chunks.to_bytes((length + 7) // 8, "little"))
+
+
+@dataclass(slots=True, eq=False)
+class Place:
+    """A file that has the bytes of a root, and the versions of which it is the copy.
+
+    `proven` are chunks that need not be hashed again before they are sent; None:
+    all, since this process wrote or read and hashed them. A user's file is
+    hashed at every read. A place with `base` holds only its `own` chunks; the
+    others are equal to those of the content `base`.
+
+    `unsure`: the file has the right size, but another time or inode than when it was last verified.
+    Another program wrote to it, or the data folder was moved or restored. The scrubber hashes it soon.
+    """
+
+    kind: PlaceKind
+    path: Path
+    signature: Signature
+    root: bytes
+    chunk_size: int
+    pinned: bool = False
+    records: list[Record] = field(default_factory=list)
+    proven: BitSet | None = None
+    own: BitSet | None = None
+    base: bytes | None = None
+    unsure: bool = False
+    complained: bool = False  # that it cannot be read was told
+    forgotten: bool = False  # whoever opens it from now on must not keep it open
+    listing: Listing | None = None  # of a folder: what is in it
+    looks: bytes = b""  # of a folder: the packed signature of each entry, once it was inspected
+    is_database: bool = False
+    patched: bool = False  # it came as patches of the version before
+
+    @property
+    def size(self) -> int:
+        return self.signature.size
+
+    def unproven(self) -> "Place":
+        """Forget what was proven; done for files of an earlier process."""
+        self.proven = BitSet(chunk_count(self.size, self.chunk_size))
+        return self
+
+    def is_proven(self, index: int) -> bool:
+        if self.kind is PlaceKind.USER:
+            return False
+        return self.proven is None or (index in self.proven and not (index == 0 and self.is_database))
+
+    @property
+    def hashed(self) -> int:
+        """The chunks whose stored bytes are verified, as a bit set.
+
+        A reader may have changed the header of a database, which `Holdings.matches` tolerates.
+        """
+        if self.proven is None:
+            return (1 << chunk_count(self.size, self.chunk_size)) - 1
+        return self.proven.as_int() & ~int(self.is_database)
+
+    def look(self) -> tuple[Signature | None, bytes]:
+        """Return the current signature, None for another type of file, and `looks`. Raises `OSError`."""
+        if self.listing is None:
+            found = self.path.stat() if self.kind is PlaceKind.USER else self.path.lstat()
+            return Signature.of(found) if stat.S_ISREG(found.st_mode) else None, b""
+        self.path.stat()
+        looks = survey(self.path, self.listing)
+        if looks is None:
+            return None, b""
+        files = [one for one, entry in zip(looks, self.listing.entries, strict=True) if entry.is_file]
+        return signature(self.path, self.listing, files), b"".join(one.pack() for one in looks)
+
+    def is_untouched(self, chunk: int | None) -> bool:
+        """Return whether the signature matches; of a folder that of `chunk`'s files. Raises `OSError`."""
+        if self.listing is None or chunk is None:
+            found, _ = self.look()
+            return found is not None and found.same_file(self.signature)
+        looks, step = self.looks, SIGNATURE_BYTES
+        return bool(looks) and all(
+            Signature.of(os.lstat(f"{self.path}/{self.listing.entries[file].path}")).same_file(
+                Signature.unpack(looks[file * step : (file + 1) * step])
+            )
+            for file, _, _ in self.listing.parts(chunk * self.chunk_size, self.chunk_size)
+            if file >= 0
+        )
+
+    def open(self) -> Handle[AnyFile]:
+        """Open the file; raise `ChunkChanged` when a user's file is no longer the one that was published."""
+        if self.listing is not None:
+            if self.kind is PlaceKind.USER:
+                there = look(self.path, self.listing)
+                if there is None or not there.same_file(self.signature):
+                    raise ChunkChanged(f"{self.path} was changed or replaced")
+            return Handle(FolderFiles(self.path, self.listing))
+        flags = os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK
+        fd = os.open(self.path, flags if self.kind is PlaceKind.USER else flags | os.O_NOFOLLOW)
+        found = Signature.of(os.fstat(fd))
+        if self.kind is PlaceKind.USER and not found.same_file(self.signature):
+            os.close(fd)
+            raise ChunkChanged(f"{self.path} was changed or replaced")
+        return Handle(fd)
+
+
+class OpenFiles:
+    """The descriptors of the places read lately: 256, or fewer where few are allowed. Thread-safe."""
+
+    def __init__(self) -> None:
+        allowed, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        self._limit = MAX_OPEN if allowed < 0 else min(MAX_OPEN, allowed // _SHARE)  # below 0: no limit
+        self._handles: OrderedDict[Place, Handle[AnyFile]] = OrderedDict()
+        self._lock = Lock()
+
+    def get(self, place: Place) -> Handle[AnyFile]:
+        """Return a handle on the place, opened if need be. Raises what `Place.open` raises."""
+        with self._lock:
+            handle = self._handles.get(place)
+            if handle is not None:
+                self._handles.move_to_end(place)
+                return handle
+        return self.put(place, place.open())
+
+    def put(self, place: Place, handle: Handle[AnyFile]) -> Handle[AnyFile]:
+        """Keep an open handle; of two that were opened at once the first stays."""
+        evicted = []
+        with self._lock:
+            known = self._handles.get(place)
+            if place.forgotten:
+                # Opened while it went: what is deleted must not keep its room on the disk.
+                evicted.append(handle)
+            elif known is None:
+                self._handles[place] = handle
+                while len(self._handles) > self._limit:
+                    evicted.append(self._handles.popitem(last=False)[1])
+            else:
+                evicted.append(handle)
+        for old in evicted:
+            old.close()
+        return known or handle
+
+    def reopen(self, place: Place) -> None:
+        """Have the next reader open what lies there now."""
+        with self._lock:
+            handle = self._handles.pop(place, None)
+        if handle is not None:
+            handle.close()
+
+    def forget(self, place: Place) -> None:
+        """Close the place's file when its last reader is done."""
+        with self._lock:
+            place.forgotten = True
+        self.reopen(place)
+
+    def close(self) -> None:
+        with self._lock:
+            handles, self._handles = self._handles, OrderedDict()
+        for handle in handles.values():
+            handle.close()
+
+    def __len__(self) -> int:
+        return len(self._handles)

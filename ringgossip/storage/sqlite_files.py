@@ -1,0 +1,48 @@
+"""What a reader's SQLite does to a database file that it opens read-write.
+
+`PRAGMA journal_mode=WAL` rewrites three fields of the header, and no data. SQLite also puts sidecar files
+beside the database. It finds them by name, so it would apply an old `-wal` or `-journal` to a new version.
+
+Source: SQLite's file format, sections 1.3, 3 and 4; "How To Corrupt An SQLite Database File", section 1.4.
+"""
+
+import contextlib
+import os
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+from ringgossip.storage.disk import is_open_here_alone, remove
+
+HEADER_BYTES: Final = 100
+SIDECARS: Final = ("-wal", "-shm", "-journal")
+_MAGIC: Final = b"SQLite format 3\0"
+# Read and write version; change counter; version-valid-for and the version of the library.
+_MODE_FIELDS: Final = (slice(18, 20), slice(24, 28), slice(92, 100))
+
+
+def is_database(start: memoryview) -> bool:
+    """Return whether these first bytes of a file are a database header."""
+    return len(start) >= HEADER_BYTES and bytes(start[: len(_MAGIC)]) == _MAGIC
+
+
+def undo_mode_switch(start: memoryview, header: bytes) -> None:
+    """Reset the fields that a change of the journal mode rewrites to their values in `header`."""
+    for field in _MODE_FIELDS:
+        start[field] = header[field]
+
+
+def remove_sidecars(sidecars: Iterable[Path]) -> None:
+    """Delete sidecars; a connection that has them open keeps working. Raises `OSError`."""
+    for path in sidecars:
+        if not path.is_dir():  # which may hold other artifacts
+            remove(path)
+
+
+def discard_abandoned_writes(sidecars: Iterable[Path]) -> None:
+    """Delete the sidecars of an intact copy if they hold data and no process has them open."""
+    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+        present = [path for path in sidecars if path.is_file()]
+        files = [stack.enter_context(path.open("rb", buffering=0)).fileno() for path in present]
+        if any(os.fstat(fd).st_size for fd in files) and all(map(is_open_here_alone, files)):
+            remove_sidecars(present)
