@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Final
 
+from ringgossip.content.chunks import chunk_count
 from ringgossip.content.folders import Listing
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record, Scalar
@@ -263,6 +264,10 @@ class Store:
         """Return from which absolute path this name of ours was published last."""
         return self._index.read(partial(tables.publication, kind=kind, name=name), stale=True)
 
+    def names_of(self, kind: str, path: Path) -> list[str]:
+        """Return our names that were last published from this absolute path."""
+        return self._index.ask(partial(tables.publications_from, kind=kind, path=str(path)))
+
     # --- serving --------------------------------------------------------------------------------
 
     def published_sources(self, kind: str, folder: Path) -> dict[str, tables.PublishedRow]:
@@ -449,6 +454,35 @@ class Store:
             return None
         discard_abandoned_writes(self._holdings.sidecars(record, place.path))
         return True
+
+    def signature_of(self, record: Record) -> Signature | None:
+        """Return what our copy looked like when it was verified; None while it awaits that. Never blocks."""
+        place = self._holdings.version(record)
+        return None if place is None or place.unsure else place.signature
+
+    def is_users_file(self, record: Record) -> bool:
+        """Return whether our copy is the user's own file, which we never delete. Never blocks."""
+        place = self._holdings.version(record)
+        return place is not None and place.kind is PlaceKind.USER
+
+    def rehash(self, record: Record, start: int, budget: int) -> int | None:
+        """Hash about `budget` bytes of our copy from chunk `start` on, even if it looks unchanged.
+
+        Returns the chunk to continue with, None at the end. Raises `StoreError` if the copy is not intact.
+        """
+        place = self._holdings.version(record)
+        if place is None:
+            raise ChunkMissing("not here")
+        if not start:
+            place.unproven()
+        buffer = memoryview(bytearray(record.chunk_size))
+        count = chunk_count(record.size, record.chunk_size)
+        end = min(count, start + max(1, budget // record.chunk_size))
+        for index in range(start, end):
+            self.read_chunk(record.root, index, buffer)
+        if self._holdings.version(record) is not place:
+            raise ChunkChanged("it was changed")
+        return end if end < count else None
 
     def may_adopt(self, record: Record) -> bool:
         """Return whether replicas/ has an unknown file that may be this version; never blocks."""

@@ -385,6 +385,12 @@ def set_publication(database: sqlite3.Connection, kind: str, name: str, path: st
     database.execute("INSERT OR REPLACE INTO publications VALUES(?, ?, ?)", (kind, name, path))
 
 
+def publications_from(database: sqlite3.Connection, kind: str, path: str) -> list[str]:
+    """Return the names that we last published from this path."""
+    query = "SELECT name FROM publications WHERE kind = ? AND path = ? ORDER BY name"
+    return [str(row[0]) for row in database.execute(query, (kind, path))]
+
+
 def publication(database: sqlite3.Connection, kind: str, name: str) -> str | None:
     """Return from which path we last published this name."""
     query = "SELECT path FROM publications WHERE kind = ? AND name = ?"
