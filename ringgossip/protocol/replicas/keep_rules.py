@@ -91,7 +91,7 @@ class KeepRules:
         key = record.key
         if self._catalog.get(key) != record:
             self._first_seen.get(key, {}).pop(record.sequence, None)
-        if self._versions.visible(key) is None and self._persisted.pop(key, None):
+        if self._versions.visible(key) is None and self._persisted.pop(key, 0):
             return [Remember(key, _FIRST_SEEN, 0)]
         return []
 
