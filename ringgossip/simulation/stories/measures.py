@@ -328,15 +328,15 @@ def outcome(world: World, history: History) -> Outcome:
                 newest[record.key.text] = record
     lost: dict[str, str] = {}
     short: dict[str, str] = {}
-    withdrawn = {
+    ended = {
         record.key.text
         for node in there
         if node.core is not None
         for record in node.core.catalog.records()
-        if record.withdrawn
+        if record.withdrawn or node.core.catalog.unlisted(record) == "expired"
     }
     for name, record in newest.items():
-        if name in withdrawn:
+        if name in ended:
             continue
         holders = _holders(there, record)
         if not holders:
@@ -347,7 +347,7 @@ def outcome(world: World, history: History) -> Outcome:
             names = _some([node.name for node in holders])
             short[name] = f"version {record.sequence} has {have} of {wanted} copies; it is at {names}"
     gone = tuple(node.name for node in members.values() if not node.running)
-    whole = len(newest) - len(lost) - len(short) - len(withdrawn & set(newest))
+    whole = len(newest) - len(lost) - len(short) - len(ended & set(newest))
     full = tuple(node.name for node in there if _is_full(node, list(newest.values())))
     return Outcome(gone, lost, short, whole, full, _slowest(world, history))
 

@@ -24,12 +24,13 @@ from ringgossip.simulation.checks.invariants import (
     place_problems,
     view_problems,
 )
+from ringgossip.simulation.checks.lifecycle import LifecycleChecks, health_problems
 from ringgossip.simulation.checks.periodic import BoundChecks, MemberChecks, RuleChecks, target_problems
 from ringgossip.simulation.faults import Fault
 from ringgossip.simulation.faults.plans import as_data, draw_plan
 from ringgossip.simulation.kernel import TraceLine, garbage_seldom_collected
 from ringgossip.simulation.stories.measures import History, Outcome, Recorder, measure, outcome
-from ringgossip.simulation.stories.story import ALWAYS, EVENTUALLY, OPTIONAL, Story, sentence_of
+from ringgossip.simulation.stories.story import ALWAYS, EVENTUALLY, OPTIONAL, Problems, Story, sentence_of
 from ringgossip.simulation.stories.workload import Requests, come_and_go, schedule
 from ringgossip.simulation.world import World, acquaint
 
@@ -186,6 +187,11 @@ class _Telling:
         self.members = MemberChecks(self.world, checks, no_false_death=strict)
         self._bounds = BoundChecks(self.world, checks)
         self._rules = RuleChecks(self.world, checks)
+        self._problems = dict(_PROBLEMS)
+        self._lifecycle = None
+        if {"obtainable", "last_copy", "level"} & {*story.promises.always, *story.promises.eventually}:
+            self._lifecycle = LifecycleChecks(self.world, story.promises.always, story.safety)
+            self._problems["level"] = self._lifecycle.level_problems
         # In large clusters a check of everything takes longer than simulating a second.
         self._look_every = 0.5 if len(story.specs) <= 64 else len(story.specs) / 128
         self._took: dict[str, float] = {}
@@ -270,6 +276,8 @@ class _Telling:
         self.members.look()
         self._bounds.look()
         self._rules.look()
+        if self._lifecycle is not None:
+            self._lifecycle.look()
         self.world.checks.user_files_untouched()
         for name, problems in self._story.hooks.always.items():
             if found := problems(self.world):
@@ -292,7 +300,7 @@ class _Telling:
                         continue
                     found, quiet_since = quiet.problems(), world.now
                 else:
-                    found = list(own[name][0](world)) if name in own else _PROBLEMS[name](world)
+                    found = list((own[name][0] if name in own else self._problems[name])(world))
                 if not found:
                     self._took[name] = world.changes.came_true(name, looked_at, name in own) - began
                     del asked[name]
@@ -384,7 +392,8 @@ def _raised_at(error: BaseException) -> str:
     return f"{Path(frames[-1].filename).relative_to(_PACKAGE).as_posix()}:{frames[-1].lineno}"
 
 
-_PROBLEMS = {
+_PROBLEMS: dict[str, Problems] = {
+    "healthy": health_problems,
     "L1": data_problems,
     "L2": view_problems,
     "L3": copy_problems,

@@ -25,6 +25,7 @@ from ringgossip.config.schema import (
     Exclusions,
     Kinds,
     Number,
+    RetentionBlock,
     Role,
     State,
     Strategy,
@@ -34,7 +35,7 @@ from ringgossip.config.schema import (
     Whole,
     sentence,
 )
-from ringgossip.config.settings import Keep, Streams
+from ringgossip.config.settings import Keep, RetentionRule, Streams
 from ringgossip.config.yaml_nodes import (
     Document,
     KeyPath,
@@ -74,6 +75,7 @@ from ringgossip.simulation.stories.story import (
     Share,
     Signal,
     Size,
+    Stay,
     Story,
     SwarmRange,
     Sync,
@@ -89,7 +91,7 @@ from ringgossip.simulation.stories.story import (
 #
 # Read when machines come and go from a table that people export from their provider or scheduler.
 
-Stay = tuple[float, float | None]  # seconds of the story; None: until its end
+Span = tuple[float, float | None]  # seconds of the story; None: until its end
 
 Spans = dict[str, list[tuple[float, float]]]  # from when until when, by machine
 
@@ -107,7 +109,7 @@ _MOMENT = 1.0  # seconds: who is away for less stays
 _UNIX = 1e8  # seconds: larger numbers are dates
 
 
-def read_arrivals(path: Path, until: float, speed: float = 1.0) -> dict[str, tuple[Stay, ...]]:
+def read_arrivals(path: Path, until: float, speed: float = 1.0) -> dict[str, tuple[Span, ...]]:
     """Return when each machine of a file is there before `until`; raises `ConfigError`.
 
     There is a row for each stay, with the columns `start` and `end`, or one for each event, with `time`
@@ -199,7 +201,7 @@ def _lives(rows: Sequence[Row], named: int, places: tuple[int, int], clock: _Clo
     return found
 
 
-def _stays(spans: list[tuple[float, float]], first: float, speed: float, until: float) -> tuple[Stay, ...]:
+def _stays(spans: list[tuple[float, float]], first: float, speed: float, until: float) -> tuple[Span, ...]:
     """Return these times in seconds of the story; rows that overlap or touch are one stay."""
     stays: list[tuple[float, float]] = []
     for start, end in sorted(spans):
@@ -241,6 +243,7 @@ class PeerBlock(Block):
     arrivals: DataFile | None = None
     speed: Annotated[Number, Field(ge=1, le=1e6)] = 1.0
     notice: Annotated[Number, Field(ge=0, le=3600)] | None = None
+    stay: Stay | None = None
     count: Annotated[Whole, Field(ge=1, le=10_000)] = 1
     role: Role = "selfplay"
     ephemeral: Switch = False
@@ -263,6 +266,7 @@ class PeerBlock(Block):
     state: State | None = None
     strategy: Strategy | None = None
     keep_newest: Annotated[Whole, Field(ge=0, le=10**6)] | None = None
+    retention: list[RetentionBlock] | None = None
     send_limit: Rate = None
     receive_limit: Rate = None
     day_budget: Size | None = None
@@ -320,6 +324,7 @@ class StoryFile(Block):
 BLOCKS: dict[str, type[Block]] = {
     "network": NetworkBlock, "swarm": SwarmRange, "liveness": Liveness, "promises": Promises,
 }  # fmt: skip
+_IN_GROUP: dict[str, type[Block]] = {"streams": StreamsBlock, "stay": Stay, "retention": RetentionBlock}
 TASKS: dict[str, type[Block]] = {
     "publish": Publish, "train": Train, "terminate": Terminate, "withdraw": Withdraw, "retire": Retire,
     "enroll": Enroll,
@@ -498,8 +503,8 @@ class _Reader:
                 # What is wrong with a key of a table has that key twice.
                 inner: KeyPath = tuple(step for step in each["loc"] if step != "[key]")
                 block = BLOCKS.get(str(inner[0]), kind) if len(inner) > 1 and not path else kind
-                if kind is PeerBlock and inner[:-1] == ("streams",):
-                    block = StreamsBlock
+                if kind is PeerBlock and len(inner) > 1:
+                    block = _IN_GROUP.get(str(inner[0]), block)
                 unknown = each["type"] == "extra_forbidden"
                 self._problem((*path, *inner), sentence(each, block.model_fields), at_key=unknown)
         return None
@@ -617,7 +622,7 @@ class _Reader:
 
     def _arriving(self, block: PeerBlock, alike: Group, path: KeyPath, safety: float) -> list[Group]:
         """Return the machines of a file that says when each comes and goes."""
-        for key in ("name", "count"):
+        for key in ("name", "count", "stay"):
             if key in block.model_fields_set:
                 self._problem((*path, key), "the file of `arrivals` names these peers: leave this out")
         assert block.arrivals is not None
@@ -770,6 +775,10 @@ def group_of(said: PeerBlock, common: RuleSettings) -> Group:
     rules |= {key: tuple(rules[key]) for key in ("want", "receive") if key in rules}
     if said.keep_newest is not None:
         rules["keep"] = tuple(Keep(kind=kind, newest=said.keep_newest) for kind in KINDS)
+    if said.retention is not None:
+        rules["retention"] = tuple(
+            RetentionRule(**one.model_dump(exclude_none=True)) for one in said.retention
+        )
     limits = {"send_limit": "send_bytes_per_second", "receive_limit": "receive_bytes_per_second"}
     rules["bandwidth"] = replace(common.bandwidth, **some(limits))
     rules["budget"] = replace(common.budget, **some({"day_budget": "send_bytes_per_day"}))
@@ -779,7 +788,7 @@ def group_of(said: PeerBlock, common: RuleSettings) -> Group:
         alike["streams"] = Streams(**said.streams.model_dump(exclude_none=True))
     name = alike.pop("name", "stranger" if said.stranger else given.get("role", "peer"))
     spec = PeerSpec(name, disk=DiskTimes(**some(disk)), rules=replace(common, **rules), **alike)
-    return Group(said.count, spec, named="name" in given and "count" not in given)
+    return Group(said.count, spec, named="name" in given and "count" not in given, stay=said.stay)
 
 
 # What hosts of a cluster file do all day, if nobody says more: a story around the file.

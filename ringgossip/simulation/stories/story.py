@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, Any, ClassVar
 
-from pydantic import Field, PlainValidator, ValidationInfo
+from pydantic import Field, PlainValidator, ValidationInfo, model_validator
 
 from ringgossip import events
 from ringgossip.config.checks import SIZES, did_you_mean, text, truth, unquoted
@@ -67,7 +67,11 @@ ALWAYS = {
     "no_resurrection": "whoever is gone does not come back in anybody's view",
     "monotone_incarnations": "what is believed of a member never goes back",
 }
-OPTIONAL = {"no_false_death": "nobody who runs and can be reached is declared dead"}
+OPTIONAL = {
+    "no_false_death": "nobody who runs and can be reached is declared dead",
+    "obtainable": "a version that reached a lasting node is available until it is superseded or expires",
+    "last_copy": "nothing that reached a lasting node loses its last copy before it expires",
+}
 
 EVENTUALLY = {
     "L1": "all hold the same catalog, and each what it wants",
@@ -76,6 +80,8 @@ EVENTUALLY = {
     "quiet": "traffic is back to idle",
     "target": "everything has the copies that are wanted, wherever somebody may hold one",
     "placed": "nobody holds what it does not want",
+    "level": "disk use of the lasting nodes has levelled off",
+    "healthy": "no node reports a problem",
 }
 
 _TOO_FEW = "too few copies: want fewer (`replication_target`, `copies`), or let more nodes receive that kind"
@@ -88,6 +94,10 @@ _ADVICE = {
     "placed": "somebody holds what a rule says is not for it: did a role or a rule change after it came?",
     "quiet": "something is still being moved or tried: too much for the lines, or a peer is not found?",
     "no_false_death": "a node that runs was given up: is it paused for longer than its patience?",
+    "obtainable": "a node waited a minute for what a lasting node has: is a line too thin or a disk full?",
+    "last_copy": "every disk with a copy was lost: keep copies on more lasting nodes",
+    "level": "disks keep filling: add a `retention` rule, or run for three times the longest lifetime",
+    "healthy": "`ringgossip status` would report this: is a lasting node gone, or `copies` too high?",
 }
 
 
@@ -377,6 +387,30 @@ def _is_like(spec: PeerSpec, who: Mapping[str, Any]) -> bool:
     return all(getattr(spec, key) == value for key, value in who.items() if key != "share")
 
 
+class Stay(Block):
+    """When the machines of a group exist: from `at` to `until`, or in turns of about `each` seconds."""
+
+    at: Time = 0.0
+    until: Time | None = None
+    each: Pause | None = None
+
+    @model_validator(mode="after")
+    def _fits_together(self) -> "Stay":
+        if self.until is None and self.each is not None:
+            raise ValueError("`each` needs `until`, the time by which all have come and gone")
+        if self.until is not None and self.until <= self.at + (self.each or 0.0):
+            raise ValueError("`until` must be later than `at`, and by more than `each`")
+        return self
+
+    def of(self, number: int, count: int) -> tuple[float, float | None]:
+        """Return when one of `count` machines comes and goes."""
+        if self.each is None or self.until is None:
+            return self.at, self.until
+        start = self.at + (self.until - self.each - self.at) * number / count
+        # Multiples of the golden ratio spread the lengths evenly over 0.5 to 1.5 times `each`.
+        return start, min(self.until, start + self.each * (0.5 + number * 0.6180339887 % 1))
+
+
 @dataclass(frozen=True, slots=True)
 class Group:
     """So many peers that are alike; one that has a name of its own is never more than one."""
@@ -384,6 +418,7 @@ class Group:
     count: int
     spec: PeerSpec
     named: bool = False
+    stay: Stay | None = None
 
 
 # --- what happens ---------------------------------------------------------------------------------
@@ -394,7 +429,7 @@ class Publish(Block):
 
     by: Who
     kind: Kind = "models"
-    name: ArtifactName = "file"
+    name: ArtifactName = "file"  # `{n}` in it counts the publications of this task.
     size: Size = 1_000_000
     at: Time = 5.0
     every: Pause | None = None
@@ -612,11 +647,11 @@ class Story:
         """Every peer, in order."""
         specs: list[PeerSpec] = []
         for group in self.groups:
-            if group.named:
-                specs.append(group.spec)
-            else:
-                base = group.spec.name
-                specs += [replace(group.spec, name=f"{base}-{number}") for number in range(group.count)]
+            for number in range(group.count):
+                spec = group.spec if group.named else replace(group.spec, name=f"{group.spec.name}-{number}")
+                specs.append(
+                    replace(spec, there=(group.stay.of(number, group.count),)) if group.stay else spec
+                )
         return specs
 
     @property

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import replace
+from itertools import count
 from random import Random
 from statistics import median
 
@@ -202,14 +203,16 @@ def schedule(story: Story, world: World, requests: Requests) -> None:
 
 
 def _publish(world: World, task: Publish, index: int, when: float) -> None:
+    numbers = count(1)
+
     def publish() -> None:
-        node = world.nodes[index]
+        node, number = world.nodes[index], next(numbers)
         # A peer that is down when its file is ready publishes the next one.
         if node.running and not node.paused:
             world.publish(
                 index,
                 task.kind,
-                task.name,
+                task.name.replace("{n}", str(number)),
                 size=task.size,
                 chunk_size=task.chunk_size,
                 changed=task.changed,
