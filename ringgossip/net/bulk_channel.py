@@ -40,7 +40,7 @@ from ringgossip.protocol.core import SendChunk
 Ending = str | PeerMisbehaved | OSError
 
 _MAX_UNSENT_WHOLE = 1 << 20
-_UNSENT_SEGMENTS = 4  # that the kernel may hold for one connection; it wakes us at half of that
+_UNSENT_SEGMENTS = 2  # that the kernel may hold for one connection; it wakes us at half of that
 # Chunks on their way through a cipher: few at a time, so that they stay in the processor's cache.
 _PLAIN_BYTES = 4 * 2**20
 _LARGE_BODY = 256 * 1024
@@ -56,13 +56,13 @@ class ChannelResources:
 
     def __init__(self, lags: Callable[[], bool]) -> None:
         """`lags` tells any thread whether processors are short."""
-        self._lags = lags
+        self.lags = lags
         self.plain = BufferPool(_PLAIN_BYTES)
         self.sending, self.receiving = TurnLock(), TurnLock()
 
     def takes_turns(self, length: int) -> bool:
         """Return whether a body of this length waits for its turn."""
-        return length >= _LARGE_BODY and self._lags()
+        return length >= _LARGE_BODY and self.lags()
 
 
 class ChannelEvents(Protocol):
@@ -108,7 +108,7 @@ class BulkChannel:
         self.segmented = segmented
         self.connections: tuple[BulkConnection, ...] = ()
         self.stripes = 0  # the connections that segments are sent on; 0: whole bodies on the first
-        self.blocked_at = -math.inf  # when no connection had room for a segment
+        self.blocked_at = -math.inf  # when no connection last had room for a segment; inf: now
         self._inbox, self._outbox, self._shared, self._events = inbox, outbox, shared, events
         self._mailbox = inbox.mailbox
         # Threads read the same clock as trio's, but have no trio to ask.
@@ -120,7 +120,8 @@ class BulkChannel:
         self._reread: tuple[OpenBody, memoryview] | None = None
         self._reassembly = Reassembly()
         self._acks: deque[int] = deque()
-        self._acks_posted = False
+        self._acks_due, self._acked_at = math.inf, -math.inf
+        self.ack_interval = 0.0  # seconds between two batches of acknowledgements for segments
         self._bell = -1  # a pipe that wakes the receiving thread
 
     # --- in trio's thread ------------------------------------------------------------------------
@@ -178,7 +179,6 @@ class BulkChannel:
 
     def take_acks(self) -> list[int]:
         """Return the numbers of the segments that have arrived since the last call."""
-        self._acks_posted = False
         return [self._acks.popleft() for _ in range(len(self._acks))]
 
     def stalled_for(self, connection: BulkConnection, now: float) -> float:
@@ -250,7 +250,8 @@ class BulkChannel:
             return
         self._reread = None
         try:
-            chunk = self._chunks.get(timeout=_TICK if waiting else None)
+            tick = _TICK if any(each.unsent for each in connections) else self._tick()
+            chunk = self._chunks.get(timeout=tick if waiting else None)
         except queue.Empty:
             return
         if chunk is None or self._closed:
@@ -262,6 +263,9 @@ class BulkChannel:
             self._begin_cutting(chunk)
         else:
             self._send_whole(chunk, connections[0])
+
+    def _tick(self) -> float:
+        return max(_TICK, self._ledger.delay / 2)
 
     def _return_all(self) -> None:
         """Hand back what no connection is left for, and wait for the next chunk or connection."""
@@ -357,8 +361,9 @@ class BulkChannel:
             poll.register(fileno, select.POLLOUT)
         ready = poll.poll(0)
         if not ready:
-            self.blocked_at = now
-            ready = poll.poll(1000 * _TICK)
+            self.blocked_at = math.inf
+            ready = poll.poll(1000 * self._tick())
+            self.blocked_at = self._now()
         found = []
         for connection in (polled[fileno] for fileno, _ in ready):
             if connection.unsent:
@@ -372,7 +377,7 @@ class BulkChannel:
         """Send a segment that is due again, or else the next one; return False if there is neither."""
         with self._lock:
             late = self._ledger.due(self._now(), connection)
-            size = self._ledger.segment_size(connection)
+            size = self._ledger.segment_size(connection, self._shared.lags())
         connection.limit_unsent(_UNSENT_SEGMENTS * size)
         if late is not None:
             self._resend(late, connection)
@@ -434,8 +439,9 @@ class BulkChannel:
         for fileno in (wakeups, *polled):
             poll.register(fileno, select.POLLIN)
         while True:
-            ready = poll.poll(1000 * _ABANDONED if self._reassembly.size else None)
-            if not ready:
+            timeout = self._post_acks()
+            ready = poll.poll(1000 * min(timeout, _ABANDONED))
+            if not ready and timeout > _ABANDONED:
                 self._reassembly.clear()
             for fileno, _ in ready:
                 if fileno == wakeups:
@@ -471,9 +477,16 @@ class BulkChannel:
 
     def _acknowledge(self, head: Head) -> None:
         self._acks.append(head.number)
-        if not self._acks_posted and (not head.whole or len(self._acks) >= _LAZY_ACKS):
-            self._acks_posted = True
+        if not head.whole or head.number % _LAZY_ACKS == 0:
+            self._acks_due = self._acked_at + self.ack_interval
+
+    def _post_acks(self) -> float:
+        """Have acknowledgements sent if they are due; return the seconds until the next are."""
+        now = self._now()
+        if now >= self._acks_due:
+            self._acks_due, self._acked_at = math.inf, now
             self._mailbox.post_later(self._events.send_acks)
+        return self._acks_due - now
 
     def _receive_whole(self, connection: BulkConnection, head: Head, began: float) -> None:
         in_turn = self._shared.takes_turns(head.total) and wait_for_bytes(

@@ -18,7 +18,7 @@ from ringgossip.errors import PeerMisbehaved
 from ringgossip.net.body_cipher import KEY_BYTES, TAG_BYTES, BodyOpener, BodySealer, Cipher
 from ringgossip.net.segments import Head
 from ringgossip.net.sockets import receive_exactly
-from ringgossip.net.tcp import limit_unsent, tune
+from ringgossip.net.tcp import limit_unsent, limit_wakeups, tune
 from ringgossip.processes import close_in_children
 
 # The first bytes on a bulk connection; TLS begins otherwise. A letter for the cipher and the token follow.
@@ -56,7 +56,7 @@ class BulkConnection:
         self.unsent: list[memoryview] = []  # what the kernel has not taken yet of the last segment
         self.blocked_since: float | None = None  # of a whole body that leaves: when it last moved
         self.arriving_since: float | None = None  # when the payload under way began to arrive
-        self._max_unsent = 0
+        self._max_unsent, self._low_water = 0, 1
         self._head: Head | None = None  # of the payload under way
         self._head_buffer = memoryview(bytearray(self.opener.head_bytes))
         self._buffer, self._filled = self._head_buffer, 0
@@ -129,7 +129,10 @@ class BulkConnection:
         assert self._head is not None
         if self._buffer is self._head_buffer:
             self._buffer = memoryview(bytearray(self._head.length + TAG_BYTES))
-        if not self._read_some():
+        whole = self._read_some()
+        # Paced packets arrive one by one: without this each would wake the thread.
+        self._wake_for(1 if whole else len(self._buffer) - self._filled)
+        if not whole:
             return None
         sealed, self._buffer = self._buffer, self._head_buffer
         return self.open(sealed, memoryview(bytearray(self._head.length)))
@@ -147,6 +150,12 @@ class BulkConnection:
             # As with TLS: damage on the way ends the connection, and is not held against the peer.
             raise OSError("a chunk was damaged on its way")
         return plain
+
+    def _wake_for(self, count: int) -> None:
+        if count != self._low_water:
+            self._low_water = count
+            with self._receiving:
+                limit_wakeups(self.socket, count)
 
     def _read_some(self) -> bool:
         self._filled += self._receive(self._buffer[self._filled :], socket.MSG_DONTWAIT)

@@ -19,7 +19,9 @@ MAX_OPEN_BYTES = 64 * 2**20
 MAX_OPEN_BODIES = 2**14
 
 MIN_SEGMENT, MAX_SEGMENT = 16 * 1024, 256 * 1024
-_SEGMENTS_PER_WINDOW = 8
+# Each segment costs system calls, so smaller ones are used only where acknowledgements take `_SLOW` seconds.
+_USUAL_SEGMENT, _SLOW = 64 * 1024, 2.0
+_SEGMENTS_PER_WINDOW = 4
 _MIN_LATE = 0.05  # seconds beyond the usual delay; less is the scheduler
 _FIRST_LATE = 1.0  # seconds, until the first acknowledgement (RFC 6298)
 
@@ -169,10 +171,14 @@ class SendLedger:
         flight = self._flights.get(connection)
         return 0 if flight is None else flight.size
 
-    def segment_size(self, connection: Hashable) -> int:
-        """Return the size for a connection's next segment: a power of two that follows its window."""
+    def segment_size(self, connection: Hashable, busy: bool) -> int:
+        """Return the size for a connection's next segment: a power of two that follows its window.
+
+        `busy`: processors are short, so the largest is best.
+        """
         share = self.in_flight(connection) // _SEGMENTS_PER_WINDOW
-        return 1 << min(MAX_SEGMENT, max(MIN_SEGMENT, share)).bit_length() - 1
+        least = MIN_SEGMENT if self.delay >= _SLOW else MAX_SEGMENT if busy else _USUAL_SEGMENT
+        return 1 << min(MAX_SEGMENT, max(least, share)).bit_length() - 1
 
     def silent_for(self, connection: Hashable, now: float) -> float:
         """Return for how many seconds a connection has waited for any acknowledgement."""

@@ -42,7 +42,8 @@ _GRACE = 0.2  # seconds between the ends of two connections to a process that en
 _PROVEN = 1.0  # seconds after its first body at which a channel counts as working
 _ASK_AGAIN = 1.0  # seconds between two requests for the same number of connections
 _HOLD_ROUNDS = 4  # round trips for which a large transfer waits for its first connection
-_QUEUEING = 0.03  # seconds; an acknowledgement may wait this long for its batch
+_MAX_ACK_INTERVAL = 0.05  # seconds
+_QUEUEING = 0.03  # seconds; less delay than this is the scheduler's
 _MAX_ACKS = 1024  # in one message
 
 
@@ -146,7 +147,7 @@ class LinkStreams:
             return
         begins, self._backlog_at = self not in senders, now
         senders.add(self)
-        self._count.backlog(now, link.rtt.seconds, self._limit(), bbr=link.bbr_problem == "")
+        self._count.backlog(now, link.rtt.seconds, self._limit(), link.bbr_problem == "", len(senders))
         self._ask(now)
         # A chunk on the link would take several round trips, and the next is granted only after it.
         if begins and not self.connections and self._held is None and (self._opening or not link.dialled):
@@ -188,6 +189,7 @@ class LinkStreams:
                 rtt = self._link.rtt.seconds
                 # Behind a proxy with large buffers no socket is ever full, but the data queues all the same.
                 limited = now < channel.blocked_at + rtt + _QUEUEING or delay > 2 * rtt + _QUEUEING
+                limited &= not self._host.core.lag.slack  # More connections would only cost more CPU.
                 self._count.delivered(length, limited, now, rtt, self._limit())
                 channel.stripes = self._count.wanted
                 self._ask(now)
@@ -270,6 +272,7 @@ class LinkStreams:
             self.channel = channel
         self._budget.choose_congestion_control(connection.socket)
         self._budget.open += 1
+        self.channel.ack_interval = min(_MAX_ACK_INTERVAL, link.rtt.seconds / 2)
         self.channel.add(connection)
         self._release()
         return True

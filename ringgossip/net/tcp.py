@@ -31,6 +31,12 @@ def limit_unsent(sock: socket.socket, amount: int) -> None:
     _set(sock, socket.IPPROTO_TCP, "TCP_NOTSENT_LOWAT", amount)
 
 
+def limit_wakeups(sock: socket.socket, count: int) -> None:
+    """Report the socket as readable only when `count` bytes have arrived, or its buffer is full."""
+    if sys.platform == "linux":  # Other systems would wait for ever with a full buffer.
+        _set(sock, socket.SOL_SOCKET, "SO_RCVLOWAT", count)
+
+
 def use_bbr(sock: socket.socket) -> str:
     """Select BBR congestion control for this socket; return why that failed, or "" if it worked.
 

@@ -44,12 +44,15 @@ class StreamCount:
         self._upward = True
         self._probe_at, self._cooldown = NEVER, _FIRST_COOLDOWN
 
-    def backlog(self, now: float, rtt: float, limit: int, bbr: bool) -> None:
-        """More than `BACKLOG` bytes wait to be sent. `limit` is the most connections allowed."""
+    def backlog(self, now: float, rtt: float, limit: int, bbr: bool, senders: int = 1) -> None:
+        """More than `BACKLOG` bytes wait to be sent. `limit` is the most connections allowed.
+
+        `senders` links of this node, this one included, have a backlog: they fill its uplink together.
+        """
         self._touch(now)
         if not self._started and rtt >= LOCAL_RTT:
             self._started, self._startup = True, not bbr
-            self.wanted = min(FIRST, limit)
+            self.wanted = min(max(1, FIRST // senders), limit)
             self._settling, self._probe_at = True, now + _FIRST_PROBE
 
     def delivered(self, length: int, limited: bool, now: float, rtt: float, limit: int) -> None:
