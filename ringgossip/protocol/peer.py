@@ -1275,6 +1275,7 @@ class PeerCore:
         """Record the round-trip time of a peer's current link, in seconds."""
         if (source := self.transfer.scheduler.sources.get(peer)) is not None:
             source.rtt = rtt
+        self.serving.link_measured(peer, rtt)
 
     def may_bridge(self, peer: PeerId) -> bool:
         """Tell whether a member is there and knows what a bridge is (`wire/messages.py`)."""

@@ -176,6 +176,11 @@ class Serving:
         self._askers[peer] = Asker(peer, pages, bucket, sample_start=now)
         return []
 
+    def link_measured(self, peer: PeerId, rtt: float) -> None:
+        """Record the round-trip time of a peer's link."""
+        if (asker := self._askers.get(peer)) is not None:
+            asker.rtt = rtt
+
     def link_broken(self, peer: PeerId, now: float) -> Out:
         """Forget what it asked for."""
         asker = self._askers.pop(peer, None)

@@ -131,6 +131,7 @@ class Asker:
     given: float = 0.0  # bytes over shares, since everybody's start: who was given least is next
     served_at: float = 0.0  # when it was last given something that is not urgent, in its turn
     rate: float = 0.0
+    rtt: float = 0.0  # of its link without queues, in seconds
     sample_start: float = 0.0
     sample_bytes: int = 0
     left_at: float = -NEVER  # when the last chunk left
