@@ -5,12 +5,12 @@ import the client. `results` makes dataclasses of them, for whoever has a peer.
 """
 
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
+
+_ATTRIBUTES = ("lost", "fallback", "warning")
 
 
-class Artifact(NamedTuple):
-    """One artifact as this peer knows it; `root` in hex, `path` only while it can be read here."""
-
+class _ArtifactFields(NamedTuple):
     kind: str
     origin: str
     name: str
@@ -25,11 +25,26 @@ class Artifact(NamedTuple):
     via: str = ""  # the member that put it where we read it, on a disk that we share; no copy of ours
     newer_by: str = ""  # the node that published this name later: `wait_for` returns that one's
 
+
+class Artifact(_ArtifactFields):
+    """One artifact as this peer knows it; `root` in hex, `path` only while it can be read here."""
+
+    # Programs unpack the tuple, so its length is fixed: later additions are attributes only.
+    lost = False  # no living member holds any version
+    fallback = 0  # the older version that counts while no living member holds this one
+    warning = ""  # from `wait_for`: why this is not the newest version
+
+    def noted(self, **attributes: object) -> Self:
+        """Set attributes that are not part of the tuple, and return the artifact."""
+        vars(self).update(attributes)
+        return self
+
     @classmethod
     def read(cls, told: Mapping[str, Any]) -> "Artifact":
         """Return an artifact out of its `as_dict`; what a newer peer says more is left out."""
         known = {**told, "holders": tuple(told["holders"])}
-        return cls(**{field: known[field] for field in cls._fields if field in known})
+        artifact = cls(**{field: known[field] for field in cls._fields if field in known})
+        return artifact.noted(**{name: told[name] for name in _ATTRIBUTES if name in told})
 
     @property
     def text(self) -> str:
@@ -38,7 +53,8 @@ class Artifact(NamedTuple):
 
     def as_dict(self) -> dict[str, Any]:
         """Return it as plain data."""
-        return {**self._asdict(), "metadata": dict(self.metadata), "holders": list(self.holders)}
+        plain = {**self._asdict(), "metadata": dict(self.metadata), "holders": list(self.holders)}
+        return plain | {name: getattr(self, name) for name in _ATTRIBUTES}
 
     def matches(self, filters: Mapping[str, object]) -> bool:
         """Tell whether fields or metadata have these values; None filters nothing.

@@ -19,7 +19,8 @@ else:
 
     def _dataclass_of(named_tuple):
         """Return the type as a dataclass too: programs call `asdict` and `replace` on what a peer returns."""
-        fields = named_tuple.__annotations__.items()
+        declared = next(base for base in named_tuple.__mro__ if "_fields" in vars(base))
+        fields = declared.__annotations__.items()
         namespace = {"__slots__": (), "__module__": __name__, "__doc__": named_tuple.__doc__}
         return make_dataclass(
             named_tuple.__name__,

@@ -47,6 +47,10 @@ def artifacts_command(
 def _here(entry: "Artifact") -> str:
     if entry.via:
         return f"by {entry.via}"
+    if entry.lost:
+        return "lost"
+    if entry.fallback:
+        return f"lost; version {entry.fallback} counts"
     return "yes" if entry.complete else "no"
 
 
@@ -193,13 +197,16 @@ def wait_command(
     data: Path | None,
     as_json: bool,
 ) -> None:
-    """Wait until a verified copy of NAME is on this node, and print its path.
+    """Wait until the newest obtainable version of NAME is on this node, and print its path.
 
-    The node asks for it if it does not want it by itself. Exit code 1 if the copy is
-    not here in time; the error says what is known of it.
+    The node asks for it if it does not want it by itself. If only an older copy is here
+    in time, its path is printed with a warning. Exit code 1 if there is none; the error
+    says what is known of it.
     """
     with local_client(data) as client:
         artifact = client.wait_for(kind, name, origin=origin, newer_than=newer_than, timeout=timeout)
+    if artifact.warning:
+        note(f"warning: {artifact.warning}")
     emit({"artifact": artifact.as_dict()}, as_json, lambda: str(artifact.path), is_file=True)
 
 

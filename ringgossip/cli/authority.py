@@ -5,12 +5,17 @@ import shlex
 import sys
 import time
 from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from ringgossip.cli.options import data_option, json_option, local_client, unused_data_option
 from ringgossip.cli.output import emit, note
 from ringgossip.errors import UsageError
+from ringgossip.text import bytes_text, names_text
+
+if TYPE_CHECKING:
+    from ringgossip.client import Artifact
 
 # --- init -------------------------------------------------------------------------------------
 
@@ -264,17 +269,27 @@ def _known(data: Path | None) -> tuple[str, ...]:
 @click.argument("place", metavar="DIR|FILE", type=click.Path(path_type=Path))
 @click.option("--node", metavar="NAME", help="The node that is gone; with DIR.")
 @click.option("-o", "--output", metavar="FILE", type=click.Path(path_type=Path), help="Write the order here.")
+@click.option("--dry-run", is_flag=True, help="Only show what it would hide; with --node.")
 @data_option
 @json_option
 def retire_command(
-    place: Path, node: str | None, output: Path | None, data: Path | None, as_json: bool
+    place: Path, node: str | None, output: Path | None, dry_run: bool, data: Path | None, as_json: bool
 ) -> None:
     """End what NAME published, for a machine that is gone for good.
 
     The order is signed with the authority in DIR, or read from FILE. With --data
     it goes to the local peer, which tells all others. No file is moved or deleted
-    anywhere. If the machine comes back, enroll it again.
+    anywhere, but its artifacts are hidden on every node. To keep them available, do
+    not retire it: a dead node needs no action. If the machine comes back, enroll it again.
     """
+    if dry_run:
+        if node is None:
+            raise UsageError("--dry-run needs the node's name: add --node NAME")
+        with local_client(data) as client:
+            hidden = _hidden(client.artifacts(origin=node))
+        shown = {"node": node, "order": None, "handed": False, "hidden": hidden}
+        emit(shown, as_json, lambda: _hidden_text(f"Retiring {node} would hide", hidden))
+        return
     order, name = (
         _signed(place, node) if place.is_dir() or node is not None else (_read_retirement(place), "")
     )
@@ -285,7 +300,7 @@ def deliver(order: bytes, node: str, output: Path | None, data: Path | None, as_
     """Write an order to `output`, hand it to the peer on `data`, or both; say what was done."""
     if output is None and data is None:
         raise UsageError("where to? hand the order to a peer with --data DIR, or write it with -o FILE")
-    said: dict[str, object] = {"node": node, "order": None, "handed": False}
+    said: dict[str, Any] = {"node": node, "order": None, "handed": False}
     if output is not None and str(output) == "-":
         from ringgossip.identity.files import pem_of
 
@@ -296,7 +311,10 @@ def deliver(order: bytes, node: str, output: Path | None, data: Path | None, as_
         said["order"] = str(output.absolute())
     if data is not None:
         with local_client(data) as client:
+            before = client.artifacts()
             said |= {**client.retire(order), "handed": True}
+            retired = {one.text for one in client.artifacts(unlisted=True) if one.unlisted == "retired"}
+            said["hidden"] = _hidden([one for one in before if one.text in retired])
     emit(said, as_json, lambda: _retirement_text(said))
 
 
@@ -330,15 +348,32 @@ def _write_retirement(file: Path, order: bytes) -> None:
         raise UsageError(f"{file} cannot be written: {error.strerror}") from None
 
 
-def _retirement_text(said: dict[str, object]) -> str:
+def _hidden(artifacts: "list[Artifact]") -> list[dict[str, Any]]:
+    ordered = sorted(artifacts, key=lambda one: (one.lost, one.text))
+    return [{"artifact": one.text, "size": one.size, "lost": one.lost} for one in ordered]
+
+
+def _hidden_text(opening: str, hidden: list[dict[str, Any]]) -> str:
+    """Describe the artifacts that a retirement unlists, those that are still available first."""
+    if not hidden:
+        return f"{opening} nothing."
+    available = sum(not one["lost"] for one in hidden)
+    what = "1 artifact" if len(hidden) == 1 else f"{len(hidden)} artifacts"
+    size = bytes_text(sum(one["size"] for one in hidden))
+    names = names_text([one["artifact"] for one in hidden], 5)
+    return f"{opening} {what} ({size}), {available} of them held by living nodes: {names}."
+
+
+def _retirement_text(said: dict[str, Any]) -> str:
     if said["handed"]:
         return (
             f"{said['node']} is shut out: no node lets it in, and what it published is listed no more; "
-            "files stay where they are."
+            f"files stay where they are.\n{_hidden_text('This hides', said['hidden'])}"
         )
     file = said["order"]
     return (
         f"The order that retires {said['node']} is in {file}.\n"
+        f"It will hide everything that {said['node']} published, also what other nodes hold.\n"
         f"Give it to a peer:\n  ringgossip retire {file} --data DIR"
     )
 

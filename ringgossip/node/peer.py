@@ -28,7 +28,7 @@ from ringgossip.content.metadata import (
     require_artifact_name,
 )
 from ringgossip.content.record import ArtifactKey, Record, Scalar
-from ringgossip.errors import OperationFailed, PeerGone, SnapshotPostponed, TimedOut, UsageError
+from ringgossip.errors import OperationFailed, PeerGone, SnapshotPostponed, UsageError
 from ringgossip.events import (
     ArtifactCompleted,
     ArtifactRejected,
@@ -78,6 +78,7 @@ from ringgossip.node.shared_folders import (
     Skipped,
     warn_of_unshared,
 )
+from ringgossip.node.waiting import Query, Waiter
 from ringgossip.protocol.core import BY_BULK, Published, Tell
 from ringgossip.protocol.explaining import Explanation
 from ringgossip.protocol.membership.membership import Member
@@ -144,6 +145,7 @@ class Peer:
         self._warnings: list[str] = []
         self._share_records: dict[object, ShareRecords] = {}
         self.contents = Contents(engine)
+        self._waiter = Waiter(engine, audience, self.contents, self._still_open)
         # Whoever watches over this peer's health; the doors do.
         self.judge: Callable[[], Health] | None = None
 
@@ -193,6 +195,15 @@ class Peer:
     def missing(self) -> int:
         """How many wanted artifacts are not complete here."""
         return self._missing()
+
+    @property
+    def lost(self) -> int:
+        """How many listed artifacts no living member holds."""
+        return self._engine.core.survivors.lost()
+
+    def recent_members(self) -> list[Member]:
+        """Return `members`, without ephemeral ones that have been gone for an hour."""
+        return self._engine.core.survivors.recent_members(trio.current_time())
 
     def members(self) -> tuple[Member, ...]:
         """Return everybody we know of, ourselves included."""
@@ -431,48 +442,16 @@ class Peer:
         newer_than: int | None = None,
         timeout: float = 60.0,
     ) -> Artifact:
-        """Return the artifact as soon as a verified copy is here; without `origin` the latest of all authors.
+        """Return the newest obtainable version once it is here; without `origin` the latest of all authors.
 
-        Raises `TimedOut` with what is known of it by then.
+        If only an older copy is here after `timeout` seconds, it is returned with a `warning`. Without
+        any copy, raises `TimedOut` with what is known by then.
         """
         self._still_open()
         kind = normalise_kind(kind)
         name = require_artifact_name(name)
-        core = self._engine.core
-        deadline = trio.current_time() + timeout
-        while True:
-            if origin is None:
-                record = core.catalog.latest(kind, name) or core.catalog.latest(kind, f"{name}/")
-            else:
-                record = self._record(ArtifactKey(kind, origin, name))
-            ended = "" if record is None else core.catalog.unlisted(record)
-            shown = None if record is None or ended else core.versions.visible(record.key)
-            if shown is not None and (newer_than is None or shown.sequence > newer_than):
-                intact = await self.contents.verify(shown, deadline)
-                if core.versions.visible(shown.key) != shown:
-                    continue  # It was lost or superseded meanwhile.
-                if intact:
-                    return self._artifact(shown)
-            lent = None if record is None or ended else core.shared_storage.shown(record.key)
-            if lent is not None and (newer_than is None or lent.record.sequence > newer_than):
-                return self._artifact(lent.record)
-            if record is not None and not ended and (newer_than is None or record.sequence > newer_than):
-                self._engine.perform(core.ask(record, "normal", trio.current_time()))
-            else:
-                self._engine.perform(core.expect(kind, name, origin, newer_than, trio.current_time()))
-            left = deadline - trio.current_time()
-            if left <= 0:
-                if record is None:
-                    known = "nobody has published it"
-                elif ended:
-                    known = f"it is {ended}"
-                elif newer_than is not None and record.sequence <= newer_than:
-                    known = f"version {record.sequence} is the newest"
-                else:
-                    known = core.explainer.why_not_here(record, trio.current_time())
-                raise TimedOut(f"{kind} {name} is not here after {timeout:g} s: {known}")
-            self._still_open()
-            await self._audience.changed(min(left, _LOOK_AGAIN))
+        record, warning = await self._waiter.wait(Query(kind, name, origin, newer_than), timeout)
+        return self._artifact(record).noted(warning=warning)
 
     async def withdraw(self, artifact: str, *, timeout: float = 60.0) -> Artifact:
         """End an artifact of this node, `kind/origin/name`: listed and wanted no more; no file is touched.
@@ -753,7 +732,7 @@ class Peer:
         """Return what `ringgossip status --json` prints; from memory."""
         engine, core, now = self._engine, self._engine.core, trio.current_time()
         health = self.health_check()
-        members = core.membership.members()
+        members = self.recent_members()
         outcomes = self._outcomes
         counters = {
             "chunk_bytes_received": 0,

@@ -56,7 +56,7 @@ def artifact_of(view: ArtifactView, path: str | None) -> Artifact:
         view.unlisted,
         view.via,
         view.newer_by,
-    )
+    ).noted(lost=view.lost, fallback=view.fallback)
 
 
 def breaker_shape(named: tuple[str, BreakerView]) -> BreakerShape:
@@ -162,7 +162,7 @@ def limits_shape(core: "PeerCore", now: float) -> list[dict[str, Any]]:
 
 def overview_shape(core: "PeerCore", now: float) -> dict[str, Any]:
     """Return how the whole cluster is: what the page of the status port and `ringgossip top` show."""
-    seen = overview(core.membership, core.reports, now)
+    seen = overview(core.survivors.recent_members(now), core.reports, now)
     arriving = [arrival for node in seen.nodes for arrival in node.arriving]
     arriving.sort(key=lambda arrival: (arrival.seconds_left is None, arrival.seconds_left, arrival.artifact))
     nodes = sorted(seen.nodes, key=lambda node: node.state == "left")

@@ -86,6 +86,7 @@ class Reports:
     ) -> None:
         """`traffic`: how many bytes of chunks were received and sent since the start."""
         self._me = me
+        self._catalog = catalog
         self._membership = membership
         self._dialing = dialing
         self._transfer = transfer
@@ -162,6 +163,11 @@ class Reports:
         """Tell whether a member's version knows the question."""
         member = self._membership.member(peer)
         return member is not None and REPORTS in member.facts.abilities
+
+    def has_listed(self, origin: str) -> bool:
+        """Return whether any artifact of this node is listed."""
+        catalog = self._catalog
+        return any(record.origin == origin and not catalog.unlisted(record) for record in catalog.records())
 
     def known(self, now: float) -> dict[PeerId, Report]:
         """Return what members said lately, and what we say ourselves."""
@@ -338,6 +344,7 @@ class NodeView:
     received_last_day: int = 0
     sent_last_day: int = 0
     trouble: str = ""
+    has_listed: bool = False  # of a lost lasting node: retiring it would hide artifacts
 
     @property
     def here(self) -> bool:
@@ -374,12 +381,12 @@ class Overview:
     nodes: tuple[NodeView, ...] = field(repr=False)
 
 
-def overview(membership: Membership, reports: Reports, now: float) -> Overview:
+def overview(members: Iterable[Member], reports: Reports, now: float) -> Overview:
     """Return how the cluster is, as far as it is known here."""
     known = reports.known(now)
     nodes = tuple(
         sorted(
-            (_node(member, known.get(member.peer), reports) for member in membership.members()),
+            (_node(member, known.get(member.peer), reports) for member in members),
             key=lambda node: node.name,
         )
     )  # fmt: skip
@@ -390,7 +397,8 @@ def _node(member: Member, report: Report | None, reports: Reports) -> NodeView:
     if report is None or member.state in ("dead", "left"):
         able, asked = reports.answers(member.peer), reports.was_asked(member.peer)
         silence = "old" if not able else "" if asked else "far"
-        return NodeView(member.name, member.state, member.facts, silence=silence)
+        listed = member.state == "dead" and not member.facts.ephemeral and reports.has_listed(member.name)
+        return NodeView(member.name, member.state, member.facts, silence=silence, has_listed=listed)
     arriving = tuple(
         Arrival(text, member.name, givers, done, total, rate, (total - done) / rate if rate else None)
         for text, done, total, rate, givers in report.arriving
@@ -416,9 +424,11 @@ def troubles(nodes: Sequence[NodeView]) -> list[tuple[str, str]]:
 
     That an ephemeral node goes is no trouble: it was expected.
     """
-    lost = "lost; start it again, or `ringgossip retire` it if it is gone for good"
+    retire = "lost; start it again, or `ringgossip retire` it if it is gone for good"
+    keep = "lost; start it again if you can. What it published stays available from its other holders"
+    lost = [node for node in nodes if node.state == "dead" and not node.facts.ephemeral]
     return [
-        *((node.name, lost) for node in nodes if node.state == "dead" and not node.facts.ephemeral),
+        *((node.name, keep if node.has_listed else retire) for node in lost),
         *((node.name, node.trouble) for node in nodes if node.here and node.trouble),
     ]
 

@@ -1,9 +1,10 @@
 """The health of a peer: gather facts from its events, and judge by them whether it is well."""
 
+import itertools
 import math
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TypeVar
 
@@ -13,6 +14,7 @@ from ringgossip.events import (
     ArtifactAnnounced,
     ArtifactCompleted,
     ArtifactExpired,
+    ArtifactLost,
     ArtifactRejected,
     ArtifactWithdrawn,
     BadChunk,
@@ -25,11 +27,13 @@ from ringgossip.events import (
     StrangerRefused,
     TransferStalled,
     TransferStarted,
+    VersionLost,
 )
 from ringgossip.node.peer import Peer
 from ringgossip.node.results import Health
 from ringgossip.protocol.download.transfer import NO_HOLDER
 from ringgossip.protocol.membership.membership import Member
+from ringgossip.protocol.replicas.survivors import FORGET_EPHEMERAL
 from ringgossip.protocol.upload.budget import SPENT
 
 # --- the verdict ------------------------------------------------------------------------------
@@ -78,6 +82,7 @@ class Facts:
     skipped: int  # files of shared folders that are not published
     stopped: str  # why the peer ended; empty: it runs
     checking: int = 0  # copies of a moved or restored data folder that are still to be read again
+    lost: int = 0  # listed artifacts that no living member holds
     blocked: str = ""  # why the download queue does not move
     only_here: tuple[int, str, float] | None = None  # own artifacts without a copy: count, oldest, seconds
     collecting: str = ""  # why games are not being collected
@@ -125,8 +130,8 @@ def judge(facts: Facts) -> Judgement:
     if facts.blocked:
         return Judgement(DEGRADED, f"downloads are blocked: {facts.blocked}; check the nodes that hold them")
     if facts.only_here:
-        count, artifact, seconds = facts.only_here
-        what = f"{artifact} and {count - 1} more have" if count > 1 else f"{artifact} has"
+        total, artifact, seconds = facts.only_here
+        what = f"{artifact} and {total - 1} more have" if total > 1 else f"{artifact} has"
         return Judgement(
             DEGRADED,
             f"{what} had no other copy for {seconds / 60:.0f} min although a member could hold one; "
@@ -200,6 +205,8 @@ def _good(facts: Facts) -> str:
         names = ", ".join(facts.members_lost[:3]) + (", ..." if len(facts.members_lost) > 3 else "")
         parts.append(f"{len(facts.members_lost)} lost ({names})")
     parts.append(_coming(facts) if facts.missing else _held(facts.artifacts, facts.here))
+    if facts.lost:
+        parts.append(f"{_things(facts.lost)} lost: `ringgossip artifacts` names them")
     if facts.skipped:
         files = "1 shared file is" if facts.skipped == 1 else f"{facts.skipped} shared files are"
         parts.append(f"but {files} not published: `ringgossip status` names them")
@@ -235,6 +242,7 @@ def _things(count: int) -> str:
 
 _A_MOMENT = 10.0
 _REPORT = 5.0
+_FORGET_EVERY = 12  # reports
 _LATELY = 900.0  # A seed that refuses is dialled again within this time, whatever its breaker says.
 _STATES = ("alive", "suspect", "dead", "left")
 
@@ -256,8 +264,10 @@ class Watch:
                 self.tally.hear(event)
 
     async def report(self) -> None:
-        """Let members that look at the cluster know what somebody should do here."""
-        while True:
+        """Let members that look at the cluster know what somebody should do here; drop old labels."""
+        for turn in itertools.count(1):
+            if turn % _FORGET_EVERY == 0:
+                self.tally.forget_all_but({member.name for member in self._peer.recent_members()})
             if self._peer.is_asked:
                 self._peer.say_trouble()
             await trio.sleep(_REPORT)
@@ -265,7 +275,7 @@ class Watch:
     def health(self) -> Health:
         """Return how this peer is; the message says what to do about it."""
         peer, tally = self._peer, self.tally
-        members = peer.members()
+        members = peer.recent_members()
         tally.flows(peer.flowing())
         stalled = next(iter(tally.stalled.items()), None)
         listed, here = peer.listed_here
@@ -295,6 +305,7 @@ class Watch:
             budget=peer.budget_spent(),
             deferred=tally.deferral(),
             held_back=peer.held_back(),
+            lost=peer.lost,
             blocked=peer.blocked(),
             only_here=peer.only_here(),
             collecting=peer.collecting_problem(),
@@ -309,6 +320,7 @@ class Watch:
             "members_lost": list(facts.members_lost),
             "artifacts": facts.artifacts,
             "missing": facts.missing,
+            "lost": facts.lost,
             "recent_successes": facts.succeeded,
             "recent_failures": facts.failed,
             "recent_bad": facts.disproven,
@@ -347,7 +359,7 @@ class Watch:
     def gauges(self) -> Mapping[str, tuple[str, float]]:
         """Return name -> (meaning, value) of what goes up and down."""
         peer = self._peer
-        states = Counter(member.state for member in peer.members())
+        states = Counter(member.state for member in peer.recent_members())
         healthy = self.health()
         below, oldest = peer.below_copies()
         breakers = Counter(breaker.state for breaker in peer.breakers())
@@ -366,6 +378,10 @@ class Watch:
             "degraded": ("1 if somebody should look at it", float(healthy.status != "healthy")),
             "artifacts": ("Artifacts that are listed", float(healthy.details["artifacts"])),
             "artifacts_missing": ("Artifacts wanted here and not complete", float(peer.missing)),
+            "artifacts_lost": (
+                "Listed artifacts that no living member holds",
+                float(healthy.details["lost"]),
+            ),
             "shared_files_skipped": (
                 "Files of shared folders that are not published",
                 float(len(peer.skipped.files())),
@@ -453,6 +469,7 @@ class Tally:
         self.bad_chunks: Counter[str] = Counter()
         self._began: dict[str, float] = {}
         self._sizes: dict[str, int] = {}
+        self._counted_at: dict[str, float] = {}  # by peer label
 
     def hear(self, event: Event) -> None:
         """Count one event."""
@@ -463,7 +480,7 @@ class Tally:
                 _keep(self._sizes, event.artifact, event.size)
             case TransferStarted():
                 _keep(self._began, event.artifact, now)
-            case ArtifactWithdrawn() | ArtifactExpired():
+            case ArtifactWithdrawn() | ArtifactExpired() | ArtifactLost() | VersionLost():
                 self._began.pop(event.artifact, None)
                 self.stalled.pop(event.artifact, None)
                 self.outcomes.pop(event.artifact, None)
@@ -504,6 +521,17 @@ class Tally:
             if self.outcomes.get(artifact) is False:
                 del self.outcomes[artifact]
 
+    def forget_all_but(self, names: Container[str]) -> None:
+        """Drop the labels of all other nodes, once nothing has been counted for them for an hour."""
+        horizon = self._clock() - FORGET_EPHEMERAL
+        gone = {name for name, at in self._counted_at.items() if at <= horizon and name not in names}
+        for name in gone:
+            del self._counted_at[name]
+            self.bad_chunks.pop(name, None)
+        for counter in (self.operations, self.bytes, self.failures) if gone else ():
+            for labels in [labels for labels in counter if labels[1] in gone]:
+                del counter[labels]
+
     def _put_off(self, event: SnapshotDeferred, now: float) -> None:
         before = self._deferred.get(event.path)
         if before is None and len(self._deferred) >= _MOST_LABELS:
@@ -541,6 +569,7 @@ class Tally:
     def _count(self, counter: Counter[Labels], labels: Labels, amount: int) -> None:
         if labels in counter or len(counter) < _MOST_LABELS:
             counter[labels] += amount
+            self._counted_at[labels[1]] = self._clock()
 
 
 def _keep(table: dict[str, _T], key: str, value: _T, most: int = _MOST_TRANSFERS) -> None:

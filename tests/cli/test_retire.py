@@ -108,9 +108,12 @@ def test_a_node_whose_machine_is_gone_is_retired_by_the_authority(
     authority, order = folder / "authority", tmp_path / "orders" / "carol.order"
     said = run(capsys, "retire", authority, "--node", "carol", "-o", order)
     assert said == {"node": "carol", "order": str(order), "handed": False}
+    hidden = run(capsys, "retire", authority, "--node", "carol", "--dry-run", "--data", bob.data)["hidden"]
+    assert f"models/carol/{model.name}" in [one["artifact"] for one in hidden]
     assert model.name in names(capsys, alice), "an order in a drawer changes nothing"
     handed = run(capsys, "retire", order, "--data", bob.data)
     assert (handed["node"], handed["generation"], handed["handed"]) == ("carol", 1, True)
+    assert handed["hidden"] == hidden
     until(lambda: model.name not in names(capsys, alice))
     assert names(capsys, alice, "--all")[model.name]["unlisted"] == "retired"
     assert untouched(files)

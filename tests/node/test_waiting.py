@@ -1,84 +1,85 @@
-"""Does a peer say what it waits for, why, and when it tries again, also after a restart?"""
+"""`wait_for` returns the newest obtainable version, and warns when it settles for an older one."""
 
 import os
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
-import trio
-from peers import CLUSTER
-from waiting import until_async
+from waiting import TIMEOUT, until_async
 
-from ringgossip.cli.status import _text, waiting_table
-from ringgossip.config import PeerConfig
+from ringgossip.artifacts import Artifact
+from ringgossip.config import Bandwidth, PeerConfig
+from ringgossip.config.settings import DiskRules
+from ringgossip.errors import TimedOut
 from ringgossip.identity import Address
 from ringgossip.node.opening import open_runtime_peer
-from ringgossip.storage.disk import NoRoom
-from ringgossip.storage.store import Store
+from ringgossip.protocol.replicas import survivors
 
 pytestmark = pytest.mark.trio
+SLOW = Bandwidth(receive_bytes_per_second=1000.0)
 
 
 @pytest.fixture
-def config(nodes, tmp_path: Path):
-    def make(name: str, *seeds: Address) -> PeerConfig:
-        return PeerConfig(
-            cluster=CLUSTER,
+def peer(nodes, tmp_path):
+    def start(name: str, *seeds: Address, **more):
+        config = PeerConfig(
+            cluster="ringrift",
             node=name,
-            data=tmp_path / name,
+            data=tmp_path / "data" / name,
             credentials=getattr(nodes, name),
             listen=Address("127.0.0.1", 0),
             seeds=seeds,
-            want=("models",) if name == "bob" else (),
+            gossip_interval_seconds=1.0,
+            want=("models",),
+            disk=DiskRules(stop_percent=100),
         )
+        return open_runtime_peer(replace(config, **more), embedded=False)
 
-    return make
+    return start
 
 
-async def test_what_waits_is_told_with_the_reason_and_the_next_try(
-    config, tmp_path: Path, monkeypatch
+@pytest.fixture
+def publish(tmp_path):
+    async def publish(author, size: int = 1000, copies: int = 0) -> None:
+        (tmp_path / "new").write_bytes(os.urandom(size))
+        path = (tmp_path / "new").replace(tmp_path / "model.bin")
+        await author.publish("models", path, copies=copies, timeout=TIMEOUT)
+
+    return publish
+
+
+async def test_restarted_peer_returns_the_version_published_while_it_was_down(peer, publish) -> None:
+    async with peer("alice") as alice:
+        async with peer("bob", alice.address):
+            await publish(alice, copies=1)
+        await publish(alice)
+        async with peer("bob", alice.address) as bob:
+            found = await bob.wait_for("models", "model.bin", timeout=TIMEOUT)
+    assert (found.sequence, found.warning) == (2, "")
+
+
+async def test_older_copy_comes_with_a_warning_but_never_against_newer_than(peer, publish) -> None:
+    async with peer("alice") as alice, peer("bob", alice.address, bandwidth=SLOW) as bob:
+        await publish(alice, copies=1)
+        await publish(alice, 20_000_000)
+        await until_async(lambda: bob.artifacts()[0].sequence == 2)
+        found = await bob.wait_for("models", "model.bin", timeout=0.1)
+        assert found.sequence == 1 and "version 2 is not here" in found.warning
+        assert len(found) == 13 and Artifact.read(found.as_dict()).warning == found.warning
+        for wrong in ({"newer_than": 1}, {"origin": "carol"}):
+            with pytest.raises(TimedOut):
+                await bob.wait_for("models", "model.bin", timeout=0.1, **wrong)
+
+
+async def test_wait_settles_for_the_surviving_version_when_the_author_goes(
+    peer, publish, monkeypatch
 ) -> None:
-    file = tmp_path / "model.pth"
-    file.write_bytes(os.urandom(3_000_000))
-
-    def refuse(*_: object) -> None:
-        raise NoRoom("the disk has 1 MB left")
-
-    async with open_runtime_peer(config("alice"), embedded=False) as alice:
-        with monkeypatch.context() as patch:
-            patch.setattr(Store, "reserve", refuse)
-            async with open_runtime_peer(config("bob", alice.address)) as bob:
-                assert bob.status()["queue"] == {"waiting": 0, "first": []}
-                await alice.publish("models", file)
-                await until_async(lambda: bob.status()["queue"]["first"])
-                queue = bob.status()["queue"]
-                [entry] = queue["first"]
-                assert queue["waiting"] == 1
-                assert (entry["artifact"], entry["version"]) == ("models/alice/model.pth", 1)
-                assert entry["reason"] == "the disk has 1 MB left" and entry["next_try_seconds"] > 0
-                assert "the disk has 1 MB left" in _text(bob.status())
-                said = bob.explain("models/alice/model.pth", "bob").sentence
-                assert "could not be stored here (the disk has 1 MB left); it is tried again in " in said
-            # It survives a restart.
-            async with open_runtime_peer(config("bob", alice.address)) as bob:
-                [entry] = bob.status()["queue"]["first"]
-                assert entry["reason"] == "our disk refused it before this peer started"
-        await alice.close()
-    # Nobody has it: it still waits, and says for whom.
-    async with open_runtime_peer(config("bob")) as bob:
-        bob._engine.perform(bob._engine.core.transfer.retry(trio.current_time()))
-        await until_async(lambda: "alice" in str(bob.status()["queue"]["first"]))
-        [entry] = bob.status()["queue"]["first"]
-        assert entry["artifact"] == "models/alice/model.pth"
-        address = bob.address
-        # As soon as she is back it comes.
-        async with open_runtime_peer(replace(config("alice", address))):
-            await bob.wait_for("models", "model.pth", timeout=90)
-            assert bob.status()["queue"] == {"waiting": 0, "first": []}
-
-
-async def test_a_long_queue_is_counted_and_its_beginning_shown() -> None:
-    entry = {"artifact": "models/a/b", "size": 10, "reason": "others go first", "next_try_seconds": None}
-    text = waiting_table({"waiting": 1000, "first": [entry] * 100}, 5)
-    assert text.count("models/a/b") == 5 and "and 995 more" in text
-    assert waiting_table({}) == waiting_table({"waiting": 0, "first": []}) == ""
+    monkeypatch.setattr(survivors, "GRACE", 0.2)
+    async with peer("bob", bandwidth=SLOW) as bob:
+        async with peer("alice", bob.address) as alice:
+            await publish(alice, copies=1)
+            await publish(alice, 20_000_000)
+            await until_async(lambda: bob.artifacts()[0].sequence == 2)
+        async with peer("carol", bob.address, want=()) as carol:
+            found = await carol.wait_for("models", "model.bin", timeout=TIMEOUT)
+            assert found.sequence == 1 and "no living node holds it" in found.warning
+            assert carol.artifacts()[0].fallback == 1

@@ -115,7 +115,7 @@ def look(world: World, asker: int) -> Overview:
     peer = core(world, asker)
     world.nodes[asker].give(3, 0, peer.look)
     world.run(0.5)
-    return overview(peer.membership, peer.reports, world.now)
+    return overview(peer.membership.members(), peer.reports, world.now)
 
 
 def test_any_member_can_tell_what_comes_to_another_and_from_whom() -> None:

@@ -91,6 +91,10 @@ class AntiEntropy:
         self.exchanges += 1
         return True
 
+    def is_settled(self) -> bool:
+        """Return whether a comparison has ended, and none is under way or due for the added sets."""
+        return self.exchanges > 0 and self._walking is None and not self._apart and self._credit_at == NEVER
+
     def heard_root(self, peer: PeerId, root: bytes, now: float) -> Out:
         """A probe, an answer or a word on a link carried the root of a peer's catalog."""
         if root == self._catalog.root:

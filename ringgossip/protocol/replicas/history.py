@@ -89,7 +89,11 @@ class History:
         newest = self._catalog.get(key)
         if newest is None or self._catalog.unlisted(newest):
             return range(0)
-        return range(max(newest.life.since, self._ended_at.get(key, 0)) + 1, newest.sequence + 1)
+        return range(self.ended_at(newest) + 1, newest.sequence + 1)
+
+    def ended_at(self, newest: Record) -> int:
+        """Return the sequence of the last withdrawal or expiry before this newest record; 0: none."""
+        return max(newest.life.since, self._ended_at.get(newest.key, 0))
 
     def _known(self, key: ArtifactKey) -> dict[bytes, Record]:
         """Return the verified records of an artifact's history, by entry."""

@@ -1,0 +1,152 @@
+"""`wait_for`: wait until the newest obtainable version of a name is here.
+
+The target is fixed when the call begins, so an author that publishes faster than we download cannot make
+the caller wait for ever. It only moves down, when the version turns out to have no living holder.
+"""
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+import trio
+
+from ringgossip.content.record import Record
+from ringgossip.errors import TimedOut
+from ringgossip.log import log
+from ringgossip.node.contents import Contents
+from ringgossip.node.engine import Engine
+from ringgossip.node.event_listeners import Audience
+from ringgossip.protocol.policy.eligibility import No
+
+FIRST_EXCHANGE = 10.0  # seconds after the start for which a wait holds out for the cluster's catalog
+_EXCHANGE_POLL = 0.1
+_POLL = 0.5  # Changes without an event are noticed after this long.
+
+
+class Query(NamedTuple):
+    """What a caller waits for."""
+
+    kind: str
+    name: str
+    origin: str | None
+    newer_than: int | None
+
+    def accepts(self, record: Record) -> bool:
+        """Return whether a version passes `newer_than`."""
+        return self.newer_than is None or record.sequence > self.newer_than
+
+
+def _is_older(record: Record, other: Record) -> bool:
+    """Order versions by sequence within one author, and as the catalog does across authors."""
+    if record.key == other.key:
+        return record.sequence < other.sequence
+    return (-record.stamp, record.origin) > (-other.stamp, other.origin)
+
+
+def _latest(records: list[Record | None]) -> Record | None:
+    return min((one for one in records if one), key=lambda one: (-one.stamp, one.origin), default=None)
+
+
+class Waiter:
+    """Carries out the waits of one peer."""
+
+    def __init__(
+        self, engine: Engine, audience: Audience, contents: Contents, still_open: Callable[[], None]
+    ) -> None:
+        self._contents = contents
+        self._engine = engine
+        self._audience = audience
+        self._still_open = still_open
+        self._caught_up = False
+        self._warned = ""
+
+    async def wait(self, query: Query, timeout: float) -> tuple[Record, str]:
+        """Return a version that can be read here, and a warning if it is not the newest one known."""
+        engine, core = self._engine, self._engine.core
+        deadline = trio.current_time() + timeout
+        await self._first_exchange(deadline)
+        target: Record | None = None
+        while True:
+            listed = self._listed(query)
+            best = _latest([core.placement.current(record) for record in listed])
+            if target is None or best is None or _is_older(best, target) or not query.accepts(target):
+                target = best
+            local = _latest([self._local(record) for record in listed])
+            local = local if local is not None and query.accepts(local) else None
+            if local is not None and local == core.versions.visible(local.key):
+                intact = await self._contents.verify(local, deadline)
+                if local != core.versions.visible(local.key):
+                    continue  # It was lost or superseded meanwhile.
+                local = local if intact else None
+            now = trio.current_time()
+            if local is not None and (target is None or not _is_older(local, target)):
+                gone = best != listed[0] and _is_older(local, listed[0])
+                return local, self._warning(local, listed[0], "no living node holds it") if gone else ""
+
+            # The newest record of the best author is requested; the core substitutes its fallback.
+            wanted = next((one for one in listed if best is None or one.key == best.key), None)
+            if wanted is not None and query.accepts(wanted):
+                engine.perform(core.ask(wanted, "normal", now))
+                if local is not None and (now >= deadline or self._is_refused(wanted)):
+                    return local, self._warning(local, wanted, core.explainer.why_not_here(wanted, now))
+            else:
+                engine.perform(core.expect(*query, now))
+            if now >= deadline:
+                why = self._why_not(query, wanted, now)
+                raise TimedOut(f"{query.kind} {query.name} is not here after {timeout:g} s: {why}")
+            self._still_open()
+            await self._audience.changed(min(deadline - now, _POLL))
+
+    async def _first_exchange(self, deadline: float) -> None:
+        """Let a starting peer compare its catalog with a member's: the one on its disk may be stale."""
+        core, quiet = self._engine.core, 0
+        end = min(deadline, self._engine.started_at + FIRST_EXCHANGE)
+        while not self._caught_up and core.membership.seeds() and trio.current_time() < end:
+            self._still_open()
+            # Two polls in a row: the roots of folders and token nodes arrive just after the first root.
+            quiet = quiet + 1 if core.anti_entropy.is_settled() else 0
+            self._caught_up |= quiet > 1
+            if not self._caught_up:
+                await trio.sleep_until(min(end, trio.current_time() + _EXCHANGE_POLL))
+
+    def _records(self, query: Query) -> list[Record]:
+        """Return each author's newest record, the latest first. A folder's name may lack its `/`."""
+        named = self._engine.core.catalog.named
+        found = (*named(query.kind, query.name), *named(query.kind, f"{query.name}/"))
+        return [record for record in found if query.origin in (None, record.origin)]
+
+    def _listed(self, query: Query) -> list[Record]:
+        listed = [record for record in self._records(query) if not self._engine.core.catalog.unlisted(record)]
+        return [record for record in listed if record.name == listed[0].name]  # a file goes before a folder
+
+    def _local(self, newest: Record) -> Record | None:
+        """Return the newest version of an artifact that can be read here, also on a shared disk."""
+        core = self._engine.core
+        shown = core.shared_storage.shown(newest.key)
+        found = [core.versions.visible(newest.key), None if shown is None else shown.record]
+        since = core.history.ended_at(newest)
+        return max(
+            (one for one in found if one and one.sequence > since), key=lambda one: one.sequence, default=None
+        )
+
+    def _is_refused(self, record: Record) -> bool:
+        """Return whether this node's rules keep a version out, so that waiting is pointless."""
+        verdict = self._engine.core.rules.wanting_of(self._engine.core.me, record, asked=True)
+        return isinstance(verdict, No) and verdict.code != "storage_group"
+
+    def _warning(self, local: Record, newer: Record, why: str) -> str:
+        """Return the warning for an older copy, and log it unless a polling caller has just had it."""
+        text = f"{local.key.text} is version {local.sequence}; version {newer.sequence}"
+        text += " is not here" if newer.key == local.key else f" of {newer.origin} is not here"
+        if text != self._warned:
+            self._warned = text
+            log.warning("%s: %s", text, why)
+        return f"{text}: {why}"
+
+    def _why_not(self, query: Query, wanted: Record | None, now: float) -> str:
+        core = self._engine.core
+        if wanted is None:
+            ended = self._records(query) if query.origin is not None else []
+            return f"it is {core.catalog.unlisted(ended[0])}" if ended else "nobody has published it"
+        if not query.accepts(wanted):
+            return f"version {wanted.sequence} is the newest"
+        return core.explainer.why_not_here(wanted, now)
