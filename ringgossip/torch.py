@@ -46,7 +46,7 @@ __all__ = ["Latest", "Saving", "Version", "latest", "save"]
 
 FOLDER: Final = "saved"  # in the peer's data folder
 _MOST_UNDER_WAY: Final = 2  # copies of a state in memory: one is written, one waits
-# So often we ask whether another node publishes this name now: its versions have numbers of their own.
+# How often to check for another author with lower version numbers, as an older peer can have.
 _LOOK_SECONDS: Final = 5.0
 _ANSI_STYLE: Final = re.compile(r"\x1b\[[0-9;]*m")
 
