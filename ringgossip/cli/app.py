@@ -23,6 +23,8 @@ COMMANDS = {
     "artifacts": ("ringgossip.cli.artifacts", "show what exists, and who holds it"),
     "collected": ("ringgossip.cli.collected", "show the one database of all games"),
     "withdraw": ("ringgossip.cli.artifacts", "end what this node published; files stay"),
+    "pin": ("ringgossip.cli.pins", "exempt an artifact from expiry and `keep:`"),
+    "unpin": ("ringgossip.cli.pins", "undo `pin`"),
     "retire": ("ringgossip.cli.authority", "end what a node published that is gone for good"),
     "revoke": ("ringgossip.cli.authority", "shut a node out everywhere, now: its credentials end"),
     "rotate-keys": ("ringgossip.cli.authority", "give all members a new gossip key"),

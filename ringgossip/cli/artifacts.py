@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ringgossip.cli.options import KINDS_HELP, data_option, json_option, local_client
+from ringgossip.cli.options import KINDS_HELP, data_option, duration, json_option, local_client
 from ringgossip.cli.output import count_only, emit, note, table
 from ringgossip.text import bytes_text, nodes_text, rate_text, seconds_text
 
@@ -85,6 +85,8 @@ def _table(found: "list[Artifact]") -> str:
 @click.option("--board-type", metavar="B", help="hex8, square8, square19 or hexagonal.")
 @click.option("--num-players", metavar="N", type=int, help="2 to 4.")
 @click.option("--quality", metavar="Q", type=float, help="0 to 1.")
+@click.option("--keep-versions", metavar="N", type=int, help="Holders keep the last N versions (default 1).")
+@click.option("--expires", metavar="TIME", help="Remove its replicas so long after this version: 12h, 30d.")
 @click.option(
     "--copies",
     metavar="K",
@@ -106,6 +108,8 @@ def publish_command(
     board_type: str | None,
     num_players: int | None,
     quality: float | None,
+    keep_versions: int | None,
+    expires: str | None,
     copies: int,
     timeout: float,
     data: Path | None,
@@ -125,6 +129,8 @@ def publish_command(
             board_type=board_type,
             num_players=num_players,
             quality=quality,
+            keep_versions=keep_versions,
+            expires=None if expires is None else duration(expires),
             name=name,
             replace=replace,
             copies=copies,

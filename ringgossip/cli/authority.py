@@ -1,6 +1,5 @@
 """The commands that use the cluster's authority: init, enroll, token, retire, revoke and rotate-keys."""
 
-import re
 import shlex
 import sys
 import time
@@ -9,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ringgossip.cli.options import data_option, json_option, local_client, unused_data_option
+from ringgossip.cli.options import data_option, duration, json_option, local_client, unused_data_option
 from ringgossip.cli.output import emit, note
 from ringgossip.errors import UsageError
 from ringgossip.text import bytes_text, names_text
@@ -122,7 +121,6 @@ def _next_steps(written: Path, node: str, cluster: str, generation: int) -> str:
 
 # --- token ------------------------------------------------------------------------------------
 
-_UNITS = {"m": 60.0, "h": 3600.0, "d": 86400.0}
 _MOST_SEEDS = 5
 
 
@@ -188,7 +186,7 @@ def token_command(
 
     asked = _listed(seeds) if seeds else _known(data)
     token = make_token(
-        folder, names, validity=_seconds(expires), seeds=asked, ephemeral=ephemeral, may=read_rights(may)
+        folder, names, validity=duration(expires), seeds=asked, ephemeral=ephemeral, may=read_rights(may)
     )
     ends = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(token.grant.not_after))
     name = token.grant.token
@@ -217,13 +215,6 @@ def _write_token(file: Path, text: str) -> None:
         write_whole(file.absolute(), f"{text}\n".encode(), PRIVATE)
     except OSError as error:
         raise UsageError(f"{file} cannot be written: {error.strerror}") from None
-
-
-def _seconds(text: str) -> float:
-    match = re.fullmatch(r"(\d{1,6})([mhd])", text.strip())
-    if match is None:
-        raise UsageError(f"--expires {text!r}: write a number with m, h or d, for example 7d")
-    return int(match[1]) * _UNITS[match[2]]
 
 
 def _listed(seeds: str) -> tuple[str, ...]:

@@ -1,5 +1,6 @@
 """The options that commands share, and the local peer that `--data` names."""
 
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -56,6 +57,17 @@ def beside_options(function: Callable[..., Any]) -> Callable[..., Any]:
     ):
         function = click.option(name, metavar=metavar, help=text)(function)
     return function
+
+
+_UNITS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
+
+
+def duration(text: str) -> float:
+    """Return the seconds in a value of `--expires`, such as `7d`."""
+    match = re.fullmatch(r"(\d{1,6})([smhd])", text.strip())
+    if match is None:
+        raise UsageError(f"--expires {text!r}: write a number with s, m, h or d, for example 7d")
+    return int(match[1]) * _UNITS[match[2]]
 
 
 # --- the local peer ---------------------------------------------------------------------------

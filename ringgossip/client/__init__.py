@@ -75,12 +75,17 @@ class Client:
         copies: int = 0,
         timeout: float = 60.0,
         progress: Progress | None = None,
+        keep_versions: int | None = None,
+        expires: float | None = None,
     ) -> Receipt:
         """Publish a file; with `copies`, wait up to `timeout` seconds until so many others hold it.
 
         Fewer than wanted is no error: the receipt says who does. `progress` hears
         (phase, done, total): `snapshot` and `hash` in bytes, then `copies`.
+        `keep_versions` and `expires` (in seconds) take precedence over `retention:` for this version.
         """
+        # Sent only when given: a running peer of an older release refuses arguments that it does not know.
+        terms = {"keep_versions": keep_versions, "expires": expires}
 
         def heard(said: Mapping[str, Any]) -> None:
             steps = said.get("progress")
@@ -99,6 +104,7 @@ class Client:
                 "replace": replace,
                 "copies": copies,
                 "timeout": timeout,
+                **{term: value for term, value in terms.items() if value is not None},
             },
             heard,
         )
@@ -193,6 +199,14 @@ class Client:
     def withdraw(self, artifact: str, *, timeout: float = 60.0) -> Artifact:
         """End an artifact that this node published, `kind/origin/name`; no file is touched anywhere."""
         return Artifact.read(self._call("withdraw", {"artifact": artifact, "timeout": timeout}))
+
+    def pin(self, artifact: str, *, timeout: float = 60.0) -> Artifact:
+        """Exempt an artifact from expiry and `keep:` on this node; on its author, from expiry everywhere."""
+        return Artifact.read(self._call("pin", {"artifact": artifact, "timeout": timeout}))
+
+    def unpin(self, artifact: str, *, timeout: float = 60.0) -> Artifact:
+        """Undo `pin`. An artifact whose lifetime has ended meanwhile expires at once."""
+        return Artifact.read(self._call("unpin", {"artifact": artifact, "timeout": timeout}))
 
     def new_gossip_key(self, order: bytes) -> list[str]:
         """Hand over an order of the authority for a new gossip key; returns who is too old for it."""

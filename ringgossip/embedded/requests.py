@@ -54,6 +54,8 @@ def publish(
     copies: int = 0,
     timeout: float = 60.0,
     progress: Progress | None = None,
+    keep_versions: int | None = None,
+    expires: float | None = None,
 ) -> Request[Receipt]:
     """Publish a file and wait until `copies` other peers hold it, at most `timeout` seconds.
 
@@ -62,6 +64,7 @@ def publish(
     not even the record is on disk by then. `progress` hears (phase, done, total):
     `snapshot` and `hash` in bytes, then `copies`. Too few copies are no error:
     the receipt says who has it and who has not.
+    `keep_versions` and `expires` (in seconds) take precedence over `retention:` for this version.
     """
     given = {
         "kind": kind,
@@ -75,6 +78,9 @@ def publish(
         "timeout": timeout,
         "quiet": progress is None,
     }
+    # Sent only when given: a running peer of an older release refuses arguments that it does not know.
+    terms = {"keep_versions": keep_versions, "expires": expires}
+    given |= {term: value for term, value in terms.items() if value is not None}
     return Request("publish", given, lambda result, _: Receipt.read(result, Artifact), progress)
 
 
@@ -102,6 +108,17 @@ def withdraw(artifact: str, *, timeout: float = 60.0) -> Request[Artifact]:
     """
     given = {"artifact": artifact, "timeout": timeout}
     return Request("withdraw", given, lambda result, _: Artifact.read(result))
+
+
+def pin(artifact: str, *, timeout: float = 60.0) -> Request[Artifact]:
+    """Exempt an artifact from expiry and `keep:` on this node; on its author, from expiry everywhere."""
+    return Request("pin", {"artifact": artifact, "timeout": timeout}, lambda result, _: Artifact.read(result))
+
+
+def unpin(artifact: str, *, timeout: float = 60.0) -> Request[Artifact]:
+    """Undo `pin`. An artifact whose lifetime has ended meanwhile expires at once."""
+    given = {"artifact": artifact, "timeout": timeout}
+    return Request("unpin", given, lambda result, _: Artifact.read(result))
 
 
 def sync(

@@ -18,7 +18,7 @@ import trio
 
 from ringgossip.collecting.reading import Collected, pick
 from ringgossip.config import PeerConfig
-from ringgossip.config.settings import PRIORITIES
+from ringgossip.config.settings import PRIORITIES, check_terms
 from ringgossip.content.metadata import (
     check_board_type,
     check_num_players,
@@ -83,6 +83,7 @@ from ringgossip.protocol.core import BY_BULK, Published, Tell
 from ringgossip.protocol.explaining import Explanation
 from ringgossip.protocol.membership.membership import Member
 from ringgossip.protocol.policy.eligibility import DiskUse
+from ringgossip.protocol.policy.persisted_flags import PINNED
 from ringgossip.protocol.reports import PATIENCE
 from ringgossip.protocol.requests.answers import DrainReport, SyncReport, SyncRequest
 from ringgossip.protocol.requests.requests import ORPHANS
@@ -337,10 +338,13 @@ class Peer:
         copies: int = 0,
         timeout: float = 60.0,
         progress: Progress | None = None,
+        keep_versions: int | None = None,
+        expires: float | None = None,
     ) -> Receipt:
         """Publish a file, or a folder as one version, and wait until `copies` other peers hold it.
 
         It waits at most `timeout` seconds. The name of a folder ends in `/`.
+        `keep_versions` and `expires` (in seconds) take precedence over `retention:` for this version.
 
         Raises `UsageError` for arguments, `ArtifactRefused` or `SnapshotPostponed`
         for the file, `OperationFailed` for a name that is taken, `TimedOut` when
@@ -352,6 +356,7 @@ class Peer:
         self._still_open()
         source = Path(os.path.abspath(path))  # noqa: PTH100  Links are not resolved: they are the name.
         metadata = describe(board_type, num_players, quality)
+        check_terms(keep_versions, expires)
         name = source.name if name is None else name
         if not is_folder_name(name) and await self._engine.pools.publishers.call(source.is_dir):
             name += "/"
@@ -365,6 +370,8 @@ class Peer:
                     copies=copies,
                     timeout=deadline - started,
                     progress=progress,
+                    versions=keep_versions or 1,
+                    lifetime=round(expires or 0),
                 )
             except SnapshotPostponed:
                 # As long a rest as the attempt took: it may have read much.
@@ -388,6 +395,8 @@ class Peer:
         revive: bool = True,
         inside: Path | None = None,
         crew: Workers | None = None,
+        versions: int = 1,
+        lifetime: int = 0,
     ) -> Receipt:
         """Publish with any metadata.
 
@@ -395,7 +404,11 @@ class Peer:
         With `inside`, `source` must lie below that folder, wherever links lead. `crew` reads it.
         """
         self._still_open()
-        what = Publication(normalise_kind(kind), source, name, metadata, replace, progress, revive, inside)
+        what = Publication(
+            *(normalise_kind(kind), source, name, metadata, replace, progress, revive, inside),
+            versions=versions,
+            lifetime=lifetime,
+        )
         deadline, readers = trio.current_time() + timeout, crew or self._engine.pools.publishers
         answer, prepared = only(await self._publisher.publish([what], readers, deadline))
         await self._await_copies(answer.record, copies, deadline, progress)
@@ -464,6 +477,21 @@ class Peer:
         record = self._record(key)
         key = key if record is None else record.key
         return self._artifact(await self._publisher.withdraw(key, trio.current_time() + timeout))
+
+    async def pin(self, artifact: str, *, timeout: float = 60.0) -> Artifact:
+        """Exempt an artifact from expiry and `keep:` on this node; on its author, from expiry everywhere."""
+        return await self._pin(artifact, True, timeout)
+
+    async def unpin(self, artifact: str, *, timeout: float = 60.0) -> Artifact:
+        """Undo `pin`. An artifact whose lifetime has ended meanwhile expires at once."""
+        return await self._pin(artifact, False, timeout)
+
+    async def _pin(self, artifact: str, pinned: bool, timeout: float) -> Artifact:
+        self._still_open()
+        key = ArtifactKey.parse(artifact)
+        record = self._record(key)
+        key = key if record is None else record.key
+        return self._artifact(await self._publisher.pin(key, pinned, trio.current_time() + timeout))
 
     def retire(self, order: bytes) -> tuple[str, int]:
         """Take an order of the cluster's authority that retires a node; every peer will hear of it.
@@ -790,6 +818,7 @@ class Peer:
             "chunks_over_tls": {
                 breaker.peer: breaker.reason for breaker in self.breakers() if breaker.route == BY_BULK
             },
+            "pinned": [key.text for key, _ in core.flags.table(PINNED)],
             "trouble": outcomes.last_trouble,
             "warnings": sum((one.warnings() for one in self._share_records.values()), self._warnings[:]),
             "faults": {"count": engine.faults.count, "last": engine.faults.last},

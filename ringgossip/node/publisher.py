@@ -96,6 +96,18 @@ class Publisher:
             raise OperationFailed(f"{key.text} was not withdrawn: {answer.reason}")
         return answer.record
 
+    async def pin(self, key: ArtifactKey, pinned: bool, deadline: float) -> Record:
+        """Set or clear a pin, and return the artifact's newest record once the pin is on disk."""
+        core, done = self._engine.core, "pinned" if pinned else "unpinned"
+        question = partial(core.pin, key=key, pinned=pinned)
+        [answer] = await self._ask([(lambda ticket, now: question(ticket, now=now), None)], deadline)
+        if answer is None:
+            raise TimedOut(f"{key.text} is not {done} yet: its record is not on disk")
+        if isinstance(answer, PublishRefused):
+            raise OperationFailed(f"{key.text} was not {done}: {answer.reason}")
+        await self._engine.pools.index.call(lambda: None)  # The index thread writes the flag before this.
+        return answer.record
+
     @contextmanager
     def _turn(self, keys: list[tuple[str, str]]) -> Iterator[list[trio.Event]]:
         """Get in line for these names; give the turns that must be over first."""

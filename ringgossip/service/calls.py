@@ -139,6 +139,8 @@ async def _publish(peer: "Peer", given: Mapping[str, Any], talk: Conversation) -
         "replace": arguments.take("replace", bool, False),
         "copies": arguments.take("copies", int, 0),
         "timeout": arguments.seconds("timeout", 60.0),
+        "keep_versions": arguments.take("keep_versions", int, None),
+        "expires": arguments.take("expires", float, None),
     }
     quiet = arguments.take("quiet", bool, False)
     arguments.end()
@@ -171,11 +173,16 @@ async def _wait_for(peer: "Peer", given: Mapping[str, Any], talk: Conversation) 
     return (await peer.wait_for(kind, name, **options)).as_dict()
 
 
-async def _withdraw(peer: "Peer", given: Mapping[str, Any], talk: Conversation) -> Any:
-    arguments = Arguments(given)
-    artifact, timeout = arguments.take("artifact", str), arguments.seconds("timeout", 60.0)
-    arguments.end()
-    return (await peer.withdraw(artifact, timeout=timeout)).as_dict()
+def _on_artifact(method: str) -> Run:
+    """Return the call for a method of the peer that takes an artifact and a timeout."""
+
+    async def run(peer: "Peer", given: Mapping[str, Any], talk: Conversation) -> Any:
+        arguments = Arguments(given)
+        artifact, timeout = arguments.take("artifact", str), arguments.seconds("timeout", 60.0)
+        arguments.end()
+        return (await getattr(peer, method)(artifact, timeout=timeout)).as_dict()
+
+    return run
 
 
 def _order(given: Mapping[str, Any]) -> bytes:
@@ -333,7 +340,9 @@ CALLS: Mapping[str, Call] = {
     "publish": Call(_publish, waits=True),
     "wait_for": Call(_wait_for, waits=True),
     "listen": Call(_listen, waits=True),
-    "withdraw": Call(_withdraw, waits=True),
+    "withdraw": Call(_on_artifact("withdraw"), waits=True),
+    "pin": Call(_on_artifact("pin"), waits=True),
+    "unpin": Call(_on_artifact("unpin"), waits=True),
     "retire": Call(_retire),
     "new_gossip_key": Call(_new_gossip_key),
     "sync": Call(_sync, waits=True),
