@@ -48,7 +48,7 @@ class _Failure:
 
     reason: str  # empty while the failures are too few to report
     count: int
-    version: int
+    source: Source
     retry_at: float
 
 
@@ -64,7 +64,10 @@ class _Orders:
         """Listen until the input ends."""
         for line in sys.stdin:
             told = json.loads(line)["sources"]
-            sources = (Source(origin, name, version, Path(path)) for origin, name, version, path in told)
+            sources = (
+                Source(origin, name, version, Path(path), tuple(verified))
+                for origin, name, version, path, *verified in told
+            )
             self.sources = {source.key: source for source in sources}
             self.changed.set()
         self.ended = True
@@ -108,6 +111,7 @@ class Collecting:
             if error != self._folder_error or self._sources is not self._orders.sources:
                 self._folder_error, self._sources, self._worked = error, self._orders.sources, True
                 self._failures = {at: each for at, each in self._failures.items() if at[1] in self._sources}
+            self._tell_read()
             self._tell(behind=0)
             if not self._orders.changed.is_set() and not self._compare_one():
                 self._orders.changed.wait(LOOK_SECONDS)
@@ -125,9 +129,11 @@ class Collecting:
         return cause
 
     def _may_try(self, merger: Merger, source: Source) -> bool:
-        """Return False during the backoff after a failure. A new version is tried at once."""
+        """Return False while the peer verifies the file, and during the backoff after it failed."""
+        if source.verified == ():
+            return False
         failure = self._failures.get((merger, source.key))
-        return failure is None or failure.version != source.version or failure.retry_at <= time.monotonic()
+        return failure is None or failure.source != source or failure.retry_at <= time.monotonic()
 
     def _merge_all(self) -> None:
         due = [
@@ -159,6 +165,7 @@ class Collecting:
                 if (
                     merger.is_unchecked(source)
                     and not merger.is_due(source)
+                    and self._may_try(merger, source)
                     and self._compared.get(key, -COMPARE_SECONDS) + COMPARE_SECONDS <= now
                 ):
                     self._work(merger, source, merger.compare(source), 0, _REST)
@@ -203,7 +210,7 @@ class Collecting:
         tolerated = 3 if isinstance(error, SourceReplaced | FileNotFoundError) else 1
         retry_at = time.monotonic() + min(2.0 ** min(count - 1, 10), _MAX_BACKOFF)
         reason = describe(error) if count > tolerated else ""
-        self._failures[merger, source.key] = _Failure(reason, count, source.version, retry_at)
+        self._failures[merger, source.key] = _Failure(reason, count, source, retry_at)
 
     def _is_room(self, behind: int) -> bool:
         free = shutil.disk_usage(self._folder).free
@@ -215,6 +222,13 @@ class Collecting:
             )
             self._tell(behind)
         return not self._paused
+
+    def _tell_read(self) -> None:
+        """Say which versions are collected completely, so that the peer may evict them."""
+        if self._worked and not self._folder_error:
+            sources = self._orders.sources.values()
+            done = [each for each in sources if not any(merger.is_due(each) for merger in self._mergers)]
+            _say({"read": [(source.key, source.version) for source in done]})
 
     def _tell(self, behind: int) -> None:
         """Say how far we are, if that is new."""

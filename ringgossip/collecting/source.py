@@ -40,6 +40,8 @@ class Source:
     artifact: str
     version: int
     path: Path
+    # Size and mtime at which the file had the published bytes; empty while the peer verifies it again.
+    verified: tuple[int, ...] | None = None
 
     @property
     def key(self) -> str:
@@ -95,6 +97,8 @@ class Reading:
         self._rules = rules
         self._uri = f"{uri_of(source.path)}?mode=ro&immutable=1"
         self._stamp = self._stat()
+        if source.verified not in (None, self._stamp[2:]):
+            raise SourceReplaced(f"{source.path} was replaced or modified since it was verified")
         self._database = connect(self._uri, rules.max_game_bytes)
         self._transcoding: sqlite3.Connection | None = None
         try:

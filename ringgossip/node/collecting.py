@@ -33,7 +33,7 @@ _RETRY_SECONDS: Final = 60.0  # after a snapshot could not be made whole
 _QUARANTINE_SECONDS: Final = 600.0
 _LINE: Final = 64 * 1024
 
-Row = tuple[str, str, int, str]  # origin, name, version, path
+Row = tuple[str | int, ...]  # origin, name, version, path; size and mtime if the file is verified
 
 
 class Collector:
@@ -198,12 +198,13 @@ class Collector:
     def _sources(self) -> list[Row]:
         now = trio.current_time()
         self._quarantined = {key: each for key, each in self._quarantined.items() if each[0] > now}
-        return [
-            (record.origin, name, record.sequence, str(path))
-            for name, record in self._databases()
-            if f"{record.origin}/{name}" not in self._quarantined
-            and (path := self._engine.store.path_of(record)) is not None
-        ]
+        store, rows = self._engine.store, list[Row]()
+        for name, record in self._databases():
+            path, verified = store.path_of(record), store.signature_of(record)
+            if path is not None and f"{record.origin}/{name}" not in self._quarantined:
+                stamp = () if verified is None else (verified.size, verified.mtime)
+                rows.append((record.origin, name, record.sequence, str(path), *stamp))
+        return rows
 
     async def _hear(self, reports: trio.abc.ReceiveStream) -> None:
         """Take the messages of the process until it ends."""
@@ -213,10 +214,19 @@ class Collector:
             for message in map(json.loads, lines):
                 if "reading" in message:
                     self._reading = message["reading"]
+                elif "read" in message:
+                    self._take_read({(key, version) for key, version in message["read"]})
                 elif "fatal" in message:
                     self._fatal = message["fatal"]
                 else:
                     self._take_report(message)
+
+    def _take_read(self, read: set[tuple[str, int]]) -> None:
+        self._engine.core.retention.collector_read(
+            record
+            for name, record in self._databases()
+            if (f"{record.origin}/{name}", record.sequence) in read
+        )
 
     def _take_report(self, report: dict[str, Any]) -> None:
         before, self._told = self._told, report

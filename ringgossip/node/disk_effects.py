@@ -42,6 +42,7 @@ from ringgossip.protocol.core import (
     SendPages,
     Tell,
     TellPlace,
+    VerifyCopy,
     VerifyRecords,
 )
 from ringgossip.protocol.peer import PeerCore
@@ -53,6 +54,7 @@ from ringgossip.wire.messages import Busy, NoChunks, Page, Placed
 _MOST_PAGE_READS = 16  # questions for pages that one peer may have waiting
 _MOST_PERSISTED = 256  # records, and certificates, written in one transaction
 _VERIFIED_HERE = 2  # so many signatures are no more work than to ask a thread
+_REHASHED_AT_ONCE = 1 << 25  # bytes; other work gets the thread in between
 
 
 _Keeper = Workers | Batches[Callable[[], Any], Any]
@@ -328,6 +330,22 @@ class DiskEffects:
             lambda _: [],
             self._tell_trouble,
         )
+
+    def verify_copy(self, effect: VerifyCopy) -> None:
+        """Hash all of a copy, part by part."""
+        record = effect.record
+
+        def step(start: int | None) -> None:
+            if start is None:
+                self._told(self._host.core.copy_verified(record, True, _now()))
+                return
+            self._pools.copiers.submit(
+                lambda: self._store.rehash(record, start, _REHASHED_AT_ONCE),
+                step,
+                lambda _: self._told(self._host.core.copy_verified(record, False, _now())),
+            )
+
+        step(0)
 
     # --- the disk that others share ------------------------------------------------------------
 

@@ -71,6 +71,7 @@ from ringgossip.protocol.core import (
     SyncAnswered,
     Tell,
     TellPlace,
+    VerifyCopy,
     VerifyRecords,
 )
 from ringgossip.protocol.membership.node_metadata import MemberFacts, https_port
@@ -345,6 +346,7 @@ class Engine:
             Finalise: disk.finalise,
             Drop: disk.drop,
             Evict: disk.drop,
+            VerifyCopy: disk.verify_copy,
             TellPlace: disk.tell_place,
             LookAt: disk.look_at,
             Published: self._answer,

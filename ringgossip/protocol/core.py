@@ -32,6 +32,7 @@ back as an input of `PeerCore`:
                                  `final` when the content is to blame, not the disk
     (a held copy is damaged)     copy_lost(record, reason, now)
     LookAt(record, place, peer)  looked(record, path or None, reason, now)
+    VerifyCopy(record)           copy_verified(record, intact, now)
     TellPlace(peer, entry, ...)  (the world answers with a Placed message itself)
 
     (a publication)              Published(ticket, record, unchanged) | PublishRefused(ticket, reason)
@@ -261,6 +262,13 @@ class Evict:
 
 
 @frozen
+class VerifyCopy:
+    """Hash all of our copy now."""
+
+    record: Record
+
+
+@frozen
 class TellPlace:
     """Say to `peer`, who shares our disk, where on it our copy lies; `record` None: nowhere."""
 
@@ -389,6 +397,7 @@ Effect = (
     | Finalise
     | Drop
     | Evict
+    | VerifyCopy
     | TellPlace
     | LookAt
     | Published

@@ -132,6 +132,7 @@ from ringgossip.protocol.replicas.replica_map import Relaying, ReplicaMap, entri
 from ringgossip.protocol.replicas.retention import Retention
 from ringgossip.protocol.replicas.shared_storage import SharedStorage
 from ringgossip.protocol.replicas.survivors import Survivors
+from ringgossip.protocol.replicas.verification import Check, Verification
 from ringgossip.protocol.reports import Reports
 from ringgossip.protocol.requests.answers import SyncRequest
 from ringgossip.protocol.requests.offers import Fetching, Offers, PendingOffers
@@ -180,6 +181,8 @@ from ringgossip.wire.messages import (
     SignalTold,
     SyncDone,
     SyncWanted,
+    Verified,
+    VerifyWanted,
     VersionsWanted,
     WallClock,
 )
@@ -374,6 +377,16 @@ class PeerCore:
             placement,
             rng,
             now,
+        )
+        self.verification = Verification(
+            self.membership,
+            self.unsent,
+            rules,
+            versions,
+            replica_map,
+            placement,
+            self.retention,
+            serving.is_pulled,
         )
         self.survivors = Survivors(
             catalog, membership, dialing, rules, flags, inventory, replica_map, placement, self.history,
@@ -1142,6 +1155,25 @@ class PeerCore:
         """A caller waits for this many copies of our version; `tried` remembers who was requested."""
         return self._settle(self.placement.offer_to_spots(record, copies, tried), now)
 
+    def verify_copies(self, check: Check, now: float) -> list[Effect]:
+        """A caller waits until other members have hashed their copies of our version."""
+        return self._settle(self.verification.advance(check, now), now)
+
+    def copy_verified(self, record: Record, intact: bool, now: float) -> list[Effect]:
+        """Our copy was hashed, as `VerifyCopy` requested."""
+        return self._settle(self.verification.hashed(record, intact, now), now)
+
+    def release_copy(self, record: Record, reason: str, now: float) -> list[Effect]:
+        """Remove our copy once another node pledges to keep its own."""
+        held = self.inventory.holds(record)
+        return self._settle(self.retention.release(record, reason, now) if held else [], now)
+
+    def remove_copy(self, record: Record, reason: str, now: float, force: bool = False) -> list[Effect]:
+        """Remove our copy now; without `force`, not while another node relies on it."""
+        if not self.inventory.holds(record) or (not force and self.retention.is_relied_on(record, now)):
+            return []
+        return self._settle([LetGo(record, reason, ())], now)
+
     def look(self, now: float) -> list[Effect]:
         """Somebody looks at the whole cluster: ask the others how they are doing."""
         return self._settle(self.reports.look(now), now)
@@ -1422,6 +1454,8 @@ class PeerCore:
                 return self.retention.receive(message, sender, now)
             case SignalTold():
                 return self._signal_heard(message, now)
+            case VerifyWanted() | Verified():
+                return self.verification.receive(message, sender)
             case PlaceWanted():
                 # Who shares no disk with us has no use for our paths.
                 record = self.placement.held_version(message.entry)

@@ -29,6 +29,7 @@ from ringgossip.protocol.core import (
     SendChunk,
     SendPages,
     TellPlace,
+    VerifyCopy,
     VerifyRecords,
 )
 from ringgossip.protocol.peer import PeerCore
@@ -206,6 +207,16 @@ class DiskEffects:
             disk.keep_spare(record, ours=record.signer == self.notary.certificate.peer_id)
         disk.drop(record)
 
+    def _verify_copy(self, effect: VerifyCopy) -> None:
+        record, rate = effect.record, self.disk.times.bytes_per_second
+
+        def answer(now: float) -> list[Effect]:
+            return self._core().copy_verified(
+                record, (record.key, record.sequence) in self.disk.holdings, now
+            )
+
+        self.later(_READY_SECONDS + (record.size / rate if rate else 0.0), answer)
+
     # --- a disk that several peers share ----------------------------------------------------
 
     def _tell_place(self, effect: TellPlace) -> None:
@@ -241,6 +252,7 @@ _PERFORM: dict[type, Callable[[DiskEffects, Any], None]] = {
     Finalise: DiskEffects._finalise,
     Drop: DiskEffects._drop,
     Evict: DiskEffects._drop,
+    VerifyCopy: DiskEffects._verify_copy,
     TellPlace: DiskEffects._tell_place,
     LookAt: DiskEffects._look_at,
 }

@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Final
 
-from ringgossip.content.chunks import chunk_count
+from ringgossip.content.chunks import chunk_count, chunk_length
 from ringgossip.content.folders import Listing
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record, Scalar
@@ -473,15 +473,16 @@ class Store:
         place = self._holdings.version(record)
         if place is None:
             raise ChunkMissing("not here")
-        if not start:
-            place.unproven()
         buffer = memoryview(bytearray(record.chunk_size))
         count = chunk_count(record.size, record.chunk_size)
         end = min(count, start + max(1, budget // record.chunk_size))
+        self._holdings.inspect(place)
         for index in range(start, end):
-            self.read_chunk(record.root, index, buffer)
-        if self._holdings.version(record) is not place:
-            raise ChunkChanged("it was changed")
+            view = buffer[: chunk_length(index, record.size, record.chunk_size)]
+            self._holdings.read_file(place, index, view)
+            if not self._holdings.matches(record.root, index, view):
+                self._holdings.lose(place, f"{place.path} was changed: chunk {index} is not what was signed")
+        self._holdings.inspect(place)
         return end if end < count else None
 
     def may_adopt(self, record: Record) -> bool:

@@ -386,6 +386,21 @@ class Pledged(Message):
 
 
 @frozen
+class VerifyWanted(Message):
+    """Asks to hash all of this very version now, and then to pledge it. Answered by `Verified`."""
+
+    entry: Entry
+
+
+@frozen
+class Verified(Message):
+    """The copy is intact and is kept for ten minutes (`granted`), or is not to be counted on."""
+
+    entry: Entry
+    granted: bool
+
+
+@frozen
 class SyncWanted(Message):
     """Asks for the whole versions held of this kind; empty: of every kind. Answered by `SyncDone`."""
 
@@ -740,6 +755,8 @@ MESSAGES: dict[int, type[Message]] = {
     74: BridgeOffered,
     75: WallClock,
     76: VersionsWanted,
+    80: VerifyWanted,
+    81: Verified,
     90: StreamsWanted,
     91: SegmentsReceived,
     92: RoundTrip,

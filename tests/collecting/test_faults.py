@@ -1,9 +1,11 @@
 """One bad game or database costs only itself, and a rebuild is correct whatever was deleted."""
 
+import os
 import shutil
 import sqlite3
 import tracemalloc
 from contextlib import closing
+from dataclasses import replace
 from itertools import combinations
 from pathlib import Path
 from typing import Any
@@ -96,6 +98,15 @@ def test_source_modified_while_it_is_read_contributes_nothing(tmp_path: Path, mo
     with Merger(tmp_path / "collected") as merger, pytest.raises(SourceReplaced):
         list(merger.merge(source(path)))
     assert ask(tmp_path / "collected", "SELECT * FROM collected_games") == []
+
+
+def test_source_modified_since_it_was_verified_is_not_read(tmp_path: Path) -> None:
+    path = make(tmp_path / "a.db", range(3))
+    verified = replace(source(path), verified=(path.stat().st_size, path.stat().st_mtime_ns))
+    collect(tmp_path / "first", verified)
+    os.utime(path, ns=(1, 1))
+    with pytest.raises(SourceReplaced, match="since it was verified"):
+        collect(tmp_path / "second", verified)
 
 
 def test_unreadable_databases_are_reported_and_others_collected(tmp_path: Path, monkeypatch) -> None:

@@ -14,13 +14,15 @@ one of these: it goes only if others pledge to keep this very one.
 Source: design section 4 (Who holds what; No remote deletion); incident 3.
 """
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
+from ringgossip.kinds import KINDS
 from ringgossip.protocol.connections import Dialing
-from ringgossip.protocol.core import LINK, NEVER, Draw, LetGo, Out, Send
+from ringgossip.protocol.core import LINK, NEVER, Draw, LetGo, NeedLink, Out, Send
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.keep_rules import KeepRules
@@ -33,6 +35,7 @@ from ringgossip.wire.messages import Message, Pledged, PledgeWanted
 _SOON = 2.0  # when `keep` was changed
 _PATIENCE = 10.0  # seconds that holders have to answer
 _AT_ONCE = 200  # evictions that are prepared together
+_DIALED = 3  # holders to connect to, if none is linked
 _MOST_PLEDGES = 100_000
 
 
@@ -45,6 +48,7 @@ class _Leaving:
     until: float
     asked: dict[PeerId, None]
     pledged: dict[PeerId, None] = field(default_factory=dict)
+    needs_one: bool = False  # One pledge is enough, whatever `copies:` says.
 
 
 class Retention:
@@ -76,6 +80,7 @@ class Retention:
         self._rng = rng
         self._leaving: dict[bytes, _Leaving] = {}  # entry -> what goes
         self._pledges: dict[bytes, float] = {}  # entry -> until when we keep it
+        self._collected: dict[Record, None] = {}  # databases that the local collector has read
         self._look_at = now + settings.evict_interval * (0.5 + rng.random())
 
     def gone(self, record: Record) -> None:
@@ -85,6 +90,49 @@ class Retention:
     def rules_changed(self, now: float) -> None:
         """`keep` says something else: whoever changed it is looking."""
         self._look_at = min(self._look_at, now + _SOON * (0.5 + self._rng.random()))
+
+    def collector_read(self, records: Iterable[Record]) -> None:
+        """Take all versions that the local collector has read; `keep` evicts no other listed database."""
+        self._collected = dict.fromkeys(records)
+
+    def _awaits_collector(self, record: Record) -> bool:
+        if not self._rules.settings.collects or not KINDS[record.kind].live or record in self._collected:
+            return False
+        return not self._catalog.is_over(record.key) and not self._catalog.unlisted(record)
+
+    # --- removal on request ---------------------------------------------------------------------
+
+    def is_relied_on(self, record: Record, now: float) -> bool:
+        """Return whether a peer is pulling this copy, or has our pledge for it."""
+        return self._pledges.get(entry_of(record), now) > now or self._serving.is_pulled(record.root)
+
+    def other_holders(self, record: Record) -> list[PeerId]:
+        """Return the living holders on other disks. A later version stands for the newest one here."""
+        is_newest = self._versions.visible(record.key) == record
+        known = self._replica_map.confirmed(record) if is_newest else self._replica_map.holders(record)
+        mine = self._rules.myself().place
+        candidates = map(self._rules.candidate, self._placement.living(known))
+        return [each.peer for each in candidates if each is not None and each.place != mine]
+
+    def release(self, record: Record, reason: str, now: float) -> Out:
+        """Remove a copy as soon as one other holder pledges to keep it. May be repeated, as links open."""
+        entry, exact = entry_of(record), self._versions.visible(record.key) != record
+        if self.is_relied_on(record, now):
+            return []
+        leaving = self._leaving.get(entry)
+        if leaving is None or not leaving.needs_one or now >= leaving.until:
+            leaving = self._leaving[entry] = _Leaving(record, reason, now + _PATIENCE, {}, needs_one=True)
+        holders = self.other_holders(record)
+        linked = [peer for peer in holders if self._dialing.linked(peer)]
+        if not linked:
+            return [NeedLink(peer) for peer in holders[:_DIALED]]
+        new = [peer for peer in linked if peer not in leaving.asked]
+        leaving.asked |= dict.fromkeys(new)
+        return [Send(peer, PledgeWanted(entry, exact), LINK) for peer in new]
+
+    def pledge_verified(self, record: Record, now: float) -> bool:
+        """Pledge a copy that was hashed just now; return False if it is about to go."""
+        return self._pledge(entry_of(record), True, now)
 
     # --- time -----------------------------------------------------------------------------------
 
@@ -104,7 +152,7 @@ class Retention:
             if len(self._leaving) >= _AT_ONCE:
                 break
             entry = entry_of(record)
-            if entry in self._leaving or entry in self._pledges:
+            if entry in self._leaving or entry in self._pledges or self._awaits_collector(record):
                 continue
             if self._is_disposable(record.key):
                 out.append(LetGo(record, reason, ()))
@@ -166,7 +214,10 @@ class Retention:
 
     def _pledge(self, entry: bytes, exact: bool, now: float) -> bool:
         held = self._versions.stays(entry) if exact else self._placement.held_version(entry)
-        if held is None or (ours := entry_of(held)) in self._leaving:
+        if held is None:
+            return False
+        ours = entry_of(held)
+        if ours in self._leaving and now < self._leaving[ours].until:
             return False
         if ours not in self._pledges and len(self._pledges) >= _MOST_PLEDGES:
             return False
@@ -180,7 +231,7 @@ class Retention:
         if sender not in leaving.asked:
             return []  # it never confirmed a copy
         leaving.pledged[sender] = None
-        if not self._placement.enough(leaving.record, leaving.pledged):
+        if not leaving.needs_one and not self._placement.enough(leaving.record, leaving.pledged):
             return []
         del self._leaving[entry]
         return [LetGo(leaving.record, leaving.reason, tuple(leaving.pledged))]

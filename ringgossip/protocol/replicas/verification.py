@@ -1,0 +1,153 @@
+"""Have other members hash their copy of one version now, before its author deletes the original.
+
+A pledge rests on a file's size and time. A verification reads every byte, and ends with a pledge. Only
+members with the `LIFECYCLE` ability know the request.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+from ringgossip.content.record import Record
+from ringgossip.identity import PeerId
+from ringgossip.protocol.connections import Unsent
+from ringgossip.protocol.core import Out, VerifyCopy
+from ringgossip.protocol.membership.membership import Membership
+from ringgossip.protocol.membership.node_metadata import LIFECYCLE
+from ringgossip.protocol.policy.eligibility import Candidate, may_push
+from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.replicas.inventory import Versions
+from ringgossip.protocol.replicas.placement import Placement
+from ringgossip.protocol.replicas.replica_map import ReplicaMap, entry_of
+from ringgossip.protocol.replicas.retention import Retention
+from ringgossip.wire.messages import Verified, VerifyWanted
+
+_REPEAT: Final = 5.0  # A request may be lost with its link, and a refused copy may have been repaired.
+_MAX_HASHING: Final = 64  # versions; a requester repeats what is dropped
+
+
+@dataclass(slots=True, eq=False)
+class Check:
+    """One caller's attempt to get verified copies of a version."""
+
+    record: Record
+    copies: int
+    asked: dict[PeerId, float] = field(default_factory=dict)  # when last
+    answers: dict[PeerId, bool] = field(default_factory=dict)
+    offered: dict[PeerId, None] = field(default_factory=dict)
+    offer_at: float = 0.0
+
+
+class Verification:
+    """Both sides of a verification. It has no timer: the caller polls with `advance`."""
+
+    def __init__(
+        self,
+        membership: Membership,
+        unsent: Unsent,
+        rules: Rules,
+        versions: Versions,
+        replica_map: ReplicaMap,
+        placement: Placement,
+        retention: Retention,
+        is_pulled: Callable[[bytes], bool],
+    ) -> None:
+        self._membership = membership
+        self._unsent = unsent
+        self._rules = rules
+        self._versions = versions
+        self._replica_map = replica_map
+        self._placement = placement
+        self._retention = retention
+        self._is_pulled = is_pulled
+        self._checks: list[Check] = []
+        self._hashing: dict[bytes, dict[PeerId, None]] = {}  # by entry: who waits for the result
+
+    # --- the requester --------------------------------------------------------------------------
+
+    def eligible(self, kind: str, record: Record | None = None) -> list[Candidate]:
+        """Return the living, lasting members on other disks that can verify, and hold or may take a copy."""
+        me, found = self._rules.myself(), []
+        for peer in self._membership.alive():
+            member, candidate = self._membership.member(peer), self._rules.candidate(peer)
+            if member is None or candidate is None or candidate.ephemeral or candidate.place == me.place:
+                continue
+            holds = record is not None and self._replica_map.has_copy(peer, record)
+            if LIFECYCLE in member.facts.abilities and (holds or may_push(me, candidate, kind)):
+                found.append(candidate)
+        return found
+
+    def verified(self, check: Check) -> list[Candidate]:
+        """Return one member for each disk on which the version was verified and still is."""
+        by_disk = {each.place: each for each in self._holders(check) if check.answers.get(each.peer)}
+        return list(by_disk.values())
+
+    def _holders(self, check: Check) -> list[Candidate]:
+        record = check.record
+        eligible = self.eligible(record.kind, record)
+        return [each for each in eligible if self._replica_map.has_copy(each.peer, record)]
+
+    def advance(self, check: Check, now: float) -> Out:
+        """Ask holders to verify, and offer the version while they are too few. Call `end` afterwards."""
+        if check not in self._checks:
+            self._checks.append(check)
+        record, holders = check.record, self._holders(check)
+        out: Out = []
+        check.answers = {
+            each.peer: check.answers[each.peer] for each in holders if each.peer in check.answers
+        }
+        done = {each.place: None for each in self.verified(check)}
+        # Those that never refused first, and no more disks than are needed.
+        holders.sort(key=lambda each: (check.answers.get(each.peer) is False, each.peer not in check.asked))
+        for holder in holders:
+            if holder.place in done or len(done) >= check.copies:
+                continue
+            if check.answers.get(holder.peer) is not False:
+                done[holder.place] = None
+            if now >= check.asked.get(holder.peer, -_REPEAT) + _REPEAT:
+                check.asked[holder.peer] = now
+                out += self._unsent.say(holder.peer, VerifyWanted(entry_of(record)))
+        if len(done) < check.copies and now >= check.offer_at:
+            if not check.offer_at or not self._is_pulled(record.root):
+                out += self._offer(check, check.copies - len(done))
+            check.offer_at = now + _REPEAT
+        return out
+
+    def _offer(self, check: Check, count: int) -> Out:
+        eligible = {each.peer: None for each in self.eligible(check.record.kind)}
+        if all(peer in check.offered for peer in eligible):
+            check.offered.clear()
+        check.offered |= {peer: None for peer in self._membership.alive() if peer not in eligible}
+        return self._placement.offer(check.record, count, check.offered, insist=True)
+
+    def end(self, check: Check) -> None:
+        """Stop listening for answers."""
+        if check in self._checks:
+            self._checks.remove(check)
+
+    def receive(self, message: VerifyWanted | Verified, sender: PeerId) -> Out:
+        """Begin to hash a copy, or take an answer."""
+        entry = message.entry
+        if isinstance(message, Verified):
+            for check in self._checks:
+                if sender in check.asked and entry_of(check.record) == entry:
+                    check.answers[sender] = message.granted
+            return []
+        if entry in self._hashing:
+            self._hashing[entry][sender] = None
+            return []
+        if (record := self._versions.stays(entry)) is None:
+            return self._unsent.say(sender, Verified(entry, False))
+        if len(self._hashing) >= _MAX_HASHING:
+            return []
+        self._hashing[entry] = {sender: None}
+        return [VerifyCopy(record)]
+
+    # --- the holder -----------------------------------------------------------------------------
+
+    def hashed(self, record: Record, intact: bool, now: float) -> Out:
+        """Answer all who wait for this version."""
+        entry = entry_of(record)
+        granted = intact and self._retention.pledge_verified(record, now)
+        waiting = self._hashing.pop(entry, {})
+        return [each for peer in waiting for each in self._unsent.say(peer, Verified(entry, granted))]
