@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from cores import KB, core, holders, rows, sync, told, world_of
+from cores import KB, core, drain, holders, rows, sync, told, world_of
 
 from ringgossip.content.record import ArtifactKey
 from ringgossip.events import ArtifactLost, CopiesMissing, PeerLost, VersionLost
@@ -160,6 +160,12 @@ def test_spots_do_not_inherit_games_that_a_lasting_node_holds() -> None:
     assert report.success, rows(report)
     world.crash(KEEPER, machine=True)
     assert world.run_until(lambda: "spot2" in holders(world, *KEY), 120.0) is not None
+
+
+def test_drain_of_the_only_lasting_holder_still_uses_spots() -> None:
+    world = archive()
+    assert drain(world, KEEPER, 20.0).copied == 1
+    assert holders(world, *KEY) >= {"spot1", "spot2"}
 
 
 def test_explicit_copies_still_reach_as_many_spots_as_are_needed() -> None:

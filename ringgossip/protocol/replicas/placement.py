@@ -51,6 +51,7 @@ class Placement:
         self._replica_map = replica_map
         self._rng = rng
         self.leaving = False  # this node drains: it takes nothing more, and its own copies count no longer
+        self.spares_spots = True  # False during a drain, for which an ephemeral node is better than none
         # Artifacts whose newest version no living member holds (`survivors`): the version that counts
         # instead, or None if the artifact is lost.
         self.fallbacks: dict[ArtifactKey, Record | None] = {}
@@ -143,7 +144,7 @@ class Placement:
             copies = max(copies, self._rules.plan(record.kind).copies)
         elif not self.leaving:
             copies = max(0, copies - 1)  # our own counts
-        if self.leaving or not self.is_archived(record):
+        if not self.spares_spots or not self.is_archived(record):
             return copies
         # Copies that only ephemeral nodes could hold are not missing.
         census = self._rules.census(self._catalog.set_of(record))
@@ -210,7 +211,7 @@ class Placement:
     def _receivers(self, record: Record) -> list[Candidate]:
         """Return who is there and may be given this by us, wherever copies are already."""
         me, set_ = self._rules.myself(), self._rules.catalog.set_of(record)
-        found, archived = [], not self.leaving and self.is_archived(record)
+        found, archived = [], self.spares_spots and self.is_archived(record)
         for peer in self._membership.alive():
             candidate = None if peer == self._me else self._rules.candidate(peer, set_)
             if candidate is None or candidate.name == record.origin:

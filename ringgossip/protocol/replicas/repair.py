@@ -299,6 +299,7 @@ class Repair:
         out: Out = []
         if self._drain is not None:
             out += self._end_drain(now)
+        self._placement.spares_spots = False
         for record in self._versions.all_visible():
             self._look(record, now)
         for item in self._items.values():
@@ -369,6 +370,7 @@ class Repair:
         self._placement.leaving = False
         over = self._serving.give_first([], now)
         below = tuple(self.below(now))
+        self._placement.spares_spots = True
         report = DrainReport(drain.copied, below, now - drain.began)
         names = tuple(short.artifact for short in below)
         return [*over, DrainAnswered(drain.ticket, report), Tell(DrainCompleted(drain.copied, names))]
