@@ -108,7 +108,7 @@ def test_who_is_overtaken_for_five_seconds_shares_a_ninth_at_most(
         now += wanted.length / 1e6
         sent[wanted.rank] += wanted.length
         queue.settled(one.peer, 1, 0)
-        queue.sent(wanted.length, now)
+        queue.sent(A, wanted.length, now)
     assert began >= 5.0
     assert 1 / 18 <= sent[1] / sent.total() <= 1 / 9 + 0.001
 
@@ -170,3 +170,18 @@ def test_a_peer_that_takes_far_longer_than_the_others_keeps_nobody_out() -> None
     assert not limit.allows(1, now + 0.1)
     assert now + 0.1 < limit.again_at < now + 0.2
     assert limit.allows(1, limit.again_at)
+
+
+def test_a_chunk_in_slow_start_on_a_long_link_does_not_keep_the_uplink_idle() -> None:
+    def granted_at_once(limit: ConcurrencyLimit, now: float, rtt: float) -> int:
+        count = 0
+        while limit.allows(1, now, rtt=rtt):
+            limit.granted((B, 1, count), MIB, 1, now)
+            count += 1
+        return count
+
+    assert granted_at_once(ConcurrencyLimit(), 0.0, rtt=0.0) == 1
+    assert granted_at_once(ConcurrencyLimit(), 0.0, rtt=0.1) == 4
+    thin = Uplink(ConcurrencyLimit(), rate=2.0 * MIB, most_each=2.0 * MIB)
+    thin.turn(0.9)
+    assert granted_at_once(thin.limit, thin.now, rtt=0.1) == 1

@@ -360,7 +360,7 @@ class RequestScheduler:
             at_work = pull.at_once.places
         if not pull.at_once.allows(at_work):
             return []
-        limit = self._limit(chunk_size, window, now)
+        limit = self._limit(pull, window, now)
         if not limit:
             self._short = True
             return []
@@ -408,9 +408,16 @@ class RequestScheduler:
             if (other := self._pulls.get(ask.root)) is None or other.rank <= pull.rank
         )
 
-    def _limit(self, chunk_size: int, window: int, now: float) -> int:
+    def _limit(self, pull: Pull, window: int, now: float) -> int:
         """Return how many chunks the next request may name."""
-        room = self._settings.in_flight - self._owed
+        chunk_size, room = pull.record.chunk_size, self._settings.in_flight - self._owed
+        if room < self._settings.in_flight // 2:
+            # Else small chunks of a database would take each bit of room before a model's chunk fits.
+            urgent = (other for other in self._pulls.values() if other.rank < pull.rank and other.needed)
+            room -= max(
+                (other.record.chunk_size for other in urgent if other.record.chunk_size > chunk_size),
+                default=0,
+            )
         if room < chunk_size:
             # A chunk larger than the whole budget must pass too, alone.
             return 0 if self._owed else 1

@@ -441,7 +441,7 @@ class Serving:
             del asker.sent[next(iter(asker.sent))]
         self._settle(asker, request, index)
         # What is under way, and how fast it goes, is counted in whole chunks.
-        self._queue.sent(length + saved, now)
+        self._queue.sent(peer, length + saved, now)
         asker.left_at = now
         asker.throughput.moved(length + saved, now)
         asker.sample_bytes += length + saved

@@ -171,7 +171,7 @@ class UploadQueue:
         level = min(asker.queue[0].level for asker in ready)
         if (overtaken := self._overtaken(ready, now)) is not None:
             asker, place = overtaken
-        elif self._limit.allows(level, now, slack):
+        elif self._limit.allows(level, now, slack, max(asker.rtt for asker in ready)):
             first = [asker for asker in ready if asker.queue[0].level == level]
             # Of what a drain brings to safety half of two copies is none: one after the other has it.
             asker, place = (min(first, key=lambda one: one.peer), 0) if level < 0 else self._fairest(first)
@@ -256,8 +256,9 @@ class UploadQueue:
         """A chunk has left, or will not."""
         self._limit.settled((peer, request, index))
 
-    def sent(self, length: int, now: float) -> None:
-        """So much has left."""
+    def sent(self, peer: PeerId, length: int, now: float) -> None:
+        """So much has left for a peer."""
+        self._limit.progressed(peer, now)
         self._limit.sent(length, now)
 
     def forget(self, root: bytes) -> None:
@@ -266,6 +267,9 @@ class UploadQueue:
 
 
 _AHEAD = 0.05  # seconds: what leaves in them may always be under way, so that no uplink waits for us
+# On a long link a chunk waits some round trips for TCP's slow start, while the uplink is idle. So what leaves
+# in so many round trips may be under way too; until the first sample, at this many bytes a second.
+_ROUNDS, _ASSUMED_RATE = 4, 12.5e6
 _ENOUGH = 1.4  # times as much must leave, or twice as many were not worth it
 _FIRST = 1.0  # seconds of giving before the first try: what is short needs none
 _REST = 8.0  # seconds until the next try; doubles while tries bring nothing
@@ -293,6 +297,7 @@ class ConcurrencyLimit:
         self.places = 1
         self.rate = 0.0  # bytes a second, of all together
         self._best_rate = 0.0  # that was seen; it fades
+        self._latest_rate = 0.0  # of the sample under way
         self._under_way: dict[_Key, tuple[float, int, int]] = {}  # since when, bytes, level
         self._bytes = 0
         self._before = 0.0  # the rate with half as many places, while we try; else 0
@@ -304,7 +309,7 @@ class ConcurrencyLimit:
         self._was_held = False  # somebody would have been given more if there were more places
         self.again_at = NEVER  # when one more may be allowed although nothing ended, if `allows` said no
 
-    def allows(self, level: int, now: float, slack: float = 0.0) -> bool:
+    def allows(self, level: int, now: float, slack: float = 0.0, rtt: float = 0.0) -> bool:
         """Tell whether one more chunk of this level may be granted: none beside what is more urgent."""
         if not self._under_way:
             return True
@@ -319,6 +324,9 @@ class ConcurrencyLimit:
         if not fresh:
             return True
         if min(fresh)[0] == level:
+            room = max(self._best_rate or _ASSUMED_RATE, self._latest_rate) * _ROUNDS * rtt - self._bytes
+            if room >= self._bytes / len(self._under_way):  # for one more of their size
+                return True
             if len(fresh) < self.places or self._bytes < self.rate * (_AHEAD + slack):
                 return True
             self._was_held = True
@@ -339,12 +347,21 @@ class ConcurrencyLimit:
         """A chunk has left, or will not."""
         self._bytes -= self._under_way.pop(key, (0.0, 0, 0))[1]
 
+    def progressed(self, peer: PeerId, now: float) -> None:
+        """A chunk has left for this peer: its next one was not slow so far, it only waited for its turn."""
+        for key, (_, length, level) in self._under_way.items():
+            if key[0] == peer:
+                self._under_way[key] = (now, length, level)
+                return
+
     def sent(self, length: int, now: float) -> None:
         """So much has left: measure, and perhaps try more or fewer places."""
         self._left_at = now
         self._count += 1
         self._amount += length
         seconds = now - self._start
+        if seconds >= _SAMPLE:
+            self._latest_rate = self._amount / seconds
         enough = self.places * (4 if seconds < _LONG_SAMPLE else 1)
         if seconds < _SAMPLE or (self.rate and self._count < enough):
             return
