@@ -76,6 +76,26 @@ class Artifact(_ArtifactFields):
         return self.metadata.get(key)
 
 
+class Version(NamedTuple):
+    """One version of a name that living members hold; `published_at` is None for authors before 0.3.0."""
+
+    origin: str
+    sequence: int
+    published_at: float | None  # Unix seconds
+    size: int
+    holders: tuple[str, ...]
+
+    @classmethod
+    def read(cls, told: Mapping[str, Any]) -> "Version":
+        """Return a version from its `as_dict`; keys that a newer peer adds are ignored."""
+        known = {**told, "holders": tuple(told["holders"])}
+        return cls(*(known[field] for field in cls._fields))
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return it as plain data."""
+        return {**self._asdict(), "holders": list(self.holders)}
+
+
 class Receipt(NamedTuple):
     """Who has a published version: `holders` have confirmed a verified, synced copy, `missing` have not.
 

@@ -15,6 +15,7 @@ from ringgossip.identity import Address, PeerId
 if TYPE_CHECKING:
     from ringgossip.artifacts import Artifact as Artifact
     from ringgossip.artifacts import Receipt as Receipt
+    from ringgossip.artifacts import Version as Version
 else:
 
     def _dataclass_of(named_tuple):
@@ -34,6 +35,7 @@ else:
 
     Artifact = _dataclass_of(artifacts.Artifact)
     Receipt = _dataclass_of(artifacts.Receipt)
+    Version = _dataclass_of(artifacts.Version)
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,6 +21,8 @@ COMMANDS = {
     "publish": ("ringgossip.cli.artifacts", "share a file, and wait for copies of it"),
     "wait": ("ringgossip.cli.artifacts", "wait until a file is here, and print its path"),
     "artifacts": ("ringgossip.cli.artifacts", "show what exists, and who holds it"),
+    "versions": ("ringgossip.cli.history", "list the available versions of a name"),
+    "rollback": ("ringgossip.cli.history", "publish an older version's content as the next version"),
     "collected": ("ringgossip.cli.collected", "show the one database of all games"),
     "withdraw": ("ringgossip.cli.artifacts", "end what this node published; files stay"),
     "pin": ("ringgossip.cli.pins", "exempt an artifact from expiry and `keep:`"),

@@ -137,11 +137,12 @@ def publish_command(
             timeout=timeout,
             progress=bar,
         )
-    emit(receipt.as_dict(), as_json, lambda: _receipt_text(receipt))
+    emit(receipt.as_dict(), as_json, lambda: receipt_text(receipt))
     return 0 if receipt.fulfilled else 1
 
 
-def _receipt_text(receipt: "Receipt") -> str:
+def receipt_text(receipt: "Receipt") -> str:
+    """Describe a publication and its copies."""
     artifact = receipt.artifact
     done = "Unchanged since" if receipt.unchanged else "Published"
     lines = [f"{done} {artifact.text}, version {artifact.sequence}, {bytes_text(artifact.size)}."]
@@ -189,6 +190,7 @@ def withdraw_command(artifact: str, timeout: float, data: Path | None, as_json: 
 @click.argument("name")
 @click.option("--origin", metavar="NODE", help="Only what NODE published; otherwise the latest of all nodes.")
 @click.option("--newer-than", metavar="N", type=int, help="Only a later version than N.")
+@click.option("--version", metavar="N", type=int, help="Exactly version N; see `ringgossip versions`.")
 @click.option(
     "--timeout", metavar="S", type=float, default=60.0, show_default=True, help="Seconds to wait at most."
 )
@@ -199,6 +201,7 @@ def wait_command(
     name: str,
     origin: str | None,
     newer_than: int | None,
+    version: int | None,
     timeout: float,
     data: Path | None,
     as_json: bool,
@@ -210,7 +213,9 @@ def wait_command(
     says what is known of it.
     """
     with local_client(data) as client:
-        artifact = client.wait_for(kind, name, origin=origin, newer_than=newer_than, timeout=timeout)
+        artifact = client.wait_for(
+            kind, name, origin=origin, newer_than=newer_than, version=version, timeout=timeout
+        )
     if artifact.warning:
         note(f"warning: {artifact.warning}")
     emit({"artifact": artifact.as_dict()}, as_json, lambda: str(artifact.path), is_file=True)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from ringgossip.artifacts import Artifact as Artifact
 from ringgossip.artifacts import Receipt as Receipt
+from ringgossip.artifacts import Version as Version
 from ringgossip.client.connection import SILENCE, Connection
 from ringgossip.errors import PeerGone, TimedOut, UsageError
 from ringgossip.wire.control import unpack_error
@@ -142,14 +143,39 @@ class Client:
         *,
         origin: str | None = None,
         newer_than: int | None = None,
+        version: int | None = None,
         timeout: float = 60.0,
     ) -> Artifact:
         """Return the artifact once a verified copy is here; raise `TimedOut` after `timeout` seconds.
 
-        Without `origin` the latest of all nodes that may publish this name.
+        Without `origin` the latest of all nodes that may publish this name; with `version` exactly that one.
         """
         options = {"origin": origin, "newer_than": newer_than, "timeout": timeout}
+        if version is not None:  # a peer before 0.3.0 refuses the argument
+            options["version"] = version
         return Artifact.read(self._call("wait_for", {"kind": kind, "name": name, **options}))
+
+    def versions(self, kind: str, name: str, *, origin: str | None = None) -> list[Version]:
+        """Return the versions of a name that living members hold, of all authors, the latest first."""
+        given = {"kind": kind, "name": name, "origin": origin}
+        return [Version.read(entry) for entry in self._list("versions", given)]
+
+    def rollback(
+        self,
+        kind: str,
+        name: str,
+        to: int,
+        *,
+        origin: str | None = None,
+        copies: int = 0,
+        timeout: float = 60.0,
+    ) -> Receipt:
+        """Publish the content of version `to` as the next version; wait for `copies` as `publish` does.
+
+        `origin` is the author of that version; it is needed only if several have the number.
+        """
+        options = {"origin": origin, "copies": copies, "timeout": timeout}
+        return Receipt.read(self._call("rollback", {"kind": kind, "name": name, "to": to, **options}))
 
     def sync(
         self,

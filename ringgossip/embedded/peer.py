@@ -133,6 +133,8 @@ class BackgroundPeer(_Embedded):
 
     publish = _plain(requests.publish)
     wait_for = _plain(requests.wait_for)
+    versions = _plain(requests.versions)
+    rollback = _plain(requests.rollback)
     withdraw = _plain(requests.withdraw)
     pin = _plain(requests.pin)
     unpin = _plain(requests.unpin)
@@ -165,6 +167,8 @@ class Peer(_Embedded):
 
     publish = _awaited(requests.publish)
     wait_for = _awaited(requests.wait_for)
+    versions = _awaited(requests.versions)
+    rollback = _awaited(requests.rollback)
     withdraw = _awaited(requests.withdraw)
     pin = _awaited(requests.pin)
     unpin = _awaited(requests.unpin)

@@ -23,6 +23,7 @@ from ringgossip.results import (
     SyncResult,
     TransferView,
     UploadView,
+    Version,
 )
 
 T = TypeVar("T")
@@ -90,14 +91,42 @@ def wait_for(
     *,
     origin: str | None = None,
     newer_than: int | None = None,
+    version: int | None = None,
     timeout: float = 60.0,
 ) -> Request[Artifact]:
     """Return the artifact as soon as a verified copy is here; without `origin` the latest of all authors.
 
+    With `version`, exactly that one.
     Raises `TimedOut` with what is known of it by then.
     """
     given = {"kind": kind, "name": name, "origin": origin, "newer_than": newer_than, "timeout": timeout}
+    if version is not None:  # a peer before 0.3.0 refuses the argument
+        given["version"] = version
     return Request("wait_for", given, lambda result, _: Artifact.read(result))
+
+
+def versions(kind: str, name: str, *, origin: str | None = None) -> Request[list[Version]]:
+    """Return the versions of a name that living members hold, of all authors, the latest first."""
+    given = {"kind": kind, "name": name, "origin": origin}
+    return Request("versions", given, lambda _, parts: [Version.read(part) for part in parts])
+
+
+def rollback(
+    kind: str,
+    name: str,
+    to: int,
+    *,
+    origin: str | None = None,
+    copies: int = 0,
+    timeout: float = 60.0,
+) -> Request[Receipt]:
+    """Publish the content of version `to` as the next version; wait for `copies` as `publish` does.
+
+    Raises `UsageError` if several authors have that number and `origin` does not say whose,
+    `OperationFailed` if no living member holds it, or this node may not publish the name.
+    """
+    given = {"kind": kind, "name": name, "to": to, "origin": origin, "copies": copies, "timeout": timeout}
+    return Request("rollback", given, lambda result, _: Receipt.read(result, Artifact))
 
 
 def withdraw(artifact: str, *, timeout: float = 60.0) -> Request[Artifact]:

@@ -47,6 +47,7 @@ from ringgossip.node.collecting import Collector
 from ringgossip.node.contents import Contents
 from ringgossip.node.engine import Engine
 from ringgossip.node.event_listeners import Audience, Listener
+from ringgossip.node.history import HistoryVerbs
 from ringgossip.node.publisher import Outcome, Publication, Publisher
 from ringgossip.node.results import (
     Artifact,
@@ -88,8 +89,9 @@ from ringgossip.protocol.reports import PATIENCE
 from ringgossip.protocol.requests.answers import DrainReport, SyncReport, SyncRequest
 from ringgossip.protocol.requests.requests import ORPHANS
 from ringgossip.protocol.views import TransferView, UploadView, Wanted
+from ringgossip.results import Version
 from ringgossip.storage.disk import only
-from ringgossip.storage.publishing import Prepared, Progress
+from ringgossip.storage.publishing import Progress
 
 _LEAVE_SECONDS = 2.0
 _SHARED_TIMEOUT = 3600.0  # for a file of a shared folder; it is tried again then
@@ -147,6 +149,7 @@ class Peer:
         self._share_records: dict[object, ShareRecords] = {}
         self.contents = Contents(engine)
         self._waiter = Waiter(engine, audience, self.contents, self._still_open)
+        self._history = HistoryVerbs(engine, self._publisher, self.contents, self._waiter)
         # Whoever watches over this peer's health; the doors do.
         self.judge: Callable[[], Health] | None = None
 
@@ -412,7 +415,33 @@ class Peer:
         deadline, readers = trio.current_time() + timeout, crew or self._engine.pools.publishers
         answer, prepared = only(await self._publisher.publish([what], readers, deadline))
         await self._await_copies(answer.record, copies, deadline, progress)
-        return self._receipt(answer, copies, prepared)
+        return self._receipt(answer, copies, prepared.warnings, prepared.snapshot_seconds)
+
+    async def rollback(
+        self,
+        kind: str,
+        name: str,
+        to: int,
+        *,
+        origin: str | None = None,
+        copies: int = 0,
+        timeout: float = 60.0,
+    ) -> Receipt:
+        """Publish the content of version `to` as the next version; wait for `copies` as `publish` does.
+
+        Raises `UsageError` if several authors have that number and `origin` does not say whose,
+        `OperationFailed` if no living member holds it, or this node may not publish the name.
+        """
+        self._still_open()
+        deadline = trio.current_time() + timeout
+        answer, warnings = await self._history.rollback(kind, name, origin, to, deadline)
+        await self._await_copies(answer.record, copies, deadline, None)
+        return self._receipt(answer, copies, warnings)
+
+    async def versions(self, kind: str, name: str, *, origin: str | None = None) -> list[Version]:
+        """Return the versions of a name that living members hold, of all authors, the latest first."""
+        self._still_open()
+        return await self._history.versions(kind, name, origin)
 
     async def _await_copies(
         self, record: Record, copies: int, deadline: float, progress: Progress | None
@@ -431,7 +460,9 @@ class Peer:
                 return
             await self._audience.changed(min(left, _LOOK_AGAIN))
 
-    def _receipt(self, answer: Published, copies: int, prepared: Prepared) -> Receipt:
+    def _receipt(
+        self, answer: Published, copies: int, warnings: tuple[str, ...], snapshot_seconds: float = 0.0
+    ) -> Receipt:
         core = self._engine.core
         record = answer.record
         holders = core.views.receipt(record.key, record).holders
@@ -440,8 +471,8 @@ class Peer:
         return Receipt(
             *(self._artifact(record), len(holders), copies, holders, tuple(missing)),
             unchanged=answer.unchanged,
-            warnings=prepared.warnings,
-            snapshot_seconds=prepared.snapshot_seconds,
+            warnings=warnings,
+            snapshot_seconds=snapshot_seconds,
         )
 
     # --- waiting and ending -------------------------------------------------------------
@@ -453,14 +484,18 @@ class Peer:
         *,
         origin: str | None = None,
         newer_than: int | None = None,
+        version: int | None = None,
         timeout: float = 60.0,
     ) -> Artifact:
         """Return the newest obtainable version once it is here; without `origin` the latest of all authors.
 
+        With `version`, exactly that one.
         If only an older copy is here after `timeout` seconds, it is returned with a `warning`. Without
         any copy, raises `TimedOut` with what is known by then.
         """
         self._still_open()
+        if version is not None:
+            return await self._history.wait_for(kind, name, origin, newer_than, version, timeout)
         kind = normalise_kind(kind)
         name = require_artifact_name(name)
         record, warning = await self._waiter.wait(Query(kind, name, origin, newer_than), timeout)

@@ -108,6 +108,23 @@ class Publisher:
         await self._engine.pools.index.call(lambda: None)  # The index thread writes the flag before this.
         return answer.record
 
+    async def roll_back(self, target: Record, current: Record, deadline: float) -> Published:
+        """Publish the content of `target` in place of `current`, the version that counts."""
+        core, kind, name = self._engine.core, target.kind, target.name
+        with ExitStack() as held:
+            for earlier in held.enter_context(self._turn([(kind, name)])):
+                await earlier.wait()
+            if core.catalog.get(ArtifactKey(kind, core.name, name)) is None:
+                held.enter_context(self._names.claim(kind, name))
+            question = (lambda ticket, now: core.roll_back(ticket, target, current, now), None)
+            [answer] = await self._ask([question], deadline)
+            if answer is None:
+                raise TimedOut(f"{kind} {name} is not rolled back yet: its record is not on disk")
+            if isinstance(answer, PublishRefused):
+                raise OperationFailed(f"{kind} {name} was not rolled back: {answer.reason}")
+            self._names.add(kind, name)
+            return answer
+
     @contextmanager
     def _turn(self, keys: list[tuple[str, str]]) -> Iterator[list[trio.Event]]:
         """Get in line for these names; give the turns that must be over first."""

@@ -63,7 +63,7 @@ class Waiter:
         """Return a version that can be read here, and a warning if it is not the newest one known."""
         engine, core = self._engine, self._engine.core
         deadline = trio.current_time() + timeout
-        await self._first_exchange(deadline)
+        await self.first_exchange(deadline)
         target: Record | None = None
         while True:
             listed = self._listed(query)
@@ -93,10 +93,14 @@ class Waiter:
             if now >= deadline:
                 why = self._why_not(query, wanted, now)
                 raise TimedOut(f"{query.kind} {query.name} is not here after {timeout:g} s: {why}")
-            self._still_open()
-            await self._audience.changed(min(deadline - now, _POLL))
+            await self.pause(min(deadline - now, _POLL))
 
-    async def _first_exchange(self, deadline: float) -> None:
+    async def pause(self, seconds: float) -> None:
+        """Sleep until the next event, at most `seconds`; raise `PeerGone` if the peer is closed."""
+        self._still_open()
+        await self._audience.changed(seconds)
+
+    async def first_exchange(self, deadline: float) -> None:
         """Let a starting peer compare its catalog with a member's: the one on its disk may be stale."""
         core, quiet = self._engine.core, 0
         end = min(deadline, self._engine.started_at + FIRST_EXCHANGE)

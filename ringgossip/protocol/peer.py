@@ -55,6 +55,7 @@ from ringgossip.protocol.catalog.admission import Admission, Offered
 from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
 from ringgossip.protocol.catalog.authorship import Authorship
 from ringgossip.protocol.catalog.retention_rules import RetentionRules
+from ringgossip.protocol.catalog.rollback import is_rollback, rollback_draft
 from ringgossip.protocol.catalog.rumors import Rumors
 from ringgossip.protocol.cluster_clock import ClusterClock
 from ringgossip.protocol.connections import Dialing, Overlay, Unsent
@@ -70,6 +71,7 @@ from ringgossip.protocol.core import (
     CloseLink,
     Draft,
     Draw,
+    Drop,
     Effect,
     Evict,
     Expired,
@@ -834,7 +836,8 @@ class PeerCore:
         if not listed:
             out += self.requests.entered(record, now)
             return out + self._ended(record, now)
-        if sender is not None and sender == record.signer:  # its author, who tells of what it has
+        # Its author tells of what it has; but it may sign a rollback without having the content.
+        if sender is not None and sender == record.signer and not is_rollback(record):
             # Without a link it will not say that the version before went: that leaves its book now.
             gone = b"" if before is None or self.dialing.linked(sender) else entry_of(before)
             self.replica_map.note(Holding(entry_of(record), gone), sender)
@@ -1534,6 +1537,14 @@ class PeerCore:
         """Publish content that the store has prepared; `Published` or `PublishRefused` answers."""
         return self._settle(self.authorship.publish(self.retention_rules.applied(draft), now), now)
 
+    def roll_back(self, ticket: int, target: Record, current: Record, now: float) -> list[Effect]:
+        """Publish the content of `target` in place of `current`, the version that counts; as `publish`."""
+        key, out = target.key._replace(origin=self.name), Out()
+        for record in self.versions.drop_overwritten(key, target.root):
+            out += [Drop(record), *self._no_longer_held(record, now)]
+        draft = rollback_draft(ticket, target, current, self.catalog.get(key), self.clock.wall(now))
+        return self._settle(out + self.authorship.publish(draft, now), now)
+
     def withdraw(self, ticket: int, key: ArtifactKey, now: float) -> list[Effect]:
         """End an artifact of ours; `Published` with its last record, or `PublishRefused`, answers."""
         return self._settle(self.authorship.withdraw(ticket, key, now), now)
@@ -1594,9 +1605,14 @@ class PeerCore:
         if record.withdrawn or (amended and not self.inventory.holds_content(record)):
             out += self._admitted(record, before, None, now)
         else:
-            out += self._became_visible(record, now)
+            shown, rollback = self.versions.visible(record.key), is_rollback(record)
+            if not rollback or (shown is not None and shown.root == record.root):
+                out += self._became_visible(record, now)
             out += self.transfer.superseded(record, now)
             out += self._admitted(record, before, None, now)
+            if rollback:
+                out += self.history.offer_rollback(record)
+                out += self.fetching.pull(record, PRIORITIES.index("high"), None, now)[1]
             targets, refusals = self.rules.push_targets(record, now)
             out += self._announce(record, targets) + refusals
             names = [self.membership.name_of(peer) for peer in targets]

@@ -167,10 +167,33 @@ async def _wait_for(peer: "Peer", given: Mapping[str, Any], talk: Conversation) 
     options = {
         "origin": arguments.take("origin", str, None),
         "newer_than": arguments.take("newer_than", int, None),
+        "version": arguments.take("version", int, None),
         "timeout": arguments.seconds("timeout", 60.0),
     }
     arguments.end()
     return (await peer.wait_for(kind, name, **options)).as_dict()
+
+
+async def _versions(peer: "Peer", given: Mapping[str, Any], talk: Conversation) -> None:
+    arguments = Arguments(given)
+    kind, name = arguments.take("kind", str), arguments.take("name", str)
+    origin = arguments.take("origin", str, None)
+    arguments.end()
+    found = await peer.versions(kind, name, origin=origin)
+    for start in range(0, len(found), _PART):
+        await talk.send({"part": [version.as_dict() for version in found[start : start + _PART]]})
+
+
+async def _rollback(peer: "Peer", given: Mapping[str, Any], talk: Conversation) -> Any:
+    arguments = Arguments(given)
+    kind, name, to = arguments.take("kind", str), arguments.take("name", str), arguments.take("to", int)
+    options = {
+        "origin": arguments.take("origin", str, None),
+        "copies": arguments.take("copies", int, 0),
+        "timeout": arguments.seconds("timeout", 60.0),
+    }
+    arguments.end()
+    return (await peer.rollback(kind, name, to, **options)).as_dict()
 
 
 def _on_artifact(method: str) -> Run:
@@ -340,6 +363,8 @@ CALLS: Mapping[str, Call] = {
     "publish": Call(_publish, waits=True),
     "wait_for": Call(_wait_for, waits=True),
     "listen": Call(_listen, waits=True),
+    "versions": Call(_versions, waits=True),
+    "rollback": Call(_rollback, waits=True),
     "withdraw": Call(_on_artifact("withdraw"), waits=True),
     "pin": Call(_on_artifact("pin"), waits=True),
     "unpin": Call(_on_artifact("unpin"), waits=True),

@@ -442,7 +442,7 @@ class Receiving:
 
     def _is_newest(self, record: Record) -> bool:
         return not any(
-            place.kind is PlaceKind.REPLICA and held.key == record.key and held.sequence > record.sequence
+            place.kind is not PlaceKind.KEPT and held.key == record.key and held.sequence > record.sequence
             for place in self._holdings.versions(record.key)
             for held in place.records
         )
@@ -469,6 +469,9 @@ class Receiving:
         before = [
             held for held in place.records if held.key == record.key and held.sequence < record.sequence
         ]
+        if record.life.versions > 1:  # They stay as history, in the same file, until the core drops them.
+            moved += [self._holdings.row(held, place) for held in before]
+            before = []
 
         def work(database: sqlite3.Connection) -> None:
             tables.put_holding(database, self._holdings.row(record, place))

@@ -12,6 +12,7 @@ from typing import Final
 
 from ringgossip.content.chunks import chunk_count, chunk_length
 from ringgossip.content.folders import Listing
+from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
 from ringgossip.protocol.core import Restored
 from ringgossip.storage import manifests, tables
@@ -36,7 +37,7 @@ def restore(holdings: Holdings, receiving: Receiving, on_trouble: Callable[[str]
     """Fill the table of places from the index and the disk."""
     ask = holdings.index.ask
     _finish_renames(holdings)
-    _restore_copies(holdings, on_trouble)
+    history = _restore_copies(holdings, on_trouble)
     rows = [row for row in ask(tables.partials) if _is_there(holdings, row)]
     gone = [row.record.root for row in ask(tables.partials) if row not in rows]
 
@@ -66,6 +67,7 @@ def restore(holdings: Holdings, receiving: Receiving, on_trouble: Callable[[str]
         },
         flags=ask(tables.flags),
         spent=ask(tables.spent),
+        unpinned=history,
     )
 
 
@@ -92,7 +94,8 @@ def _finish_renames(holdings: Holdings) -> None:
                 holdings.tidy(work)
 
 
-def _restore_copies(holdings: Holdings, on_trouble: Callable[[str], None]) -> None:
+def _restore_copies(holdings: Holdings, on_trouble: Callable[[str], None]) -> frozenset[Record]:
+    """Link the copies that are still there; return the older versions that stay as history."""
     layout = holdings.layout
     lost: list[tables.HoldingRow] = []
     rows = holdings.index.ask(lambda database: list(tables.holdings(database)))
@@ -120,14 +123,22 @@ def _restore_copies(holdings: Holdings, on_trouble: Callable[[str], None]) -> No
     holdings.forget_rows(
         row.record for row in lost if row.record not in (holdings.damaged(row.record.key) or ())
     )
+    history: list[Record] = []
     # Rows come older versions first, so `newest` has the last of each.
     newest = {row.record.key: row.record for row in rows if holdings.version(row.record) is not None}
     for row in rows:
         last = newest.get(row.record.key, row.record)
         place = holdings.version(last)
+        if last is row.record:
+            continue
+        older = holdings.version(row.record)
+        received = older is not None and older.kind in (PlaceKind.REPLICA, PlaceKind.KEPT)
+        if received and not row.pinned and last.life.versions > 1:
+            history.append(row.record)  # The core drops those beyond that number.
         # While the newest one is not proven, the one before may be all there is.
-        if last is not row.record and place is not None and not place.unsure:
+        elif place is not None and not place.unsure:
             holdings.drop(row.record)
+    return frozenset(history)
 
 
 def _quarantine(

@@ -408,7 +408,10 @@ class Store:
         `superseded`: if it is ours, its bytes stay until the next one is, for those who need only changes.
         `evicted`: `keep` lets it go, pinned or not, and its room is wanted back.
         """
-        if superseded and record.store == self.restored.store:
+        place = self._holdings.version(record)
+        # A copy of our own version in replicas/ (after a rollback) must give up its path.
+        received = place is not None and place.kind in (PlaceKind.REPLICA, PlaceKind.KEPT)
+        if superseded and record.store == self.restored.store and not received:
             self._holdings.keep_previous(record, self._space.is_plenty())
         if evicted:
             dropped = self._holdings.drop(record, pinned=True)

@@ -24,6 +24,7 @@ from ringgossip.content.record import ArtifactKey, Life, Record, make_record
 from ringgossip.errors import UsageError
 from ringgossip.identity.certificate import allows
 from ringgossip.kinds import KINDS
+from ringgossip.protocol.catalog.rollback import was_rolled_back
 from ringgossip.protocol.core import (
     NEVER,
     Draft,
@@ -207,6 +208,8 @@ class Authorship:
             return known.withdrawn
         if draft.amends:
             return known.life == draft.life or bool(self._catalog.unlisted(known))
+        if not draft.revive and was_rolled_back(known, draft.root):
+            return True
         equal = known.root == draft.root and known.metadata == dict(draft.metadata)
         if known.withdrawn or self._catalog.unlisted(known) == "expired":
             return equal and not draft.revive

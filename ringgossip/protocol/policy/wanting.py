@@ -188,7 +188,8 @@ class Census:
         if not verdict:
             return verdict
         home = self._by_name.get(origin)
-        if own.storage_group is not None and home is not None and home.place == own.place:
+        shares_disk = own.storage_group is not None and home is not None and home.place == own.place
+        if shares_disk and not (asked and home is own):  # an author may lack its own version
             return No("storage_group", f"{own.name} reads the disk of {origin}, where the file lies")
         if asked:
             return Wanted("asked", f"{own.name} was asked to get it, by a user there or another peer")

@@ -13,9 +13,11 @@ message, verified like any other. An older record never enters the catalog or a 
 
 from dataclasses import dataclass, field
 
+from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
+from ringgossip.protocol.catalog.rollback import source_of
 from ringgossip.protocol.connections import Dialing, Unsent
 from ringgossip.protocol.core import LINK, NEVER, OlderVersionKnown, Out, Send, WantChanged
 from ringgossip.protocol.download.transfer import Transfer
@@ -24,7 +26,7 @@ from ringgossip.protocol.membership.node_metadata import LIFECYCLE
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.replica_map import ReplicaMap, entries_of, entry_of, version_of
-from ringgossip.wire.messages import MAX_VERSIONS_WANTED, Records, VersionsWanted
+from ringgossip.wire.messages import MAX_VERSIONS_WANTED, News, Offer, Records, VersionsWanted
 
 MAX_CACHED = 20_000  # records, about 1 kB each
 _RECENT = 4  # replaced records per artifact that are cached without a holder: one may still be downloading
@@ -158,9 +160,11 @@ class History:
         """Query peers for the records that `available` lacks; `OlderVersionKnown` follows for each."""
         return [] if key in self._queries else self._query(key, _Query(), now)
 
-    def is_pending(self, key: ArtifactKey) -> bool:
-        """Return whether a query is under way, so that `available` may still grow."""
-        return key in self._queries
+    def is_pending(self, key: ArtifactKey, sequence: int | None = None) -> bool:
+        """Return whether a query under way may still add a version, or this one, to `available`."""
+        if key not in self._queries:
+            return False
+        return sequence is None or any(version_of(entry)[0] == sequence for entry in self._missing(key))
 
     def _query(self, key: ArtifactKey, query: _Query, now: float) -> Out:
         """Start the next round, or end the query if nothing is missing or no peer is left."""
@@ -249,6 +253,17 @@ class History:
         """A version is complete here: if it was fetched, the artifact's download slot is free again."""
         if self._fetches.get(record.key, (None,))[0] == record:
             self._fetches[record.key], self._due = (record, now), now
+
+    def offer_rollback(self, record: Record) -> Out:
+        """Ask the holders of the content of our rollback to complete it, whatever their roles take."""
+        source, out = source_of(record), Out()
+        if source is None:
+            return out
+        for entry, holders in self._holders(source[0]).items():
+            for peer in holders if version_of(entry) == (source[1], record.root) else ():
+                out += self._unsent.say(peer, News((record.packed,)))
+                out += self._unsent.say(peer, Offer(entry_of(record), PRIORITIES.index("high"), True, 0))
+        return out
 
     # --- time -------------------------------------------------------------------------------------
 

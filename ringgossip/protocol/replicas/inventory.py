@@ -146,11 +146,11 @@ class Versions:
         visible = self._visible.get(key)
         if visible is None or visible.life.versions <= 1:
             return []
-        life, distinct = visible.life, {(visible.root, visible.stamp): visible}
+        life, distinct = visible.life, {_publication(visible): visible}
         for record in sorted(self._superseded.get(key, ()), key=lambda record: -record.sequence):
             if record.store != self._store and record.sequence > life.since:
                 # An amendment (a pin, for example) takes the place of the version that it amends.
-                distinct.setdefault((record.root, record.stamp), record)
+                distinct.setdefault(_publication(record), record)
         return list(distinct.values())[1 : life.versions]
 
     def lease(self, record: Record, now: float) -> None:
@@ -260,6 +260,22 @@ class Versions:
             self.lost(record)
         return [Drop(record) for record in gone], gone
 
+    def drop_overwritten(self, key: ArtifactKey, root: bytes) -> list[Record]:
+        """Give up our own superseded publications of this content: their path has other content by now."""
+        stale = [
+            record
+            for record in self._superseded.get(key, ())
+            if record.root == root and record.store == self._store and record not in self._leases
+        ]
+        for record in stale:
+            self.lost(record)
+        return stale
+
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
         return self._look_at
+
+
+def _publication(record: Record) -> tuple[bytes, int, int]:
+    """Return what a version and its amendments have in common."""
+    return record.root, record.stamp, record.life.published_at

@@ -1,0 +1,96 @@
+"""The commands on older versions: versions and rollback."""
+
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from ringgossip.cli.artifacts import receipt_text
+from ringgossip.cli.options import KINDS_HELP, data_option, json_option, local_client
+from ringgossip.cli.output import count_only, emit, table
+from ringgossip.text import bytes_text, nodes_text
+
+if TYPE_CHECKING:
+    from ringgossip.artifacts import Version
+
+
+@click.command("versions", epilog=KINDS_HELP)
+@click.argument("kind")
+@click.argument("name")
+@click.option("--origin", metavar="NODE", help="Only the versions that NODE published.")
+@data_option
+@json_option
+def versions_command(kind: str, name: str, origin: str | None, data: Path | None, as_json: bool) -> None:
+    """List the versions of NAME that living nodes hold, of all authors, latest first.
+
+    Holders keep older versions if they were published with --keep-versions, or under
+    a `retention:` rule with `versions`.
+    """
+    with local_client(data) as client:
+        found = client.versions(kind, name, origin=origin)
+    emit(
+        {"versions": [version.as_dict() for version in found]},
+        as_json,
+        lambda: _table(found) if found else f"No version of {kind} {name} is available.",
+    )
+
+
+def _table(found: "list[Version]") -> str:
+    return table(
+        ("version", "origin", "published (UTC)", "size", "holders"),
+        [
+            (one.sequence, one.origin, _time(one.published_at), bytes_text(one.size), nodes_text(one.holders))
+            for one in found
+        ],
+        right=("version", "size"),
+        shorten={"holders": count_only},
+    )
+
+
+def _time(seconds: float | None) -> str:
+    # The author chose this number: it may be beyond what the platform can format.
+    if seconds is None or seconds >= 2**37:
+        return "unknown"
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(seconds))
+
+
+@click.command("rollback", epilog=KINDS_HELP)
+@click.argument("kind")
+@click.argument("name")
+@click.option("--to", metavar="N", type=int, required=True, help="The version whose content is to count.")
+@click.option("--origin", metavar="NODE", help="The author of version N, if several have that number.")
+@click.option(
+    "--copies",
+    metavar="K",
+    type=int,
+    default=0,
+    show_default=True,
+    help="Wait until K other nodes hold the new version.",
+)
+@click.option(
+    "--timeout", metavar="S", type=float, default=60.0, show_default=True, help="Seconds to wait at most."
+)
+@data_option
+@json_option
+def rollback_command(
+    kind: str,
+    name: str,
+    to: int,
+    origin: str | None,
+    copies: int,
+    timeout: float,
+    data: Path | None,
+    as_json: bool,
+) -> int:
+    """Publish the content of version N of NAME as its next version.
+
+    Works on any node that may publish NAME. Nodes that hold version N transfer nothing,
+    and no file of yours is changed. Exit code 1 if fewer than --copies nodes have it
+    in time; it stays published.
+    """
+    with local_client(data) as client:
+        receipt = client.rollback(kind, name, to=to, origin=origin, copies=copies, timeout=timeout)
+    text = f"{receipt_text(receipt)}\nIt has the content of version {to}."
+    emit(receipt.as_dict(), as_json, lambda: text)
+    return 0 if receipt.fulfilled else 1

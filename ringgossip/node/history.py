@@ -1,0 +1,207 @@
+"""The verbs on older versions: list them, wait for one, and publish one again (rollback).
+
+`protocol/replicas/history.py` finds and downloads the versions; this module waits for it.
+"""
+
+import math
+
+import trio
+
+from ringgossip.content.metadata import require_artifact_name
+from ringgossip.content.record import MAX_SEQUENCE, Record
+from ringgossip.errors import OperationFailed, TimedOut, UsageError
+from ringgossip.identity import PeerId
+from ringgossip.kinds import KINDS, normalise_kind
+from ringgossip.node.contents import Contents
+from ringgossip.node.engine import Engine
+from ringgossip.node.publisher import Publisher
+from ringgossip.node.results import artifact_of
+from ringgossip.node.waiting import Waiter
+from ringgossip.protocol.core import Published
+from ringgossip.protocol.policy.eligibility import CODES
+from ringgossip.results import Artifact, Version
+
+_QUERY_TIMEOUT = 5.0  # seconds that a listing waits for records from other peers
+_QUERY_POLL = 0.02
+_POLL = 0.5
+_MAX_NAMED = 10  # versions in an error message
+
+_Available = list[tuple[Record, list[PeerId]]]
+
+
+class HistoryVerbs:
+    """`versions`, `wait_for(version=...)` and `rollback` of one peer."""
+
+    def __init__(self, engine: Engine, publisher: Publisher, contents: Contents, waiter: Waiter) -> None:
+        self._engine = engine
+        self._core = engine.core
+        self._publisher = publisher
+        self._contents = contents
+        self._waiter = waiter
+
+    # --- listing ----------------------------------------------------------------------------------
+
+    async def versions(self, kind: str, name: str, origin: str | None) -> list[Version]:
+        """Return the versions of a name that living members hold, the one that counts first."""
+        kind, name = normalise_kind(kind), require_artifact_name(name)
+        found = await self._find(kind, name, origin, math.inf)
+        return [
+            Version(
+                record.origin,
+                record.sequence,
+                record.life.published_at / 1000 or None,
+                record.size,
+                tuple(sorted(map(self._core.membership.name_of, holders))),
+            )
+            for record, holders in found
+        ]
+
+    def _newest(self, kind: str, name: str, origin: str | None) -> list[Record]:
+        """Return each author's newest record of a name; a folder's name needs no trailing slash."""
+        named = self._core.catalog.named
+        records = (*named(kind, name), *named(kind, f"{name}/"))
+        return [record for record in records if origin in (None, record.origin)]
+
+    def _available(self, kind: str, name: str, origin: str | None) -> _Available:
+        keys = (record.key for record in self._newest(kind, name, origin))
+        found = [version for key in keys for version in self._core.history.available(key)]
+        return sorted(found, key=lambda one: (-one[0].stamp, one[0].origin, -one[0].sequence))
+
+    async def _find(
+        self, kind: str, name: str, origin: str | None, deadline: float, sequence: int | None = None
+    ) -> _Available:
+        """Query peers for the records that we lack, and wait for all or for those with this sequence."""
+        await self._waiter.first_exchange(deadline)
+        core, deadline = self._core, min(deadline, trio.current_time() + _QUERY_TIMEOUT)
+        keys = [record.key for record in self._newest(kind, name, origin)]
+        for key in keys:
+            self._engine.perform(core.find_versions(key, trio.current_time()))
+        while any(core.history.is_pending(key, sequence) for key in keys) and trio.current_time() < deadline:
+            await self._waiter.pause(_QUERY_POLL)
+        return self._available(kind, name, origin)
+
+    async def _resolve(
+        self, kind: str, name: str, origin: str | None, sequence: int, deadline: float
+    ) -> Record | None:
+        """Return the version with this number; raise `UsageError` if several authors have one."""
+        found = await self._find(kind, name, origin, deadline, sequence)
+        # A listed newest version is worth asking for even if we know of no holder yet.
+        newest = [one for one in self._newest(kind, name, origin) if not self._core.catalog.unlisted(one)]
+        matches = {one.key: one for one in (*(one for one, _ in found), *newest) if one.sequence == sequence}
+        if len(matches) > 1:
+            origins = " and ".join(sorted(key.origin for key in matches))
+            raise UsageError(f"{origins} each have a version {sequence} of {name}: choose one with --origin")
+        return next(iter(matches.values()), None)
+
+    def _why_unavailable(self, kind: str, name: str, origin: str | None, sequence: int) -> str:
+        newest = self._newest(kind, name, origin)
+        if not newest:
+            return f"{origin} has not published it" if origin else "no node has published it"
+        if all(map(self._core.catalog.unlisted, newest)):
+            return f"it is {self._core.catalog.unlisted(newest[0])}"
+        numbers = sorted({record.sequence for record, _ in self._available(kind, name, origin)})
+        listing = "..., " * (len(numbers) > _MAX_NAMED) + ", ".join(map(str, numbers[-_MAX_NAMED:]))
+        if all(record.sequence < sequence for record in newest):
+            return f"it is not published yet (available: {listing or 'none'})"
+        return (
+            f"no living member is known to hold it (available: {listing or 'none'}); "
+            "holders keep older versions if they are published with --keep-versions"
+        )
+
+    # --- waiting ----------------------------------------------------------------------------------
+
+    async def wait_for(
+        self, kind: str, name: str, origin: str | None, newer_than: int | None, sequence: int, timeout: float
+    ) -> Artifact:
+        """Return exactly this version once a verified copy is here."""
+        kind, name = normalise_kind(kind), require_artifact_name(name)
+        _require_sequence(sequence)
+        if newer_than is not None and sequence <= newer_than:
+            raise UsageError(f"version {sequence} is not newer than {newer_than}: give only one of the two")
+        core, deadline = self._core, trio.current_time() + timeout
+        while True:
+            record = await self._resolve(kind, name, origin, sequence, deadline)
+            if record is not None:
+                # A fetch also renews the lease of a version that is here already.
+                refusal = self._fetch(record)
+                if (here := self._if_here(record)) is not None and here.via:
+                    return here
+                # The copy may be found damaged, or be renamed, while it is verified.
+                if here and await self._contents.verify(record, deadline) and (here := self._if_here(record)):
+                    return here
+            now = trio.current_time()
+            if now >= deadline:
+                if record is None:
+                    why = self._why_unavailable(kind, name, origin, sequence)
+                else:
+                    why = (
+                        refusal or core.transfer.progress_of(record.key, now) or "its download has not begun"
+                    )
+                raise TimedOut(f"version {sequence} of {kind} {name} is not here after {timeout:g} s: {why}")
+            await self._waiter.pause(min(deadline - now, _POLL))
+
+    def _fetch(self, record: Record) -> str:
+        """Ask for a version; return why this node does not receive it, if so."""
+        core, now = self._core, trio.current_time()
+        newest = core.catalog.get(record.key)
+        assert newest is not None
+        code = core.fetching.refusal(core.me, newest)
+        if record == newest:
+            self._engine.perform(core.ask(record, "normal", now))
+        elif code in ("", "storage_group") or record in core.versions.held(record.key):
+            self._engine.perform(core.fetch_version(record, now))
+        return "" if code in ("", "storage_group") else f"{core.name}: {CODES.get(code, code)}"
+
+    def _if_here(self, record: Record) -> Artifact | None:
+        core = self._core
+        shared = core.shared_storage.shown(record.key)
+        if shared is not None and shared.record == record:
+            return artifact_of(core.views.artifact_view(record), None)
+        if record not in core.versions.held(record.key):
+            return None
+        path = self._engine.store.path_of(record)
+        if path is None and record != core.versions.visible(record.key):
+            return None
+        artifact = artifact_of(core.views.artifact_view(record), None)
+        return artifact._replace(path=None if path is None else str(path), via="")
+
+    # --- rolling back -----------------------------------------------------------------------------
+
+    async def rollback(
+        self, kind: str, name: str, origin: str | None, sequence: int, deadline: float
+    ) -> tuple[Published, tuple[str, ...]]:
+        """Publish the content of a version as the next one; return the answer and warnings.
+
+        Waits until the new version is complete here, or anywhere if this node does not receive its kind.
+        """
+        kind, name = normalise_kind(kind), require_artifact_name(name)
+        _require_sequence(sequence)
+        if KINDS[kind].live:
+            raise UsageError(
+                f"{kind} cannot be rolled back, because the next snapshot of the live database would undo "
+                f"it: get the file with `ringgossip wait {kind} {name} --version {sequence}`"
+            )
+        core = self._core
+        target = await self._resolve(kind, name, origin, sequence, deadline)
+        if target is None or all(one != target for one, _ in core.history.available(target.key)):
+            why = self._why_unavailable(kind, name, origin, sequence)
+            raise OperationFailed(f"cannot roll {kind} {name} back to version {sequence}: {why}")
+        current = core.catalog.latest(kind, target.name) or target
+        if current.root == target.root and core.history.available(current.key)[0][0] == current:
+            return Published(0, current, unchanged=True), ()
+        answer = await self._publisher.roll_back(target, current, deadline)
+        record = answer.record
+        while not self._if_here(record) and core.catalog.get(record.key) == record:
+            if core.fetching.refusal(core.me, record) and core.replica_map.holders(record):
+                break
+            now = trio.current_time()
+            if now >= deadline:
+                why = core.explainer.why_not_here(record, now)
+                return answer, (f"it is published, but not on this node yet: {why.rstrip('.')}",)
+            await self._waiter.pause(min(deadline - now, _POLL))
+        return answer, ()
+
+
+def _require_sequence(sequence: int) -> None:
+    if isinstance(sequence, bool) or not isinstance(sequence, int) or not 1 <= sequence <= MAX_SEQUENCE:
+        raise UsageError(f"a version is a whole number from 1, not {sequence!r}")

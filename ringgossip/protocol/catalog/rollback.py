@@ -1,0 +1,57 @@
+"""Rollback records: a new version whose content is that of an older one.
+
+Records name content by its root, so any node with the right to a name can sign one without having the
+bytes. Nodes that hold the older version complete the new one from their own disk, and the others, the
+author included, download it from them. To a peer of any release it is an ordinary publication.
+"""
+
+from collections.abc import Mapping
+
+from ringgossip.content.record import ArtifactKey, Life, Record, Scalar
+from ringgossip.protocol.core import Draft
+
+ROLLBACK_OF = "rollback_of"  # in metadata: the version that has this content, as `origin@sequence`
+ROLLBACK_OVER = "rollback_over"  # in metadata: the start of the root of the author's own file
+
+
+def rollback_draft(ticket: int, target: Record, current: Record, own: Record | None, wall: float) -> Draft:
+    """Return the draft that makes the content of `target` count again in place of `current`.
+
+    `own` is our newest record of that name; `wall` is the time in Unix seconds.
+    """
+    metadata = target.metadata
+    metadata.pop(ROLLBACK_OVER, None)
+    metadata[ROLLBACK_OF] = f"{target.origin}@{target.sequence}"
+    if own is not None:
+        over = own.metadata.get(ROLLBACK_OVER) if is_rollback(own) else _prefix(own.root)
+        metadata |= {} if over is None else {ROLLBACK_OVER: over}
+    # With the default terms, holders would delete the very history that the next rollback needs.
+    terms = current.life
+    life = Life(modified_ns=int(wall * 1e9), versions=terms.versions, lifetime=terms.lifetime)
+    content = (target.size, target.chunk_size, target.root, metadata)
+    return Draft(ticket, target.kind, target.name, *content, life=life)
+
+
+def is_rollback(record: Record) -> bool:
+    """Return whether a rollback made this version."""
+    return ROLLBACK_OF.encode() in record.packed_metadata and _source(record.metadata) is not None
+
+
+def source_of(record: Record) -> tuple[ArtifactKey, int] | None:
+    """Return the artifact and sequence that a rollback took its content from."""
+    source = _source(record.metadata)
+    return None if source is None else (record.key._replace(origin=source[0]), source[1])
+
+
+def was_rolled_back(known: Record, root: bytes) -> bool:
+    """Return whether `known` rolled back this content, which a scan therefore must not publish again."""
+    return is_rollback(known) and known.metadata.get(ROLLBACK_OVER) == _prefix(root)
+
+
+def _source(metadata: Mapping[str, Scalar]) -> tuple[str, int] | None:
+    origin, _, sequence = str(metadata.get(ROLLBACK_OF)).rpartition("@")
+    return (origin, int(sequence)) if origin and sequence.isdecimal() else None
+
+
+def _prefix(root: bytes) -> str:
+    return root[:8].hex()

@@ -1,0 +1,175 @@
+"""`versions`, `wait --version` and `rollback` with real peers, also beside released peers."""
+
+import json
+import random
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+from checkpoints import checkpoint
+from cluster import Cluster, Node, everywhere
+from releases import each_release, python_of
+from waiting import TIMEOUT, until
+
+from ringgossip.artifacts import Artifact
+from ringgossip.errors import OperationFailed, TimedOut, UsageError
+
+NAME = "best.pth"
+SIZE = 3 * 2**20
+KEEP_THREE = [{"kind": "models", "versions": 3}]
+
+
+def content(number: int) -> bytes:
+    return random.Random(number).randbytes(SIZE)
+
+
+def save(path: Path, number: int) -> None:
+    """Replace a file as a trainer does."""
+    path.parent.mkdir(exist_ok=True)
+    path.with_suffix(".tmp").write_bytes(content(number))
+    path.with_suffix(".tmp").replace(path)
+
+
+def publish(node: Node, folder: Path, number: int, *holders: Node) -> Artifact:
+    save(folder / node.name / NAME, number)
+    artifact = node.client.publish("models", folder / node.name / NAME, timeout=TIMEOUT).artifact
+    everywhere(holders, artifact)
+    return artifact
+
+
+def read(artifact: Artifact) -> bytes:
+    assert artifact.path is not None
+    return Path(artifact.path).read_bytes()
+
+
+def wait(node: Node, **options: Any) -> Artifact:
+    return node.client.wait_for("models", NAME, timeout=TIMEOUT, **options)
+
+
+def listed(node: Node) -> dict[int, tuple[str, ...]]:
+    return {version.sequence: version.holders for version in node.client.versions("models", NAME)}
+
+
+def command(node: Node, *words: str) -> str:
+    line = [sys.executable, "-m", "ringgossip", *words, "--data", str(node.data)]
+    return subprocess.run(line, capture_output=True, text=True, check=True, timeout=TIMEOUT).stdout
+
+
+def test_versions_are_kept_listed_fetched_and_rolled_back(cluster: Cluster, tmp_path: Path) -> None:
+    trainer = cluster.node("trainer", retention=KEEP_THREE)
+    holder, late = cluster.node("holder"), cluster.node("late")
+    cluster.meet(trainer.start(), holder.start())
+    for number in (1, 2, 3, 4):
+        publish(trainer, tmp_path, number, holder)
+    replicas = holder.data / "replicas/models/trainer"
+    until(lambda: sorted(path.name for path in replicas.iterdir()) == [NAME, f"{NAME}@2", f"{NAME}@3"])
+    holder.stop()
+    cluster.meet(trainer, holder.start(), late.start())
+
+    everyone = ("holder", "late", "trainer")
+    until(lambda: listed(late) == {4: everyone, 3: ("holder",), 2: ("holder",)})
+    first, *_ = json.loads(command(late, "versions", "models", NAME, "--json"))["versions"]
+    assert list(first) == ["origin", "sequence", "published_at", "size", "holders"]
+    assert (first["origin"], first["sequence"], first["size"]) == ("trainer", 4, SIZE)
+    path = Path(command(late, "wait", "models", NAME, "--version", "2").strip())
+    assert (path.name, path.read_bytes()) == (f"{NAME}@2", content(2))
+    assert read(wait(trainer, version=3)) == content(3)
+    assert [read(wait(node)) for node in (trainer, late)] == [content(4)] * 2
+    with pytest.raises(TimedOut, match=r"no living member is known to hold it \(available: 2, 3, 4\)"):
+        late.client.wait_for("models", NAME, version=1, timeout=0.1)
+    with pytest.raises(OperationFailed, match="not published yet"):
+        late.client.rollback("models", NAME, to=9)
+
+    # By another node than the author: the two that hold version 2 transfer nothing.
+    received = [node.counter("chunk_bytes_received") for node in (holder, late)]
+    assert "version 5" in command(late, "rollback", "models", NAME, "--to", "2")
+    assert [read(wait(node, newer_than=4)) for node in (holder, late, trainer)] == [content(2)] * 3
+    assert [node.counter("chunk_bytes_received") for node in (holder, late)] == received
+    assert late.client.rollback("models", NAME, to=2).unchanged
+
+    # By the author, whose own file stays as it is; holders keep their history.
+    receipt = trainer.client.rollback("models", NAME, to=3, copies=2, timeout=TIMEOUT)
+    assert (receipt.artifact.sequence, read(receipt.artifact)) == (6, content(3))
+    assert read(wait(holder, newer_than=5)) == content(3)
+    assert holder.counter("chunk_bytes_received") == received[0]
+    assert (tmp_path / "trainer" / NAME).read_bytes() == content(4)
+    assert read(wait(holder, version=4)) == content(4)
+    for node in (holder, trainer):
+        node.stop()
+        node.start()
+    assert [read(wait(node, version=6)) for node in (holder, trainer)] == [content(3)] * 2
+    assert publish(trainer, tmp_path, 7, holder, late).sequence == 7
+    assert [read(wait(holder, version=number)) for number in (4, 6, 7)] == [*map(content, (4, 3, 7))]
+    assert not any(node.events("StorageTrouble") for node in (trainer, holder, late))
+
+
+def test_a_scan_does_not_undo_a_rollback(cluster: Cluster, tmp_path: Path) -> None:
+    source = tmp_path / "out" / NAME
+    save(source, 1)
+    keys = {"share": [{"kind": "models", "folder": str(source.parent)}], "min_interval_seconds": 0.1}
+    trainer = cluster.node("trainer", retention=[{"kind": "models", "versions": 5}], **keys)
+    holder = cluster.node("holder")
+    cluster.meet(trainer.start(), holder.start())
+    wait(holder)
+    for bad in (2, 4):
+        save(source, bad)
+        assert read(wait(holder, newer_than=bad - 1)) == content(bad)
+        assert read(trainer.client.rollback("models", NAME, to=1, timeout=TIMEOUT).artifact) == content(1)
+        wait(holder, newer_than=bad)
+    trainer.stop()
+    save(source.with_name("later.pth"), 0)
+    trainer.start()
+    holder.client.wait_for("models", "later.pth", timeout=TIMEOUT)  # so the scan has run
+    assert (wait(trainer).sequence, read(wait(trainer))) == (5, content(1))
+    save(source, 6)
+    assert read(wait(holder, newer_than=5)) == content(6)
+    assert not trainer.events("StorageTrouble")
+
+
+def test_a_coordinator_rolls_a_folder_back_without_receiving_it(cluster: Cluster, tmp_path: Path) -> None:
+    trainer, holder = cluster.node("trainer", retention=KEEP_THREE), cluster.node("holder", want=[])
+    operator = cluster.node("operator", role="coordinator", want=[])
+    cluster.meet(trainer.start(), holder.start(), operator.start())
+    folder = checkpoint(tmp_path / "policy")
+    for step in (1, 2):
+        (folder / "step.tmp").write_text(str(step))
+        (folder / "step.tmp").replace(folder / "step.txt")
+        trainer.client.publish("models", folder, timeout=TIMEOUT)
+        holder.client.wait_for("models", "policy", newer_than=step - 1, timeout=TIMEOUT)
+    until(lambda: len(operator.client.versions("models", "policy")) == 2)
+    receipt = operator.client.rollback("models", "policy", to=1, timeout=TIMEOUT)
+    assert "holder" in receipt.holders and receipt.artifact.path is None
+    for node in (holder, trainer):
+        path = node.client.wait_for("models", "policy", newer_than=2, timeout=TIMEOUT).path
+        assert path is not None and (Path(path) / "step.txt").read_text() == "1"
+    assert operator.counter("chunk_bytes_received") == 0
+    with pytest.raises(UsageError, match="games cannot be rolled back"):
+        operator.client.rollback("games", "games.db", to=1)
+
+
+@each_release
+def test_history_beside_released_peers(cluster: Cluster, tmp_path: Path, version: str) -> None:
+    python = python_of(version)
+    trainer, old = cluster.node("trainer", copies=1, retention=KEEP_THREE), cluster.node("old", copies=1)
+    idle, late = cluster.node("idle", want=[], copies=1), cluster.node("late", copies=1)
+    cluster.meet(trainer.start(), old.start(python=python), idle.start(python=python))
+    publish(trainer, tmp_path, 1, old)
+    wait(idle)
+    publish(trainer, tmp_path, 2, old)
+    # Only a peer that cannot be queried holds version 1: the record comes from one that saw it.
+    cluster.meet(trainer, old, idle, late.start())
+    until(lambda: listed(late).get(1) == ("idle",))
+    assert read(wait(late, version=1)) == content(1)
+
+    # Those releases number each author's versions by themselves.
+    publish(old, tmp_path, 3, late)
+    with pytest.raises(UsageError, match="old and trainer each have a version 1"):
+        wait(late, version=1)
+    with pytest.raises(UsageError, match="--origin"):
+        late.client.rollback("models", NAME, to=1)
+    artifact = late.client.rollback("models", NAME, to=1, origin="trainer", timeout=TIMEOUT).artifact
+    everywhere((old, idle, trainer), artifact)
+    assert read(wait(old)) == content(1)
+    assert [node.counter("protocol_errors") for node in (trainer, old, idle, late)] == [0] * 4
