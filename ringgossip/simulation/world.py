@@ -176,8 +176,7 @@ class World:
         if trace is not None:
             self.kernel.say = Words([node.name for node in self.nodes], self._called, self.network.owner_at)
         self._something_expires = any(
-            spec.certificate_life is not None or spec.rules.retention
-            for spec in self.specs
+            spec.certificate_life is not None or spec.rules.retention for spec in self.specs
         )
         self._seeds = tuple(self.nodes[i].home for i in seeds if i < len(self.nodes))
 

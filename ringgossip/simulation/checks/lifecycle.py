@@ -158,7 +158,10 @@ def health_problems(world: World) -> list[str]:
             *([blocked] if (blocked := core.explainer.blocked()) else []),
             *(f"{record.key.text} has no other copy" for record, _ in core.repair.only_here(now)),
             *(f"{short.artifact} has too few copies" for short in core.repair.below(now)),
-            *(": ".join(one) for one in troubles(overview(core.membership, core.reports, now).nodes)),
+            *(
+                ": ".join(one)
+                for one in troubles(overview(core.survivors.recent_members(now), core.reports, now).nodes)
+            ),
         ]
         found += [f"healthy: {node.name}: {reason}" for reason in reasons]
     return found
