@@ -243,11 +243,12 @@ def look_at_mapping(config: PeerConfig, environment: Mapping[str, str]) -> list[
 
 _PATIENCE = 5.0  # seconds for each seed
 _CLOCKS_DIFFER = 60.0  # seconds that a person who compares logs would notice
+_ETHERNET_MSS = 1448
 FULL_PACKET = MAX_DATAGRAM_PLAINTEXT + OVERHEAD_BYTES
 _WAYS = {
     "dial": "connecting to it",
     "link": "what is asked of it",
-    "lane": "its second connection for chunks",
+    "lane": "its bulk connection",
 }
 
 Status = Mapping[str, Any]
@@ -291,11 +292,36 @@ def look_at_ways(status: Status) -> list[Finding]:
         way = _WAYS.get(breaker["route"], breaker["route"])
         text = f"{breaker['peer']}: {way} failed {breaker['failures']} times: {breaker['reason']}"
         if breaker["route"] == "lane":
-            found.append(well("ways", f"{text}; chunks go over the first one"))
+            found.append(well("ways", f"{text}; chunks go over TLS"))
             continue
         again = f"it is tried again in {seconds_text(breaker['seconds'])}"
         found.append(wrong("ways", text, f"see whether a peer runs there and its port is open; {again}"))
     return found
+
+
+def look_at_paths(status: Status) -> list[Finding]:
+    """Report links that packet loss limits for lack of BBR, and path MTU black holes."""
+    found, links = [], status["links"]
+    lossy = [link for link in links if link.get("no_bbr") and link["congestion"] != "bbr" and _is_lossy(link)]
+    if lossy:
+        worst = max(lossy, key=lambda link: link["loss"])
+        text = (
+            f"packet loss limits sending to {names_text([link['peer'] for link in lossy])} "
+            f"({worst['loss']:.2%} at {1000 * worst['rtt_seconds']:.0f} ms), and {worst['no_bbr']}"
+        )
+        do = "on the host, `modprobe tcp_bbr` and add bbr to net.ipv4.tcp_allowed_congestion_control; "
+        found.append(wrong("TCP", text, do + "or raise `streams: {per_peer}` on both nodes"))
+    if holes := [link["peer"] for link in links if link.get("mtu_black_hole")]:
+        text = f"large packets vanished on the way to {names_text(holes)} (path MTU black hole)"
+        do = "lower the MTU of the interface, or `sysctl net.ipv4.tcp_mtu_probing=1`"
+        found.append(well("TCP", f"{text}; smaller ones are used now. To avoid the first stall, {do}"))
+    return found
+
+
+def _is_lossy(link: Mapping[str, Any]) -> bool:
+    """Return whether loss holds one connection below 100 Mbit/s, by the formula of Mathis et al. (1997)."""
+    loss, rtt = link["loss"], link["rtt_seconds"]
+    return bool(loss and rtt and _ETHERNET_MSS / rtt * (1.5 / loss) ** 0.5 < 12.5e6)
 
 
 def look_at_reachability(reach: Members | None, advertised: bool) -> list[Finding]:
@@ -597,6 +623,7 @@ def _look_at_cluster(config: PeerConfig | None, told: _Told) -> list[Finding]:
         *look_at_peer(status),
         *look_at_members(status, members),
         *look_at_ways(status),
+        *look_at_paths(status),
         *look_at_reachability(told.reach, config is not None and bool(config.advertise)),
         *look_at_datagrams(told.reach),
         *look_at_clock(told.reach),

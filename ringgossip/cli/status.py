@@ -79,11 +79,18 @@ def transfers_command(data: Path | None, as_json: bool) -> None:
             raise
         except OperationFailed:  # the peer was started before ringgossip was upgraded
             uploads = []
-        waiting = client.status().get("queue", {})
+        status = client.status()
+    waiting, links = status.get("queue", {}), {link["peer"]: link for link in status.get("links", ())}
+    for entry in transfers:
+        entry["sources"] = [
+            {"name": name, **{key: links.get(name, {}).get(key) for key in ("rtt_seconds", "connections")}}
+            for name in entry["from"]
+        ]
     shown = {"transfers": transfers, "uploads": uploads, "waiting": waiting}
 
     def text() -> str:
-        parts = [_received(transfers), waiting_table(waiting), _sent(uploads) if uploads else ""]
+        sent = _sent(uploads) if uploads else ""
+        parts = [_received(transfers), _sources(transfers), waiting_table(waiting), sent]
         return "\n\n".join(part for part in parts if part)
 
     emit(shown, as_json, text)
@@ -108,6 +115,20 @@ def _received(transfers: list[dict[str, Any]]) -> str:
         right=("size", "%", "rate", "left"),
         shorten={"from": count_only, "receiving": cut},
     )
+
+
+def _sources(transfers: list[dict[str, Any]]) -> str:
+    sources = {each["name"]: each for entry in transfers for each in entry["sources"] if each["connections"]}
+    rows = [
+        (
+            name,
+            "" if each["rtt_seconds"] is None else f"{1000 * each['rtt_seconds']:.1f} ms",
+            each["connections"],
+        )
+        for name, each in sorted(sources.items())
+    ]
+    columns = ("source", "round trip", "connections")
+    return table(columns, rows, right=columns[1:], shorten={"source": cut}) if rows else ""
 
 
 def waiting_table(waiting: Mapping[str, Any], most: int = _MOST_WAITING) -> str:

@@ -2,10 +2,10 @@
 
 Two tasks: one receives, one sends. A body is cut into pieces worth about 10 ms
 of what the link moves, and before every piece all control messages go first.
-At most one body is under way in each direction.
+At most one body is under way in each direction. Large transfers leave this
+connection for bulk connections (`streams.py`).
 """
 
-import contextlib
 import socket
 import ssl
 from collections import deque
@@ -20,8 +20,7 @@ from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.identity.credentials import why_refused
 from ringgossip.net.chunk_bodies import Arriving, Body, Inbox, Outbox, Verdict
 from ringgossip.net.core_host import CoreHost
-from ringgossip.net.path import BlackHoles, RoundTripTime, is_black_hole, is_stalled
-from ringgossip.net.ports import plain_address
+from ringgossip.net.path import BlackHoles, RoundTripTime, is_black_hole, is_stalled, peer_host
 from ringgossip.net.routes import Route
 from ringgossip.net.segments import Head
 from ringgossip.net.streams import LinkStreams, StreamBudget
@@ -54,6 +53,7 @@ _MOST_UNSENT = 256 * 1024
 _FLUSH = 1.0  # seconds that a closed link has to send what is queued
 # Bytes of bodies over TLS after which a bulk connection is opened, if no transfer was announced before.
 BULK_AFTER = 2**20
+_ENOUGH_PACKETS = 2000  # to say something about loss
 _TURN = 0.010  # seconds after which what came in one go waits for everybody else's turn
 
 
@@ -219,6 +219,19 @@ class Link:
 
     # --- the path ------------------------------------------------------------------------
 
+    @property
+    def loss(self) -> float | None:
+        """The share of the packets sent that were retransmissions; None while too few were sent."""
+        infos = [tcp_info(sock) for sock in self.sockets()]
+        packets = self.streams.packets + sum(info.packets_out for info in infos)
+        retransmitted = self.streams.retransmitted + sum(info.retransmitted for info in infos)
+        return retransmitted / packets if packets >= _ENOUGH_PACKETS else None
+
+    @property
+    def behind_black_hole(self) -> bool:
+        """Whether it uses small packets because large ones vanished."""
+        return bool(self._black_holes.mss(peer_host(self.socket), trio.current_time()))
+
     def _probe(self, now: float) -> None:
         if self._host.core.max_streams(self.peer) and self.rtt.begin_probe(now):
             self.say(RoundTrip(False))
@@ -235,8 +248,7 @@ class Link:
     async def _examine(self, stalled: socket.socket) -> None:
         if await is_black_hole(stalled):
             self._host.count("mtu_black_holes")
-            with contextlib.suppress(OSError):
-                self._black_holes.found(plain_address(stalled.getpeername()).host, trio.current_time())
+            self._black_holes.found(peer_host(stalled), trio.current_time())
             self.break_off("large packets vanish on the way (path MTU black hole); trying smaller ones")
         self._examining = False
 

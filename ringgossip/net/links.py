@@ -30,7 +30,7 @@ from ringgossip.net.bulk_connection import MAGIC, TOKEN_BYTES
 from ringgossip.net.chunk_bodies import BufferPool, ChunkReader, Inbox, Outbox
 from ringgossip.net.core_host import CoreHost
 from ringgossip.net.link import Link, Way
-from ringgossip.net.path import BlackHoles
+from ringgossip.net.path import BlackHoles, peer_host
 from ringgossip.net.ports import plain_address
 from ringgossip.net.routes import Ranking, Route, RouteDown
 from ringgossip.net.routes.direct import GREETING, DirectRoute, knock
@@ -142,13 +142,6 @@ class AcceptLimiter:
         source.failures = max(0.0, source.failures - (now - source.seen) * FORGIVEN)
         source.seen = now
         return source
-
-
-def _peer_host(sock: socket.socket) -> str:
-    try:
-        return plain_address(sock.getpeername()).host if sock.family != socket.AF_UNIX else ""
-    except OSError:
-        return ""
 
 
 def _network(host: str) -> str:
@@ -470,7 +463,7 @@ class Links:
                 reason = getattr(error, "strerror", None) or str(error)
                 self._way_failed(route, dial, reason, isinstance(error, RouteDown))
                 return Refused(reason, stranger=False)
-            host = _peer_host(sock)
+            host = peer_host(sock)
             opened = await self._handshaker.shake_hands(sock, dial.address, server=False)
         if isinstance(opened, Refused) and opened.lost_packets:
             self._black_holes.found(host, trio.current_time())

@@ -12,6 +12,7 @@ from collections.abc import Callable
 
 import trio
 
+from ringgossip.net.ports import plain_address
 from ringgossip.net.tcp import limit_mss, tcp_info
 from ringgossip.protocol.upload.stream_count import LOCAL_RTT
 
@@ -73,6 +74,14 @@ _ACCEPTING = 120.0  # seconds in which the other side dials again; all that dial
 _MAX_HOSTS = 1024
 
 
+def peer_host(sock: socket.socket) -> str:
+    """Return the IP address of the other end; empty if there is none."""
+    try:
+        return plain_address(sock.getpeername()).host if sock.family != socket.AF_UNIX else ""
+    except OSError:
+        return ""
+
+
 def has_small_mss(sock: socket.socket) -> bool:
     """Return whether either side opened this connection with `SMALL_MSS`."""
     return 0 < tcp_info(sock).mss <= SMALL_MSS
@@ -124,6 +133,8 @@ class BlackHoles:
 
     def found(self, host: str, now: float) -> None:
         """Large packets to or from this IP address vanish. Either side may be the one that dials again."""
+        if not host:
+            return
         self._until.pop(host, None)
         self._until[host] = now + _REMEMBERED
         if len(self._until) > _MAX_HOSTS:

@@ -11,6 +11,7 @@ from itertools import starmap
 from typing import TYPE_CHECKING, Any
 
 from ringgossip.kinds import KINDS
+from ringgossip.net.tcp import congestion_control
 from ringgossip.protocol.breakers import BreakerView
 from ringgossip.protocol.explaining import Explanation
 from ringgossip.protocol.membership.node_metadata import kinds_of, unknown_kinds
@@ -69,6 +70,7 @@ def link_shape(link: "Link") -> dict[str, Any]:
     """Return one link; rates in bytes a second.
 
     `route` is the way by which we opened it, and `failed` says why the ways before it did not lead there.
+    `connections` are those that carry chunks; `loss` and `congestion` describe what this node sends.
     """
     return {
         "peer": link.certificate.name,
@@ -78,6 +80,12 @@ def link_shape(link: "Link") -> dict[str, Any]:
         "failed": {} if link.way is None else dict(link.way.failed),
         "send_bytes_per_second": link.sending.rate,
         "receive_bytes_per_second": link.receiving.rate,
+        "rtt_seconds": link.rtt.seconds or None,
+        "connections": max(1, len(link.streams.connections)),
+        "congestion": congestion_control(link.socket) or None,
+        "no_bbr": link.bbr_problem or None,
+        "loss": link.loss,
+        "mtu_black_hole": link.behind_black_hole,
     }
 
 

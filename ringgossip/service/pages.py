@@ -48,6 +48,7 @@ _LABELS = ("data_type", "peer", "direction")
 
 # What a peer counts, and what it means.
 COUNTERS = {
+    "bytes_resent": "Bytes of chunks sent again, since a bulk connection broke or fell behind",
     "artifacts_completed": "Artifacts that were received whole and became visible",
     "bad_chunks": "Chunks that arrived damaged and were thrown away",
     "bridges_built": "Connections between two others that were led through this node",
@@ -70,9 +71,10 @@ COUNTERS = {
     "datagrams_too_long": "Datagrams that were too long to be sent",
     "datagrams_unsent": "Datagrams that the system did not take",
     "datagrams_with_ended_keys": "Datagrams under a gossip key that has ended",
-    "lanes_broken": "Second connections for chunks that broke",
-    "lanes_not_opened": "Second connections for chunks that could not be opened",
+    "lanes_broken": "Bulk connections that broke with chunks on their way",
+    "lanes_not_opened": "Bulk connections that could not be opened",
     "links_not_accepted": "Connections not accepted for lack of descriptors or memory",
+    "mtu_black_holes": "Links opened again with small packets, since large ones vanished",
     "protocol_errors": "Messages of members that broke the protocol",
     "records_admitted": "Records of artifacts that were verified and listed",
     "records_of_unknown_kinds": "Records of kinds that this version does not know",

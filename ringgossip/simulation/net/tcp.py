@@ -60,6 +60,11 @@ class Sender:
         self.streams = streams
         self._active: dict[Connections, float] = {}  # when each link last sent, oldest first
 
+    @property
+    def links(self) -> int:
+        """How many links are sending."""
+        return len(self._active)
+
     def share(self, link: "Connections", now: float) -> int:
         """Count `link` as sending, and return its share of the node's connections."""
         active = self._active
@@ -123,7 +128,7 @@ class Connections:
             return
         limit = min(self._max_count, self._sender.share(self, now))
         if backlog > BACKLOG:
-            policy.backlog(now, rtt, limit, bbr)
+            policy.backlog(now, rtt, limit, bbr, self._sender.links)
         policy.delivered(size, backlog > size, now, rtt, limit)
         if policy.wanted > self.count:
             groups.append(_Group(policy.wanted - self.count, now + _HANDSHAKE_ROUNDS * rtt))
