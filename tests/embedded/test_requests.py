@@ -28,6 +28,7 @@ from ringgossip.results import (
     Receipt,
     TransferView,
     UploadView,
+    Version,
 )
 
 FACTS = MemberFacts(
@@ -76,6 +77,9 @@ def test_what_comes_back_is_what_the_peer_returned() -> None:
     assert requests.explain("", "").read(crossed(explanation_shape(WHY)), []) == WHY
     assert requests.artifacts().read(None, [crossed(ARTIFACT.as_dict())]) == [ARTIFACT]
     assert requests.publish("", "").read(crossed(RECEIPT.as_dict()), []) == RECEIPT
+    assert requests.rollback("", "", 1).read(crossed(RECEIPT.as_dict()), []) == RECEIPT
+    versions = [Version("gpu-1", 4, 17.5, 10, ("gpu-2",)), Version("old", 1, None, 10, ("old",))]
+    assert requests.versions("", "").read(None, [crossed(one.as_dict()) for one in versions]) == versions
     assert requests.health_check().read(crossed(HEALTH.as_dict()), []) == HEALTH
     synced, drained = crossed(SYNCED.as_dict()), crossed(DRAINED.as_dict())
     assert requests.sync().read(synced, synced["details"].pop("items")) == SYNCED

@@ -8,8 +8,8 @@ from cores import KB, core, told, world_of
 from pytest import MonkeyPatch
 
 from ringgossip.content.record import ArtifactKey, Life, Record
-from ringgossip.events import ArtifactShrank
-from ringgossip.protocol.core import LINK, Send
+from ringgossip.events import ArtifactLost, ArtifactShrank, VersionLost
+from ringgossip.protocol.core import LINK, PublishRefused, Send
 from ringgossip.protocol.replicas import history
 from ringgossip.protocol.replicas.inventory import LEASE
 from ringgossip.protocol.replicas.replica_map import entry_of
@@ -197,3 +197,81 @@ def test_the_cache_of_records_is_bounded(monkeypatch: MonkeyPatch) -> None:
         world.publish(0, "models", f"{number}.pth", size=KB)
         world.run(0.2)
     assert sum(map(len, core(world, 2).history._cache.values())) == 8
+
+
+def test_a_pin_by_the_author_does_not_push_a_version_out_of_the_history() -> None:
+    world = cluster(True)
+    publish(world, 3)
+    world.nodes[0].give(3, 0, core(world, 0).pin, 900, KEY, True)
+    world.run(8.0)
+    assert on_disk(world, 1) == [1, 2, 4]
+
+
+def test_expiry_removes_the_history_too() -> None:
+    world = cluster(True)
+    publish(world, 3)
+    author = core(world, 0)
+    world.nodes[0].give(
+        3, 0, lambda now: author._settle(author.authorship.withdraw(900, KEY, now, True), now)
+    )
+    world.run(120.0)
+    assert on_disk(world, 1) == []
+
+
+# --- rollback ---------------------------------------------------------------------------------
+
+
+def roll_back(world: World, index: int, sequence: int) -> Record:
+    peer, target = core(world, index), version(world, index, sequence)
+    world.nodes[index].give(3, 0, peer.roll_back, 900, target, peer.catalog.latest("models", KEY.name))
+    world.run(0.1)
+    record = peer.catalog.latest("models", KEY.name)
+    assert record is not None and record.root == target.root
+    return record
+
+
+def test_a_rollback_is_served_by_a_holder_that_cannot_complete_it() -> None:
+    world = cluster(True, False, False)
+    publish(world, 2)
+    holder = core(world, 1)
+    world.nodes[1].give(3, 0, holder.change_rules, replace(holder.rules.settings, receive=(), want=()))
+    world.run(5.0)
+    record = roll_back(world, 2, 1)
+    world.run(30.0)
+    assert core(world, 2).inventory.holds(record) and not holder.inventory.holds(record)
+
+
+def test_a_rollback_is_not_lost_while_its_first_copy_is_being_made() -> None:
+    world = cluster(True, False, down=1e6)
+    world.crash(2)
+    publish(world, 1, size=20_000 * KB, pause=40.0)
+    publish(world, 1)
+    world.restart(2)
+    world.run(20.0)
+    holder = core(world, 1)
+    world.nodes[1].give(3, 0, holder.change_rules, replace(holder.rules.settings, receive=(), want=()))
+    record = roll_back(world, 2, 1)
+    world.run(60.0)
+    assert core(world, 2).inventory.holds(record)
+    assert not any(told(world, index, event) for index in range(3) for event in (ArtifactLost, VersionLost))
+
+
+def test_an_author_on_a_shared_disk_gets_its_own_rollback() -> None:
+    rules = RuleSettings(want=("models",), copies=0)
+    groups = {"n0": "nfs", "n1": None, "n2": "nfs"}
+    world = world_of(*(PeerSpec(name, rules=rules, storage_group=group) for name, group in groups.items()))
+    publish(world, 2)
+    record = roll_back(world, 0, 1)
+    world.run(60.0)
+    assert core(world, 0).inventory.holds(record)
+    shown = core(world, 2).shared_storage.shown(KEY)
+    assert shown is not None and shown.record == record
+
+
+def test_a_node_without_the_right_to_the_name_cannot_roll_it_back() -> None:
+    rules = RuleSettings(want=("models",), copies=0)
+    world = world_of(PeerSpec("n0", rules=rules), PeerSpec("n1", rules=rules, may=("games",)))
+    publish(world, 2)
+    (current, _), (target, _) = core(world, 1).history.available(KEY)
+    [answer] = core(world, 1).roll_back(900, target, current, world.now)
+    assert isinstance(answer, PublishRefused) and "may publish only games" in answer.reason

@@ -5,13 +5,12 @@ bytes. Nodes that hold the older version complete the new one from their own dis
 author included, download it from them. To a peer of any release it is an ordinary publication.
 """
 
-from collections.abc import Mapping
-
-from ringgossip.content.record import ArtifactKey, Life, Record, Scalar
+from ringgossip.content.record import ArtifactKey, Life, Record
 from ringgossip.protocol.core import Draft
 
 ROLLBACK_OF = "rollback_of"  # in metadata: the version that has this content, as `origin@sequence`
 ROLLBACK_OVER = "rollback_over"  # in metadata: the start of the root of the author's own file
+_MARKER = ROLLBACK_OF.encode()
 
 
 def rollback_draft(ticket: int, target: Record, current: Record, own: Record | None, wall: float) -> Draft:
@@ -32,25 +31,22 @@ def rollback_draft(ticket: int, target: Record, current: Record, own: Record | N
     return Draft(ticket, target.kind, target.name, *content, life=life)
 
 
+def source_of(record: Record) -> ArtifactKey | None:
+    """Return the artifact that a rollback took its content from; None for any other record."""
+    if _MARKER not in record.packed_metadata:  # Spares decoding the metadata of nearly all records.
+        return None
+    origin = str(record.metadata.get(ROLLBACK_OF)).rpartition("@")[0]
+    return record.key._replace(origin=origin) if origin else None
+
+
 def is_rollback(record: Record) -> bool:
     """Return whether a rollback made this version."""
-    return ROLLBACK_OF.encode() in record.packed_metadata and _source(record.metadata) is not None
-
-
-def source_of(record: Record) -> tuple[ArtifactKey, int] | None:
-    """Return the artifact and sequence that a rollback took its content from."""
-    source = _source(record.metadata)
-    return None if source is None else (record.key._replace(origin=source[0]), source[1])
+    return source_of(record) is not None
 
 
 def was_rolled_back(known: Record, root: bytes) -> bool:
     """Return whether `known` rolled back this content, which a scan therefore must not publish again."""
     return is_rollback(known) and known.metadata.get(ROLLBACK_OVER) == _prefix(root)
-
-
-def _source(metadata: Mapping[str, Scalar]) -> tuple[str, int] | None:
-    origin, _, sequence = str(metadata.get(ROLLBACK_OF)).rpartition("@")
-    return (origin, int(sequence)) if origin and sequence.isdecimal() else None
 
 
 def _prefix(root: bytes) -> str:

@@ -17,7 +17,6 @@ from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
-from ringgossip.protocol.catalog.rollback import source_of
 from ringgossip.protocol.connections import Dialing, Unsent
 from ringgossip.protocol.core import LINK, NEVER, OlderVersionKnown, Out, Send, WantChanged
 from ringgossip.protocol.download.transfer import Transfer
@@ -256,11 +255,9 @@ class History:
 
     def offer_rollback(self, record: Record) -> Out:
         """Ask the holders of the content of our rollback to complete it, whatever their roles take."""
-        source, out = source_of(record), Out()
-        if source is None:
-            return out
-        for entry, holders in self._holders(source[0]).items():
-            for peer in holders if version_of(entry) == (source[1], record.root) else ():
+        out: Out = []
+        for peer in self._replica_map.rollback_sources(record):
+            if peer in self._membership.alive():
                 out += self._unsent.say(peer, News((record.packed,)))
                 out += self._unsent.say(peer, Offer(entry_of(record), PRIORITIES.index("high"), True, 0))
         return out

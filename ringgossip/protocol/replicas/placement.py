@@ -86,6 +86,7 @@ class Placement:
     def sources(self, record: Record) -> list[PeerId]:
         """Return which others can be asked for this very version: those who said so, and its origin."""
         known = self._replica_map.holders(record)
+        known += [peer for peer in self._replica_map.rollback_sources(record) if peer not in known]
         origin = self._membership.peer_named(record.origin)
         if origin is not None and origin not in known:
             known.append(origin)

@@ -23,6 +23,7 @@ from ringgossip.content.record import Record
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.certificate import NodeCertificate
+from ringgossip.protocol.catalog.rollback import source_of
 from ringgossip.protocol.core import LINK, NEVER, Draw, LimitHit, LinkId, Notary, Out, Send
 from ringgossip.protocol.download.chunk_picker import bits_of
 from ringgossip.protocol.replicas.inventory import Inventory
@@ -359,6 +360,14 @@ class ReplicaMap:
     def versions_of(self, key_hash: bytes) -> dict[bytes, list[PeerId]]:
         """Return the entries of all versions of an artifact that peers hold, each with those peers."""
         return {entry: self._names(self._versions[entry]) for entry in self._by_key.get(key_hash, ())}
+
+    def rollback_sources(self, record: Record) -> list[PeerId]:
+        """Return the peers that hold the content of a rollback as the version that it came from."""
+        source, holders = source_of(record), 0
+        for entry in () if source is None else self._by_key.get(source.hash, ()):
+            if version_of(entry)[1] == record.root:
+                holders |= self._versions[entry]
+        return self._names(holders) if holders else []
 
     def has_copy(self, peer: PeerId, record: Record) -> bool:
         """Tell whether a peer holds exactly this version."""

@@ -154,6 +154,8 @@ class Survivors:
         alive = self._membership.alive()
         if any(peer in alive for peer in self._replica_map.confirmed(record)):
             return True
+        if any(peer in alive for peer in self._replica_map.rollback_sources(record)):
+            return True
         origin = self._membership.peer_named(record.origin)
         if origin is None or origin == self._membership.me:
             return False
