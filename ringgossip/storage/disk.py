@@ -12,6 +12,7 @@ import os
 import signal
 import struct
 import sys
+import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -352,6 +353,13 @@ def set_room_aside(fd: int, length: int) -> None:
         os.ftruncate(fd, length)
 
 
+def set_mtime(file: int | str | Path, modified_ns: int) -> None:
+    """Set a file's modification time, if that is known (not 0) and the file system allows it."""
+    if modified_ns:
+        with contextlib.suppress(OSError):
+            os.utime(file, ns=(time.time_ns(), modified_ns))
+
+
 def rename_into(folder: int, name: str, path: Path) -> None:
     """Give a whole and synced file its name in an open folder, also where that is another file system."""
     try:
@@ -369,6 +377,7 @@ def _copy_into(folder: int, name: str, path: Path) -> None:
     try:
         with path.open("rb") as source, os.fdopen(os.open(copy, flags, 0o666, dir_fd=folder), "wb") as target:
             copy_range(source.fileno(), 0, os.fstat(source.fileno()).st_size, target.fileno(), 0)
+            set_mtime(target.fileno(), os.fstat(source.fileno()).st_mtime_ns)
             os.fsync(target.fileno())
         os.rename(copy, name, src_dir_fd=folder, dst_dir_fd=folder)
     except OSError:

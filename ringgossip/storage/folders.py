@@ -53,6 +53,7 @@ from ringgossip.storage.disk import (
     is_open_here_alone,
     read_at,
     remove,
+    set_mtime,
     set_room_aside,
     sync_data,
     sync_folder,
@@ -62,6 +63,7 @@ from ringgossip.storage.disk import (
 from ringgossip.storage.index import Pending
 
 MAX_OPEN: Final = 16  # files of one folder
+MAX_PINNED: Final = 64  # A folder with more files than this is not kept open as a whole.
 _FEW: Final = 32  # files and folders: of more the whole file system is synced, which costs less
 _MOST_ASKED: Final = 64  # files
 _READ: Final = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC | os.O_NOCTTY | os.O_NOFOLLOW
@@ -79,8 +81,22 @@ class FolderFiles:
         self._flags = flags
         self._open: OrderedDict[int, Handle[int]] = OrderedDict()
         self._lock = RLock()
+        self.pinned = 0  # how many files `pin` has opened
         self._written: set[int] = set()  # since the last sync
         self.linked: set[int] = set()  # files of an older version too, which must not change
+
+    def pin(self, limit: int) -> "FolderFiles":
+        """Open all files, unless there are more than `limit`: they stay readable if they are deleted."""
+        numbers = [number for number, entry in enumerate(self.listing.entries) if entry.size]
+        if len(numbers) <= min(limit, MAX_PINNED):
+            self.pinned = len(numbers)
+            try:
+                for number in numbers:
+                    self._open[number] = self._opened(number)
+            except OSError:  # Reads open them one at a time, and report what is wrong.
+                self.close()
+                self.pinned = 0
+        return self
 
     def read_at(self, view: memoryview, offset: int) -> int:
         """Fill `view` from `offset`; return how many bytes there were. Raises `OSError`."""
@@ -128,7 +144,7 @@ class FolderFiles:
     def _path_of_small(self, number: int) -> str | None:
         """Return where a file lies that is read or written in one go, None for one that stays open."""
         entry = self.listing.entries[number]
-        return self._below + entry.path if entry.size < self.listing.chunk_size else None
+        return self._below + entry.path if entry.size < self.listing.chunk_size and not self.pinned else None
 
     def _mode(self, number: int) -> int:
         return 0o777 if self.listing.entries[number].executable else 0o666
@@ -452,8 +468,8 @@ class ArrivingFolder:
     def _signature(self, listing: Listing, file: int) -> Signature:
         return Signature.of((self._top / listing.entries[file].path).lstat())
 
-    def unshare_changed(self) -> bool:
-        """Unshare the hard-linked files that were written to since; return whether there were any."""
+    def seal(self, modified_ns: int) -> bool:
+        """Set the files' times; return whether another program wrote to a hard-linked one, now unshared."""
         files = self._files
         if files is None:
             return False
@@ -466,6 +482,8 @@ class ArrivingFolder:
             if file in files.linked:
                 files.unshare(file)
             del self._shared[file]
+        set_mtimes(self._top, files.listing, modified_ns)
+        self._shared = {file: self._signature(files.listing, file) for file in self._shared}
         return bool(changed)
 
     def sync(self, *, names: bool) -> None:
@@ -549,6 +567,15 @@ def copy_folder(source: Path, target: Path, listing: Listing) -> None:
         elif entry.is_file:
             with (source / entry.path).open("rb") as old, (target / entry.path).open("xb") as new:
                 copy_range(old.fileno(), 0, entry.size, new.fileno(), 0)
+
+
+def set_mtimes(top: Path, listing: Listing, modified_ns: int) -> None:
+    """Give a folder and all its files this modification time."""
+    if modified_ns:
+        for entry in listing.entries:
+            if entry.is_file:
+                set_mtime(f"{top}/{entry.path}", modified_ns)
+        set_mtime(top, modified_ns)
 
 
 def rename_folder(source: Path, target: Path) -> None:

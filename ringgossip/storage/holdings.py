@@ -18,8 +18,9 @@ import contextlib
 import errno
 import math
 import os
+import re
 import sqlite3
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -27,12 +28,12 @@ from threading import RLock
 from time import monotonic
 from typing import Final
 
-from ringgossip.content.chunks import chunk_length, hash_bytes
+from ringgossip.content.chunks import TINY_BYTES, chunk_length, hash_bytes
 from ringgossip.content.folders import Listing, read_listing
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.replicas.inventory import Inventory, Versions
+from ringgossip.protocol.replicas.inventory import why_shrunk
 from ringgossip.storage import manifests, sqlite_files, tables
 from ringgossip.storage.disk import (
     PASSING,
@@ -54,6 +55,8 @@ from ringgossip.storage.places import OpenFiles, Place, PlaceKind
 
 PREVIOUS_SECONDS: Final = 600.0  # A guess; who takes longer for a change gets it without the version before.
 
+_DIGITS: Final = re.compile("[0-9]+")
+_SERIES_LENGTH: Final = 4  # how many of the latest versions of a series are remembered
 DAMAGED_SIZE: Final = -1  # Marks the index row of a damaged replica: no file has this size.
 
 Told = Callable[[str], None]
@@ -76,6 +79,14 @@ def _remembered(place: Place) -> Signature:
     return place.signature._replace(ctime=0, inode=0) if place.unsure else place.signature
 
 
+def _series_of(record: Record) -> ArtifactKey | None:
+    """Return what names that differ only in digits have in common; None if no delta crosses names."""
+    if record.size <= TINY_BYTES or is_database(record):
+        return None
+    name, numbers = _DIGITS.subn("0", record.name)
+    return record.key._replace(name=name) if numbers else None
+
+
 def is_database(record: Record) -> bool:
     """Return whether this is a version of an SQLite database."""
     return record.kind in KINDS and KINDS[record.kind].live
@@ -83,9 +94,8 @@ def is_database(record: Record) -> bool:
 
 def damaged_slot(damaged: Record, successor: Record) -> ArtifactKey | None:
     """Return the slot in damaged/ for a replaced copy; None if it may be the last copy of its data."""
-    versions = Versions(Inventory(), lambda _: False)
-    versions.restore((damaged,))
-    return damaged.key if versions.shrinks(successor) is None else None
+    follows = damaged.sequence <= successor.sequence and why_shrunk(damaged, successor) is None
+    return damaged.key if follows else None
 
 
 class Holdings:
@@ -107,6 +117,7 @@ class Holdings:
         self._versions: dict[ArtifactKey, dict[Record, Place]] = {}
         self._awaited: list[Place] = []  # bases on which something is about to lean
         self._damaged: dict[ArtifactKey, tuple[Record, Place]] = {}  # replicas that await their repair
+        self._series: dict[ArtifactKey, list[Record]] = {}  # the latest of names that differ only in digits
         self._unsure: dict[Place, None] = {}  # some may have been verified or dropped since
         self._leaners: list[Place] = []  # few of very many places; some may have gone meanwhile
         # What newer versions are sent as changes of: its root, and since when it is only kept for that.
@@ -132,6 +143,14 @@ class Holdings:
                 return []
             newest_first = sorted(known, key=lambda record: record.sequence, reverse=True)
             return list(dict.fromkeys(known[record] for record in newest_first))
+
+    def relatives(self, record: Record) -> list[Place]:
+        """Return the author's latest copies whose names differ only in digits, best delta base first."""
+        with self._lock:
+            latest = self._series.get(_series_of(record) or record.key, [])
+            earlier = [one for one in reversed(latest) if one.stamp <= record.stamp]
+            ranked = earlier + [one for one in latest if one.stamp > record.stamp]
+            return [self._versions[one.key][one] for one in ranked if one.key != record.key]
 
     def all_places(self) -> list[Place]:
         with self._lock:
@@ -165,6 +184,9 @@ class Holdings:
             place.is_database = is_database(record)
             if place.unsure:
                 self._unsure[place] = None
+            if (series := _series_of(record)) is not None:
+                latest = dict.fromkeys([*self._series.get(series, ()), record])
+                self._series[series] = sorted(latest, key=lambda one: one.stamp)[-_SERIES_LENGTH:]
             versions = self._versions.setdefault(record.key, {})
             before = versions.get(record)
             versions[record] = place
@@ -180,6 +202,10 @@ class Holdings:
                 return None
             if not versions:
                 self._versions.pop(record.key, None)
+            if (series := _series_of(record)) is not None and record in self._series.get(series, ()):
+                self._series[series].remove(record)
+                if not self._series[series]:
+                    del self._series[series]
             return place if self._unlink(record, place) else None
 
     def _unlink(self, record: Record, place: Place) -> bool:
@@ -274,11 +300,13 @@ class Holdings:
             return {record.key: None for place in self._contents.get(root, ()) for record in place.records}
 
     def other_versions(self, root: bytes) -> list[bytes]:
-        """Return the roots of the other versions of the artifacts that have this content."""
+        """Return the roots of other versions of the artifacts with this content, then of their relatives."""
         with self._lock:
             keys = self.keys_of(root)
+            records = [record for place in self._contents.get(root, ()) for record in place.records]
             found = [place.root for key in keys for place in self._versions.get(key, {}).values()]
             found += [self._previous[key][0] for key in keys if key in self._previous]
+            found += [place.root for record in records[:1] for place in self.relatives(record)]
         return [other for other in dict.fromkeys(found) if other != root]
 
     def add_copy(self, record: Record, copy: Place) -> bool:
@@ -289,6 +317,11 @@ class Holdings:
                 known.insert(0, copy)
                 return True
         return False
+
+    def is_previous(self, record: Record) -> bool:
+        """Return whether this dropped version is still kept as a delta base."""
+        with self._lock:
+            return self._previous.get(record.key, (b"",))[0] == record.root
 
     def forget_previous(self, key: ArtifactKey) -> None:
         """Nothing is sent as changes of what came before the newest version."""
@@ -586,6 +619,24 @@ class Holdings:
                 place.unsure = False
                 self.recognise(place)
         return length
+
+    @contextlib.contextmanager
+    def touching(self, places: Sequence[Place]) -> Iterator[None]:
+        """Let the caller set the file times of these places without making them `unsure`."""
+        with self.renaming:
+            unchanged = [place for place in places if self.is_unchanged(place)]
+            yield
+            for place in unchanged:
+                with contextlib.suppress(OSError):
+                    found, looks = place.look()
+                    if (
+                        found is not None
+                        and found.size == place.size
+                        and not found.same_file(place.signature)
+                    ):
+                        place.signature, place.looks = found, looks
+                        for record in list(place.records):
+                            self.index.call(partial(tables.put_holding, row=self.row(record, place)))
 
     def unsure(self) -> list[Place]:
         """Return the places that await `verify`."""

@@ -34,6 +34,7 @@ from ringgossip.storage.disk import (
     Signature,
     begin_to_write,
     read_at,
+    set_mtime,
     set_room_aside,
     sync_data,
     trouble,
@@ -41,7 +42,7 @@ from ringgossip.storage.disk import (
     write_changed,
     written_ranges,
 )
-from ringgossip.storage.folders import ArrivingFolder, OlderFolder, early_of, remove_all
+from ringgossip.storage.folders import ArrivingFolder, OlderFolder, early_of, look, remove_all
 from ringgossip.storage.index import Index, Pending
 from ringgossip.storage.places import BitSet, bit_set
 from ringgossip.storage.spares import Basis, IdleFile
@@ -81,6 +82,7 @@ class Partial:
         self.orphan_inode: int | None = None  # an unknown file at the replica's place with the same bytes
         self.claimed = BitSet(manifest.chunk_count)
         self.moved = False
+        self.signature: Signature | None = None  # set by `seal`
         self.base = b""  # the content of which chunks may come as patches
         self.patched = False  # some did, and were much shorter so
         # What lies there is an older version, and on the disk: only what differs need be written. Nothing
@@ -309,16 +311,26 @@ class Partial:
         if unhashed and hash_bytes(view) != self.manifest.chunk_hash(index):
             raise ChunkMissing("it was changed on disk")
 
+    def seal(self) -> None:
+        """Set the source's modification time and note the signature that the finished copy must keep."""
+        modified_ns = self.record.life.modified_ns
+        try:
+            self._look_for_listing()  # The disk may have been full before.
+            if self.folder is None:
+                set_mtime(self.path, modified_ns)
+                self.signature = Signature.of(self.path.lstat())
+            elif self.folder.files is not None:
+                if self.folder.seal(modified_ns):
+                    self._unhashed = self.have
+                self.signature = look(self.path, self.folder.files.listing)
+        except OSError as problem:
+            raise trouble(problem, f"{self.record.key.text} cannot be written") from None
+
     def verify(self) -> None:
         """Hash the chunks that this process has not hashed, or that another program may have changed.
 
         Raises `StoreError` if some are wrong; they count as missing when the download resumes.
         """
-        try:
-            if self.folder is not None and self.folder.unshare_changed():
-                self._unhashed = self.have
-        except OSError as problem:
-            raise trouble(problem, f"{self.record.key.text} cannot be written") from None
         if not self._unhashed:
             return
         buffer, wrong = memoryview(bytearray(self.record.chunk_size)), []
@@ -372,10 +384,6 @@ class Partial:
 
     def flush(self) -> None:
         """Bring everything to the disk; the index need not know, since the file becomes visible now."""
-        try:
-            self._look_for_listing()  # The disk may have been full before.
-        except OSError as problem:
-            raise trouble(problem, f"{self.record.key.text} cannot be written") from None
         with self._syncing:
             self._bring_to_disk(os.fsync, names=True)
 

@@ -1,5 +1,6 @@
 """A place is a file or folder that stores one content; `OpenFiles` caches their descriptors."""
 
+import math
 import os
 import resource
 import stat
@@ -114,6 +115,8 @@ class Place:
     listing: Listing | None = None  # of a folder: what is in it
     looks: bytes = b""  # of a folder: the packed signature of each entry, once it was inspected
     is_database: bool = False
+    descriptors: int = 1  # how many its open handle holds
+    used_as_base: float = -math.inf  # when we last made a delta from it, on the monotonic clock
     patched: bool = False  # it came as patches of the version before
 
     @property
@@ -169,11 +172,13 @@ class Place:
     def open(self) -> Handle[AnyFile]:
         """Open the file; raise `ChunkChanged` when a user's file is no longer the one that was published."""
         if self.listing is not None:
+            files = FolderFiles(self.path, self.listing)
             if self.kind is PlaceKind.USER:
                 there = look(self.path, self.listing)
                 if there is None or not there.same_file(self.signature):
                     raise ChunkChanged(f"{self.path} was changed or replaced")
-            return Handle(FolderFiles(self.path, self.listing))
+                self.descriptors = max(1, files.pin(descriptor_limit() // _SHARE).pinned)
+            return Handle(files)
         flags = os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK
         fd = os.open(self.path, flags if self.kind is PlaceKind.USER else flags | os.O_NOFOLLOW)
         found = Signature.of(os.fstat(fd))
@@ -183,12 +188,17 @@ class Place:
         return Handle(fd)
 
 
+def descriptor_limit() -> int:
+    """Return how many descriptors the open places may hold together."""
+    allowed, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return MAX_OPEN if allowed < 0 else min(MAX_OPEN, allowed // _SHARE)  # below 0: no limit
+
+
 class OpenFiles:
     """The descriptors of the places read lately: 256, or fewer where few are allowed. Thread-safe."""
 
     def __init__(self) -> None:
-        allowed, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        self._limit = MAX_OPEN if allowed < 0 else min(MAX_OPEN, allowed // _SHARE)  # below 0: no limit
+        self._limit = descriptor_limit()
         self._handles: OrderedDict[Place, Handle[AnyFile]] = OrderedDict()
         self._lock = Lock()
 
@@ -211,8 +221,11 @@ class OpenFiles:
                 evicted.append(handle)
             elif known is None:
                 self._handles[place] = handle
-                while len(self._handles) > self._limit:
-                    evicted.append(self._handles.popitem(last=False)[1])
+                held = sum([one.descriptors for one in self._handles])
+                while held > self._limit:
+                    oldest, closing = self._handles.popitem(last=False)
+                    held -= oldest.descriptors
+                    evicted.append(closing)
             else:
                 evicted.append(handle)
         for old in evicted:

@@ -453,15 +453,15 @@ class Publishing:
                 self.holdings.index.call(
                     lambda database: tables.put_folder(database, manifest.root, listing.packed, packed)
                 )
-            except BaseException:
+            finally:
                 handle.close()
-                raise
         except NotADirectoryError:
             raise ArtifactRefused(f"{top} is no folder: only the name of a folder ends in /") from None
         except OSError as problem:
             raise _unreadable(Path(problem.filename or top), problem) from None
         place = Place(PlaceKind.USER, top, before, manifest.root, rules.chunk_size, listing=listing)
-        self.holdings.files.put(place, handle)
+        with contextlib.suppress(StoreError):
+            self.holdings.files.get(place)  # Its open files keep this version if the user deletes them.
         self._refresh(place)
         row = tables.SourceRow(before.pack(), manifest.root, dict(inspection.facts), inspection.warnings)
         self._remember(rules, top, row)

@@ -37,10 +37,11 @@ from ringgossip.storage.disk import (
     in_step,
     remove,
     rename_into,
+    set_mtime,
     sync_folder,
     trouble,
 )
-from ringgossip.storage.folders import OlderFolder, look, rename_folder
+from ringgossip.storage.folders import OlderFolder, look, rename_folder, set_mtimes
 from ringgossip.storage.holdings import PREVIOUS_SECONDS, Holdings, damaged_slot
 from ringgossip.storage.layout import ReplicaFolders, Space
 from ringgossip.storage.partial import Keeper, Partial
@@ -103,12 +104,12 @@ class Receiving:
         return self._holdings.manifests.get(record.root, stale=True)
 
     def older(self, record: Record) -> Manifest | None:
-        """Return the manifest of the newest version of the artifact that can be read here."""
-        for place in self._holdings.versions(record.key):
-            self._holdings.is_unchanged(place)  # A missing file is no delta base.
-        for place in self._holdings.versions(record.key):
+        """Return the manifest of the delta base: the artifact's newest version here, else a relative."""
+        for place in (*self._holdings.versions(record.key), *self._holdings.relatives(record)):
             if place.chunk_size == record.chunk_size and place.root != record.root:
-                return self._holdings.manifests.get(place.root)
+                self._holdings.is_unchanged(place)  # which loses it if it is missing
+                if not place.forgotten:
+                    return self._holdings.manifests.get(place.root)
         return None
 
     def begin(self, record: Record, manifest: Manifest, base: bytes) -> tuple[int, int]:
@@ -155,6 +156,8 @@ class Receiving:
 
     def _older_folder(self, record: Record) -> OlderFolder | None:
         """Return the newest version of a folder that lies here in files of ours."""
+        if not self._is_newest(record):
+            return None  # Hard links would give the newest version the file times of an older one.
         for place in self._holdings.versions(record.key):
             manifest = self._holdings.manifests.get(place.root)
             ours = place.kind is not PlaceKind.USER and place.chunk_size == record.chunk_size
@@ -283,6 +286,9 @@ class Receiving:
         partial = self._open.get(record.root)
         if partial is None or not partial.written.full:
             raise StoreError(f"{record.key.text} is not complete")
+        older = self._holdings.versions(record.key) if record.is_folder else []  # They share hard links.
+        with self._holdings.touching(older) if older else contextlib.nullcontext():
+            partial.seal()
         partial.verify()
         partial.begin_flush()
         yield
@@ -360,8 +366,8 @@ class Receiving:
             # Visible sequences never go back: an older version that took longer gets its own name.
             kind = PlaceKind.KEPT
             path = self._layout.replica_path(*record.key, kept=record.sequence)
-        # Taken before the rename: a reader may write to the file as soon as it is visible.
-        signature = Signature.of(partial.path.lstat())
+        signature = partial.signature  # A reader may write to the file as soon as it is visible.
+        assert signature is not None
         sidecars = self._holdings.sidecars(record, path)
         remove_sidecars(sidecars)
         rename_into(folder, path.name, partial.path)
@@ -392,6 +398,7 @@ class Receiving:
             signature = look(partial.path, listing)
             if signature is None:
                 self.abandon(record.root, keep=False)
+            if signature is None or partial.signature is None or not signature.same_file(partial.signature):
                 raise StoreError(f"{partial.path} was changed by another program")
             if not self._exchange_folder(record, path, partial):
                 rename_folder(partial.path, path)
@@ -465,6 +472,12 @@ class Receiving:
                 shown = self._show_again(record, place)
             except OSError as problem:
                 raise trouble(problem, f"{record.key.text} cannot be made visible") from None
+        if place.kind is PlaceKind.REPLICA and record.life.modified_ns:
+            with self._holdings.touching(self._holdings.versions(record.key)):
+                if place.listing is None:
+                    set_mtime(place.path, record.life.modified_ns)
+                else:
+                    set_mtimes(place.path, place.listing, record.life.modified_ns)
         moved = [] if shown is None else [self._holdings.row(held, shown) for held in shown.records]
         before = [
             held for held in place.records if held.key == record.key and held.sequence < record.sequence

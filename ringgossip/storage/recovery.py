@@ -15,12 +15,14 @@ from ringgossip.content.folders import Listing
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
 from ringgossip.protocol.core import Restored
+from ringgossip.protocol.policy.persisted_flags import ASKED, EVICTED
 from ringgossip.storage import manifests, tables
 from ringgossip.storage.disk import ChunkChanged, Signature, remove
 from ringgossip.storage.folders import early_of, file_signatures, look, remove_all
 from ringgossip.storage.holdings import DAMAGED_SIZE, Holdings
 from ringgossip.storage.places import BitSet, Place, PlaceKind
 from ringgossip.storage.receiving import Receiving
+from ringgossip.storage.sources import is_given_up
 
 # --- at the start -----------------------------------------------------------------------------
 #
@@ -120,6 +122,8 @@ def _restore_copies(holdings: Holdings, on_trouble: Callable[[str], None]) -> fr
         holdings.link(row.record, place)
     for row in reversed(lost):
         _quarantine(holdings, row, at, on_trouble)
+        if row.place == PlaceKind.USER and is_given_up(row.record, row.path):
+            holdings.tidy(partial(_evict, record=row.record))
     holdings.forget_rows(
         row.record for row in lost if row.record not in (holdings.damaged(row.record.key) or ())
     )
@@ -139,6 +143,12 @@ def _restore_copies(holdings: Holdings, on_trouble: Callable[[str], None]) -> fr
         elif place is not None and not place.unsure:
             holdings.drop(row.record)
     return frozenset(history)
+
+
+def _evict(database: sqlite3.Connection, record: Record) -> None:
+    """Keep the core from downloading a version that its author deleted while no peer ran."""
+    tables.put_flag(database, record.key, EVICTED, record.sequence)
+    tables.put_flag(database, record.key, ASKED, 0)
 
 
 def _quarantine(

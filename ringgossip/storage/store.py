@@ -15,6 +15,7 @@ import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
+from time import monotonic
 from typing import IO, Final
 
 from ringgossip.content.chunks import chunk_count, chunk_length
@@ -48,6 +49,7 @@ from ringgossip.storage.receiving import Receiving
 from ringgossip.storage.recovery import Scrubbed, Scrubber, restore
 from ringgossip.storage.snapshots.helper import SnapshotHelper
 from ringgossip.storage.snapshots.keeping import CHANGES_FROM, LiveDatabases
+from ringgossip.storage.sources import Sources, is_given_up
 from ringgossip.storage.spares import Spares
 from ringgossip.storage.sqlite_files import discard_abandoned_writes
 
@@ -95,6 +97,7 @@ class Store:
         try:
             self.restored: Restored = restore(self._holdings, self._receiving, on_trouble)
             self._strays = Strays(self._holdings)
+            self._sources = Sources(self._holdings, self.restored.store)
         except BaseException as problem:
             self._receiving.close()
             if isinstance(problem, OSError):
@@ -199,7 +202,9 @@ class Store:
 
     def _persist(self, record: Record) -> Steps[Path | None]:
         if record.store == self.restored.store and not record.withdrawn:
-            return (yield from self._publishing.persist(record))
+            path = yield from self._publishing.persist(record)
+            self._sources.published(record)
+            return path
         self._index.ask(lambda database: tables.put_record(database, record))
         return None
 
@@ -260,6 +265,17 @@ class Store:
         """Let go of a source that nobody signs: refused, or unchanged."""
         self._publishing.discard(prepared)
 
+    def deleted_sources(self, files: int) -> list[Record]:
+        """Check about so many published files; return the versions that we hold although they are deleted."""
+        return self._sources.sweep(files)
+
+    def is_given_up(self, record: Record) -> bool:
+        """Return whether a lost version is ours, and the user removed its source."""
+        with contextlib.suppress(StoreError):
+            source = self._sources.path_of(record) if record.store == self.restored.store else None
+            return source is not None and is_given_up(record, source)
+        return False
+
     def source_of(self, kind: str, name: str) -> str | None:
         """Return from which absolute path this name of ours was published last."""
         return self._index.read(partial(tables.publication, kind=kind, name=name), stale=True)
@@ -308,6 +324,8 @@ class Store:
         """
         for other in self._holdings.other_versions(root):
             if self._holdings.manifests.has_chunk(other, index, hash_):
+                for place in self._holdings.places(other):
+                    place.used_as_base = monotonic()
                 with contextlib.suppress(StoreError):
                     return self.read_chunk(other, index)
         spare = self._spares.find_chunk(self._holdings.keys_of(root), index, hash_)
@@ -419,6 +437,8 @@ class Store:
             dropped = self._holdings.drop(record, self._spares.keep)
         if not self._holdings.versions(record.key):
             self._spares.forget_older(record)
+            if evicted:
+                self._holdings.forget_previous(record.key)
         return dropped
 
     # --- housekeeping --------------------------------------------------------------------------------
@@ -444,11 +464,11 @@ class Store:
     def verify(self, record: Record, budget: int) -> bool | None:
         """Return whether our copy may be handed to a program; hashes it if it was changed.
 
-        None: `budget` bytes were not enough, call again. A user's own file is not checked.
+        None: `budget` bytes were not enough, call again. A user's own file only has to exist.
         """
         place = self._holdings.version(record)
         if place is None or place.kind is PlaceKind.USER:
-            return place is not None
+            return place is not None and os.path.exists(place.path)  # noqa: PTH110  Never raises.
         try:
             self._holdings.verify(place, budget)
         except StoreError:

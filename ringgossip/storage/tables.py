@@ -391,6 +391,14 @@ def publications_from(database: sqlite3.Connection, kind: str, path: str) -> lis
     return [str(row[0]) for row in database.execute(query, (kind, path))]
 
 
+def publications(database: sqlite3.Connection) -> dict[tuple[str, str], str]:
+    """Return from which path we last published each (kind, name)."""
+    return {
+        (kind, name): path
+        for kind, name, path in database.execute("SELECT kind, name, path FROM publications")
+    }
+
+
 def publication(database: sqlite3.Connection, kind: str, name: str) -> str | None:
     """Return from which path we last published this name."""
     query = "SELECT path FROM publications WHERE kind = ? AND name = ?"

@@ -83,6 +83,23 @@ class Inventory:
         return self.partial.get(root)
 
 
+def why_shrunk(before: Record, record: Record) -> str | None:
+    """Return why `record` may lack data that its predecessor has, or None if it follows from it."""
+    if before.root == record.root:
+        return None
+    if before.store != record.store:
+        return "its origin published it from another data folder"
+    # All games count where a database does not tell which are completed.
+    for fact, games in (("games_completed", "completed games"), ("games_total", "games")):
+        had, has = before.metadata.get(fact), record.metadata.get(fact)
+        if not isinstance(had, int):
+            continue
+        if isinstance(has, int) and has >= had:
+            return None
+        return f"it has {has if isinstance(has, int) else 'an unknown number of'} {games}, not {had}"
+    return None
+
+
 class Versions:
     """The machine that lets old versions go."""
 
@@ -172,19 +189,7 @@ class Versions:
     def shrinks(self, record: Record) -> str | None:
         """Return why this version does not follow from the visible one, or None if it does."""
         before = self._visible.get(record.key)
-        if before is None or before.root == record.root or before.sequence > record.sequence:
-            return None
-        if before.store != record.store:
-            return "its origin published it from another data folder"
-        # All games count where a database does not tell which are completed.
-        for fact, games in (("games_completed", "completed games"), ("games_total", "games")):
-            had, has = before.metadata.get(fact), record.metadata.get(fact)
-            if not isinstance(had, int):
-                continue
-            if isinstance(has, int) and has >= had:
-                return None
-            return f"it has {has if isinstance(has, int) else 'an unknown number of'} {games}, not {had}"
-        return None
+        return None if before is None or before.sequence > record.sequence else why_shrunk(before, record)
 
     def became_visible(self, record: Record, pinned: bool, now: float) -> Record | None:
         """A whole version is here; the one before it is superseded, or pinned.

@@ -1,0 +1,108 @@
+"""Notice that a user deleted a published file, so that we can release what still takes its space.
+
+That is an open descriptor, a reflink, a private copy or a snapshot. For a version that we hold, the core
+decides: it waits until the version is safe. What was only kept as a delta base is released here.
+"""
+
+import os
+from functools import partial
+from threading import Lock
+from time import monotonic
+from typing import Final
+
+from ringgossip.content.record import Record
+from ringgossip.storage import tables
+from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.places import PlaceKind
+
+# A trainer deletes a checkpoint when it saves the next one, whose delta base it is. So it stays for
+# this many seconds after it was deleted, and after we last made a delta from it.
+GRACE_SECONDS: Final = 30.0
+_MAX_FILES: Final = 1000
+
+
+class Sources:
+    """The paths from which our versions were published. Thread-safe."""
+
+    def __init__(self, holdings: Holdings, store: bytes) -> None:
+        self._holdings = holdings
+        self._lock = Lock()
+        self._paths: dict[Record, str] = {}
+        self._unchecked: list[Record] = []  # of this round
+        self._missing: dict[Record, float] = {}  # since when
+        published = holdings.index.ask(tables.publications)
+        for place in holdings.all_places():
+            for record in place.records:
+                if record.store == store:
+                    self._add(record, published.get((record.kind, record.name)))
+
+    def path_of(self, record: Record) -> str | None:
+        """Return from where this name of ours was last published."""
+        return self._holdings.index.read(partial(tables.publication, kind=record.kind, name=record.name))
+
+    def published(self, record: Record) -> None:
+        """Watch the source of a version whose record was just written."""
+        self._add(record, self.path_of(record))
+
+    def _add(self, record: Record, path: str | None) -> None:
+        place = self._holdings.version(record)
+        if place is not None and place.kind not in (PlaceKind.REPLICA, PlaceKind.KEPT) and path is not None:
+            with self._lock:
+                self._paths[record] = str(place.path) if place.kind is PlaceKind.USER else path
+
+    def sweep(self, files: int) -> list[Record]:
+        """Check about so many sources; return the held versions whose source is deleted. Not reentrant."""
+        holdings, now = self._holdings, monotonic()
+        with self._lock:
+            self._unchecked = self._unchecked or list(self._paths)
+        due = list(self._missing)[:files]
+        for record in due:
+            self._missing[record] = self._missing.pop(record)  # Rotate, so that each gets its turn.
+        checking = dict.fromkeys(due)
+        while self._unchecked and files > 0:
+            record = self._unchecked.pop()
+            checking[record] = None
+            files -= len(self._files(record))
+        deleted = []
+        for record in checking:
+            is_held = holdings.version(record) is not None
+            if not is_held and not holdings.is_previous(record):
+                with self._lock:
+                    self._paths.pop(record, None)
+            if not any(map(_is_missing, self._files(record))):
+                self._missing.pop(record, None)
+                continue
+            used = (place.used_as_base for place in holdings.places(record.root))
+            if now < max((self._missing.setdefault(record, now), *used)) + GRACE_SECONDS:
+                continue
+            if is_held:
+                deleted.append(record)
+            else:
+                holdings.forget_previous(record.key)
+        return deleted
+
+    def _files(self, record: Record) -> list[str]:
+        """Return the paths of the source: of a folder those of its files, unless they are very many."""
+        path = self._paths.get(record)
+        for place in self._holdings.places(record.root):
+            if path is not None and place.listing is not None and len(place.listing.entries) <= _MAX_FILES:
+                return [f"{path}/{entry.path}" for entry in place.listing.entries if entry.is_file]
+        return [] if path is None else [path]
+
+
+def is_given_up(record: Record, source: str) -> bool:
+    """Return whether the user removed the source of a lost version, which is then not downloaded again.
+
+    A folder's version is lost when one of its files is deleted or changed; both are the user's doing.
+    """
+    return record.is_folder or _is_missing(source)
+
+
+def _is_missing(path: str) -> bool:
+    try:
+        os.stat(path)  # noqa: PTH116
+    except (FileNotFoundError, NotADirectoryError):
+        return True
+    except OSError:
+        pass
+    return False
