@@ -40,12 +40,14 @@ from ringgossip.protocol.core import (
     Reserve,
     Send,
     SendPages,
+    SendPledges,
     Tell,
     TellPlace,
     VerifyCopy,
     VerifyRecords,
 )
 from ringgossip.protocol.peer import PeerCore
+from ringgossip.protocol.replicas.retention import pledge_answers
 from ringgossip.protocol.upload.compression import answers_to
 from ringgossip.storage.disk import trouble
 from ringgossip.storage.store import ChunkMissing, Store
@@ -128,6 +130,7 @@ class DiskEffects:
         """Write a record; those of others together, in one transaction for as many as wait."""
         record = effect.record
         if record.store != self._store.restored.store:
+            self.adopt(record)
             self._unwritten.append(record)
             self._write_more()
             return
@@ -346,6 +349,24 @@ class DiskEffects:
             )
 
         step(0)
+
+    def send_pledges(self, effect: SendPledges) -> None:
+        """Check the files, then pledge those that are intact."""
+        self._pools.readers.submit(
+            lambda: [self._store.is_intact(record) for _, record in effect.copies],
+            lambda intact: self._told(pledge_answers(effect, intact)),
+            self._failed,  # No answer counts as a refusal.
+        )
+
+    def adopt(self, record: Record) -> None:
+        """Hash an unknown file that may be this version. Its download, if one begins, waits for that."""
+        if self._store.may_adopt(record):
+            self._keep_books(
+                record.root,
+                lambda: self._store.adopt(record),
+                lambda path: [] if path is None else self._host.core.copy_found(record, _now()),
+                self._tell_trouble,
+            )
 
     # --- the disk that others share ------------------------------------------------------------
 

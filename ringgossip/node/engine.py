@@ -67,6 +67,7 @@ from ringgossip.protocol.core import (
     Send,
     SendChunk,
     SendPages,
+    SendPledges,
     Stop,
     SyncAnswered,
     Tell,
@@ -202,6 +203,8 @@ class Engine:
                 self._black_holes,
             )
             nursery.start_soon(self._mailbox.run, self._batch)
+            for record in self._core.catalog.records():
+                self._disk.adopt(record)
             self.perform(self._core.start(trio.current_time()))
             nursery.start_soon(self._links.listen, self.ports.tcp)
             if self.web is not None:
@@ -321,7 +324,10 @@ class Engine:
 
     def copy_lost(self, record: Record, reason: str) -> None:
         """From any thread: a copy is damaged or changed."""
-        self._mailbox.post(lambda: self.perform(self._core.copy_lost(record, reason, trio.current_time())))
+        deleted = self.store.is_given_up(record)
+        self._mailbox.post(
+            lambda: self.perform(self._core.copy_lost(record, reason, trio.current_time(), deleted))
+        )
 
     def trouble(self, reason: str) -> None:
         """From any thread: something is wrong with our disk."""
@@ -347,6 +353,7 @@ class Engine:
             Drop: disk.drop,
             Evict: disk.drop,
             VerifyCopy: disk.verify_copy,
+            SendPledges: disk.send_pledges,
             TellPlace: disk.tell_place,
             LookAt: disk.look_at,
             Published: self._answer,

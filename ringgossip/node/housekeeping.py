@@ -4,6 +4,7 @@
   because another program wrote to them or the data folder was moved, are hashed at once.
 - All copies are hashed again slowly (scrubbing; field notes, incident 18). While chunks move, scrubbing
   slows down; it never stops. A damaged copy is repaired from peers that still have it.
+- A published file that the user deleted is reported to the core, which releases our copy once that is safe.
 - How full the disk is decides what this peer takes.
 - A data folder that cannot be written, or was removed while the peer runs, is reported as long as that lasts.
 - A certificate that is about to expire is reported in time: afterwards nobody lets us in.
@@ -13,6 +14,7 @@ import math
 import random
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -24,11 +26,14 @@ from ringgossip.events import CertificateExpires, StorageTrouble
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.net.core_host import CoreHost
 from ringgossip.net.thread_pools import Workers
+from ringgossip.node.engine import Engine
 from ringgossip.protocol.core import Effect, Tell
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.storage.store import Store
 
 SCRUB_INTERVAL = 2.0
+SOURCES_INTERVAL = 4.0
+SOURCE_FILES = 2000  # per interval
 SWEEP_FILES = 500  # per interval: a few milliseconds
 UNSURE_BYTES_PER_SECOND = 128 * 2**20  # A guess: a disk of today notices it little.
 BUSY_SHARE = 0.1  # of the rate, while chunks come or go
@@ -128,6 +133,16 @@ class Housekeeping:
                 reason = expiry(self._certificate, left, self._credentials)
                 self._host.perform([Tell(CertificateExpires(self._certificate.not_after, reason))])
             await trio.sleep(CERTIFICATE_INTERVAL if over else min(CERTIFICATE_INTERVAL, left + _SOON))
+
+
+async def watch_sources(engine: Engine) -> None:
+    """Report deleted sources to the core, for ever. Their disk may hang, so other chores do not wait."""
+    workers = engine.pools.folders
+    while True:
+        await trio.sleep(SOURCES_INTERVAL)
+        with suppress(StoreError, OperationFailed):
+            for record in await workers.call(partial(engine.store.deleted_sources, SOURCE_FILES)):
+                engine.perform(engine.core.source_deleted(record, trio.current_time()))
 
 
 def expiry(certificate: NodeCertificate, left: float, folder: Path) -> str:

@@ -28,7 +28,7 @@ from ringgossip.node.collecting import Collector
 from ringgossip.node.engine import Engine, boot_of
 from ringgossip.node.event_listeners import Audience
 from ringgossip.node.faults import first_of
-from ringgossip.node.housekeeping import Housekeeping
+from ringgossip.node.housekeeping import Housekeeping, watch_sources
 from ringgossip.node.peer import Peer
 from ringgossip.node.settings import own_addresses
 from ringgossip.node.termination import watch_termination
@@ -155,6 +155,7 @@ async def _opened(config: PeerConfig | str | Path, embedded: bool) -> AsyncItera
                     lambda event: engine.perform([Tell(event)]),
                 )
                 for what, work in (
+                    ("watching published files", partial(watch_sources, engine)),
                     ("what opening found", relay.tell_early_troubles),
                     ("housekeeping", chores.run),
                     ("shared folders", peer.share_folders),

@@ -30,7 +30,10 @@ back as an input of `PeerCore`:
                                  chunks_copied(root, copied, failed, now)
     Finalise(record, ...)        finalised(record, path, now) | rejected(record, reason, final, now):
                                  `final` when the content is to blame, not the disk
-    (a held copy is damaged)     copy_lost(record, reason, now)
+    (a held copy is damaged)     copy_lost(record, reason, now, whether the user deleted its source)
+    (an unknown file is a copy)  copy_found(record, now)
+    (a source stays deleted)     source_deleted(record, now), repeated while we hold the version
+    SendPledges(peer, copies)    (the world checks the files, and answers with Pledged messages itself)
     LookAt(record, place, peer)  looked(record, path or None, reason, now)
     VerifyCopy(record)           copy_verified(record, intact, now)
     TellPlace(peer, entry, ...)  (the world answers with a Placed message itself)
@@ -269,6 +272,14 @@ class VerifyCopy:
 
 
 @frozen
+class SendPledges:
+    """Pledge to `peer` those of these copies that are intact on disk, and refuse the others."""
+
+    peer: PeerId
+    copies: tuple[tuple[bytes, Record], ...]  # the requested entry, and our version that stands for it
+
+
+@frozen
 class TellPlace:
     """Say to `peer`, who shares our disk, where on it our copy lies; `record` None: nowhere."""
 
@@ -398,6 +409,7 @@ Effect = (
     | Drop
     | Evict
     | VerifyCopy
+    | SendPledges
     | TellPlace
     | LookAt
     | Published

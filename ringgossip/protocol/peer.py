@@ -1640,21 +1640,41 @@ class PeerCore:
         """It could not be made visible."""
         return self._settle(self.transfer.rejected(record, reason, final, now), now)
 
-    def copy_lost(self, record: Record, reason: str, now: float) -> list[Effect]:
-        """A copy we held is damaged or changed: no longer served, pulled again if we want it."""
+    def copy_lost(self, record: Record, reason: str, now: float, deleted: bool = False) -> list[Effect]:
+        """A copy we held is damaged or changed: no longer served, pulled again if we want it.
+
+        `deleted`: it is ours, and the user removed its source; it is pulled only on request.
+        """
         if not self.inventory.holds(record):
             return []
         self.versions.lost(record)
         out = self._no_longer_held(record, now)
         if record.origin == self.name:
             out.append(Tell(PublicationWithdrawn(record.key.text, record.sequence, reason)))
-        if record.origin == self.name:
+        if deleted:
+            self.rules.forget(record.key)
+            out += self.flags.evict(record)
+        elif record.origin == self.name:
             # It was made here: who made it wants it back, whatever its role takes.
             self.rules.ask(record.key, record.sequence, "high")
         newest = self.catalog.get(record.key)
         if newest is not None and self.placement.current(newest) == record and self.rules.wanting(newest):
             out += self.transfer.want(record, now)
         return self._settle(out, now)
+
+    def copy_found(self, record: Record, now: float) -> list[Effect]:
+        """The store verified that a file which its index did not know is this version."""
+        out = self._became_visible(record, now) + self.transfer.unwant(record.key, now)
+        newest = self.catalog.get(record.key)
+        if newest is not None and newest != record and self.rules.wants_now(newest, now):
+            out += self.transfer.want(newest, now)
+        return self._settle(out, now)
+
+    def source_deleted(self, record: Record, now: float) -> list[Effect]:
+        """The user deleted the source of our version: release our copy once the version is safe."""
+        if not self.placement.is_safe(record) or self.retention.awaits_collector(record):
+            return []
+        return self.release_copy(record, "its source was deleted", now)
 
     def looked(self, record: Record, path: str | None, reason: str, now: float) -> list[Effect]:
         """The world has looked at a file on the disk that we share."""

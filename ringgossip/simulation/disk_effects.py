@@ -28,11 +28,13 @@ from ringgossip.protocol.core import (
     Send,
     SendChunk,
     SendPages,
+    SendPledges,
     TellPlace,
     VerifyCopy,
     VerifyRecords,
 )
 from ringgossip.protocol.peer import PeerCore
+from ringgossip.protocol.replicas.retention import pledge_answers
 from ringgossip.protocol.upload.compression import answers_to
 from ringgossip.simulation.disk import Disk
 from ringgossip.simulation.kernel import DISK, Kernel
@@ -217,6 +219,16 @@ class DiskEffects:
 
         self.later(_READY_SECONDS + (record.size / rate if rate else 0.0), answer)
 
+    def _send_pledges(self, effect: SendPledges) -> None:
+        def answer(now: float) -> list[Effect]:
+            held = [(record.key, record.sequence) in self.disk.holdings for _, record in effect.copies]
+            effects = pledge_answers(effect, (there and not self.disk.unreadable for there in held))
+            for (_, record), there in zip(effect.copies, held, strict=True):
+                effects += [] if there else self._core().copy_lost(record, "it is gone", now)
+            return effects
+
+        self.later(_READY_SECONDS, answer)
+
     # --- a disk that several peers share ----------------------------------------------------
 
     def _tell_place(self, effect: TellPlace) -> None:
@@ -253,6 +265,7 @@ _PERFORM: dict[type, Callable[[DiskEffects, Any], None]] = {
     Drop: DiskEffects._drop,
     Evict: DiskEffects._drop,
     VerifyCopy: DiskEffects._verify_copy,
+    SendPledges: DiskEffects._send_pledges,
     TellPlace: DiskEffects._tell_place,
     LookAt: DiskEffects._look_at,
 }

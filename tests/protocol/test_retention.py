@@ -10,7 +10,7 @@ from ringgossip.config.settings import Keep
 from ringgossip.content.record import ArtifactKey
 from ringgossip.events import ArtifactEvicted
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.core import Send
+from ringgossip.protocol.core import Send, SendPledges
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.replicas.replica_map import entry_of
 from ringgossip.protocol.settings import RuleSettings
@@ -121,6 +121,19 @@ def test_what_a_user_made_here_never_goes() -> None:
     assert held(world, 0) == ["0.pth", "1.pth", "2.pth"]
 
 
+def test_a_copy_that_was_deleted_unnoticed_is_not_pledged() -> None:
+    world = keepers(None, Keep(kind="models", newest=1), None)
+    fill(world, 2)
+    world.crash(0)
+    world.nodes[2].disk.trouble = "the disk is full"
+    world.nodes[2].disk.lose(
+        next(one for one in core(world, 2).versions.all_visible() if one.name == "0.pth")
+    )
+    world.run(200.0)
+    assert held(world, 1) == ["0.pth", "1.pth"]
+    assert [record.name for record in core(world, 2).versions.all_visible()] == ["1.pth"]
+
+
 def test_whoever_pledged_keeps_and_whoever_is_evicting_refuses() -> None:
     world = keepers(None, Keep(kind="models", newest=1), None)
     fill(world, 2)
@@ -130,7 +143,7 @@ def test_whoever_pledged_keeps_and_whoever_is_evicting_refuses() -> None:
 
     def answer() -> list[bool]:
         out = peer.retention.receive(PledgeWanted(entry), core(world, 2).me, now)
-        return [effect.message.granted for effect in out if isinstance(effect.message, Pledged)]
+        return [isinstance(effect, SendPledges) for effect in out]
 
     assert answer() == [True]
     peer.retention._look_at = now
@@ -193,8 +206,7 @@ def test_a_later_version_is_no_pledge_for_one_that_it_does_not_follow() -> None:
 
     def pledges(exact: bool) -> bool:
         [answer] = peer.retention.receive(PledgeWanted(entry_of(kept), exact), core(world, 2).me, now)
-        assert isinstance(answer, Send) and isinstance(answer.message, Pledged)
-        return answer.message.granted
+        return isinstance(answer, SendPledges)
 
     assert pledges(exact=True)
     peer.versions.lost(kept)

@@ -1,7 +1,8 @@
 """Evict copies beyond what `keep` says, once enough others pledge to keep theirs.
 
 A pledge is a holder's own word, on its link, that it keeps its verified copy
-for ten minutes. Holders that are evicting the same version themselves refuse,
+for ten minutes, given after a check of the file.
+Holders that are evicting the same version themselves refuse,
 so two never rely on each other. What a user made here is never evicted, nor
 what somebody pulls from us just now. What its author withdrew, or had no right to
 publish, needs no pledges. The artifacts of a retired or revoked node do: ending a
@@ -22,7 +23,7 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.connections import Dialing
-from ringgossip.protocol.core import LINK, NEVER, Draw, LetGo, NeedLink, Out, Send
+from ringgossip.protocol.core import LINK, NEVER, Draw, Effect, LetGo, NeedLink, Out, Send, SendPledges
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.keep_rules import KeepRules
@@ -95,7 +96,8 @@ class Retention:
         """Take all versions that the local collector has read; `keep` evicts no other listed database."""
         self._collected = dict.fromkeys(records)
 
-    def _awaits_collector(self, record: Record) -> bool:
+    def awaits_collector(self, record: Record) -> bool:
+        """Return whether the local collector has yet to read this version."""
         if not self._rules.settings.collects or not KINDS[record.kind].live or record in self._collected:
             return False
         return not self._catalog.is_over(record.key) and not self._catalog.unlisted(record)
@@ -132,7 +134,7 @@ class Retention:
 
     def pledge_verified(self, record: Record, now: float) -> bool:
         """Pledge a copy that was hashed just now; return False if it is about to go."""
-        return self._pledge(entry_of(record), True, now)
+        return self._pledge(entry_of(record), True, now) is not None
 
     # --- time -----------------------------------------------------------------------------------
 
@@ -152,7 +154,7 @@ class Retention:
             if len(self._leaving) >= _AT_ONCE:
                 break
             entry = entry_of(record)
-            if entry in self._leaving or entry in self._pledges or self._awaits_collector(record):
+            if entry in self._leaving or entry in self._pledges or self.awaits_collector(record):
                 continue
             if self._is_disposable(record.key):
                 out.append(LetGo(record, reason, ()))
@@ -196,15 +198,15 @@ class Retention:
         """Pledge to keep what we hold, or hear a pledge."""
         match message:
             case PledgeWanted():
-                kept: list[bytes] = []
+                kept: list[tuple[bytes, Record]] = []
                 refused: list[bytes] = []
                 for entry in entries_of(message.entries):
-                    (kept if self._pledge(entry, message.exact, now) else refused).append(entry)
-                return [
-                    Send(sender, Pledged(b"".join(entries), granted), LINK)
-                    for entries, granted in ((kept, True), (refused, False))
-                    if entries
-                ]
+                    if (held := self._pledge(entry, message.exact, now)) is None:
+                        refused.append(entry)
+                    else:
+                        kept.append((entry, held))
+                answers: Out = [SendPledges(sender, tuple(kept))] if kept else []
+                return answers + ([Send(sender, Pledged(b"".join(refused), False), LINK)] if refused else [])
             case Pledged(granted=True):
                 out: Out = []
                 for entry in entries_of(message.entries):
@@ -212,17 +214,17 @@ class Retention:
                 return out
         return []
 
-    def _pledge(self, entry: bytes, exact: bool, now: float) -> bool:
+    def _pledge(self, entry: bytes, exact: bool, now: float) -> Record | None:
         held = self._versions.stays(entry) if exact else self._placement.held_version(entry)
         if held is None:
-            return False
+            return None
         ours = entry_of(held)
         if ours in self._leaving and now < self._leaving[ours].until:
-            return False
+            return None
         if ours not in self._pledges and len(self._pledges) >= _MOST_PLEDGES:
-            return False
+            return None
         self._pledges[ours] = now + self._settings.pledge
-        return True
+        return held
 
     def _heard(self, entry: bytes, sender: PeerId, now: float) -> Out:
         leaving = self._leaving.get(entry)
@@ -235,3 +237,13 @@ class Retention:
             return []
         del self._leaving[entry]
         return [LetGo(leaving.record, leaving.reason, tuple(leaving.pledged))]
+
+
+def pledge_answers(effect: SendPledges, intact: Iterable[bool]) -> list[Effect]:
+    """Return the messages for `effect`, given whether each of its copies is intact on disk."""
+    entries = {True: bytearray(), False: bytearray()}
+    for (entry, _), granted in zip(effect.copies, intact, strict=True):
+        entries[granted] += entry
+    return [
+        Send(effect.peer, Pledged(bytes(some), granted), LINK) for granted, some in entries.items() if some
+    ]
