@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from waiting import TIMEOUT, until_async
 
-from ringgossip.config import PeerConfig, ShareFolder, load_config
+from ringgossip.config import PeerConfig, RetentionRule, ShareFolder, load_config
 from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import UsageError
 from ringgossip.identity import Address
@@ -211,3 +211,31 @@ async def test_scan_does_not_revive_unchanged_expired_content(start: Start, shar
         assert listed(alice) == ["later.pth"]
         save(shared / "old.pth", b"changed")
         assert await content(alice, "old.pth") == b"changed"
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("share", [{}, {"as_": "best.pth"}])
+async def test_restart_does_not_undo_a_rollback(
+    start: Start, shared: Path, share: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    share = {"match": "best.pth", **share}
+    retention = (RetentionRule(kind="models", versions=3),)
+    async with start("bob") as bob:
+        async with start("alice", bob, share, retention=retention) as alice:
+            for sequence, body in enumerate((b"good", b"bad")):
+                save(shared / "best.pth", body)
+                assert await content(bob, "best.pth", newer_than=sequence) == body
+            await alice.rollback("models", "best.pth", to=1)
+            assert await content(bob, "best.pth", newer_than=2) == b"good"
+        judged, finished = [], SharedFolder.finished
+
+        def note(folder: SharedFolder, found: Any, now: float) -> list[str]:
+            judged.extend(name for name, seen in folder._seen.items() if seen.done)
+            return finished(folder, found, now)
+
+        monkeypatch.setattr(SharedFolder, "finished", note)
+        async with start("alice", bob, share, retention=retention) as alice:
+            await until_async(lambda: judged)
+            assert await content(alice, "best.pth") == b"good"
+            save(shared / "best.pth", b"better")
+            assert await content(bob, "best.pth", newer_than=3) == b"better"
