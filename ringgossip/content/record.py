@@ -223,7 +223,7 @@ def make_record(
         )  # fmt: skip
         extended = (*fields, withdrawn, tuple(life))
         # Times alone are no reason to refuse a name and metadata that fitted in 0.2.0.
-        only_times = life._replace(published_at=0, modified_ns=0, since=0) == NO_LIFE
+        only_times = life._replace(published_at=0, modified_ns=0, since=0, preexisting=False) == NO_LIFE
         if life == NO_LIFE or (only_times and _length(msgpack.packb(extended)) > MAX_RECORD_BYTES):
             extended = (*fields, withdrawn)
         fields = extended if withdrawn or len(extended) > _LIFE else fields
