@@ -43,7 +43,7 @@ Source: design section 4.
 """
 
 import heapq
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Set
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final
@@ -144,6 +144,7 @@ class Catalog:
         self._joined: dict[str, int] = {}  # how many certificates each token has brought
         self._limited = False  # there is a certificate that does not allow everything
         self._counts: dict[str, int] = {}
+        self._keys_of: dict[str, set[bytes]] = {}  # only for origins that `keys_of` was called with
         self.expired_until = 0  # Unix seconds; records that expire by then are unlisted
         # Of origins at their limit only: inverted key hash and kind of every record.
         self._full: dict[str, list[tuple[bytes, str]]] = {}
@@ -212,6 +213,12 @@ class Catalog:
         """Yield all records, or those of one kind, in order of arrival; nothing may be admitted meanwhile."""
         for one in self.kinds if kind is None else (kind,):
             yield from self._records.get(one, {}).values()
+
+    def keys_of(self, origin: str) -> Set[bytes]:
+        """Return the key hashes of an origin's artifacts. Only the first call scans the catalog."""
+        if origin not in self._keys_of:
+            self._keys_of[origin] = {one.key.hash for one in self.records() if one.origin == origin}
+        return self._keys_of[origin]
 
     def retired(self, name: str) -> int:
         """Return the generation up to which the authority has retired a name; 0: it has not."""
@@ -447,6 +454,8 @@ class Catalog:
         else:
             self._counts[origin] = count + 1
         self._records[kind][key_hash] = record
+        if origin in self._keys_of:
+            self._keys_of[origin].add(key_hash)
         self._changing(self.set_of(record)).insert(key_hash, record.hash)
         held = self._names[kind].get(record.name)
         if held is None:
@@ -470,6 +479,8 @@ class Catalog:
     def _remove(self, key_hash: bytes, record: Record) -> None:
         kind, name = record.kind, record.name
         del self._records[kind][key_hash]
+        if record.origin in self._keys_of:
+            self._keys_of[record.origin].remove(key_hash)
         self._changing(self.set_of(record)).remove(key_hash)
         self._proofs.pop(key_hash, None)
         named = self._names[kind][name]

@@ -406,8 +406,8 @@ class PeerCore:
             membership.member,
             membership.peer_named,
             self._valid_certificate,
-            lambda holder: replica_map.booked(holder, self._own_keys()),
-            lambda: replica_map.counted(self._own_keys()),
+            lambda holder: replica_map.booked(holder, self.catalog.keys_of(self.name)),
+            lambda: replica_map.counted(self.catalog.keys_of(self.name)),
             now,
             settings.replicas.compare_interval,
         )
@@ -520,9 +520,6 @@ class PeerCore:
             self.rules.ask(key, sequence, priority)
 
     # --- what machines ask ------------------------------------------------------------------------
-
-    def _own_keys(self) -> dict[bytes, None]:
-        return {record.key.hash: None for record in self.catalog.records() if record.origin == self.name}
 
     def _route(self, peer: PeerId) -> Address | bool | None:
         """Return True for a peer that is linked, else where datagrams reach it."""

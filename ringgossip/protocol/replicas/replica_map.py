@@ -14,7 +14,7 @@ Peers are bits: the holders of a version are one integer, so that the books of
 fifty peers over 20,000 artifacts cost one small object per version.
 """
 
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence, Set
 from dataclasses import dataclass, field
 from functools import lru_cache
 
@@ -343,11 +343,11 @@ class ReplicaMap:
         bit = 0 if book is None else 1 << book.slot
         return [entry for entry, holders in self._versions.items() if holders & bit and entry[:32] in keys]
 
-    def counted(self, keys: Iterable[bytes]) -> list[PeerId]:
+    def counted(self, keys: Set[bytes]) -> list[PeerId]:
         """Return the peers in whose books any version of these artifacts stands."""
         holders = 0
-        for key in keys:
-            for entry in self._by_key.get(key, ()):
+        for key in self._by_key.keys() & keys:  # iterates over the smaller of the two
+            for entry in self._by_key[key]:
                 holders |= self._versions[entry]
         return self._names(holders)
 
