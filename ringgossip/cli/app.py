@@ -27,6 +27,8 @@ COMMANDS = {
     "withdraw": ("ringgossip.cli.artifacts", "end what this node published; files stay"),
     "pin": ("ringgossip.cli.pins", "exempt an artifact from expiry and `keep:`"),
     "unpin": ("ringgossip.cli.pins", "undo `pin`"),
+    "offload": ("ringgossip.cli.space", "delete a file once other nodes have verified their copies"),
+    "gc": ("ringgossip.cli.space", "show what takes the space, and remove unlisted and damaged copies"),
     "retire": ("ringgossip.cli.authority", "end what a node published that is gone for good"),
     "revoke": ("ringgossip.cli.authority", "shut a node out everywhere, now: its credentials end"),
     "rotate-keys": ("ringgossip.cli.authority", "give all members a new gossip key"),

@@ -186,6 +186,10 @@ _LABELS = {
     "sync budget": "byte budget",
     "sync below_copies": "published here, with too few copies",
     "sync oldest_below_copies_seconds": "the oldest of these waits for",
+    "kept count": "kept older versions of databases",
+    "kept bytes": "their size",
+    "disk growth_bytes_per_day": "the disk grows in a day by",
+    "disk limit_in_seconds": "the disk reaches its limit in",
     "memory receiving_bytes": "memory for receiving",
     "memory sending_bytes": "memory for sending",
 }
@@ -213,6 +217,9 @@ def _text(status: Mapping[str, Any]) -> str:
     if skipped:
         lines = [(entry["path"], entry["reason"]) for entry in skipped]
         parts.append(table(("shared, but not published", "because"), lines))
+    if kept := status.get("kept", {}).get("versions", ())[:_MOST_WAITING]:
+        versions = [(entry["artifact"], bytes_text(entry["size"]), entry["reason"]) for entry in kept]
+        parts.append(table(("kept version", "size", "stays because"), versions, right=("size",)))
     apart = status.get("kinds", {})
     known = [
         (kind, by, ", ".join(names))

@@ -234,6 +234,38 @@ class Client:
         """Undo `pin`. An artifact whose lifetime has ended meanwhile expires at once."""
         return Artifact.read(self._call("unpin", {"artifact": artifact, "timeout": timeout}))
 
+    def offload(
+        self,
+        kind: str,
+        path: str | os.PathLike[str],
+        *,
+        copies: int = 2,
+        name: str | None = None,
+        force: bool = False,
+        dry_run: bool = False,
+        timeout: float = 3600.0,
+    ) -> dict[str, Any]:
+        """Publish a file or folder, have `copies` lasting nodes verify it, then delete it.
+
+        Raises `OperationFailed` or `TimedOut`, and keeps the file, if it changes, has a writer, will expire
+        (unless `force`), or too few nodes verify it. Returns `artifact`, `sequence`, `holders` and `deleted`.
+        """
+        source = os.path.abspath(path)  # noqa: PTH100
+        given = {"kind": kind, "path": source, "copies": copies, "name": name}
+        given |= {"force": force, "dry_run": dry_run, "timeout": timeout}
+        result: dict[str, Any] = self._call("offload", given)
+        return result
+
+    def gc(self, *, dry_run: bool = False, force: bool = False) -> dict[str, Any]:
+        """Remove copies of unlisted artifacts, and `damaged/`; returns `usage`, `removed` and `kept`.
+
+        A copy that no other node pledges to keep needs `force`.
+        """
+        rows: list[Any] = []
+        given = {"dry_run": dry_run, "force": force}
+        result = self._call("gc", given, lambda said: rows.extend(said.get("part", ())))
+        return gc_result(result, rows)
+
     def new_gossip_key(self, order: bytes) -> list[str]:
         """Hand over an order of the authority for a new gossip key; returns who is too old for it."""
         result: dict[str, Any] = self._call("new_gossip_key", {"order": order.hex()})
@@ -478,6 +510,11 @@ class Listener:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+
+def gc_result(result: Mapping[str, Any], rows: list[Any]) -> dict[str, Any]:
+    """Join the result of `gc` with its rows, which come in parts."""
+    return {**result, **{key: [row for of, row in rows if of == key] for key in ("removed", "kept")}}
 
 
 def _listed(names: Iterable[str] | None) -> list[str] | None:

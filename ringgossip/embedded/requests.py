@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
+from ringgossip.client import gc_result
 from ringgossip.collecting.reading import Collected, pick
 from ringgossip.identity import Address, PeerId
 from ringgossip.results import (
@@ -148,6 +149,35 @@ def unpin(artifact: str, *, timeout: float = 60.0) -> Request[Artifact]:
     """Undo `pin`. An artifact whose lifetime has ended meanwhile expires at once."""
     given = {"artifact": artifact, "timeout": timeout}
     return Request("unpin", given, lambda result, _: Artifact.read(result))
+
+
+def offload(
+    kind: str,
+    path: str | os.PathLike[str],
+    *,
+    copies: int = 2,
+    name: str | None = None,
+    force: bool = False,
+    dry_run: bool = False,
+    timeout: float = 3600.0,
+) -> Request[dict[str, Any]]:
+    """Publish a file or folder, have `copies` lasting nodes verify it, then delete it.
+
+    Raises `OperationFailed` or `TimedOut`, and keeps the file, if it changes, has a writer, will expire
+    (unless `force`), or too few nodes verify it. Returns `artifact`, `sequence`, `holders` and `deleted`.
+    """
+    source = os.path.abspath(path)  # noqa: PTH100
+    given = {"kind": kind, "path": source, "copies": copies, "name": name}
+    given |= {"force": force, "dry_run": dry_run, "timeout": timeout}
+    return Request("offload", given, lambda result, _: dict(result))
+
+
+def gc(*, dry_run: bool = False, force: bool = False) -> Request[dict[str, Any]]:
+    """Remove copies of unlisted artifacts, and `damaged/`; returns `usage`, `removed` and `kept`.
+
+    A copy that no other node pledges to keep needs `force`.
+    """
+    return Request("gc", {"dry_run": dry_run, "force": force}, gc_result)
 
 
 def sync(

@@ -25,6 +25,7 @@ from ringgossip.net.ports import open_ports, open_tcp
 from ringgossip.net.thread_pools import Mailbox, ThreadPools
 from ringgossip.net.tls import HttpsPort
 from ringgossip.node.collecting import Collector
+from ringgossip.node.disk_forecast import sample_disk
 from ringgossip.node.engine import Engine, boot_of
 from ringgossip.node.event_listeners import Audience
 from ringgossip.node.faults import first_of
@@ -160,6 +161,8 @@ async def _opened(config: PeerConfig | str | Path, embedded: bool) -> AsyncItera
                     ("housekeeping", chores.run),
                     ("shared folders", peer.share_folders),
                     ("collecting games", collector.run),
+                    ("comparing kept versions", peer.predecessors.run),
+                    ("the disk forecast", partial(sample_disk, peer.forecast, engine)),
                     ("notices of termination", notices),
                 ):
                     kept = partial(engine.faults.keep_running, what, work)

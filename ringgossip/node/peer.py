@@ -45,9 +45,13 @@ from ringgossip.log import log
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.collecting import Collector
 from ringgossip.node.contents import Contents
+from ringgossip.node.disk_forecast import DiskForecast
 from ringgossip.node.engine import Engine
 from ringgossip.node.event_listeners import Audience, Listener
+from ringgossip.node.gc import collect_garbage
 from ringgossip.node.history import HistoryVerbs
+from ringgossip.node.offload import offload
+from ringgossip.node.predecessors import Predecessors
 from ringgossip.node.publisher import Outcome, Publication, Publisher
 from ringgossip.node.results import (
     Artifact,
@@ -148,6 +152,8 @@ class Peer:
         self._warnings: list[str] = []
         self._share_records: dict[object, ShareRecords] = {}
         self.contents = Contents(engine)
+        self.predecessors = Predecessors(engine, self.contents)
+        self.forecast = DiskForecast()
         self._waiter = Waiter(engine, audience, self.contents, self._still_open)
         self._history = HistoryVerbs(engine, self._publisher, self.contents, self._waiter)
         # Whoever watches over this peer's health; the doors do.
@@ -528,6 +534,28 @@ class Peer:
         key = key if record is None else record.key
         return self._artifact(await self._publisher.pin(key, pinned, trio.current_time() + timeout))
 
+    async def offload(
+        self,
+        kind: str,
+        path: str | os.PathLike[str],
+        *,
+        copies: int = 2,
+        name: str | None = None,
+        force: bool = False,
+        dry_run: bool = False,
+        timeout: float = 3600.0,
+    ) -> dict[str, Any]:
+        """Publish a file or folder, have `copies` lasting nodes verify it, then delete it."""
+        self._still_open()
+        source = Path(os.path.abspath(path))  # noqa: PTH100
+        what = (self._engine, self._publisher, normalise_kind(kind), source)
+        return await offload(*what, name=name, copies=copies, force=force, dry_run=dry_run, timeout=timeout)
+
+    async def gc(self, *, dry_run: bool = False, force: bool = False) -> dict[str, Any]:
+        """Measure the data folder; remove copies of unlisted artifacts, and `damaged/`."""
+        self._still_open()
+        return await collect_garbage(self._engine, dry_run=dry_run, force=force)
+
     def retire(self, order: bytes) -> tuple[str, int]:
         """Take an order of the cluster's authority that retires a node; every peer will hear of it.
 
@@ -849,13 +877,18 @@ class Peer:
             "memory": {"receiving_bytes": engine.receiving.used, "sending_bytes": engine.sending.used},
             "shared": self.skipped.shape(),
             "collected": self._collector.shape(),
+            "kept": self.predecessors.to_json(),
+            "disk": self.forecast.to_json(self.config.disk),
             # To whom chunks go over TLS since the fast connection failed, and why.
             "chunks_over_tls": {
                 breaker.peer: breaker.reason for breaker in self.breakers() if breaker.route == BY_BULK
             },
             "pinned": [key.text for key, _ in core.flags.table(PINNED)],
             "trouble": outcomes.last_trouble,
-            "warnings": sum((one.warnings() for one in self._share_records.values()), self._warnings[:]),
+            "warnings": [
+                *sum((one.warnings() for one in self._share_records.values()), self._warnings[:]),
+                *self.forecast.warnings(self.config.disk),
+            ],
             "faults": {"count": engine.faults.count, "last": engine.faults.last},
             "counters": counters,
         }

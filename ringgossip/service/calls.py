@@ -208,6 +208,33 @@ def _on_artifact(method: str) -> Run:
     return run
 
 
+async def _offload(peer: "Peer", given: Mapping[str, Any], talk: Conversation) -> Any:
+    arguments = Arguments(given)
+    kind, path = arguments.take("kind", str), Path(arguments.take("path", str))
+    options = {
+        "copies": arguments.take("copies", int),
+        "name": arguments.take("name", str, None),
+        "force": arguments.take("force", bool, False),
+        "dry_run": arguments.take("dry_run", bool, False),
+        "timeout": arguments.seconds("timeout", 3600.0),
+    }
+    arguments.end()
+    if not path.is_absolute():
+        raise UsageError(f"{path} must be an absolute path: the peer has another working directory")
+    return await peer.offload(kind, path, **options)
+
+
+async def _gc(peer: "Peer", given: Mapping[str, Any], talk: Conversation) -> Any:
+    arguments = Arguments(given)
+    dry_run, force = arguments.take("dry_run", bool, False), arguments.take("force", bool, False)
+    arguments.end()
+    result = await peer.gc(dry_run=dry_run, force=force)
+    rows = [(key, row) for key in ("removed", "kept") for row in result.pop(key)]
+    for start in range(0, len(rows), _PART):
+        await talk.send({"part": rows[start : start + _PART]})
+    return result
+
+
 def _order(given: Mapping[str, Any]) -> bytes:
     arguments = Arguments(given)
     order = arguments.take("order", str)
@@ -366,6 +393,8 @@ CALLS: Mapping[str, Call] = {
     "versions": Call(_versions, waits=True),
     "rollback": Call(_rollback, waits=True),
     "withdraw": Call(_on_artifact("withdraw"), waits=True),
+    "offload": Call(_offload, waits=True),
+    "gc": Call(_gc, waits=True),
     "pin": Call(_on_artifact("pin"), waits=True),
     "unpin": Call(_on_artifact("unpin"), waits=True),
     "retire": Call(_retire),

@@ -54,6 +54,11 @@ class RetentionRules:
                 life = life._replace(lifetime=rule.seconds)
         return life
 
+    def will_expire(self, key: ArtifactKey, life: Life) -> bool:
+        """Return whether an artifact of ours with these terms can expire, by age or by count."""
+        by_count = any(rule.newest is not None for rule in self._matching(key.kind, key.name))
+        return not life.pinned and (by_count or self._terms(key.kind, key.name, life).lifetime > 0)
+
     def applied(self, draft: Draft) -> Draft:
         """Return a draft with our rules applied; terms that the publisher gave take precedence."""
         return replace(draft, life=self._terms(draft.kind, draft.name, draft.life))

@@ -1,0 +1,131 @@
+"""Find a game of one version of a database that none of some other versions has.
+
+A game is in a newer version if that has its id and all its moves: its node may have finished it, or changed
+its other values. In an older version, or where there is no table of moves, all of its rows must be there.
+An id alone proves nothing, because a new database may use the same ids for other games.
+"""
+
+import sqlite3
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from ringgossip.collecting.games import (
+    FINISHED,
+    Shape,
+    Table,
+    index_rows,
+    moves_of,
+    quoted,
+    read_shape,
+    same,
+)
+from ringgossip.collecting.source import connect
+from ringgossip.content.kinds.games import uri_of
+from ringgossip.errors import OperationFailed
+
+
+class Version(NamedTuple):
+    """Another version of the database."""
+
+    path: Path
+    is_newer: bool
+
+
+def missing_game(
+    path: Path, others: Sequence[Version], only: Sequence[Any] = (), stop: Callable[[], bool] = lambda: False
+) -> tuple[Any] | None:
+    """Return the id of a game of `path` that is in none of `others`, as a row; None if there is none.
+
+    With `only`, just these ids are checked. Raises `OperationFailed` if the games of `path` cannot be told
+    apart, and `sqlite3.Error` if it cannot be read or `stop` returns True.
+    """
+    with closing(connect(_uri(path), 2**31 - 1)) as database:
+        ask = database.execute
+        database.set_progress_handler(stop, 100_000)
+        shape = read_shape(database, "games")
+        if isinstance(shape, str):
+            raise OperationFailed(shape)
+        ask("CREATE TEMP TABLE unmatched(source_id UNIQUE)")
+        ask("CREATE TEMP TABLE plan(source_id UNIQUE)")
+        ids = f"SELECT {quoted(shape.root.link)} FROM main.games"
+        # Ids first: that usually finds a missing game without reading any moves.
+        for compare in (False, True):
+            ask("DELETE FROM temp.unmatched")
+            if only:
+                database.executemany("INSERT INTO temp.unmatched VALUES(?)", [(id_,) for id_ in only])
+            else:
+                ask(f"INSERT OR IGNORE INTO temp.unmatched {ids}")
+            if compare:
+                index_rows(database, "main", shape)
+            for other in others:
+                with _attached(database, other.path) as theirs:
+                    if theirs is not None:
+                        _match(database, shape, theirs, other.is_newer, compare)
+            found: tuple[Any] | None = ask("SELECT source_id FROM temp.unmatched LIMIT 1").fetchone()
+            if found is not None:
+                return found
+    return None
+
+
+def _uri(path: Path) -> str:
+    return f"{uri_of(path)}?mode=ro&immutable=1"
+
+
+@contextmanager
+def _attached(database: sqlite3.Connection, path: Path) -> Iterator[Shape | None]:
+    database.execute("ATTACH ? AS other", (_uri(path),))
+    try:
+        shape = read_shape(database, "games", "other")
+        yield None if isinstance(shape, str) else shape
+    finally:
+        database.execute("DETACH other")
+
+
+def _match(database: sqlite3.Connection, shape: Shape, other: Shape, is_newer: bool, compare: bool) -> None:
+    """Remove from `temp.unmatched` the games that the attached version has."""
+    ask = database.execute
+    ask("DELETE FROM temp.plan")
+    ask(
+        "INSERT INTO temp.plan SELECT source_id FROM temp.unmatched "
+        f"WHERE source_id IN (SELECT {quoted(other.root.link)} FROM other.games)"
+    )
+    if compare:
+        moves = moves_of(shape)
+        if is_newer and moves is not None:
+            _drop_different(database, shape, other, moves, ["move_number", "move_json"])
+            # Without moves, only its row identifies a finished game.
+            unplayed = f"plan.source_id NOT IN (SELECT plan.source_id FROM {shape.rows(moves, 'main')})"
+            if any(same(column.name, "game_status") for column in shape.root.columns):
+                unplayed += f" AND lower(theirs.game_status) IN {tuple(sorted(FINISHED))}"
+            _drop_different(database, shape, other, shape.root, shape.root.carried(), unplayed)
+        else:
+            for table in shape.tables():
+                _drop_different(database, shape, other, table, table.carried())
+    ask("DELETE FROM temp.unmatched WHERE source_id IN (SELECT source_id FROM temp.plan)")
+
+
+def _drop_different(
+    database: sqlite3.Connection,
+    shape: Shape,
+    other: Shape,
+    table: Table,
+    columns: Sequence[str],
+    where: str = "true",
+) -> None:
+    """Remove from `temp.plan` the games with a row in `table` that the attached version lacks."""
+    twin = next((each for each in other.tables() if same(each.name, table.name)), None)
+    names = set() if twin is None else {column.name.lower() for column in twin.columns}
+    if twin is not None and names.issuperset(map(str.lower, columns)) and twin.parent == table.parent:
+        pairs = [(table.link, twin.link)] if not table.parent else []
+        pairs += [(name, name) for name in columns]
+        # A join, for which SQLite builds an automatic index if the table has none.
+        equal = " AND ".join(f"twin.{quoted(there)} IS theirs.{quoted(here)}" for here, there in pairs)
+        rows = f"{shape.rows(table, 'main')} LEFT JOIN other.{quoted(twin.name)} AS twin ON {equal}"
+        where += f" AND twin.{quoted(twin.joins[0][0] if twin.joins else twin.link)} IS NULL"
+    else:
+        rows = shape.rows(table, "main")
+    database.execute(
+        f"DELETE FROM temp.plan WHERE source_id IN (SELECT plan.source_id FROM {rows} WHERE {where})"
+    )

@@ -1,0 +1,114 @@
+"""`offload`: publish a file's final state, have lasting nodes verify their copies, then delete the file."""
+
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+import trio
+
+from ringgossip.content.record import NO_LIFE, ArtifactKey, Life, Record
+from ringgossip.errors import OperationFailed, TimedOut, UsageError
+from ringgossip.kinds import KINDS
+from ringgossip.node.engine import Engine
+from ringgossip.node.publisher import Publication, Publisher
+from ringgossip.protocol.replicas.verification import Check
+from ringgossip.storage.disk import only
+from ringgossip.storage.originals import Original
+
+_POLL: Final = 0.2
+
+
+async def offload(
+    engine: Engine,
+    publisher: Publisher,
+    kind: str,
+    path: Path,
+    *,
+    name: str | None,
+    copies: int,
+    force: bool,
+    dry_run: bool,
+    timeout: float,
+) -> dict[str, Any]:
+    """Return what was done. Every refusal raises, and leaves the file as it is."""
+    core, store, workers = engine.core, engine.store, engine.pools.publishers
+    deadline = trio.current_time() + timeout
+    if copies < 1:
+        raise UsageError(f"copies must be at least 1, not {copies}: the file would be lost")
+    original = await workers.call(partial(_original, path, kind, store.data))
+    if name is None:
+        name = next(iter(await workers.call(partial(store.names_of, kind, path))), path.name)
+    key = ArtifactKey(kind, core.name, name.removesuffix("/") + "/" * original.is_folder)
+    before = core.catalog.get(key)
+    life = NO_LIFE if before is None or before.withdrawn else before.life
+    _require_lasting(engine, key, life, force)
+    eligible = core.verification.eligible(kind, before)
+    if (disks := len({each.place for each in eligible})) < copies:
+        raise OperationFailed(
+            f"{path} is not offloaded: it needs {copies} lasting nodes on distinct other disks, and {disks} "
+            f"can take {kind} now (nodes of 0.2.0 and older cannot verify); start more, or lower --copies"
+        )
+    await workers.call(original.require_unused)
+    result = {"artifact": key.text, "path": str(path), "bytes": original.size, "dry_run": dry_run}
+    if dry_run:
+        return result | {
+            "deleted": False,
+            "sequence": None,
+            "holders": sorted(each.name for each in eligible),
+        }
+
+    # The same metadata and terms, so that an unchanged file stays the same version.
+    metadata = {} if before is None else before.metadata
+    publication = Publication(
+        kind, path, key.name, metadata, revive=False, versions=life.versions, lifetime=life.lifetime
+    )
+    record = only(await publisher.publish([publication], workers, deadline))[0].record
+    _require_lasting(engine, key, record.life, force)
+    if (listing := await workers.call(partial(store.listing, record))) is not None:
+        original.require_covered({entry.path for entry in listing.entries})
+    await workers.call(original.require_unused)
+    holders = await _verified_holders(engine, record, copies, deadline)
+    _require_lasting(engine, key, record.life, force)
+    await workers.call(original.delete)
+    return result | {"deleted": True, "sequence": record.sequence, "holders": holders}
+
+
+def _original(path: Path, kind: str, data: Path) -> Original:
+    resolved = path.resolve()
+    if data.is_relative_to(resolved) or (
+        resolved.is_relative_to(data) and not resolved.is_relative_to(data / "saved")
+    ):
+        raise UsageError(f"{path} belongs to the data folder: offload your own files, and use `gc` for these")
+    return Original(path, KINDS[kind].live)
+
+
+def _require_lasting(engine: Engine, key: ArtifactKey, life: Life, force: bool) -> None:
+    """Raise `OperationFailed` if the other nodes may remove their copies by rule."""
+    core = engine.core
+    newest = core.catalog.get(key)
+    if newest is not None and (why := core.catalog.unlisted(newest)):
+        raise OperationFailed(f"{key.text} is {why}, so no node would keep it: publish it again first")
+    if not force and core.retention_rules.will_expire(key, life):
+        raise OperationFailed(
+            f"{key.text} will expire, and then no copy would be left: `ringgossip pin` it, or use --force"
+        )
+
+
+async def _verified_holders(engine: Engine, record: Record, copies: int, deadline: float) -> list[str]:
+    core, check = engine.core, Check(record, copies)
+    try:
+        while len(verified := core.verification.verified(check)) < copies:
+            if core.catalog.get(record.key) != record:
+                break
+            if trio.current_time() >= deadline:
+                raise TimedOut(
+                    f"{record.key.text} is published, but only {len(verified)} of {copies} lasting nodes "
+                    "verified a copy in time, so the file stays; offload it again to continue"
+                )
+            engine.perform(core.verify_copies(check, trio.current_time()))
+            await trio.sleep(_POLL)
+    finally:
+        core.verification.end(check)
+    if core.catalog.get(record.key) != record:
+        raise OperationFailed(f"{record.key.text} changed meanwhile: offload it again")
+    return sorted(holder.name for holder in verified)

@@ -1,0 +1,137 @@
+"""Remove kept predecessors of databases (`NAME@N`) whose games are all in versions that stay here.
+
+A predecessor that stays has a witness: one game that no other version has. Later rounds look up only that
+game, and only in versions that are new, so a large database is not compared again with every version.
+"""
+
+import math
+import sqlite3
+from collections import defaultdict
+from dataclasses import dataclass
+from functools import partial
+from threading import Event
+from typing import Any, Final
+
+import trio
+
+from ringgossip.collecting.containment import Version, missing_game
+from ringgossip.collecting.faults import describe, printable
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.errors import OperationFailed
+from ringgossip.kinds import KINDS
+from ringgossip.node.contents import Contents
+from ringgossip.node.engine import Engine
+
+INTERVAL: Final = 10.0
+_RETRY_SECONDS: Final = 600.0  # after a comparison failed
+_MAX_NAMED: Final = 100
+
+
+@dataclass(frozen=True, slots=True)
+class _Stays:
+    """Why a predecessor was not removed."""
+
+    reason: str
+    witness: tuple[Any, ...] = ()
+    checked: frozenset[int] = frozenset()  # the sequences of the versions that lack the witness
+    retry_at: float = 0.0
+
+
+class Predecessors:
+    """Compares the kept predecessors of one peer with its other versions; `run` does so for ever."""
+
+    def __init__(self, engine: Engine, contents: Contents) -> None:
+        self._engine = engine
+        self._contents = contents
+        self._stays: dict[Record, _Stays] = {}
+
+    def _kept(self) -> list[Record]:
+        return [record for record in self._engine.core.versions.pinned() if KINDS[record.kind].live]
+
+    def to_json(self) -> dict[str, Any]:
+        """Return what `status` shows: their number and size, and the largest with the reason."""
+        kept = sorted(self._kept(), key=lambda record: -record.size)
+        return {
+            "count": len(kept),
+            "bytes": sum(record.size for record in kept),
+            "versions": [
+                {
+                    "artifact": f"{record.key.text}@{record.sequence}",
+                    "size": record.size,
+                    "reason": self._stays.get(record, _Stays("it has not been compared yet")).reason,
+                }
+                for record in kept[:_MAX_NAMED]
+            ],
+        }
+
+    async def run(self) -> None:
+        """Compare and remove, for ever."""
+        stop = Event()
+        try:
+            while True:
+                await trio.sleep(INTERVAL)
+                kept = self._kept()
+                self._stays = {record: self._stays[record] for record in kept if record in self._stays}
+                by_key: dict[ArtifactKey, list[Record]] = defaultdict(list)
+                for record in kept:
+                    by_key[record.key].append(record)
+                for records in by_key.values():
+                    # Newest first: the oldest usually has the most games, and then stands for the others.
+                    for record in sorted(records, key=lambda record: -record.sequence):
+                        await self._consider(record, records, stop)
+        finally:
+            stop.set()
+
+    async def _consider(self, record: Record, siblings: list[Record], stop: Event) -> None:
+        core = self._engine.core
+        visible, before = core.versions.visible(record.key), self._stays.get(record, _Stays(""))
+        if visible is None or trio.current_time() < before.retry_at:
+            return
+        others = [visible, *(other for other in siblings if other != record and core.inventory.holds(other))]
+        if core.flags.is_pinned(record.key):
+            self._stays[record] = _Stays("the artifact is pinned")
+        elif sum(other.sequence > record.sequence for other in others) < visible.life.versions:
+            self._stays[record] = _Stays(f"its author keeps {visible.life.versions} versions")
+        elif new := [other for other in others if other.sequence not in before.checked]:
+            try:
+                found = before.witness and await self._missing(record, new, before.witness, stop)
+                found = found or await self._missing(record, others, (), stop)
+            except _Changed:
+                return
+            except (sqlite3.Error, OSError, OperationFailed, UnicodeError) as error:
+                reason = f"its games cannot be compared: {describe(error)}"
+                self._stays[record] = _Stays(reason, retry_at=trio.current_time() + _RETRY_SECONDS)
+                return
+            if found:
+                reason = f"game {printable(found[0])[:100]} is in no other version here"
+                self._stays[record] = _Stays(reason, found, frozenset(other.sequence for other in others))
+            else:
+                self._stays[record] = _Stays("another node pulls it or relies on it for a few minutes")
+                reason = "each of its games is in another version here"
+                self._engine.perform(core.remove_copy(record, reason, trio.current_time()))
+
+    async def _missing(
+        self, record: Record, others: list[Record], only: tuple[Any, ...], stop: Event
+    ) -> tuple[Any, ...]:
+        """Return a game that `others` lack, or nothing. Raises `_Changed` if a file is not as published."""
+        engine, paths = self._engine, []
+        for each in (record, *others):
+            if not await self._contents.verify(each, math.inf):
+                raise _Changed
+            if (path := engine.store.path_of(each)) is None:
+                raise OperationFailed(f"version {each.sequence} is stored as a delta")
+            paths.append(path)
+        versions = [
+            Version(path, other.sequence > record.sequence)
+            for path, other in zip(paths[1:], others, strict=True)
+        ]
+        found = await engine.pools.copiers.call(partial(missing_game, paths[0], versions, only, stop.is_set))
+        # A version that a newer one superseded meanwhile has passed its games on to that one.
+        visible, held = engine.core.versions.visible(record.key), engine.core.inventory.holds
+        if visible is None or not all(held(other) for other in others[1:]):
+            raise _Changed
+        return found or ()
+
+
+class _Changed(Exception):
+    """A version was lost or modified; the next round compares again."""

@@ -1,0 +1,124 @@
+"""A user's own file or folder that `offload` is to delete: who writes it, and whether it has changed.
+
+Writers are found in two ways. `/proc` names the processes that we may inspect. A read lease (fcntl(2)) is
+refused while anybody has the file open or mapped for writing, also in another container or as another user;
+it needs a local file system and our own file. Writers on other machines show only as a change.
+"""
+
+import contextlib
+import errno
+import fcntl
+import os
+import signal
+import stat
+from collections.abc import Collection, Iterator
+from pathlib import Path
+
+from ringgossip.errors import OperationFailed, UsageError
+from ringgossip.storage.disk import Signature, is_known_who_reads
+from ringgossip.storage.sqlite_files import SIDECARS
+
+_PROC = Path("/proc")
+
+
+class Original:
+    """The state of a file or folder at one moment. Every method blocks."""
+
+    def __init__(self, path: Path, is_database: bool) -> None:
+        """Raises `UsageError` for what cannot be offloaded."""
+        self.path = path
+        self._sidecars = [Path(f"{path}{suffix}") for suffix in SIDECARS] if is_database else []
+        try:
+            self.is_folder = stat.S_ISDIR(path.lstat().st_mode)
+            self._files = self._scan()
+        except OSError as error:
+            raise UsageError(f"{error.filename} cannot be read: {error.strerror}") from None
+
+    @property
+    def size(self) -> int:
+        """The bytes of all its files."""
+        return sum(signature.size for signature in self._files.values())
+
+    def _scan(self) -> dict[Path, Signature]:
+        found = {}
+        for path in _walk(self.path) if self.is_folder else [self.path]:
+            status = path.lstat()
+            if not stat.S_ISREG(status.st_mode):
+                raise UsageError(f"{path} is a symbolic link or a special file: offload only regular files")
+            found[path] = Signature.of(status)
+        for path in self._sidecars:
+            # Readers create empty sidecars and write the -shm. SQLite run by root also chowns them.
+            with contextlib.suppress(FileNotFoundError):
+                if not path.name.endswith("-shm") and (status := path.stat()).st_size:
+                    found[path] = Signature.of(status)._replace(ctime=0)
+        return found
+
+    def require_unused(self) -> None:
+        """Raise `OperationFailed` if a program has it open for writing, or if it has changed."""
+        try:
+            if writer := _writer(self._files):
+                raise OperationFailed(f"{writer}: close it there, then offload it again")
+            unchanged = self._scan() == self._files
+        except (OSError, UsageError):
+            unchanged = False
+        if not unchanged:
+            raise OperationFailed(f"{self.path} changed meanwhile: offload it again when its writer is done")
+
+    def require_covered(self, published: Collection[str]) -> None:
+        """Raise `OperationFailed` if the folder has a file that is not among the `published` paths."""
+        for path in self._files:
+            if path.relative_to(self.path).as_posix() not in published:
+                raise OperationFailed(f"{path} is not part of the published folder: move or delete it first")
+
+    def delete(self) -> None:
+        """Delete exactly the files that were checked, after checking them once more."""
+        self.require_unused()
+        try:
+            for path in (*self._files, *self._sidecars):
+                path.unlink(missing_ok=True)
+            for folder, _, _ in os.walk(self.path, topdown=False) if self.is_folder else ():
+                Path(folder).rmdir()
+        except OSError as error:
+            raise OperationFailed(
+                f"the copies are verified, but {error.filename} cannot be deleted: {error.strerror}"
+            ) from None
+
+
+def _walk(folder: Path) -> Iterator[Path]:
+    for path in folder.iterdir():
+        yield from _walk(path) if stat.S_ISDIR(path.lstat().st_mode) else [path]
+
+
+def _writer(paths: Collection[Path]) -> str:
+    """Return who has one of these files open for writing; empty if nobody has."""
+    if not (_PROC / "self" / "fdinfo").is_dir():
+        raise OperationFailed("this system has no /proc, so writers of the file cannot be detected")
+    resolved = {str(path.resolve()): path for path in paths}
+    for process in _PROC.glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            for descriptor in (process / "fd").iterdir():
+                with contextlib.suppress(OSError):
+                    path = resolved.get(str(descriptor.readlink()))
+                    if path is not None and _writes(process / "fdinfo" / descriptor.name):
+                        name = (process / "comm").read_text(errors="replace").strip()
+                        return f"process {process.name} ({name}) has {path} open for writing"
+    # Only now: closing a descriptor would drop the locks of a writer in this very process.
+    return next((f"a program has {path} open for writing" for path in paths if _refuses_lease(path)), "")
+
+
+def _writes(fdinfo: Path) -> bool:
+    flags = next(line.split()[1] for line in fdinfo.read_text().splitlines() if line.startswith("flags:"))
+    return int(flags, 8) & os.O_ACCMODE != os.O_RDONLY
+
+
+def _refuses_lease(path: Path) -> bool:
+    with path.open("rb", buffering=0) as file:
+        if not is_known_who_reads(file.fileno()):
+            return False
+        try:
+            fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)  # The default, SIGIO, would end this process.
+            fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+            fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+        except OSError as error:
+            return error.errno == errno.EAGAIN
+    return False

@@ -1,0 +1,59 @@
+"""Measure what takes the space in the data folder, and list what is in `damaged/`."""
+
+import contextlib
+import stat
+from pathlib import Path
+from typing import NamedTuple
+
+
+class Damaged(NamedTuple):
+    """One entry of `damaged/`."""
+
+    path: Path
+    size: int
+    may_be_last: bool  # No intact version is known to have replaced it.
+
+
+def usage(data: Path) -> dict[str, int]:
+    """Return the bytes on disk of each folder, with `replicas/` by kind, largest first.
+
+    Hard links count once. Blocks that files share through reflinks count for each.
+    """
+    seen: set[tuple[int, int]] = set()
+    found = {"other files": 0}
+    for top in sorted(_children(data), key=lambda path: path.name != "replicas"):
+        for path in _children(top) if top.name == "replicas" else [top]:
+            name = f"{path.relative_to(data)}/" if path.is_dir() else "other files"
+            found[name] = found.get(name, 0) + _size(path, seen)
+    return dict(sorted(found.items(), key=lambda each: -each[1]))
+
+
+def damaged(data: Path) -> list[Damaged]:
+    """Return what is in `damaged/`. The names are those of `Layout.set_aside`."""
+    found = []
+    for path in sorted(_children(data / "damaged")):
+        is_copy = path.name.startswith(("replicas-", "snapshots-", "published-", "partial-"))
+        is_cut = len(path.name.encode(errors="replace")) > 190  # It has lost its beginning.
+        found.append(Damaged(path, _size(path, set()), (is_copy or is_cut) and not path.name.endswith("@0")))
+    return found
+
+
+def _children(folder: Path) -> list[Path]:
+    with contextlib.suppress(OSError):
+        return list(folder.iterdir())
+    return []
+
+
+def _size(top: Path, seen: set[tuple[int, int]]) -> int:
+    total, pending = 0, [top]
+    while pending:
+        path = pending.pop()
+        with contextlib.suppress(OSError):  # Files come and go meanwhile.
+            status = path.lstat()
+            if stat.S_ISDIR(status.st_mode):
+                pending += _children(path)
+            elif (status.st_dev, status.st_ino) not in seen:
+                total += 512 * status.st_blocks
+                if status.st_nlink > 1:
+                    seen.add((status.st_dev, status.st_ino))
+    return total

@@ -1,0 +1,119 @@
+"""Freeing disks with real peers: `offload`, `gc`, and kept predecessors of a database."""
+
+import json
+import os
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from cluster import Cluster, Node
+from collected import make
+from waiting import TIMEOUT, until
+
+from ringgossip.errors import OperationFailed, UsageError
+
+pytestmark = pytest.mark.linux
+
+
+def run(node: Node, *words: object) -> str:
+    command = [sys.executable, "-m", "ringgossip", *map(str, words), "--data", str(node.data)]
+    return subprocess.run(command, check=True, capture_output=True, text=True).stdout
+
+
+def start(cluster: Cluster, *names: str) -> list[Node]:
+    nodes = [cluster.node(name, role="training").start() for name in names]
+    until(lambda: all(node.client.status()["members"]["alive"] == len(nodes) for node in nodes), "members")
+    return nodes
+
+
+def replica(node: Node, name: str) -> Path:
+    return node.data / "replicas" / "games" / "worker" / name
+
+
+def test_offload_deletes_only_after_copies_were_hashed(cluster: Cluster, tmp_path: Path) -> None:
+    worker, *holders = start(cluster, "worker", "one", "two")
+    path = make(tmp_path / "selfplay.db", range(200), "", "PRAGMA journal_mode = WAL")
+    worker.client.publish("games", path, name="run/1.db", copies=2, timeout=TIMEOUT)
+    published = replica(holders[0], "run/1.db").read_bytes()
+    # Bit rot: size, time and inode stay, so only hashing can find it.
+    before = replica(holders[0], "run/1.db").stat()
+    with replica(holders[0], "run/1.db").open("r+b") as file:
+        file.seek(9000)
+        file.write(b"rotten")
+    os.utime(replica(holders[0], "run/1.db"), ns=(before.st_atime_ns, before.st_mtime_ns))
+
+    with pytest.raises(OperationFailed, match=r"needs 3 lasting nodes .* and 2 can"):
+        worker.client.offload("games", path, copies=3)
+    with closing(sqlite3.connect(path)) as writer:
+        writer.execute("SELECT count(*) FROM games")
+        with pytest.raises(OperationFailed, match=f"process {os.getpid()} .* open for writing"):
+            worker.client.offload("games", path, force=True)
+    with pytest.raises(UsageError, match="belongs to the data folder"):
+        holders[1].client.offload("games", replica(holders[1], "run/1.db"))
+    assert "Would publish games/worker/run/1.db" in run(worker, "offload", "games", path, "--dry-run")
+    assert path.exists()
+
+    done = json.loads(run(worker, "offload", "games", path, "--copies", 2, "--json"))
+    assert (done["deleted"], done["sequence"], done["holders"]) == (True, 1, ["one", "two"])
+    assert not list(tmp_path.glob("selfplay.db*"))
+    assert [replica(holder, "run/1.db").read_bytes() for holder in holders] == [published] * 2
+
+    expiring = make(tmp_path / "trial.db", [1])
+    worker.client.publish("games", expiring, expires=86400)
+    with pytest.raises(OperationFailed, match="will expire"):
+        worker.client.offload("games", expiring)
+    assert worker.client.offload("games", expiring, force=True)["deleted"]
+
+    folder = tmp_path / "checkpoint"
+    (folder / "inner").mkdir(parents=True)
+    (folder / "inner" / "config.json").write_text("{}")
+    assert worker.client.offload("models", folder)["artifact"] == "models/worker/checkpoint/"
+    assert not folder.exists()
+    assert (holders[0].data / "replicas/models/worker/checkpoint/inner/config.json").read_text() == "{}"
+
+
+def test_gc_keeps_the_last_copy_unless_forced(cluster: Cluster, tmp_path: Path) -> None:
+    worker, one, two = start(cluster, "worker", "one", "two")
+    for name in ("over.db", "listed.db"):
+        worker.client.publish("games", make(tmp_path / name, [1]), copies=2, timeout=TIMEOUT)
+    worker.client.withdraw("games/worker/over.db")
+    until(lambda: all(len(node.client.artifacts()) == 1 for node in (one, two)), "the withdrawal")
+    worker.kill()
+    for name in ("games-worker-a.db.0123abcd@0", "replicas-games-worker-b.db"):
+        (one.data / "damaged" / name).write_bytes(b"damaged")
+
+    def what(rows: list[dict[str, str]]) -> list[str]:
+        return [row["what"] for row in rows]
+
+    expected = ["games/worker/over.db", "damaged/games-worker-a.db.0123abcd@0"]
+    until(lambda: what(one.client.gc(dry_run=True)["removed"]) == expected, "the other holder")
+    assert "replicas/games/" in run(one, "gc", "--dry-run")
+    assert replica(one, "over.db").exists()
+    done = one.client.gc()
+    assert (what(done["removed"]), what(done["kept"])) == (expected, ["damaged/replicas-games-worker-b.db"])
+    assert not replica(one, "over.db").exists()
+
+    assert what(two.client.gc()["kept"]) == ["games/worker/over.db"]
+    assert replica(two, "over.db").exists()
+    for node in (one, two):
+        assert "Removed" in run(node, "gc", "--force")
+        assert [path.name for path in replica(node, "").iterdir()] == ["listed.db"]
+        assert not list((node.data / "damaged").iterdir())
+
+
+def test_predecessors_go_when_their_games_are_in_other_versions(cluster: Cluster, tmp_path: Path) -> None:
+    worker, holder = start(cluster, "worker", "holder")
+    for games in ([1, 2, 3, 4, 5], [2, 3, 4, 6], [3, 6, 7], [7, 8]):
+        worker.client.publish("games", make(tmp_path / "a.db", games), copies=1, timeout=TIMEOUT)
+
+    def stored() -> list[str]:
+        return sorted(path.name for path in replica(holder, "").iterdir())
+
+    # Game 6 is in versions 2 and 3 only, so one of them stays.
+    until(lambda: stored() == ["a.db", "a.db@1", "a.db@2"], "the removal of version 3")
+    until(lambda: "game g1 is in no other version here" in run(holder, "status"), "the reason")
+    kept = {each["artifact"]: each["reason"] for each in holder.client.status()["kept"]["versions"]}
+    assert kept["games/worker/a.db@2"] == "game g6 is in no other version here"
