@@ -192,6 +192,11 @@ class HistoryVerbs:
         answer = await self._publisher.roll_back(target, current, deadline)
         record = answer.record
         while not self._if_here(record) and core.catalog.get(record.key) == record:
+            if core.placement.current(record) != record:
+                raise OperationFailed(
+                    f"{kind} {name} was not rolled back: the last copy of version {sequence} went before "
+                    f"version {record.sequence} was made from it; see `ringgossip versions`"
+                )
             if core.fetching.refusal(core.me, record) and core.replica_map.holders(record):
                 break
             now = trio.current_time()

@@ -105,10 +105,13 @@ def test_versions_are_kept_listed_fetched_and_rolled_back(cluster: Cluster, tmp_
     assert not any(node.events("StorageTrouble") for node in (trainer, holder, late))
 
 
-def test_a_scan_does_not_undo_a_rollback(cluster: Cluster, tmp_path: Path) -> None:
-    source = tmp_path / "out" / NAME
+@pytest.mark.parametrize("renamed", [False, True], ids=["own name", "as"])
+def test_a_scan_does_not_undo_a_rollback(cluster: Cluster, tmp_path: Path, renamed: bool) -> None:
+    source = tmp_path / "out" / ("step.pth" if renamed else NAME)
     save(source, 1)
-    keys = {"share": [{"kind": "models", "folder": str(source.parent)}], "min_interval_seconds": 0.1}
+    share = {"kind": "models", "folder": str(source.parent), "match": source.name}
+    shares = [share | ({"as": NAME} if renamed else {}), share | {"match": "later.pth"}]
+    keys = {"share": shares, "min_interval_seconds": 0.1}
     trainer = cluster.node("trainer", retention=[{"kind": "models", "versions": 5}], **keys)
     holder = cluster.node("holder")
     cluster.meet(trainer.start(), holder.start())
@@ -124,7 +127,8 @@ def test_a_scan_does_not_undo_a_rollback(cluster: Cluster, tmp_path: Path) -> No
     holder.client.wait_for("models", "later.pth", timeout=TIMEOUT)  # so the scan has run
     assert (wait(trainer).sequence, read(wait(trainer))) == (5, content(1))
     save(source, 6)
-    assert read(wait(holder, newer_than=5)) == content(6)
+    last = wait(holder, newer_than=5)
+    assert (last.sequence, read(last)) == (6, content(6))
     assert not trainer.events("StorageTrouble")
 
 
