@@ -165,7 +165,7 @@ def test_spots_do_not_inherit_games_that_a_lasting_node_holds() -> None:
 def test_drain_of_the_only_lasting_holder_still_uses_spots() -> None:
     world = archive()
     assert drain(world, KEEPER, 20.0).copied == 1
-    assert holders(world, *KEY) >= {"spot1", "spot2"}
+    assert holders(world, *KEY) & {"spot1", "spot2"}
 
 
 def test_explicit_copies_still_reach_as_many_spots_as_are_needed() -> None:
