@@ -6,6 +6,7 @@ At most one body is under way in each direction. Large transfers leave this
 connection for bulk connections (`streams.py`).
 """
 
+import math
 import socket
 import ssl
 from collections import deque
@@ -24,7 +25,7 @@ from ringgossip.net.path import BlackHoles, RoundTripTime, is_black_hole, is_sta
 from ringgossip.net.routes import Route
 from ringgossip.net.segments import Head
 from ringgossip.net.streams import LinkStreams, StreamBudget
-from ringgossip.net.tcp import limit_unsent, tcp_info
+from ringgossip.net.tcp import KEEPALIVE_IDLE, limit_unsent, set_keepalive, tcp_info
 from ringgossip.net.tls import TlsStream
 from ringgossip.protocol.core import Dial, LinkId, SendChunk
 from ringgossip.wire.codec import FrameReader, UnknownMessage, decode, encode, pack_frame
@@ -53,6 +54,7 @@ _MOST_UNSENT = 256 * 1024
 _FLUSH = 1.0  # seconds that a closed link has to send what is queued
 # Bytes of bodies over TLS after which a bulk connection is opened, if no transfer was announced before.
 BULK_AFTER = 2**20
+_KEEPALIVE_WHILE_WAITING = 2  # seconds
 _ENOUGH_PACKETS = 2000  # to say something about loss
 _TURN = 0.010  # seconds after which what came in one go waits for everybody else's turn
 
@@ -99,6 +101,7 @@ class Link:
         self.streams = LinkStreams(self, host, inbox, budget)
         self.end_reason: str | None = None
         self.pages_asked = 0
+        self.requested_at = -math.inf  # when we last requested chunks, if that was lately
         self._host = host
         self._stream = stream
         self._reader = reader
@@ -207,6 +210,9 @@ class Link:
                 self.break_off("it does not read what we send")
         if self._arriving is not None and now - self._body_at > PATIENCE:
             self.break_off("it stopped in the middle of a chunk")
+        if -math.inf < self.requested_at < now - PATIENCE:
+            self.requested_at = -math.inf
+            set_keepalive(self.socket, KEEPALIVE_IDLE)
         self._probe(now)
         if not self._examining and (stalled := next(filter(is_stalled, self.sockets()), None)) is not None:
             self._examining = self.spawn(self._examine, stalled)
@@ -222,9 +228,8 @@ class Link:
     @property
     def loss(self) -> float | None:
         """The share of the packets sent that were retransmissions; None while too few were sent."""
-        infos = [tcp_info(sock) for sock in self.sockets()]
-        packets = self.streams.packets + sum(info.packets_out for info in infos)
-        retransmitted = self.streams.retransmitted + sum(info.retransmitted for info in infos)
+        own, (packets, retransmitted) = tcp_info(self.socket), self.streams.packets()
+        packets, retransmitted = packets + own.packets_out, retransmitted + own.retransmitted
         return retransmitted / packets if packets >= _ENOUGH_PACKETS else None
 
     @property
@@ -246,7 +251,9 @@ class Link:
             self._probe(now)
 
     async def _examine(self, stalled: socket.socket) -> None:
-        if await is_black_hole(stalled):
+        # Where bulk connections have carried full packets, a firewall may have dropped just this one.
+        worked = any(tcp_info(sock).bytes_acked > SMALLEST_PIECE for sock in self.sockets()[1:])
+        if await is_black_hole(stalled, stalled if worked else self.socket):
             self._host.count("mtu_black_holes")
             self._black_holes.found(peer_host(stalled), trio.current_time())
             self.break_off("large packets vanish on the way (path MTU black hole); trying smaller ones")
@@ -307,6 +314,12 @@ class Link:
     def expect_bodies(self) -> None:
         """Many chunks will follow: open a bulk connection now, so that none goes over TLS."""
         self.streams.open(1)
+
+    def requested(self, now: float) -> None:
+        """We have requested chunks. Frequent keepalives let the sender tell a black hole from an outage."""
+        if self.requested_at == -math.inf:
+            set_keepalive(self.socket, _KEEPALIVE_WHILE_WAITING)
+        self.requested_at = now
 
     def _moved_over_tls(self, length: int) -> None:
         self._bodies_over_tls += length

@@ -203,6 +203,7 @@ class Links:
         self._dials = trio.CapacityLimiter(MOST_DIALS)
         self.bridges = Bridges(host, self.current, self._accept_bridged, nursery)
         self._starved_told = -math.inf
+        self._rest: trio.CancelScope | None = None  # of `watch`, while nothing moves
         self._framed: tuple[Message, bytes] | None = None
 
     # --- effects ------------------------------------------------------------------------
@@ -224,6 +225,7 @@ class Links:
             return
         if isinstance(message, GetChunks):
             self._inbox.expect(message)
+            link.requested(trio.current_time())
         elif isinstance(message, Interest) and message.wanted:
             link.expect_bodies()
         before = self._unflushed.get(link)
@@ -254,6 +256,8 @@ class Links:
         link = self.current(effect.peer)
         if link is not None:
             link.send_chunk(effect)
+            if self._rest is not None:  # A stall is noticed sooner.
+                self._rest.cancel()
 
     def close(self, number: LinkId, reason: str) -> None:
         """End a link; the core will not hear of it again."""
@@ -542,7 +546,11 @@ class Links:
         """Break off links that stall or have expired, and free unused memory, for ever."""
         resting = False
         while True:
-            await trio.sleep(_WATCH_INTERVAL * (_WHEN_RESTING if resting else 1))
+            if resting:
+                with trio.move_on_after(_WATCH_INTERVAL * (_WHEN_RESTING - 1)) as self._rest:
+                    await trio.sleep_forever()
+                self._rest = None
+            await trio.sleep(_WATCH_INTERVAL)
             resting = self._sending.rest() & self._inbox.rest() & self._budget.channels.plain.rest()
             now, wall = trio.current_time(), time.time()
             self._black_holes.expire(now)

@@ -93,12 +93,13 @@ def is_stalled(sock: socket.socket) -> bool:
     return info.timeouts >= 2 and info.mss > SMALL_MSS
 
 
-async def is_black_hole(sock: socket.socket) -> bool:
+async def is_black_hole(sock: socket.socket, witness: socket.socket) -> bool:
     """Watch a stalled connection; return True if small packets pass while retransmissions still do not.
 
-    Returns False as soon as it moves or ends. A live peer sends a keepalive after 10 s at the latest.
+    Returns False as soon as it moves or ends. Small packets are looked for on `witness`, which may be
+    the same socket: a live peer sends keepalives there.
     """
-    start = tcp_info(sock)
+    start, heard = tcp_info(sock), tcp_info(witness).packets_in
 
     async def stalled_until(condition: Callable[[], bool]) -> bool:
         while is_stalled(sock) and tcp_info(sock).bytes_acked == start.bytes_acked:
@@ -107,7 +108,7 @@ async def is_black_hole(sock: socket.socket) -> bool:
             await trio.sleep(_POLL)
         return False
 
-    if not await stalled_until(lambda: tcp_info(sock).packets_in != start.packets_in):
+    if not await stalled_until(lambda: tcp_info(witness).packets_in != heard):
         return False
     # An outage that has just ended looks the same, until the next retransmission gets through.
     timeouts = tcp_info(sock).timeouts

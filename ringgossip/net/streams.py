@@ -77,6 +77,7 @@ class StreamsLink(Protocol):
     rtt: RoundTripTime
     outbox: Outbox
     bbr_problem: str | None
+    requested_at: float
 
     @property
     def ended(self) -> bool: ...
@@ -103,8 +104,8 @@ class LinkStreams:
         self._link, self._host, self._inbox, self._budget = link, host, inbox, budget
         self.channel: BulkChannel | None = None
         self.offers: dict[bytes, bytes] = {}  # token -> keys, of connections that the dialler announced
-        self.packets = self.retransmitted = 0  # sent on connections that are closed
-        self._count = StreamCount()
+        self._packets = self._retransmitted = 0  # sent on connections that are closed
+        self._count = StreamCount(self.packets)
         self._opening = 0
         self._open_at = -math.inf  # no connection is opened before then
         self._asked = (0, -math.inf)  # how many connections we last asked for, and when
@@ -116,6 +117,12 @@ class LinkStreams:
     def connections(self) -> tuple[BulkConnection, ...]:
         """The open connections."""
         return () if self.channel is None else self.channel.connections
+
+    def packets(self) -> tuple[int, int]:
+        """Return how many packets all connections have sent so far, and how many were retransmitted."""
+        infos = [tcp_info(connection.socket) for connection in self.connections]
+        sent, again = sum(info.packets_out for info in infos), sum(info.retransmitted for info in infos)
+        return self._packets + sent, self._retransmitted + again
 
     def _pair_limit(self) -> int:
         return max(1, min(self._budget.settings.per_peer, self._host.core.max_streams(self._link.peer)))
@@ -283,7 +290,7 @@ class LinkStreams:
         """Close connections that stall or are idle; return whether to watch again soon."""
         if now > self._backlog_at + IDLE_TIMEOUT and self in self._budget.senders:
             self._budget.senders.discard(self)
-            self._count, self._asked = StreamCount(), (0, -math.inf)
+            self._count, self._asked = StreamCount(self.packets), (0, -math.inf)
         channel = self.channel
         if channel is None:
             return False
@@ -293,8 +300,10 @@ class LinkStreams:
             self._host.perform(self._host.core.bulk_opened(self._link.peer, now))
         # Both sides keep the same one, or each might close the other's last.
         last = min(channel.connections, key=lambda connection: connection.name, default=None)
+        # While requested chunks fail to arrive, the sender may be examining why.
+        waiting = all(connection.used_at < self._link.requested_at for connection in channel.connections)
         for connection in channel.connections:
-            timeout = LAST_IDLE_TIMEOUT if connection is last else IDLE_TIMEOUT
+            timeout = LAST_IDLE_TIMEOUT if connection is last or waiting else IDLE_TIMEOUT
             if channel.stalled_for(connection, now) > STALL_TIMEOUT:
                 self.failed(connection, "its connection for chunks does not move")
             elif (
@@ -306,8 +315,8 @@ class LinkStreams:
     def _remove(self, connection: BulkConnection) -> bool:
         assert self.channel is not None
         info = tcp_info(connection.socket)
-        self.packets += info.packets_out
-        self.retransmitted += info.retransmitted
+        self._packets += info.packets_out
+        self._retransmitted += info.retransmitted
         self._budget.open -= 1
         return self.channel.remove(connection)
 

@@ -26,14 +26,24 @@ def tune(sock: socket.socket) -> None:
     _set(sock, socket.IPPROTO_TCP, "TCP_USER_TIMEOUT", int(USER_TIMEOUT * 1000))
 
 
+def set_keepalive(sock: socket.socket, idle: int) -> None:
+    """Send a keepalive after `idle` seconds in which nothing arrived."""
+    _set(sock, socket.IPPROTO_TCP, "TCP_KEEPIDLE", idle)
+
+
 def limit_unsent(sock: socket.socket, amount: int) -> None:
     """Let the kernel hold about `amount` unsent bytes, so that control messages overtake bodies."""
     _set(sock, socket.IPPROTO_TCP, "TCP_NOTSENT_LOWAT", amount)
 
 
 def limit_wakeups(sock: socket.socket, count: int) -> None:
-    """Report the socket as readable only when `count` bytes have arrived, or its buffer is full."""
+    """Report the socket as readable only when `count` bytes have arrived, or an eighth of its buffer.
+
+    A higher mark keeps Linux from growing the receive window, which follows what is read each round trip.
+    """
     if sys.platform == "linux":  # Other systems would wait for ever with a full buffer.
+        if count > 1:
+            count = min(count, sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) // 8)
         _set(sock, socket.SOL_SOCKET, "SO_RCVLOWAT", count)
 
 

@@ -32,7 +32,7 @@ async def test_a_black_hole_is_told_from_an_outage(monkeypatch, autojump_clock, 
 
     monkeypatch.setattr(path, "tcp_info", info)
     await trio.sleep(2.0)
-    assert await is_black_hole(None) is verdict
+    assert await is_black_hole(None, None) is verdict
 
 
 class Literal:

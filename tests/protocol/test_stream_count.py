@@ -44,3 +44,12 @@ def test_a_local_link_and_a_transfer_after_a_pause_begin_with_one() -> None:
     count.backlog(30.0, RTT, 16, False)
     count.delivered(1, True, 31.0 + IDLE_TIMEOUT, RTT, 16)
     assert count.wanted == 1
+
+
+@pytest.mark.parametrize(("each", "expected"), [(35e6, 1), (1e5, 8)], ids=["our doing", "the path's"])
+def test_heavy_loss_makes_it_back_off_at_once_unless_that_costs_rate(each: float, expected: int) -> None:
+    counters = ((1000 * step, 100 * step) for step in range(1000))
+    count = StreamCount(lambda: next(counters))
+    count.backlog(0.0, RTT, 8, True)
+    send(count, each, 2.5e6, 0.0, 9.0, limit=8)
+    assert count.wanted == expected

@@ -9,7 +9,10 @@ on the delivery rate:
 - **Probing.** From then on, half or twice as many are tried now and then. Half as many stay if the rate
   holds; twice as many stay if it rises, and are tried only while the network is the limit. The cooldown
   doubles with each probe that changes nothing.
+- **Backing off.** Heavy loss starts a probe with half as many at once.
 """
+
+from collections.abc import Callable
 
 from ringgossip.protocol.core import NEVER
 
@@ -21,6 +24,9 @@ IDLE_TIMEOUT = 10.0  # seconds without data, after which all but one connection 
 
 _GAIN = 1.2  # the rate must rise by this factor to justify twice as many connections
 _HOLDS = 0.9  # half as many are enough if this share of the rate remains
+# Loss above this share is probably our own doing: several BBR connections overflow a short queue together.
+_CONGESTED = 0.03
+_HOLDS_WHEN_CONGESTED = 0.7
 _STARTUP_ROUNDS, _MIN_STARTUP_SAMPLE = 2, 0.1  # length of a sample: round trips, seconds
 _PROBE_ROUNDS, _MIN_PROBE_SAMPLE = 10, 1.0
 _FIRST_PROBE = 3.0  # seconds; a shorter transfer gains nothing from probing
@@ -30,7 +36,9 @@ _FIRST_COOLDOWN, _MAX_COOLDOWN = 10.0, 160.0
 class StreamCount:
     """The number of connections for one direction of one link. The caller reads `wanted`."""
 
-    def __init__(self) -> None:
+    def __init__(self, packets: Callable[[], tuple[int, int]] = lambda: (0, 0)) -> None:
+        """`packets` returns how many packets were sent so far, and how many of them were retransmissions."""
+        self._packets, self._counted = packets, packets()
         self._restart()
         self._active_at = -NEVER
 
@@ -42,6 +50,8 @@ class StreamCount:
         self._settling = False  # the sample under way follows a change, and is discarded
         self._before: tuple[int, float] | None = None  # count and rate before the probe under way
         self._upward = True
+        self._congested = False  # when the probe under way began
+        self._back_off_at = -NEVER  # from then on congestion starts a probe at once
         self._probe_at, self._cooldown = NEVER, _FIRST_COOLDOWN
 
     def backlog(self, now: float, rtt: float, limit: int, bbr: bool, senders: int = 1) -> None:
@@ -70,18 +80,29 @@ class StreamCount:
         previous, self.rate = self.rate, self._bytes / seconds
         limited = 2 * self._limited_bytes >= self._bytes
         self._sample_start, self._bytes, self._limited_bytes = now, 0, 0
-        if self._settling or not self._started:
+        congested = self._loss() > _CONGESTED
+        if not self._started:
+            return
+        if self._settling:
             self._settling = False
         elif self._before is not None:
             self._judge_probe(*self._before, limited, now)
-        elif limited and self._startup:
-            self._startup = self.rate >= _GAIN * previous and self.wanted < limit
-            if self._startup:
+        elif self._startup:
+            self._startup = not congested and self.wanted < limit and self.rate >= _GAIN * previous
+            if self._startup and limited:
                 self.wanted = min(2 * self.wanted, limit)
-        elif now >= self._probe_at and (limited or self.wanted > 1):
-            self._startup = False
-            self._upward &= limited
+        elif congested and self.wanted > 1 and now >= self._back_off_at:
+            self._upward, self._congested = False, True
             self._probe(now, limit)
+        # While the rate still rises by itself, any probe would seem to succeed.
+        elif now >= self._probe_at and (limited or self.wanted > 1) and self.rate < _GAIN * previous:
+            self._upward, self._congested = self._upward and limited, False
+            self._probe(now, limit)
+
+    def _loss(self) -> float:
+        """Return the share of packets that were retransmissions since the last call."""
+        before, self._counted = self._counted, self._packets()
+        return (self._counted[1] - before[1]) / max(1, self._counted[0] - before[0])
 
     def _touch(self, now: float) -> None:
         if now > self._active_at + IDLE_TIMEOUT:
@@ -105,7 +126,7 @@ class StreamCount:
         if self._upward:
             better = self.rate >= _GAIN * rate
         else:
-            better = self.rate >= _HOLDS * rate or not limited
+            better = self.rate >= (_HOLDS_WHEN_CONGESTED if self._congested else _HOLDS) * rate or not limited
         if better:
             self._cooldown = _FIRST_COOLDOWN
         else:
@@ -115,4 +136,5 @@ class StreamCount:
     def _turn_back(self, now: float) -> None:
         self._upward = not self._upward
         self._probe_at = now + self._cooldown
+        self._back_off_at = self._probe_at if self._congested else self._back_off_at
         self._cooldown = min(_MAX_COOLDOWN, 2 * self._cooldown)
