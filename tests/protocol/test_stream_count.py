@@ -51,5 +51,5 @@ def test_heavy_loss_makes_it_back_off_at_once_unless_that_costs_rate(each: float
     counters = ((1000 * step, 100 * step) for step in range(1000))
     count = StreamCount(lambda: next(counters))
     count.backlog(0.0, RTT, 8, True)
-    send(count, each, 2.5e6, 0.0, 9.0, limit=8)
+    send(count, each, 2.5e6, 0.0, 10.5, limit=8)
     assert count.wanted == expected

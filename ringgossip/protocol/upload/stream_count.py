@@ -29,7 +29,7 @@ _CONGESTED = 0.03
 _HOLDS_WHEN_CONGESTED = 0.7
 _STARTUP_ROUNDS, _MIN_STARTUP_SAMPLE = 2, 0.1  # length of a sample: round trips, seconds
 _PROBE_ROUNDS, _MIN_PROBE_SAMPLE = 10, 1.0
-_FIRST_PROBE = 3.0  # seconds; a shorter transfer gains nothing from probing
+_FIRST_PROBE = 3.0  # seconds; until then the rate and the loss are those of TCP's own startup
 _FIRST_COOLDOWN, _MAX_COOLDOWN = 10.0, 160.0
 
 
@@ -63,7 +63,8 @@ class StreamCount:
         if not self._started and rtt >= LOCAL_RTT:
             self._started, self._startup = True, not bbr
             self.wanted = min(max(1, FIRST // senders), limit)
-            self._settling, self._probe_at = True, now + _FIRST_PROBE
+            self._settling = True
+            self._probe_at = self._back_off_at = now + _FIRST_PROBE
 
     def delivered(self, length: int, limited: bool, now: float, rtt: float, limit: int) -> None:
         """The peer has received `length` more bytes; `limited`: they had to wait for the network."""
