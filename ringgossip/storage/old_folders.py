@@ -4,6 +4,7 @@ The delay is for programs that have begun to load a folder and have not opened a
 The index keeps the file names of each waiting folder, so that a restart can still tell ours from the user's.
 """
 
+import glob
 import os
 import shutil
 from collections.abc import Callable, Iterator
@@ -61,13 +62,14 @@ class OldFolders:
     def delete_due(self, *, is_room: bool = True, at_once: bool = False) -> bool:
         """Delete the folders whose delay is over, or `at_once` all; return whether there were any."""
         with self._lock:
-            waiting = list(self._waiting.items())
-        last = {str(path).rpartition("@")[0]: path for path, _ in waiting}
+            waiting = dict(self._waiting)
+        last = {str(path).rpartition("@")[0]: path for path in waiting}
         gone = False
-        for path, old in waiting:
+        for path, old in waiting.items():
             age = monotonic() - old.since
             is_last = last[str(path).rpartition("@")[0]] == path
-            if not at_once and age < (LINGER_LAST if is_last and is_room else LINGER):
+            stays_long = is_last and is_room and _has_successor(path, waiting)
+            if not at_once and age < (LINGER_LAST if stays_long else LINGER):
                 continue
             if not at_once and age < LINGER_READ and FolderFiles(path, old.listing).is_read():
                 continue
@@ -145,3 +147,9 @@ def _foreign(top: Path, listing: Listing) -> Iterator[str]:
                     yield name
                 elif is_folder:
                     pending.append(f"{name}/")
+
+
+def _has_successor(path: Path, waiting: dict[Path, _Old]) -> bool:
+    """Return whether another version of this folder stays. If not, it expired or was evicted."""
+    versions = path.parent.glob(f"{glob.escape(path.name.rpartition('@')[0])}@*")
+    return any(version not in waiting for version in versions)

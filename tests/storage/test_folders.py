@@ -187,6 +187,23 @@ def test_who_reads_the_older_version_reads_on(tmp_path: Path, monkeypatch: pytes
         assert tree(second) == tree(folder)
 
 
+def test_only_a_superseded_folder_gets_the_long_delay(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(old_folders, "LINGER", 0)
+    folder = checkpoint(tmp_path / "ckpt")
+    with Store.open(tmp_path / "one") as one, Store.open(tmp_path / "two") as two:
+        older, first, _ = received(one, two, folder, 1)
+        (folder / "a.bin").write_bytes(content(3 * MIB, 78))
+        newer, second, _ = received(one, two, folder, 2)
+        two.drop(older, superseded=True)
+        two._holdings.old_folders.delete_due()
+        assert first.exists()
+        two.drop(newer, evicted=True)
+        two._holdings.old_folders.delete_due()
+        assert list(second.parent.iterdir()) == []
+
+
 def test_versions_that_come_in_another_order_or_again_are_shown_by_their_sequence(tmp_path: Path) -> None:
     folder = checkpoint(tmp_path / "ckpt")
     with Store.open(tmp_path / "one") as one, Store.open(tmp_path / "two") as two:
