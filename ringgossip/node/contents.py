@@ -52,6 +52,9 @@ class Contents:
         while (intact := await self._engine.pools.readers.call(step)) is None:
             if trio.current_time() >= deadline:
                 return False
+        if not intact and self._engine.store.is_users_file(record):
+            # Its source is deleted. Release it now, so that the caller's request downloads it.
+            self._engine.perform(self._engine.core.source_deleted(record, trio.current_time()))
         return intact
 
     def holders(self, key: ArtifactKey) -> tuple[str, ...]:

@@ -87,12 +87,13 @@ class Housekeeping:
                 swept = await self._workers.call(partial(self._store.sweep_next, SWEEP_FILES))
                 self._host.count("damaged_copies", len(swept))
                 rate = self._scrubbing.bytes_per_second if trio.current_time() >= rest_until else 0
+                is_resting = not rate
                 if self._store.unsure()[0]:
                     rate = max(self._scrubbing.bytes_per_second, UNSURE_BYTES_PER_SECOND)
                 if not rate:
                     continue
                 budget = rate * SCRUB_INTERVAL * (1 if moved == before else BUSY_SHARE)
-                scrubbed = await self._workers.call(partial(self._store.scrub_next, int(budget)))
+                scrubbed = await self._workers.call(partial(self._store.scrub_next, int(budget), is_resting))
             except (StoreError, OperationFailed):
                 continue  # The disk or its index refuses, and is told of; or there is no thread for a moment.
             self._host.count("scrubbed_bytes", scrubbed.length)
@@ -136,13 +137,19 @@ class Housekeeping:
 
 
 async def watch_sources(engine: Engine) -> None:
-    """Report deleted sources to the core, for ever. Their disk may hang, so other chores do not wait."""
-    workers = engine.pools.folders
+    """Report deleted sources to the core, and clear away damaged replicas that no peer will repair."""
+    workers = engine.pools.folders  # The user's disk may hang; the other chores must not wait for it.
+    catalog = engine.core.catalog
     while True:
         await trio.sleep(SOURCES_INTERVAL)
         with suppress(StoreError, OperationFailed):
             for record in await workers.call(partial(engine.store.deleted_sources, SOURCE_FILES)):
                 engine.perform(engine.core.source_deleted(record, trio.current_time()))
+            for record in engine.store.awaiting_repair():
+                ended = catalog.unlisted(catalog.get(record.key) or record)
+                if ended:
+                    keep = ended != "expired" or engine.core.flags.is_pinned(record.key)
+                    await workers.call(partial(engine.store.give_up_repair, record, keep))
 
 
 def expiry(certificate: NodeCertificate, left: float, folder: Path) -> str:

@@ -11,16 +11,16 @@ import sqlite3
 from pathlib import Path
 from threading import Lock
 
-from ringgossip.content.chunks import hash_stream
+from ringgossip.content.chunks import HASH_BYTES, hash_bytes, hash_stream
 from ringgossip.content.folders import Listing
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused, StoreError
-from ringgossip.storage import tables
+from ringgossip.storage import sqlite_files, tables
 from ringgossip.storage.disk import Signature, read_at
 from ringgossip.storage.folders import list_folder, signature
 from ringgossip.storage.holdings import Holdings
-from ringgossip.storage.places import Place, PlaceKind
+from ringgossip.storage.places import Place, PlaceKind, bit_set
 
 _VERSION = re.compile(r"@[0-9]+\Z")
 
@@ -66,16 +66,19 @@ class Strays:
         try:
             if holdings.versions(record.key) or (place := _place(record, path)).size != record.size:
                 return None
-            manifest = _manifest(place)
+            manifest, first = _manifest(place, record.root)
             if manifest.root != record.root or not place.is_untouched(None) or holdings.versions(record.key):
                 return None
         except (OSError, ArtifactRefused):
             return None
         holdings.manifests.store(manifest)
-        holdings.keep_header(record, path)
+        if sqlite_files.is_database(first):
+            place.proven = bit_set((1 << manifest.chunk_count) - 2, manifest.chunk_count)  # but the header
 
         def work(database: sqlite3.Connection) -> None:
             tables.put_holding(database, holdings.row(record, place))
+            if sqlite_files.is_database(first):
+                tables.put_header(database, record.root, bytes(first[: sqlite_files.HEADER_BYTES]))
             if place.listing is not None:
                 tables.put_folder(database, record.root, place.listing.packed)
 
@@ -95,8 +98,9 @@ def _place(record: Record, path: Path) -> Place:
     return Place(PlaceKind.REPLICA, path, found, record.root, record.chunk_size, listing=listing)
 
 
-def _manifest(place: Place) -> Manifest:
-    offset = 0
+def _manifest(place: Place, root: bytes) -> tuple[Manifest, memoryview]:
+    """Hash a stray; also return its first chunk. A switch to WAL mode is undone if that gives `root`."""
+    offset, first = 0, memoryview(bytearray(min(place.size, place.chunk_size)))
     with contextlib.closing(place.open()) as handle, handle as file:
 
         def read(view: memoryview) -> int:
@@ -105,4 +109,12 @@ def _manifest(place: Place) -> Manifest:
             offset += count
             return count
 
-        return Manifest(place.size, place.chunk_size, hash_stream(read, place.size, place.chunk_size))
+        hashes = hash_stream(read, place.size, place.chunk_size)
+        read_at(file, first, 0)
+    manifest = Manifest(place.size, place.chunk_size, hashes)
+    for header in sqlite_files.headers_before_switch(first):
+        if manifest.root == root:
+            break
+        sqlite_files.undo_mode_switch(first, header)
+        manifest = Manifest(place.size, place.chunk_size, hash_bytes(first) + hashes[HASH_BYTES:])
+    return manifest, first

@@ -715,6 +715,27 @@ class Holdings:
         with self._lock:
             return {place.path for _, place in self._damaged.values()}
 
+    def damaged_records(self) -> list[Record]:
+        """Return the versions whose replicas await their repair."""
+        with self._lock:
+            return [record for record, _ in self._damaged.values()]
+
+    def give_up_repair(self, record: Record, keep: bool) -> None:
+        """Delete a damaged replica, or with `keep` move it to damaged/. Raises `OSError`."""
+        with self.renaming:
+            found = self.damaged(record.key)
+            if found is None or found[0] != record:
+                return
+            place = found[1]
+            if place.listing is not None:
+                self.old_folders.remove(place.path, place.listing, damaged=keep)
+            elif os.path.lexists(place.path):
+                sqlite_files.remove_sidecars(self.sidecars(record, place.path))
+                (self.layout.set_aside if keep or place.path.is_dir() else remove)(place.path)
+            with self._lock:
+                self._damaged.pop(record.key, None)
+        self._forget(record)
+
     def repaired(self, record: Record) -> None:
         """Forget the damaged replica that this version has replaced."""
         with self._lock:

@@ -115,6 +115,7 @@ class Place:
     listing: Listing | None = None  # of a folder: what is in it
     looks: bytes = b""  # of a folder: the packed signature of each entry, once it was inspected
     is_database: bool = False
+    deleted: bool = False  # The user deleted it, so it exists only while we hold it open.
     descriptors: int = 1  # how many its open handle holds
     used_as_base: float = -math.inf  # when we last made a delta from it, on the monotonic clock
     patched: bool = False  # it came as patches of the version before
@@ -223,9 +224,10 @@ class OpenFiles:
                 self._handles[place] = handle
                 held = sum([one.descriptors for one in self._handles])
                 while held > self._limit:
-                    oldest, closing = self._handles.popitem(last=False)
+                    oldest = next(iter(self._handles))
+                    oldest = next((one for one in self._handles if not (one.deleted or one is place)), oldest)
                     held -= oldest.descriptors
-                    evicted.append(closing)
+                    evicted.append(self._handles.pop(oldest))
             else:
                 evicted.append(handle)
         for old in evicted:

@@ -255,14 +255,16 @@ def _clear_old_folders(holdings: Holdings) -> None:
         path, held = layout.replica_path(*key), holdings.versions(key)
         with contextlib.suppress(OSError):
             for found in list(path.parent.iterdir()) if held and held[0].listing is not None else ():
-                if found not in known and _is_version(found, path.name):
+                newest = max(record.sequence for record in held[0].records)
+                if found not in known and _is_version_below(found, path.name, newest):
                     assert held[0].listing is not None
                     holdings.old_folders.remove(found, held[0].listing, damaged=True, slot=key)
 
 
-def _is_version(path: Path, name: str) -> bool:
+def _is_version_below(path: Path, name: str, newest: int) -> bool:
     before, _, sequence = path.name.rpartition("@")
-    return before == name and sequence.isdecimal() and path.is_dir() and not path.is_symlink()
+    is_older = sequence.isdecimal() and int(sequence) < newest
+    return before == name and is_older and path.is_dir() and not path.is_symlink()
 
 
 def _clear_leftovers(holdings: Holdings, wanted: set[Path]) -> None:
@@ -279,7 +281,8 @@ def _clear_leftovers(holdings: Holdings, wanted: set[Path]) -> None:
             for entry in entries:
                 path = folder / entry.name
                 if path not in wanted and entry.is_dir(follow_symlinks=False):
-                    remove_all(path)
+                    with contextlib.suppress(OSError):  # A user may have made it read-only.
+                        remove_all(path)
                 if path in wanted or not entry.is_file(follow_symlinks=False):
                     continue
                 if holdings.index.born and folder != layout.partial and path.suffix != ".tmp":
@@ -311,6 +314,7 @@ class Scrubber:
     def __init__(self, holdings: Holdings) -> None:
         self._holdings = holdings
         self._unswept: list[Place] = []
+        self._overdrawn = 0  # files inspected beyond the last budget, as in one large folder
         self._ahead: list[Place] = []  # of this round, the next one last
         self._chunk = 0
         self._lock = Lock()
@@ -319,15 +323,17 @@ class Scrubber:
         """Inspect the next places, about so many files; return what was found damaged."""
         self._unswept = self._unswept or self._holdings.all_places()
         damaged: list[str] = []
+        files -= self._overdrawn
         while self._unswept and files > 0:
             place = self._unswept.pop()
             files -= 1 if place.listing is None else len(place.listing.entries)
             with _noting(damaged, place):
                 if not place.forgotten:
                     self._holdings.inspect(place)
+        self._overdrawn = max(0, -files)
         return tuple(damaged)
 
-    def scrub(self, budget: int) -> Scrubbed:
+    def scrub(self, budget: int, only_unsure: bool) -> Scrubbed:
         """Read at most `budget` bytes, and one chunk at least if there is one."""
         with self._lock:
             length = 0
@@ -338,7 +344,7 @@ class Scrubber:
                     length += self._holdings.verify(place, budget - length)
                 if length >= budget:
                     break
-            if length or damaged:
+            if length or damaged or only_unsure:
                 return Scrubbed(length, tuple(damaged), False)
             if not self._ahead:
                 self._ahead = [one for one in self._holdings.all_places() if one.kind is not PlaceKind.USER]

@@ -69,7 +69,10 @@ class Sources:
             if not is_held and not holdings.is_previous(record):
                 with self._lock:
                     self._paths.pop(record, None)
-            if not any(map(_is_missing, self._files(record))):
+            is_deleted = self.is_deleted(record)
+            for place in holdings.places(record.root):
+                place.deleted = is_deleted and place.kind is PlaceKind.USER
+            if not is_deleted:
                 self._missing.pop(record, None)
                 continue
             used = (place.used_as_base for place in holdings.places(record.root))
@@ -80,6 +83,10 @@ class Sources:
             else:
                 holdings.forget_previous(record.key)
         return deleted
+
+    def is_deleted(self, record: Record) -> bool:
+        """Return whether the source of a version, or one of its files, is missing now."""
+        return any(map(_is_missing, self._files(record)))
 
     def _files(self, record: Record) -> list[str]:
         """Return the paths of the source: of a folder those of its files, unless they are very many."""

@@ -8,7 +8,7 @@ Source: SQLite's file format, sections 1.3, 3 and 4; "How To Corrupt An SQLite D
 
 import contextlib
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -16,6 +16,7 @@ from ringgossip.storage.disk import is_open_here_alone, remove
 
 HEADER_BYTES: Final = 100
 SIDECARS: Final = ("-wal", "-shm", "-journal")
+_NEWEST_MINOR: Final = 80  # of SQLite 3; far ahead of today's
 _MAGIC: Final = b"SQLite format 3\0"
 # Read and write version; change counter; version-valid-for and the version of the library.
 _MODE_FIELDS: Final = (slice(18, 20), slice(24, 28), slice(92, 100))
@@ -30,6 +31,21 @@ def undo_mode_switch(start: memoryview, header: bytes) -> None:
     """Reset the fields that a change of the journal mode rewrites to their values in `header`."""
     for field in _MODE_FIELDS:
         start[field] = header[field]
+
+
+def headers_before_switch(start: memoryview) -> Iterator[bytes]:
+    """Yield the headers that a database in WAL mode may have had before one switch to it.
+
+    The switch adds one to the change counter, and records the reader's version of SQLite over the writer's.
+    """
+    if is_database(start) and bytes(start[18:20]) == b"\2\2":
+        header = bytearray(start[:HEADER_BYTES])
+        header[18:20] = b"\1\1"
+        header[24:28] = header[92:96] = ((int.from_bytes(start[24:28]) - 1) % 2**32).to_bytes(4)
+        yield bytes(header)
+        for minor in range(_NEWEST_MINOR, 6, -1):
+            for patch in range(8):
+                yield bytes(header[:96]) + (3_000_000 + 1000 * minor + patch).to_bytes(4)
 
 
 def remove_sidecars(sidecars: Iterable[Path]) -> None:

@@ -443,13 +443,24 @@ class Store:
 
     # --- housekeeping --------------------------------------------------------------------------------
 
-    def scrub_next(self, budget: int) -> Scrubbed:
+    def scrub_next(self, budget: int, only_unsure: bool = False) -> Scrubbed:
         """Read about `budget` bytes of our copies again and compare them with what was signed."""
-        return self._scrubber.scrub(budget)
+        return self._scrubber.scrub(budget, only_unsure)
 
     def sweep_next(self, files: int) -> tuple[str, ...]:
         """Compare about so many files with their signatures; return what was found damaged."""
         return self._scrubber.sweep(files)
+
+    def awaiting_repair(self) -> list[Record]:
+        """Return the versions whose damaged replicas are still in place; never blocks."""
+        return self._holdings.damaged_records()
+
+    def give_up_repair(self, record: Record, keep: bool) -> None:
+        """Delete such a replica, or with `keep` move it to damaged/."""
+        try:
+            self._holdings.give_up_repair(record, keep)
+        except OSError as problem:
+            raise trouble(problem, f"the damaged copy of {record.key.text} cannot be removed") from None
 
     def unsure(self) -> tuple[int, int]:
         """Return how many changed, moved or restored copies are still to be hashed, and their bytes."""
@@ -468,7 +479,7 @@ class Store:
         """
         place = self._holdings.version(record)
         if place is None or place.kind is PlaceKind.USER:
-            return place is not None and os.path.exists(place.path)  # noqa: PTH110  Never raises.
+            return place is not None and not self._sources.is_deleted(record)
         try:
             self._holdings.verify(place, budget)
         except StoreError:

@@ -177,6 +177,13 @@ def test_the_sweep_finds_a_deleted_replica_without_a_reader(file: Receiver) -> N
     assert file.store.sweep_next(10) and file.held == []
 
 
+def test_one_large_folder_does_not_exceed_the_budget_of_the_sweep(folder: Receiver) -> None:
+    path = folder.receive({str(number): b"x" for number in range(30)})
+    folder.store.sweep_next(10)
+    (path / "0").unlink()
+    assert [bool(folder.store.sweep_next(10)) for _ in range(3)] == [False, False, True]
+
+
 def test_a_modified_delta_base_does_not_blame_the_sender(file: Receiver) -> None:
     first = content(4 * CHUNK)
     scribble(file.receive(first), 5)
@@ -320,6 +327,20 @@ def test_a_new_index_adopts_intact_replicas(tmp_path: Path, name: str, intact: b
         one.restart()
         assert one.held == [one.record] * intact
         assert not intact or read_all(one.store, one.record) == one.bytes
+
+
+@pytest.mark.parametrize("writer", [sqlite3.sqlite_version_info, (3, 22, 1)])
+def test_a_new_index_adopts_a_replica_that_was_switched_to_wal_mode(
+    games: Receiver, tmp_path: Path, writer: tuple[int, int, int]
+) -> None:
+    data = bytearray(played(tmp_path / "author.db", 30))
+    data[96:100] = (writer[0] * 10**6 + writer[1] * 1000 + writer[2]).to_bytes(4)
+    execute(games.receive(bytes(data)), "PRAGMA journal_mode=WAL")
+    games.store.close()
+    for index in games.data.glob("index.db*"):
+        index.unlink()
+    games.open()
+    assert games.store.adopt(games.record) == games.path and read_all(games.store, games.record) == data
 
 
 def test_a_dangling_link_in_a_published_folder_does_not_stop_the_start(tmp_path: Path) -> None:
