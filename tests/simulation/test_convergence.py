@@ -104,4 +104,4 @@ def test_settling_takes_until_the_last_change_however_seldom_one_looks(step: flo
     took = world.settle(60.0, step)
     told = [entry for node in world.nodes for entry in node.told]
     completed = [at for at, event in told if isinstance(event, ArtifactCompleted)]
-    assert took == pytest.approx(max(completed) - began) and 0.01 < took < 0.2
+    assert took == pytest.approx(max(completed) - began) and 0.01 < took < 0.25  # before the first poll

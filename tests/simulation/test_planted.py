@@ -16,7 +16,7 @@ import pytest
 from ringgossip.content.record import Record
 from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
 from ringgossip.protocol.catalog.rumors import Rumors
-from ringgossip.protocol.core import NEVER, Finalise, SendChunk
+from ringgossip.protocol.core import NEVER, Drop, Finalise, SendChunk
 from ringgossip.protocol.download.pull import Phase, Pull
 from ringgossip.protocol.download.request_scheduler import RequestScheduler
 from ringgossip.protocol.download.sources import Source
@@ -180,12 +180,13 @@ def stored_unverified(patch: pytest.MonkeyPatch) -> None:
 
 def newest_dropped(patch: pytest.MonkeyPatch) -> None:
     """Of two versions the wrong one is taken for superseded."""
-    supersede = Versions._supersede
+    drop_unpulled = Versions.drop_unpulled
 
-    def wrong(versions: Versions, record: Record, now: float) -> None:
-        supersede(versions, versions.visible(record.key) or record, now)
+    def wrong(versions: Versions, now: float) -> Any:
+        _, gone = drop_unpulled(versions, now)
+        return [Drop(versions.visible(record.key) or record) for record in gone], gone
 
-    patch.setattr(Versions, "_supersede", wrong)
+    patch.setattr(Versions, "drop_unpulled", wrong)
 
 
 def replica_over_the_users_file(patch: pytest.MonkeyPatch) -> None:
