@@ -118,7 +118,7 @@ async def test_a_lagging_peer_does_not_wait_for_the_network_during_a_turn(nodes,
         turn, in_turn, go_on = alice.links._budget.channels.sending._lock, [], threading.Event()
         read, borrow = alice.chunks.read_chunk, bob.links._inbox.borrow
         monkeypatch.setattr(alice.chunks, "read_chunk", lambda *a: in_turn.append(turn.locked()) or read(*a))
-        monkeypatch.setattr(bob.links._inbox, "borrow", lambda *a: go_on.wait(TIMEOUT) and borrow(*a))
+        monkeypatch.setattr(bob.links._inbox, "borrow", lambda *a: go_on.wait(2 * TIMEOUT) and borrow(*a))
         body = os.urandom(16 * MEGABYTE)  # more than the kernel takes
         alice.perform([alice.give(bob, 2, 1000, body)])
         await until_async(lambda: in_turn and not turn.locked())
@@ -146,11 +146,11 @@ def test_turns_follow_each_other_but_nobody_waits_for_one_that_hangs() -> None:
         with lock.turn():
             done.set()
 
-    for patience, passes in ((60.0, False), (0.05, True)):
+    for patience, passes in ((3600.0, False), (0.05, True)):
         lock, done = TurnLock(patience), threading.Event()
         with lock.turn():
             threading.Thread(target=work, args=(lock,)).start()
-            assert done.wait(5 if passes else 0.2) == passes
+            assert done.wait(TIMEOUT if passes else 0.2) == passes
         assert done.wait(TIMEOUT)
 
 
