@@ -1,13 +1,15 @@
-"""The failure detector: probe one member a period, and suspect it before it is declared dead.
+"""Failure detector: probe one member per period, and suspect it before declaring it dead.
 
-A probe goes directly, then through others and by link. Whoever is asked to
-probe for another says "not yet" (nack) at 80 % of the timeout: early enough to
-arrive before the asker gives up and blames itself.
-Behind NAT most members are of no help: two that accept no connection are reached
-only by those who accept both, and these are the ones that we have links to.
+A probe starts as a direct ping. On timeout it is retried over the link and through helpers (indirect probes).
+A helper that has no ack yet sends a nack at 80 % of the timeout, early enough to arrive before the requester
+gives up and lowers its own health.
 
-A member that misses answers may itself be the one in trouble: its local health
-rises, its probes become slower and its patience longer, until probes succeed again.
+Helpers that we have links to are preferred. Two members behind NAT can both be reached only by members that
+accept connections from both, and those are the members they have links to.
+
+Missed acks may be this node's own fault. They raise its local health score, which lengthens its probe
+interval and timeout until probes succeed again.
+
 Source: SWIM (Das et al. 2002), sections 3.1, 4.2, 4.3; Lifeguard (Dadgar et al.
 2018), sections IV-A (local health aware probe) and IV-B (local health aware suspicion).
 """
@@ -25,46 +27,49 @@ from ringgossip.wire.messages import Nack, PingRequest, Vouch
 
 _MAX_RELAYS = 256
 _MAX_URGENT = 16
-_URGENT_GAP = 0.1  # seconds between a probe that is done and one that cannot wait
+_URGENT_GAP = 0.1  # minimum seconds between the start of one probe and an urgent one
 
 
 class LocalHealth:
-    """A score from 0 (well) to `worst`; times are multiplied by `score + 1`."""
+    """Lifeguard's local health score, from 0 (healthy) to `worst`. Timeouts scale by `score + 1`."""
 
     __slots__ = ("_worst", "lag", "score")
 
     def __init__(self, worst: int = 8) -> None:
-        """A `worst` of 0 switches local health off."""
+        """A `worst` of 0 disables local health."""
         self._worst = worst
         self.score = 0
         self.lag = Lag()
 
     def note(self, change: int) -> None:
-        """Add to the score: +1 a failed probe, a missing nack, a refutation; -1 a probe that succeeded."""
-        if self.score or change > 0:  # a peer that is well has nothing to win
+        """Adjust the score: +1 for a failed probe, missing nack or refutation; -1 for a successful probe."""
+        if self.score or change > 0:
             self.score = min(self._worst, max(0, self.score + change))
 
     def scale(self, seconds: float) -> float:
-        """Return a length of time as it counts for a peer of this health."""
+        """Return `seconds` scaled by the current health score."""
         return seconds * (self.score + 1)
 
 
 def suspicion_span(settings: MembershipSettings, members: int, patience: float) -> tuple[float, float]:
-    """Return the shortest and the longest time for one of `members` that asks for `patience` seconds."""
+    """Return the minimum and maximum suspicion timeout in a cluster of `members`.
+
+    `patience` is the minimum timeout, in seconds, that the suspect requests in its metadata.
+    """
     interval = settings.probe_interval
     shortest = settings.suspicion_alpha * max(1.0, log10(max(1, members))) * interval
-    # One interval more, in which whoever was away so long hears of it and answers.
+    # Add one interval, so that a member that was stalled for that long still has time to refute.
     least = patience + interval if patience > 0 else 0.0
     return max(shortest, least), max(settings.suspicion_beta * shortest, least)
 
 
 class Suspicion:
-    """One member that did not answer, and who says so."""
+    """The suspicion timer of one member, and the peers that have accused it."""
 
     __slots__ = ("_accusers", "_longest", "_needed", "_shortest", "started")
 
     def __init__(self, accuser: bytes, started: float, shortest: float, longest: float, needed: int) -> None:
-        """`needed` is how many further accusers make the shortest time enough; 0: nobody else can confirm."""
+        """`needed` confirmations shrink the timeout to `shortest`; 0 means that no peer can confirm."""
         self._accusers = [accuser]
         self.started = started
         self._shortest = shortest
@@ -72,7 +77,7 @@ class Suspicion:
         self._needed = needed
 
     def confirm(self, accuser: bytes) -> bool:
-        """Count one more accuser; return whether it was news: another one, and still needed."""
+        """Record a confirmation; return False if it is a duplicate or no more are needed."""
         if accuser in self._accusers or len(self._accusers) > self._needed:
             return False
         self._accusers.append(accuser)
@@ -80,14 +85,13 @@ class Suspicion:
 
     @property
     def deadline(self) -> float:
-        """When this suspicion is believed."""
+        """The time at which the suspect is declared dead."""
         return self.started + self.allowed(len(self._accusers) - 1)
 
     def allowed(self, confirmations: int) -> float:
-        """Return how many seconds a suspect has in all.
+        """Return the total suspicion timeout, in seconds, after `confirmations` confirmations.
 
-        Falls from `longest` to `shortest` as independent peers confirm, with the
-        logarithm of their number.
+        It falls logarithmically from `longest` to `shortest` as independent peers confirm.
 
         Source: Lifeguard (Dadgar et al. 2018), section IV-B.
         """
@@ -97,27 +101,27 @@ class Suspicion:
         return max(self._shortest, self._longest - (self._longest - self._shortest) * share)
 
     def postpone(self, seconds: float) -> None:
-        """Give the suspect more time, because we ourselves were not there to hear it."""
+        """Extend the timeout because this node was stalled and could not receive a refutation."""
         self.started += seconds
 
 
 class _Probe:
-    """One question under way."""
+    """A probe in flight."""
 
     __slots__ = ("asked", "boot", "direct", "key", "nacks", "number", "timeout_at")
 
     def __init__(self, key: bytes, boot: int, number: int, timeout_at: float) -> None:
         self.key = key
-        self.boot = boot  # which of its lives is asked
+        self.boot = boot  # the target's boot number when the probe started
         self.number = number
-        self.timeout_at = timeout_at  # when to ask others, again if only they reach it; `NEVER`: done
-        self.asked = 0  # how many helpers
+        self.timeout_at = timeout_at  # when to send (or repeat) the indirect probes; `NEVER` once sent
+        self.asked = 0  # number of helpers
         self.nacks = 0
-        self.direct = True  # a failure says something about us too
+        self.direct = True  # whether a failure counts against our local health
 
 
 class Prober:
-    """Asks, and asks for others."""
+    """Runs this node's probes, and indirect probes on behalf of other members."""
 
     __slots__ = (
         "_broadcaster",
@@ -159,29 +163,29 @@ class Prober:
         self._urgent: list[bytes] = []
         self._number = rng.getrandbits(31)
         self._relays: dict[int, tuple[PeerId, Address | LinkId, int, bytes]] = {}
-        self.due = NEVER  # when to be woken
+        self.due = NEVER  # next wakeup
 
     def start(self, now: float) -> None:
-        """Begin at a random point of the period, so that members do not probe in step."""
+        """Start at a random point of the period, so that members do not probe in lockstep."""
         settings = self._settings
         self.due = self._period_ends = (
             now + settings.probe_interval * settings.probe_stagger * self._rng.random()
         )
 
     def stop(self) -> None:
-        """Ask nothing more."""
+        """Stop probing."""
         self.due = NEVER
         self._probe = None
 
     def next_number(self) -> int:
-        """Return the number of the next question."""
+        """Return the next ping sequence number."""
         self._number = (self._number + 1) & 0xFFFFFFFF
         return self._number
 
-    # --- our own probe --------------------------------------------------------------------
+    # --- our own probes ---------------------------------------------------------------------------
 
     def hurry(self, key: bytes, now: float) -> None:
-        """Probe this member next, and at once if no other probe is under way."""
+        """Probe this member next, without waiting for the period to end if no probe is in flight."""
         if key not in self._urgent and len(self._urgent) < _MAX_URGENT:
             self._urgent.append(key)
         if self._probe is None and self.due < NEVER:
@@ -189,19 +193,19 @@ class Prober:
             self.due = self._period_ends = min(self._period_ends, at)
 
     def silent(self, now: float) -> Standing | None:
-        """At the end of a period, return the member that did not answer in all of it."""
+        """If the period has ended and its probe got no ack, return the member to suspect."""
         probe = self._probe
         if probe is None or now < self._period_ends:
             return None
         self._probe = None
         stalled_after = self._settings.stalled_after
         if now - self.due > stalled_after or (probe.timeout_at < NEVER and stalled_after < NEVER):
-            self._health.note(1)  # we were not there ourselves
+            self._health.note(1)  # this node was stalled, so the target is not to blame
             return None
         return self._give_up(probe)
 
     def wake(self, now: float) -> Out:
-        """Go on: ask others, or begin the next period."""
+        """Send the indirect probes or start the next period, whichever is due."""
         if now >= self._period_ends:
             return self._begin(now)
         probe = self._probe
@@ -211,7 +215,7 @@ class Prober:
         return []
 
     def _begin(self, now: float) -> Out:
-        # A peer that lags would read an answer too late, and its false suspicion makes work for everybody.
+        # A lagging node slows down: it would read acks too late, and false suspicions load the whole cluster.
         settings, health = self._settings, self._health
         slower = 1 + max(health.score, health.lag.slack / settings.probe_timeout)
         self._started = now
@@ -226,7 +230,7 @@ class Prober:
         probe = self._probe = _Probe(key, standing.card.boot, number, self.due)
         sends: Out = [*self._routes.probe(standing, self._broadcaster.ping(number, standing))]
         if not sends or self._routes.is_indirect(key):
-            # Others at once, and once more at the timeout: half a period is still left then.
+            # No direct route: probe indirectly now, and again at the timeout, when half a period remains.
             probe.direct = False
             again, sends = probe.timeout_at, [*sends, *self._ask_others(probe, now)]
             probe.timeout_at = again
@@ -240,7 +244,7 @@ class Prober:
         return None
 
     def _ask_others(self, probe: _Probe, now: float) -> Out:
-        """The direct way was silent: try the link, other addresses, and other members."""
+        """Retry a probe over the link, at the target's other addresses, and through helpers."""
         probe.timeout_at = NEVER
         standing = self._member_table.by_key.get(probe.key)
         if standing is None:
@@ -253,15 +257,20 @@ class Prober:
             out.append(NeedLink(standing.card.peer))
         out += [Send(address, ping, DATAGRAM) for address in self._routes.datagram_addresses(standing)[1:3]]
         request = PingRequest(probe.number, probe.key)
-        for place, key in enumerate(self._helpers(probe.key)):
-            # The first by its link: a member behind NAT gets a datagram only if it sent us one lately.
-            sends = self._routes.ask(self._member_table.by_key[key], request, place == 0, now)
+        for index, key in enumerate(self._helpers(probe.key)):
+            # Use the link for the first helper: a member behind NAT receives our datagrams only if it
+            # recently sent us one.
+            sends = self._routes.ask(self._member_table.by_key[key], request, index == 0, now)
             probe.asked += bool(sends)
             out += sends
         return out
 
     def _helpers(self, target: bytes) -> list[bytes]:
-        """Who may reach both it and us: who vouched or told of it, those with links to us, anybody."""
+        """Choose the helpers for an indirect probe of `target`.
+
+        In order of preference: the member that last vouched for or introduced the target, members that we
+        have links to, then random members.
+        """
         member_table, routes, count = self._member_table, self._routes, self._settings.indirect_probes
         last = routes.voucher(target)
         chosen = [last] if last is not None and member_table.is_target(last) else []
@@ -274,7 +283,7 @@ class Prober:
         return chosen[:count]
 
     def link_opened(self, key: bytes) -> Out:
-        """A link to a member opened: if it is being probed, ask there too."""
+        """Ping over a newly opened link if this member's direct probe has timed out."""
         probe = self._probe
         standing = self._member_table.by_key.get(key)
         if probe is None or probe.key != key or probe.timeout_at < NEVER or standing is None:
@@ -284,7 +293,7 @@ class Prober:
     def _give_up(self, probe: _Probe) -> Standing | None:
         standing = self._member_table.by_key.get(probe.key)
         if standing is not None and standing.card.boot != probe.boot:
-            return None  # It has restarted: the life that we asked could not answer.
+            return None  # The target restarted, so the process that we pinged could not answer.
         if probe.direct:
             self._health.note(max(0, probe.asked - probe.nacks) if probe.asked else 1)
         if standing is None or not self._member_table.is_target(probe.key):
@@ -293,7 +302,7 @@ class Prober:
         return standing
 
     def acked(self, number: int, sender: PeerId) -> bool:
-        """An answer came; return whether it answers the probe under way."""
+        """Handle an ack; return whether it completes the probe in flight."""
         probe = self._probe
         if probe is None or probe.number != number or probe.key != sender[:8]:
             return False
@@ -301,7 +310,7 @@ class Prober:
         return True
 
     def vouched(self, number: int) -> bytes | None:
-        """A helper heard from the target; return whom it vouches for, if that was asked."""
+        """Handle an indirect ack; return the target's key if it completes the probe in flight."""
         probe = self._probe
         if probe is None or probe.number != number:
             return None
@@ -315,14 +324,14 @@ class Prober:
         self.due = self._period_ends
 
     def hear_nack(self, number: int) -> None:
-        """A helper is there, the target not yet."""
+        """Count a nack: the helper is reachable, but the target has not answered it yet."""
         if self._probe is not None and self._probe.number == number:
             self._probe.nacks += 1
 
-    # --- probes for others ----------------------------------------------------------------
+    # --- indirect probes for other members --------------------------------------------------------
 
     def help(self, request: PingRequest, asker: PeerId, source: Address | LinkId, now: float) -> Out:
-        """Probe a member for somebody else."""
+        """Ping a member on behalf of `asker`."""
         standing = self._member_table.by_key.get(request.target)
         muted = request.target in self._member_table.muted
         if standing is None or muted or len(self._relays) >= _MAX_RELAYS:
@@ -337,7 +346,7 @@ class Prober:
         return out
 
     def relay_ack(self, number: int, key: bytes, pulse: bytes) -> Out:
-        """The target answered: tell whoever asked."""
+        """Forward the target's ack to the member that requested the indirect probe."""
         relay = self._relays.get(number)
         if relay is None or relay[3] != key:
             return []
@@ -348,13 +357,13 @@ class Prober:
         return [_reply(asker, source, Vouch(theirs, pulse))]
 
     def nack_due(self, number: int, now: float) -> Out:
-        """Say "not yet"; the target may still answer for a while."""
+        """Send the requester a nack, and wait one more probe interval for the target's ack."""
         asker, source, theirs, _ = self._relays[number]
         self._deadlines.set(("relay", number), now + self._settings.probe_interval)
         return [_reply(asker, source, Nack(theirs))]
 
     def relay_over(self, number: int) -> None:
-        """It did not."""
+        """Drop an indirect probe that got no ack."""
         self._relays.pop(number, None)
 
 

@@ -1,11 +1,12 @@
-"""News of members: what is said, how often, when and to whom.
+"""Membership gossip: the broadcast queues, and when and to whom they are sent.
 
-Each piece of news is told a bounded number of times, on arrival and then each
-interval, to a few members drawn at random; a newer one about the same member
-replaces it. Probes and their answers carry news too. A datagram of gossip has
-room for two kinds, updates and cards; while both wait, neither gets more than
-its share. What is told is packed once and spliced. Of those who joined by a token
-only members are told that know of such (an ability): their news waits in queues of its own.
+Each broadcast is sent a bounded number of times to a few random members: on arrival, then once per interval.
+A newer broadcast about the same member replaces it. Pings and acks piggyback state updates too. A gossip
+datagram carries both state updates and node metadata (`Card`); while both are queued, each is limited to its
+share of the datagram. Broadcasts are serialized once and then concatenated.
+
+Broadcasts about token nodes have their own queues, because they go only to members with the `tokens` ability.
+
 Source: SWIM (Das et al. 2002), section 4.1.
 """
 
@@ -30,37 +31,38 @@ from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT, Ack, Gossip, Ping
 
 Item = TypeVar("Item")
 
-PULSE = Struct(">QIIQ8s")  # boot, incarnation, card version, digest of the list, root of the catalog
+PULSE = Struct(">QIIQ8s")  # heartbeat: boot, incarnation, metadata version, member-list digest, catalog root
 NO_ROOT = bytes(8)
 
 _ROOM = MAX_DATAGRAM_PLAINTEXT - 16
-_UPDATES_SHARE = 500  # bytes of a datagram that updates get while cards wait too
-_PING_ROOM = 600  # probes stay short: they must get through on a full uplink
+_UPDATES_SHARE = 500  # bytes per datagram for state updates while metadata is queued too
+_PING_ROOM = 600  # keeps probes small enough to get through a saturated uplink
 
-# So many cards never told yet are of members that came at once: lists bring them for a third of the work.
-_CROWD = 8
-_CROWD_PAUSE = 2.5  # intervals between two rounds then
+# This many unsent metadata broadcasts indicate a mass join. Gossip then slows down, because push-pull sync
+# delivers the metadata for a third of the work.
+_MASS_JOIN = 8
+_MASS_JOIN_PAUSE = 2.5  # gossip intervals between rounds during a mass join
 
 
 class BroadcastQueue(Generic[Item]):
-    """A queue of news, by member. O(1) for each piece put or taken."""
+    """A broadcast queue with at most one entry per member. O(1) per entry put or taken."""
 
     __slots__ = ("_told", "waiting")
 
     def __init__(self) -> None:
-        self._told: list[dict[bytes, tuple[int, Item]]] = []  # by how often it was told
-        self.waiting: dict[bytes, int] = {}  # of whom there is news, and how often it was told
+        self._told: list[dict[bytes, tuple[int, Item]]] = []  # indexed by transmit count
+        self.waiting: dict[bytes, int] = {}  # member key -> transmit count
 
     def __len__(self) -> int:
         return len(self.waiting)
 
     @property
     def untold(self) -> int:
-        """How many pieces were never taken."""
+        """The number of broadcasts that have never been sent."""
         return len(self._told[0]) if self._told else 0
 
     def put(self, key: bytes, size: int, item: Item) -> None:
-        """Add news about a member, `size` bytes long, in place of what was said before."""
+        """Queue a broadcast of `size` bytes about a member, replacing any earlier one."""
         self.discard(key)
         self.waiting[key] = 0
         if not self._told:
@@ -68,13 +70,13 @@ class BroadcastQueue(Generic[Item]):
         self._told[0][key] = (size, item)
 
     def discard(self, key: bytes) -> None:
-        """Say nothing more about a member."""
+        """Drop the queued broadcast about a member, if any."""
         times = self.waiting.pop(key, None)
         if times is not None:
             del self._told[times][key]
 
     def known(self, key: bytes, times: int, limit: int) -> None:
-        """Somebody tells us this too: count it as told so many times more."""
+        """Add `times` to a broadcast's transmit count, because a peer is spreading it too."""
         before = self.waiting.get(key)
         if before is None:
             return
@@ -89,7 +91,7 @@ class BroadcastQueue(Generic[Item]):
         self.waiting[key] = after
 
     def take(self, room: int, limit: int) -> list[Item]:
-        """Return news of at most `room` bytes; each is forgotten once it was taken `limit` times."""
+        """Return up to `room` bytes of broadcasts, least sent first; drop each after `limit` sends."""
         taken: list[tuple[int, bytes, tuple[int, Item]]] = []
         for times, level in enumerate(self._told):
             while level:
@@ -112,7 +114,7 @@ class BroadcastQueue(Generic[Item]):
 
 
 class Broadcaster:
-    """Keeps the broadcast queues, and packs their news into probes and answers."""
+    """Owns the broadcast queues, and builds pings, acks and gossip messages from them."""
 
     __slots__ = (
         "_factor",
@@ -134,21 +136,20 @@ class Broadcaster:
     def __init__(
         self, member_table: MemberTable, me: Standing, factor: int, buddy: bool = True, heard_too: int = 0
     ) -> None:
-        """`factor` times the logarithm of the number of members is how often news is told.
+        """Each broadcast is sent `factor` * ceil(log10(members + 1)) times.
 
-        Whoever tells us news that we tell too counts as `heard_too` tellings.
-
-        With `buddy`, who is suspected hears that before all other news.
+        Receiving a broadcast that is already queued here counts as `heard_too` sends. With `buddy`
+        (Lifeguard's buddy system), a ping or ack to a suspect carries the suspicion before any other update.
         """
         self.buddy = buddy
         self.me = me
-        self.root: Callable[[], bytes] = lambda: NO_ROOT  # of the catalog
+        self.root: Callable[[], bytes] = lambda: NO_ROOT  # the catalog root
         self.tag = me.card.key[:4]
         self._member_table = member_table
         self._factor = factor
         self._heard_too = heard_too
         self._updates: BroadcastQueue[bytes] = BroadcastQueue()
-        self.cards: BroadcastQueue[tuple[bytes, bytes]] = BroadcastQueue()  # they are large
+        self.cards: BroadcastQueue[tuple[bytes, bytes]] = BroadcastQueue()  # separate because they are large
         self._joined_updates: BroadcastQueue[bytes] = BroadcastQueue()
         self._joined_cards: BroadcastQueue[tuple[bytes, bytes]] = BroadcastQueue()
         self._pulse: bytes | None = None
@@ -156,19 +157,19 @@ class Broadcaster:
         self._limit_of = (0, 0)
 
     def changed(self) -> None:
-        """Something that the pulse says is different now."""
+        """Invalidate the cached heartbeat."""
         self._pulse = self._old_pulse = None
 
     @property
     def pulse(self) -> bytes:
-        """What we say of ourselves all the time."""
+        """Our heartbeat, which every ping and ack carries."""
         pulse = self._pulse
         if pulse is None:
             pulse = self._pulse = self._pack_pulse(self._member_table.digest)
         return pulse
 
     def _pulse_for(self, to: Card | None) -> bytes:
-        """Return it with the digest that this member compares with."""
+        """Return our heartbeat, with the member-list digest that this peer expects."""
         if to is not None and to.hears_of_joined:
             return self._pulse or self.pulse
         if self._old_pulse is None:
@@ -179,46 +180,46 @@ class Broadcaster:
         me = self.me
         return PULSE.pack(me.card.boot, me.incarnation, me.card.version, digest, self.root())
 
-    # --- news ---------------------------------------------------------------------------
+    # --- broadcasts -------------------------------------------------------------------------------
 
     def tell(self, standing: Standing, accuser: bytes) -> None:
-        """Spread what we now believe of a member."""
+        """Queue a broadcast of a member's current state."""
         queue = self._joined_updates if standing.card.joined else self._updates
         queue.put(standing.card.key, UPDATE_BYTES, standing.pack(accuser))
 
     def introduce(self, card: Card, certificate: bytes) -> None:
-        """Spread a card; with its certificate, if its owner is new."""
+        """Queue a broadcast of a member's metadata. Pass `certificate` if the member is new."""
         size = len(card.packed) + len(certificate) + 6
         if size > _ROOM:
-            # A card that fills more than a datagram should hold goes alone.
+            # Too large for one datagram: send the metadata without the certificate.
             size, certificate = min(len(card.packed) + 3, _ROOM), b""
         queue = self._joined_cards if card.joined else self.cards
         queue.put(card.key, size, (card.packed, certificate))
 
     def forget(self, key: bytes) -> None:
-        """Say nothing more of this member."""
+        """Drop all queued broadcasts about this member."""
         for queue in (self._updates, self._joined_updates):
             queue.discard(key)
         for cards in (self.cards, self._joined_cards):
             cards.discard(key)
 
     def card_known(self, key: bytes) -> None:
-        """Somebody tells us of a card that we have."""
+        """Count a duplicate of this member's metadata toward its transmit limit."""
         self.cards.known(key, self._heard_too, self._limit)
         self._joined_cards.known(key, self._heard_too, self._limit)
 
     def beginning_known(self, key: bytes) -> None:
-        """Somebody tells us that one began, as we know."""
+        """Count a duplicate of this member's first "alive" update toward its transmit limit."""
         self._updates.known(key, self._heard_too, self._limit)
         self._joined_updates.known(key, self._heard_too, self._limit)
 
     def cards_known(self) -> None:
-        """Say no card again that waits: others have them."""
+        """Drop the queued metadata of enrolled members, because other members already have it."""
         self.cards = BroadcastQueue()
 
     @property
     def has_news(self) -> bool:
-        """Tell whether anything waits to be told."""
+        """Whether any broadcast is queued."""
         return bool(
             self._updates.waiting
             or self.cards.waiting
@@ -228,12 +229,12 @@ class Broadcaster:
 
     @property
     def untold(self) -> int:
-        """How many cards were never told."""
+        """The number of metadata broadcasts that have never been sent."""
         return self.cards.untold
 
     @property
     def _limit(self) -> int:
-        """How often news is told; source: SWIM section 4.1, memberlist's RetransmitMult."""
+        """The transmit limit per broadcast. Source: SWIM section 4.1, memberlist's RetransmitMult."""
         members = self._member_table.live
         if self._limit_of[0] != members:
             self._limit_of = (members, self._factor * ceil(log10(members + 1)))
@@ -242,11 +243,11 @@ class Broadcaster:
     # --- messages -----------------------------------------------------------------------
 
     def accuse(self, standing: Standing) -> bytes:
-        """Return the update that tells a member what is said of it."""
+        """Return the update that notifies a member of its state in our view, so that it can refute."""
         return standing.pack(self.tag)
 
     def updates(self, to: Standing | None, room: int = _PING_ROOM) -> bytes:
-        """Return updates for `to`; if it is accused, it must hear that first."""
+        """Return packed updates for `to`, starting with any accusation against it."""
         first = b""
         if to is not None and to.state != ALIVE and (self.buddy or to.state != SUSPECT):
             first = self.accuse(to)
@@ -254,31 +255,31 @@ class Broadcaster:
 
     def _take_updates(self, to: Standing | None, room: int) -> bytes:
         taken = b"".join(self._updates.take(room, self._limit)) if self._updates.waiting else b""
-        if self._joined_updates.waiting and _hears(to):
+        if self._joined_updates.waiting and _supports_tokens(to):
             taken += b"".join(self._joined_updates.take(room - len(taken), self._limit))
         return taken
 
     def _is_silent(self, to: Standing | None) -> bool:
-        """Tell whether there is nothing to say to this member beside the pulse."""
+        """Return whether there are no updates to piggyback for this member."""
         return (
             (to is None or to.state == ALIVE)
             and not self._updates.waiting
-            and not (self._joined_updates.waiting and _hears(to))
+            and not (self._joined_updates.waiting and _supports_tokens(to))
         )
 
     def ping(self, number: int, to: Standing) -> Ping:
-        """Return a probe of `to`."""
+        """Return a ping for `to`, with piggybacked updates."""
         updates = b"" if self._is_silent(to) else self.updates(to)
         return Ping(number, to.card.key, self._pulse_for(to.card), updates)
 
     def ack(self, number: int, to: Standing | None) -> Ack:
-        """Return the answer to the ping of that number."""
+        """Return the ack for ping `number`, with piggybacked updates."""
         updates = b"" if self._is_silent(to) else self.updates(to)
         return Ack(number, self._pulse_for(None if to is None else to.card), updates)
 
     def gossip(self, to: Standing | None = None) -> Gossip | None:
-        """Return the next datagram of news for this member, or None if there is none."""
-        joined = bool(self._joined_cards.waiting) and _hears(to)
+        """Return the next gossip message for this member, or None if nothing is queued."""
+        joined = bool(self._joined_cards.waiting) and _supports_tokens(to)
         updates = self._take_updates(to, _UPDATES_SHARE if joined or self.cards.waiting else _ROOM)
         room = _ROOM - len(updates)
         taken = self.cards.take(room, self._limit) if self.cards.waiting else []
@@ -290,13 +291,13 @@ class Broadcaster:
         return Gossip(updates, cards, certificates) if updates or cards else None
 
 
-def _hears(to: Standing | None) -> bool:
-    """Tell whether this member may hear of those who joined by a token; nobody knows it of a stranger."""
+def _supports_tokens(to: Standing | None) -> bool:
+    """Return whether this member supports token nodes; an unknown member is assumed not to."""
     return to is not None and to.card.hears_of_joined
 
 
 class Gossiper:
-    """Holds rounds while there is news."""
+    """Runs gossip rounds while broadcasts are queued."""
 
     __slots__ = (
         "_broadcaster",
@@ -331,26 +332,26 @@ class Gossiper:
         self.due = NEVER
 
     def start(self, now: float) -> None:
-        """Begin the count of intervals."""
+        """Set the time from which gossip intervals are counted."""
         self._started = now
 
     def stop(self) -> None:
-        """Say nothing more."""
+        """Stop gossiping."""
         self.due = NEVER
 
     def hurry(self, now: float) -> None:
-        """Something is new: hold a round soon."""
+        """Schedule a round soon, because a new broadcast was queued."""
         settings = self._settings
         if settings.forward:
             self._rounds = 0
-            at = max(now, self._last + (self._pause() if self._crowded() else settings.forward_gap))
+            at = max(now, self._last + (self._pause() if self._is_mass_join() else settings.forward_gap))
         else:
-            # Rounds run all the time; only those with news are held.
+            # Keep to the fixed schedule; rounds with nothing to send are skipped.
             at = now + settings.interval - (now - self._started) % settings.interval
         self.due = min(self.due, at)
 
     def wake(self, now: float) -> Out:
-        """Tell a few members what is new."""
+        """Run one round: send queued broadcasts to `fanout` members."""
         settings = self._settings
         self._last = now
         self._rounds += 1
@@ -372,13 +373,13 @@ class Gossiper:
         elif not settings.forward:
             self.due = now + settings.interval
         else:
-            # The next two soon after the first: they reach those whom the first missed by chance.
+            # Rounds two and three follow quickly, to reach the members that the first one missed.
             pause = self._pause() * (0.3 if self._rounds <= 2 else 1.0)
             self.due = now + pause * (0.9 + 0.2 * self._rng.random())
         return out
 
-    def _crowded(self) -> bool:
-        return self._settings.forward and self._broadcaster.untold >= _CROWD
+    def _is_mass_join(self) -> bool:
+        return self._settings.forward and self._broadcaster.untold >= _MASS_JOIN
 
     def _pause(self) -> float:
-        return self._settings.interval * (_CROWD_PAUSE if self._crowded() else 1.0)
+        return self._settings.interval * (_MASS_JOIN_PAUSE if self._is_mass_join() else 1.0)

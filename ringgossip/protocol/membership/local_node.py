@@ -1,14 +1,12 @@
-"""The local node: our card, our incarnation, and the detection of clones of us.
+"""The local node: its metadata (`Card`), its incarnation, and clone detection.
 
-Only we raise our incarnation, when somebody says we are not alive. If the
-incarnations run out, because somebody lied up to the last one, the boot number
-takes the carry.
+Only this node raises its own incarnation, to refute a claim that it is not alive. If a false claim uses the
+maximum incarnation, the boot number is raised instead.
 
-A newer card of ours that we did not make comes from a copy of this machine, or
-from our own former life, if clock and memory were lost. We ask at its address:
-a copy answers, and we stop; a former life does not, and we go above its boot.
-Two copies that cannot reach each other would outbid one another for ever;
-therefore whoever is outbid by a nonce it has outbid before stops.
+Newer metadata signed with our key that we did not create comes either from a clone of this machine, or from
+our own previous run if both the clock and the saved state were lost. We ping its addresses. If a clone
+answers, this node stops; otherwise it takes a higher boot number. Two clones that cannot reach each other
+would outbid each other forever, so a node stops when it is outbid by a nonce that it has outbid before.
 """
 
 from collections.abc import Callable
@@ -35,7 +33,7 @@ _CHALLENGE_SECONDS = 1.0
 
 
 class LocalNode:
-    """Our own standing."""
+    """This node's own entry in the member table."""
 
     __slots__ = (
         "_broadcaster",
@@ -67,18 +65,18 @@ class LocalNode:
         self._health = health
         self._deadlines = deadlines
         self._next_number = next_number
-        self._rival: Card | None = None  # a newer card of ours that we did not make
-        self._outbid: bytes | None = None  # the nonce that we went above
-        self.dirty = False  # something changed, or is to be spread
+        self._rival: Card | None = None  # newer metadata with our key that we did not create
+        self._outbid: bytes | None = None  # nonce of the last rival that we outbid
+        self.dirty = False  # state changed, or a broadcast was queued
 
     @property
     def standing(self) -> Standing:
-        """What we say of ourselves."""
+        """This node's metadata, incarnation and state."""
         return self._broadcaster.me
 
     @property
     def card(self) -> Card:
-        """Our present card."""
+        """This node's current metadata."""
         return self._broadcaster.me.card
 
     def _become(self, standing: Standing, now: float) -> None:
@@ -88,7 +86,7 @@ class LocalNode:
         self.dirty = True
 
     def change_facts(self, facts: MemberFacts, now: float) -> None:
-        """Say something new about ourselves; raises `UsageError` if it cannot be said."""
+        """Sign and broadcast new metadata; raise `UsageError` if it is invalid or too large."""
         if facts != self.card.facts:
             self._new_card(facts, self.card.boot, self.standing.incarnation, now)
 
@@ -99,12 +97,12 @@ class LocalNode:
         self._broadcaster.introduce(card, b"")
 
     def leave(self, now: float) -> None:
-        """Say goodbye."""
+        """Mark this node as left and queue the broadcast."""
         self._become(standing_of(self.card, self.standing.incarnation, LEFT), now)
         self._broadcaster.tell(self.standing, NOBODY)
 
     def hear(self, boot: int, incarnation: int, state: int, now: float) -> bool:
-        """Refute what is said of us if it is not so; return whether we did."""
+        """Refute an update that overrides our own state; return whether it was refuted."""
         me = self.standing
         if not me.is_overridden_by(boot, incarnation, state) or boot != me.card.boot or me.state == LEFT:
             return False
@@ -121,7 +119,10 @@ class LocalNode:
     # --- clones -------------------------------------------------------------------------
 
     def meet(self, card: Card, live_at: str | None, now: float) -> Out:
-        """A card of ours came in; `live_at` says that whoever sent it is there, and holds our key."""
+        """Handle received metadata that has our key.
+
+        `live_at` is the sender's address if the sender itself holds our key, which proves that it is a clone.
+        """
         mine = self.card
         if card.nonce == mine.nonce or card.age <= mine.age:
             return []
@@ -139,13 +140,13 @@ class LocalNode:
         return [Send(address, ping, DATAGRAM) for address in card.facts.addresses[:3]]
 
     def answered(self, boot: int, source: Address) -> Out:
-        """Somebody speaks with our key: if it is the newer one, whose card we have, we stop."""
+        """Handle a message sent with our key: stop if it comes from the newer rival."""
         if self._rival is not None and boot == self._rival.boot > self.card.boot:
             return self._give_way(str(source))
         return []
 
     def challenge_over(self, now: float) -> Out:
-        """Nobody answered at that card's address: it was ourselves, before."""
+        """Outbid the rival's boot number: it did not answer, so it was our own previous run."""
         rival, self._rival = self._rival, None
         if rival is None or rival.boot < self.card.boot:
             return []

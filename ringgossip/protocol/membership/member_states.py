@@ -1,8 +1,7 @@
-"""Keep the state of each member, and act when it changes.
+"""Track the state of every other member, and act on state changes.
 
-Every change of belief goes through `_believe`: it moves the table, starts and
-ends suspicions, spreads the word, and says what the application and the other
-machines must know. Nothing else changes a standing.
+Every change goes through `_believe`, which updates the member table, starts and cancels suspicions, queues
+the broadcast, and notifies the application and the other state machines.
 """
 
 from collections.abc import Callable
@@ -58,26 +57,26 @@ from ringgossip.protocol.timers import Deadlines
 
 Statement = tuple[int, int, int]  # boot, incarnation, state
 
-_MAX_PARKED = 256  # cards that wait for a certificate
-_MAX_LEARNED = 512  # certificates that gossip brought
-# So many members (on average) tell a suspect once more, so many probe intervals before its time is over.
+_MAX_PARKED = 256  # node metadata (`Card`) entries waiting for a certificate
+_MAX_LEARNED = 512  # certificates received by gossip
+# On average `_WARNERS` members warn a suspect again, `_WARNING` probe intervals before its timeout.
 _WARNERS = 8
 _WARNING = 1.0
-_COMPLAINT_GAP = 10.0  # seconds between two complaints
+_COMPLAINT_GAP = 10.0  # minimum seconds between two `PeerProtocolError` events
 
-LENIENT = 7 * 86_400  # as much as certificates begin in the past
+LENIENT = 7 * 86_400  # tolerated clock skew in seconds; certificates are backdated by the same amount
 
 
 @frozen
 class Origin:
-    """Who told us something, and whether it is to be passed on."""
+    """The peer that sent an update, and whether to rebroadcast the update."""
 
     peer: PeerId
     spread: bool = True
 
 
 class MemberStates:
-    """The standings of all members but ourselves."""
+    """Applies updates and metadata about other members to the member table."""
 
     __slots__ = (
         "_backoff",
@@ -115,7 +114,7 @@ class MemberStates:
         rng: Draw,
         ended: Callable[[NodeCertificate], NodeCertificate | None],
     ) -> None:
-        self.ended = ended  # what ended these credentials; None: they are valid
+        self.ended = ended  # returns the certificate that revoked the given one, or None if it is valid
         self._cluster = cluster
         self._notary = notary
         self._member_table = member_table
@@ -126,20 +125,20 @@ class MemberStates:
         self._certificates = certificates
         self._rng = rng
         self._suspicions: dict[bytes, Suspicion] = {}
-        self._superseded: dict[bytes, int] = {}  # names taken over: key of the loser -> winning generation
+        self._superseded: dict[bytes, int] = {}  # key that lost its name -> generation of the new owner
         self._backoff: dict[PeerId, tuple[Card, Statement | None, Origin]] = {}
         self._learned: dict[PeerId, NodeCertificate] = {}
-        self._read: dict[bytes, None] = {}  # certificates that gossip brought, as bytes, read once
+        self._read: dict[bytes, None] = {}  # DER certificates already parsed
         self._complained_at = -NEVER
-        self.dirty = False  # something changed, or is to be spread
-        self.back_at = -NEVER  # when we last found out that we had been away
-        self.changed_at = -NEVER  # when the list last became another
-        self.wall: int | None = None  # what the wall clock showed last
+        self.dirty = False  # state changed, or a broadcast was queued
+        self.back_at = -NEVER  # when this node last detected that it had been stalled
+        self.changed_at = -NEVER  # when the member list last changed
+        self.wall: int | None = None  # last wall-clock reading
 
-    # --- evidence ---------------------------------------------------------------------
+    # --- state updates ----------------------------------------------------------------------------
 
     def hear(self, standing: Standing, statement: Statement, accuser: bytes, now: float) -> Out:
-        """Weigh a statement about a member's present life; newer lives are believed from cards only."""
+        """Apply an update about a member's current boot. A newer boot requires signed metadata."""
         boot, incarnation, state = statement
         if boot != standing.card.boot:
             return []
@@ -150,7 +149,7 @@ class MemberStates:
         return []
 
     def suspect(self, standing: Standing, now: float) -> Out:
-        """We ourselves had no answer from this member."""
+        """Suspect a member that failed our own probe."""
         incarnation = standing.incarnation
         return self.hear(standing, (standing.card.boot, incarnation, SUSPECT), self._broadcaster.tag, now)
 
@@ -159,13 +158,13 @@ class MemberStates:
         suspicion = self._suspicions.get(key)
         if suspicion is not None and suspicion.confirm(accuser):
             self._set_deadline(key, suspicion.deadline, now)
-            # Each accuser's word goes round, else nobody would hear of several.
+            # Rebroadcast each confirmation, so that other members can count independent accusers.
             self._broadcaster.tell(standing, accuser)
             self.dirty = True
         return []
 
     def suspicion_due(self, key: bytes, now: float) -> Out:
-        """A suspect had its time."""
+        """Declare a suspect dead: its suspicion has timed out."""
         standing = self._member_table.by_key.get(key)
         if standing is None or standing.state != SUSPECT:
             return []
@@ -174,15 +173,15 @@ class MemberStates:
         )
 
     def suspected_since(self, key: bytes) -> float:
-        """Return since when we suspect a member; whom we do not suspect, from later on."""
+        """Return when we started to suspect a member, or `NEVER` if it is not a suspect."""
         suspicion = self._suspicions.get(key)
         return NEVER if suspicion is None else suspicion.started
 
     def came_back(self, after: float, now: float) -> None:
-        """We were away for so long, and could have heard nobody refute."""
+        """Extend all suspicions after this node was stalled for `after` seconds."""
         self.back_at = now
         for key, suspicion in self._suspicions.items():
-            # Whose time was all but over gets an interval, in which it hears of it and answers.
+            # Leave each suspect at least one probe interval to refute.
             suspicion.postpone(max(after, now + self._settings.probe_interval - suspicion.deadline))
             self._set_deadline(key, suspicion.deadline, -NEVER)
 
@@ -207,14 +206,14 @@ class MemberStates:
                 self._deadlines.set(("tombs", 0), now + self._settings.tombstone_life)
         if spread:
             self._broadcaster.tell(new, accuser)
-        # Whoever is muted is down to us already, whatever becomes of it.
+        # A muted member was already reported as down.
         out = self._consequences(old, new) if key not in self._member_table.muted else []
         if old is not None and old.card is not card and old.card.facts != card.facts:
             out.append(CardChanged(card.peer))
         return out
 
     def conclude(self, new: Standing, now: float) -> Out:
-        """What nobody need have said: it follows from what all know."""
+        """Apply a state that every member derives on its own, such as after certificate expiry."""
         return self._believe(new, now)
 
     def _start_suspicion(self, standing: Standing, accuser: bytes, now: float) -> None:
@@ -236,16 +235,16 @@ class MemberStates:
             )
 
     def _consequences(self, old: Standing | None, new: Standing) -> Out:
-        """Say what a change of belief means to the application and to the other machines."""
+        """Return the application events and internal notices for a state change."""
         card = new.card
         peer, name = card.peer, card.name
         lives = new.state < DEAD
         lived = old is not None and old.state < DEAD
         if old is None:
-            return [Tell(PeerJoined(name, self._place(new))), MemberUp(peer, card.boot)] if lives else []
-        # A boot that was only bumped, because the incarnations ran out, keeps its nonce.
+            return [Tell(PeerJoined(name, self._address(new))), MemberUp(peer, card.boot)] if lives else []
+        # Compare nonces, not boots: a boot raised because incarnations ran out is not a restart.
         if old.card.nonce != card.nonce and lives:
-            return [Tell(PeerRestarted(name, self._place(new))), MemberUp(peer, card.boot)]
+            return [Tell(PeerRestarted(name, self._address(new))), MemberUp(peer, card.boot)]
         if lives and not lived:
             return [Tell(PeerRecovered(name)), MemberUp(peer, card.boot)]
         if lived and not lives:
@@ -260,16 +259,16 @@ class MemberStates:
             return [Tell(PeerSuspected(name))]
         return []
 
-    def _place(self, standing: Standing) -> str:
+    def _address(self, standing: Standing) -> str:
         addresses = self._routes.addresses(standing)
         return str(addresses[0]) if addresses else ""
 
-    # --- cards ----------------------------------------------------------------------------
+    # --- node metadata ----------------------------------------------------------------------------
 
     def admit(self, card: Card, stated: Statement | None, origin: Origin, now: float) -> Out:
-        """Take in a member's card if it is newer than what we have.
+        """Verify and store a member's metadata if it is newer than ours.
 
-        `stated` is what its teller believes of it: of a life that is new to us we know nothing better.
+        `stated` is the member's state according to the sender. It is adopted if the boot is new to us.
         """
         known = self._member_table.by_key.get(card.key)
         if known is not None and (known.card.peer != card.peer or card.age <= known.card.age):
@@ -304,7 +303,7 @@ class MemberStates:
         return out
 
     def _settle_name(self, card: Card, certificate: NodeCertificate, now: float) -> Out:
-        """Of two certificates with one name the higher generation owns it; a tie goes to the larger id."""
+        """Resolve a name conflict: the higher generation wins, and a tie goes to the larger peer id."""
         table = self._member_table.by_key
         rival_key = self._member_table.names.get(card.name)
         if rival_key is None or rival_key == card.key:
@@ -343,11 +342,11 @@ class MemberStates:
     # --- certificates ---------------------------------------------------------------------
 
     def certificate_of(self, peer: PeerId) -> NodeCertificate | None:
-        """Return a verified certificate."""
+        """Return the peer's verified certificate, if known."""
         return self._certificates(peer) or self._learned.get(peer)
 
     def certificate_arrived(self, certificate: NodeCertificate, now: float) -> Out:
-        """A certificate was verified; a card may have waited for it."""
+        """Store a verified certificate, and admit any metadata that was waiting for it."""
         self._learned[certificate.peer_id] = certificate
         if len(self._learned) > _MAX_LEARNED:
             del self._learned[next(iter(self._learned))]
@@ -355,7 +354,7 @@ class MemberStates:
         return self.admit(*parked, now) if parked is not None else []
 
     def learn(self, certificates: tuple[bytes, ...], sender: PeerId, now: float) -> Out:
-        """Read certificates that came with cards, each once."""
+        """Verify and store certificates that came with metadata, skipping those already seen."""
         out: Out = []
         for der in certificates:
             if der in self._read:
@@ -374,7 +373,7 @@ class MemberStates:
         return out
 
     def complain(self, peer: PeerId, reason: str, now: float) -> Out:
-        """Say, once in a while, that a member sent what no member may send."""
+        """Emit a rate-limited `PeerProtocolError` about `peer`."""
         if now < self._complained_at + _COMPLAINT_GAP:
             return []
         self._complained_at = now
@@ -382,10 +381,10 @@ class MemberStates:
         name = standing.card.name if standing is not None else peer.hex()[:12]
         return [Tell(PeerProtocolError(name, reason))]
 
-    # --- forgetting -----------------------------------------------------------------------
+    # --- tombstones -------------------------------------------------------------------------------
 
     def forget_old(self, now: float) -> None:
-        """Drop tombstones that are older than anything still under way can be."""
+        """Drop tombstones older than `tombstone_life`, which outlasts any update still in flight."""
         fallen = self._member_table.fallen
         while fallen:
             key, since = next(iter(fallen.items()))
@@ -398,17 +397,15 @@ class MemberStates:
 
 
 class Expiry:
-    """Looks whose certificate is over: it has expired, or its credentials have ended.
+    """Mutes members whose certificate has expired or been revoked.
 
-    Every peer judges by its own clock, and clocks differ. Whoever is over here is
-    no member to us: it is not live, not probed, not dialled, and not heard. But it
-    is not accused either, and what others say of it is noted as of anybody: in the
-    hours in which one clock says so and another does not yet, it must not come and
-    go, and lists of members must go on to agree. When every clock agrees, `LENIENT`
-    seconds later, it has left, and everybody says so.
+    Each peer judges expiry by its own clock, and clocks differ. A muted member is not counted as live,
+    probed, dialled or listened to. It is not accused either, and updates about it are still applied. That
+    prevents flapping, and keeps member lists in agreement while some clocks consider it expired and others do
+    not. `LENIENT` seconds after expiry all clocks agree, and every peer marks the member as left.
 
-    A clock that was wrong and is put right finds everybody back. Records stay valid.
-    Whose credentials have ended has left at once: what ended them proves it to everybody.
+    Correcting a wrong clock unmutes the members. Their records stay valid throughout. A revoked member is
+    marked as left immediately, because every peer can verify the revoking certificate.
     """
 
     __slots__ = ("_member_table", "_routes", "_states")
@@ -419,12 +416,12 @@ class Expiry:
         self._states = states
 
     def clock_read(self, wall: int, now: float) -> Out:
-        """The wall clock shows `wall`, in Unix seconds."""
+        """Record the wall-clock time, in Unix seconds, and recheck all certificates."""
         self._states.wall = wall
         return self.look(now)
 
     def look(self, now: float) -> Out:
-        """Judge every member's certificate anew."""
+        """Recheck every member's certificate, and mute or unmute the member accordingly."""
         member_table, wall = self._member_table, self._states.wall
         out: Out = []
         for key, standing in list(member_table.by_key.items()):
@@ -434,17 +431,17 @@ class Expiry:
             ended = self._states.ended(certificate)
             if ended is None and (wall is None or not expired(certificate, wall)):
                 if key in member_table.muted:
-                    out += self._back(standing)
+                    out += self._unmute(standing)
                 continue
             fresh = key not in member_table.muted
             if fresh:
-                out += self._over(standing, ended)
+                out += self._mute(standing, ended)
             agreed = wall is not None and wall > certificate.not_after + LENIENT
             if (agreed or (fresh and ended is not None)) and standing.state < DEAD:
                 out += self._states.conclude(standing_of(standing.card, standing.incarnation, LEFT), now)
         return out
 
-    def _over(self, standing: Standing, ended: NodeCertificate | None) -> Out:
+    def _mute(self, standing: Standing, ended: NodeCertificate | None) -> Out:
         card = standing.card
         self._member_table.mute(card.key)
         self._states.dirty = True
@@ -460,7 +457,7 @@ class Expiry:
         refused = StrangerRefused("" if place is None else str(place), reason)
         return [Tell(refused), MemberDown(card.peer, left=True)]
 
-    def _back(self, standing: Standing) -> Out:
+    def _unmute(self, standing: Standing) -> Out:
         card = standing.card
         self._member_table.unmute(card.key)
         self._states.dirty = True

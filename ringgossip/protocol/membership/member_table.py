@@ -1,17 +1,15 @@
-"""The table of members: what is believed of each, which statement is newer, whom to probe next.
+"""The member table: each member's state, the ordering of updates, and the probe order.
 
-Statements about one boot of a member are ordered by (incarnation, state), with
-alive < suspect < dead < left; boots are ordered before that. The order is total,
-so whoever has heard the same statements, in whatever order and however often,
-believes the same, and nothing that was overridden comes back. Only the member
-itself raises its incarnation: that is how it refutes.
+Updates about a member are ordered by (boot, incarnation, state), with alive < suspect < dead < left. The
+order is total, so peers that receive the same updates converge regardless of order and duplicates, and an
+overridden state never returns. Only the member itself raises its incarnation, which is how it refutes.
 
-SWIM's table says the same but for one row. There, "dead" overrides every
-"alive" of that life, and a member that was wrongly declared dead must come back
-under another name; here it refutes that like a suspicion, which heals partitions.
+This differs from SWIM in one rule. In SWIM, "dead" overrides every "alive", so a member wrongly declared dead
+must rejoin under another name. Here it refutes "dead" like a suspicion, which heals partitions.
 
-All work here is O(1) but for deaths. A member costs about 100 bytes: everything
-that is the same in every view is shared.
+Updates are O(1), except for deaths. A member costs about 100 bytes per table, because node metadata (`Card`)
+and `Standing` objects are shared between tables.
+
 Source: SWIM (Das et al. 2002), section 4.2.
 """
 
@@ -38,7 +36,7 @@ STATE_NAMES: Final = ("alive", "suspect", "dead", "left")
 
 MAX_INCARNATION: Final = 2**32 - 1
 
-# key, boot, incarnation, state; then the accuser (4 bytes) or the version of the card.
+# Layout: key, boot, incarnation, state, then 4 bytes for the accuser or the metadata version.
 UPDATE_BYTES: Final = 25
 NOBODY: Final = bytes(4)
 _HEAD = Struct(">8sQIB")
@@ -48,7 +46,7 @@ Update = tuple[bytes, int, int, int, bytes]
 
 
 class Standing:
-    """What is believed about one member. Never changed, so that many views share one."""
+    """A member's metadata, incarnation and state. Treated as immutable, so that tables can share it."""
 
     __slots__ = ("card", "incarnation", "member", "state")
 
@@ -56,57 +54,57 @@ class Standing:
         self.card = card
         self.incarnation = incarnation
         self.state = state
-        self.member: Member | None = None  # the same for other machines, once one has asked
+        self.member: Member | None = None  # cached `Member` view for other state machines
 
     def as_member(self, state: int) -> Member:
-        """Return the member in this state."""
+        """Return a `Member` view with the given state."""
         card = self.card
         return Member(card.peer, card.name, STATE_NAMES[state], card.boot, self.incarnation, card.facts)
 
     def pack(self, accuser: bytes = NOBODY) -> bytes:
-        """Return this as an update for news."""
+        """Serialize as a gossip update."""
         card = self.card
         return _HEAD.pack(card.key, card.boot, self.incarnation, self.state) + accuser
 
     def list_entry(self) -> bytes:
-        """Return this as an entry of a list of members."""
+        """Serialize as a member-list entry for push-pull sync."""
         return self.pack(self.card.version.to_bytes(4, "big"))
 
     def has_begun(self, boot: int) -> bool:
-        """Tell whether it lives that life, and nobody was ever heard to doubt it."""
+        """Return whether the member is alive in this boot and has never had to refute."""
         return self.state == ALIVE and self.incarnation == 0 and self.card.boot == boot
 
     def is_overridden_by(self, boot: int, incarnation: int, state: int) -> bool:
-        """Tell whether a statement says more than this one."""
+        """Return whether an update takes precedence over this state."""
         return (boot, incarnation, state) > (self.card.boot, self.incarnation, self.state)
 
 
 @lru_cache(maxsize=4096)
 def standing_of(card: Card, incarnation: int, state: int) -> Standing:
-    """Return the one standing that says this."""
+    """Return a cached, shared `Standing` with these values."""
     return Standing(card, incarnation, state)
 
 
 def read_updates(packed: bytes) -> list[Update]:
-    """Cut joined updates; those with a state that is not known here are left out."""
+    """Parse concatenated updates, skipping those with an unknown state."""
     return [update for update in _UPDATE.iter_unpack(packed) if update[3] <= LEFT]
 
 
 def draw_below(rng: Draw, bound: int) -> int:
-    """Return a whole number in [0, bound)."""
+    """Return a random integer in [0, bound)."""
     return int(rng.random() * bound)
 
 
 @lru_cache(maxsize=2)
-def _crowd(cards: tuple[Card, ...]) -> tuple[dict[bytes, Standing], dict[str, bytes], int]:
-    """Return the table, the names and the digest of all of them, alive; once for a whole made world."""
+def _shared_table(cards: tuple[Card, ...]) -> tuple[dict[bytes, Standing], dict[str, bytes], int]:
+    """Return the table, names and digest with all `cards` alive; cached for a simulated cluster."""
     table = {card.key: standing_of(card, 0, ALIVE) for card in cards}
     names = {card.name: card.key for card in cards}
     return table, names, reduce(lambda digest, card: digest ^ card.fingerprint, cards, 0)
 
 
 class MemberTable:
-    """All members we know, ourselves included, dead ones too until they are forgotten."""
+    """All known members, including this node, and dead members until their tombstones expire."""
 
     __slots__ = (
         "_enrolled",
@@ -127,19 +125,19 @@ class MemberTable:
         self.me = me.key
         self.most = most
         self.by_key: dict[bytes, Standing] = {me.key: standing_of(me, 0, ALIVE)}
-        self.names: dict[str, bytes] = {me.name: me.key}  # changed only after `_names_of_our_own`
-        self._lent = False  # these names are a crowd's, shared until somebody's change
-        self.fallen: dict[bytes, float] = {}  # dead or left -> since when, in that order
-        self.digest = me.fingerprint  # exclusive or of the fingerprints of all who are alive or suspect
-        self._enrolled = 0 if me.joined else me.fingerprint  # the same without those who joined by a token
-        self.live = 1  # how many these are
-        self.muted: dict[bytes, None] = {}  # whoever is in the table, and still no member to us
-        # These without ourselves; up to `_next` those probed in this round, after it those still to come.
+        self.names: dict[str, bytes] = {me.name: me.key}  # mutate only through `_writable_names`
+        self._lent = False  # `names` is shared with other tables (copy on write)
+        self.fallen: dict[bytes, float] = {}  # dead or left member -> since when; oldest first
+        self.digest = me.fingerprint  # XOR of the fingerprints of all alive and suspect members
+        self._enrolled = 0 if me.joined else me.fingerprint  # `digest` without token nodes
+        self.live = 1  # number of alive and suspect members
+        self.muted: dict[bytes, None] = {}  # members ignored because their certificate is invalid
+        # Probe targets: live, unmuted members other than us. Those before `_next` were probed in this round.
         self._ring: list[bytes] = []
         self._next = 0
 
     def put(self, standing: Standing, now: float) -> None:
-        """Believe `standing`: a newer one of a member, or the first."""
+        """Add a member or replace its state. The caller has checked that `standing` is newer."""
         card = standing.card
         key = card.key
         old = self.by_key.get(key)
@@ -147,7 +145,7 @@ class MemberTable:
         is_ = standing.state < DEAD
         self.by_key[key] = standing
         if old is None or old.card.name != card.name:
-            self._names_of_our_own().setdefault(card.name, key)
+            self._writable_names().setdefault(card.name, key)
         if was and old is not None:
             self._mark(old.card)
         if is_:
@@ -164,33 +162,33 @@ class MemberTable:
             self.fallen[key] = now
 
     def _mark(self, card: Card) -> None:
-        """Put a card into the digests, or take it out."""
+        """Toggle a member's fingerprint in the digests."""
         self.digest ^= card.fingerprint
         if not card.joined:
             self._enrolled ^= card.fingerprint
 
     def digest_with(self, other: Card | None) -> int:
-        """Return the digest that this member compares with; of a stranger it is not known what it hears."""
+        """Return the digest to compare with `other`: without token nodes unless it supports them."""
         return self.digest if other is not None and other.hears_of_joined else self._enrolled
 
     def forget(self, key: bytes) -> None:
-        """Drop a fallen member altogether."""
+        """Remove the tombstone of a dead or left member."""
         standing = self.by_key.pop(key)
         del self.fallen[key]
         self.muted.pop(key, None)
         if self.names.get(standing.card.name) == key:
-            del self._names_of_our_own()[standing.card.name]
+            del self._writable_names()[standing.card.name]
 
     def fill(self, cards: tuple[Card, ...]) -> None:
-        """Know of all these, who were enrolled, and of nobody else. Much faster than `put` for each."""
-        table, names, self.digest = _crowd(cards)
+        """Bulk-load enrolled members into a new table. Much faster than calling `put` for each."""
+        table, names, self.digest = _shared_table(cards)
         mine = self.by_key[self.me]
         self.by_key.update(table)
         self.by_key[self.me] = mine
         if self.names.items() <= names.items():
             self.names, self._lent = names, True
         else:
-            self._names_of_our_own().update(names)
+            self._writable_names().update(names)
         self.digest ^= 0 if self.me in table else mine.card.fingerprint
         self._enrolled = self.digest
         self._ring = list(self.by_key)
@@ -200,18 +198,18 @@ class MemberTable:
         self.live = len(self.by_key)
 
     def name(self, name: str, key: bytes) -> None:
-        """Let this member own a name, whoever had it."""
-        self._names_of_our_own()[name] = key
+        """Assign a name to this member, replacing any previous owner."""
+        self._writable_names()[name] = key
 
-    def _names_of_our_own(self) -> dict[str, bytes]:
+    def _writable_names(self) -> dict[str, bytes]:
         if self._lent:
             self.names, self._lent = dict(self.names), False
         return self.names
 
     def has_room(self, joined: bool) -> bool:
-        """Tell whether one more may enter; makes room by dropping the oldest fallen.
+        """Return whether one more member fits, evicting the oldest tombstone if necessary.
 
-        Those who `joined` by a token have half of all places, so that others always find one.
+        Token nodes (`joined`) may fill only half of the table, so that they cannot crowd out enrolled nodes.
         """
         if joined and sum(standing.card.joined for standing in self.by_key.values()) >= self.most // 2:
             gone = next((key for key in self.fallen if self.by_key[key].card.joined), None)
@@ -223,23 +221,23 @@ class MemberTable:
         return len(self.by_key) < self.most
 
     def mute(self, key: bytes) -> None:
-        """Let somebody, known or not yet, be no member to us; the list stays what it is in every view."""
+        """Stop treating a member, known or not, as live. The list and its digest do not change."""
         standing = self.by_key.get(key)
         if standing is not None and standing.state < DEAD:
             self._remove(key)
         self.muted[key] = None
 
     def unmute(self, key: bytes) -> None:
-        """Let it be one again."""
+        """Unmute the member."""
         del self.muted[key]
         standing = self.by_key.get(key)
         if standing is not None and standing.state < DEAD:
             self._insert(key)
 
-    # --- the order of probing --------------------------------------------------------
+    # --- probe order ------------------------------------------------------------------------------
 
     def _insert(self, key: bytes) -> None:
-        """Append: one of those still to come, as `next_target` draws them."""
+        """Add a member to those not yet probed in this round."""
         if key != self.me and key not in self.muted:
             self._ring.append(key)
 
@@ -251,10 +249,10 @@ class MemberTable:
                 self._next -= 1
 
     def next_target(self, rng: Draw) -> bytes | None:
-        """Return whom to probe next: everybody once a round, each round in a new order.
+        """Return the next member to probe: each member once per round, in a new order every round.
 
-        Of those still to come each is as likely, newcomers too: one step of a shuffle.
-        Source: Fisher and Yates; Durstenfeld 1964.
+        Each call does one step of a shuffle, so all remaining members, including new ones, are equally
+        likely. Source: Fisher and Yates; Durstenfeld 1964.
         """
         ring = self._ring
         if not ring:
@@ -269,7 +267,7 @@ class MemberTable:
         return key
 
     def sample(self, rng: Draw, count: int, but: bytes | None = None) -> list[bytes]:
-        """Return up to `count` different live members, drawn at random, without ourselves and `but`."""
+        """Return up to `count` distinct random live members, excluding this node and `but`."""
         ring = self._ring
         if len(ring) <= count + 1:
             found = [key for key in ring if key != but]
@@ -284,18 +282,18 @@ class MemberTable:
         return found
 
     def is_target(self, key: bytes) -> bool:
-        """Tell whether this is a live member that may be probed and asked."""
+        """Return whether this is another live, unmuted member."""
         standing = self.by_key.get(key)
         return standing is not None and standing.state < DEAD and key != self.me and key not in self.muted
 
     def others(self) -> Sequence[bytes]:
-        """Return all live members but ourselves; not to be kept or changed."""
+        """Return the other live, unmuted members. The caller must not keep or modify the result."""
         return self._ring
 
     def list_entries(self, low: bytes, high: bytes, other: Card | None) -> dict[bytes, Standing]:
-        """Return who lies in a range of keys and may be spoken of to `other`, in the order of keys.
+        """Return the members with keys in [low, high] that may be sent to `other`, sorted by key.
 
-        O(members), for exchanges only.
+        Scans the whole table, so use it only for push-pull sync.
         """
         table, all_ = self.by_key, other is not None and other.hears_of_joined
         return {
@@ -305,16 +303,16 @@ class MemberTable:
         }
 
 
-# --- when all have an ability -----------------------------------------------------------------
-#
-# Find out when all members have an ability, so that it can be demanded of everybody.
-#
-# Somebody who is away may come back with an old version, and must be let in. So it is asked of all only when
-# every node with valid credentials was seen to have the ability. Who was is remembered over a restart.
+# --- ability rollout ------------------------------------------------------------------------------
 
 
 class Rollout:
-    """One ability on its way through the cluster."""
+    """Detects when every member has an ability, so that the ability can be required.
+
+    An offline node may return with an old release and must still be admitted. The rollout is therefore
+    complete only when every node with valid credentials has been seen with the ability. The set of those
+    nodes is persisted across restarts.
+    """
 
     def __init__(
         self,
@@ -323,7 +321,7 @@ class Rollout:
         members: Callable[[], Iterable[Member]],
         flags: Iterable[tuple[ArtifactKey, str, int]],
     ) -> None:
-        """`flags` are those that `look` had remembered."""
+        """`flags` are the persisted flags from earlier calls of `look`."""
         self.complete = False
         self._ability = ability
         self._flag = f"can {ability}"
@@ -332,7 +330,7 @@ class Rollout:
         self._able = {PeerId(bytes.fromhex(key.origin)): None for key, flag, _ in flags if flag == self._flag}
 
     def look(self, wall: float) -> Out:
-        """Look who can by now; `wall` is in Unix seconds."""
+        """Update `complete` from the current members; `wall` is in Unix seconds."""
         catalog = self._catalog
         valid = {
             certificate.peer_id: None
@@ -346,10 +344,10 @@ class Rollout:
             if member.peer in valid:
                 out += self._note(member.peer, able)
             elif not able and catalog.certificate(member.peer) is None:
-                all_can = False  # its certificate is still on its way
+                all_can = False  # its certificate has not arrived yet
         for peer in [peer for peer in self._able if peer not in valid]:
             out += self._note(peer, False)
-        # Whoever is alone does not know who comes first.
+        # A node that is alone cannot know which release its first peer will run.
         self.complete = all_can and len(valid) > 1 and all(peer in self._able for peer in valid)
         return out
 

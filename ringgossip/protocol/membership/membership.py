@@ -1,12 +1,14 @@
-"""The membership machine: SWIM with Lifeguard, and the repairs that memberlist lacks.
+"""The membership state machine: SWIM with Lifeguard, plus list repair and partition healing.
 
-Members probe each other in turn and doubt before they condemn (`failure_detector`),
-and spread what they believe with probes and by gossip (`gossip`). Statements are
-ordered (`member_table`), so views meet. Whoever joins, or finds that its digest
-differs from another's for longer than gossip takes, compares lists (`push_pull`).
-The dead are tried again (`push_pull`), so partitions heal.
-This file receives, and decides when; `member_states` decides what is true of others,
-`local_node` what we are.
+This module dispatches messages and timers to the others in the package:
+
+- `failure_detector` probes members, and suspects them before declaring them dead.
+- `gossip` spreads state updates and node metadata (`Card`).
+- `member_table` orders updates, so that all views converge.
+- `push_pull` compares member lists on joining, and when digests differ for longer than gossip takes. It also
+  retries dead members, so that partitions heal.
+- `member_states` tracks the other members, and `local_node` tracks this node.
+
 Source: SWIM (Das et al. 2002); Lifeguard (Dadgar et al. 2018).
 """
 
@@ -72,11 +74,11 @@ __all__ = ["Member", "Membership"]
 
 Source = Address | LinkId
 
-_FAREWELLS = 64  # members that hear of our leaving from ourselves
+_LEAVE_FANOUT = 64  # random members notified directly when this node leaves
 
 
 class Membership:
-    """The machine. Inputs return effects and notices; views are copies."""
+    """The membership state machine. Inputs return effects and notices; queries return snapshots."""
 
     __slots__ = (
         "_alive",
@@ -118,9 +120,9 @@ class Membership:
         certificates: "Callable[[PeerId], NodeCertificate | None]",
         ended: "Callable[[NodeCertificate], NodeCertificate | None]" = lambda certificate: None,
     ) -> None:
-        """Raises `UsageError` if `facts` cannot be said in one card.
+        """Raise `UsageError` if `facts` is invalid or too large for the node metadata.
 
-        `ended` returns what ended the credentials of a certificate; None: they are valid.
+        `ended` returns the certificate that revoked a given one, or None if it is valid.
         """
         card = make_card(notary, cluster, facts, boot, nonce, 1)
         me = standing_of(card, 0, ALIVE)
@@ -128,9 +130,9 @@ class Membership:
         self._member_table = MemberTable(card, settings.most_members)
         self._routes = Routes(by_link_alone=card.joined)
         self._table = self._member_table.by_key
-        self._alive: tuple[PeerId, ...] | None = None  # `alive`, until something changes
+        self._alive: tuple[PeerId, ...] | None = None  # cached result of `alive`
         self._members: tuple[Member, ...] = ()
-        self._members_of: tuple[PeerId, ...] = ()  # the `_alive` with which `_members` was made
+        self._members_of: tuple[PeerId, ...] = ()  # the `_alive` value that `_members` was built from
         self._key = card.key
         self._certificates = certificates
         self._settings = settings
@@ -165,23 +167,23 @@ class Membership:
         self._closed = False
 
     def choose_partners(self, choose: Choose) -> None:
-        """Let a program choose whom we tell news of members."""
+        """Install a callback that chooses the targets of membership gossip."""
         self._gossiper.choose = choose
 
-    # --- questions; the answers are frozen copies --------------------------------------------
+    # --- queries ----------------------------------------------------------------------------------
 
     @property
     def health(self) -> int:
-        """Lifeguard's local health score: 0 is well."""
+        """Lifeguard's local health score; 0 is healthy."""
         return self._health.score
 
     @property
     def lag(self) -> Lag:
-        """How late we get to do what is due; whoever wakes us keeps it up to date."""
+        """How late this node's timers fire. The caller of `wake` keeps it up to date."""
         return self._health.lag
 
     def name_of(self, peer: PeerId) -> str:
-        """Return a peer's name, or the start of its id."""
+        """Return a peer's name, or a prefix of its id if the name is unknown."""
         standing = self._standing(peer)
         if standing is not None:
             return standing.card.name
@@ -190,20 +192,20 @@ class Membership:
 
     @property
     def own_card(self) -> bytes:
-        """Our card, packed, as a hello carries it."""
+        """Our packed metadata, as sent in a hello."""
         return self._table[self._member_table.me].card.packed
 
     @property
     def state_digest(self) -> bytes:
-        """The digest of all who are alive or suspect; equal digests mean equal lists."""
+        """The digest of all alive and suspect members; equal digests mean equal lists."""
         return self._member_table.digest.to_bytes(8, "big")
 
     def members(self) -> tuple[Member, ...]:
-        """Return the owner of every name, ourselves and the dead included, by name."""
+        """Return the current owner of every name, including this node and dead members, sorted by name."""
         alive = self.alive()
         if alive is self._members_of and alive:
             return self._members
-        # A key whose name was taken over is no member any more: nobody may read two states of one name.
+        # Skip keys whose name was taken over, so that no name appears twice.
         owner, me = self._member_table.names, self._member_table.me
         found = [
             self._as_member(standing)
@@ -215,32 +217,32 @@ class Membership:
         return self._members
 
     def member(self, peer: PeerId) -> Member | None:
-        """Return one member."""
+        """Return the member with this id, or None if it is unknown."""
         standing = self._standing(peer)
         return self._as_member(standing) if standing is not None else None
 
     def suspected(self, peer: PeerId) -> bool:
-        """Tell whether somebody says that this member is down, and it has not said otherwise."""
+        """Return whether this member is currently suspected."""
         standing = self._table.get(peer[:8])
         return standing is not None and standing.state == SUSPECT
 
     def peer_named(self, name: str) -> PeerId | None:
-        """Return who owns a name."""
+        """Return the id of the member that owns a name."""
         key = self._member_table.names.get(name)
         return self._table[key].card.peer if key is not None else None
 
     def addresses(self, peer: PeerId) -> list[Address]:
-        """Return where a member may be reached, the address that worked last first."""
+        """Return a member's addresses, starting with the one that last worked."""
         standing = self._standing(peer)
         return self._routes.addresses(standing) if standing is not None else []
 
     def datagram_address(self, peer: PeerId) -> Address | None:
-        """Return the best place to send a member datagrams, if it takes any."""
+        """Return a member's best datagram address, or None if datagrams cannot reach it."""
         standing = self._standing(peer)
         return self._routes.address(standing) if standing is not None else None
 
     def is_over(self, peer: PeerId) -> bool:
-        """Tell whether this member's certificate has expired, or its credentials have ended."""
+        """Return whether this member's certificate has expired or been revoked."""
         key = peer[:8]
         if key in self._table:
             return key in self._member_table.muted
@@ -248,10 +250,10 @@ class Membership:
         return certificate is not None and self._states.ended(certificate) is not None
 
     def alive(self) -> tuple[PeerId, ...]:
-        """Return all who are alive or suspect, ourselves first unless we have left."""
+        """Return all alive and suspect members, starting with this node unless it has left."""
         if self._alive is None:
             ours = (self.me,) if self._table[self._member_table.me].state < DEAD else ()
-            # In the order of the table, which nothing changes: who looks, or when, must change nothing.
+            # Use the table's insertion order, so that the result does not depend on when it is queried.
             me, muted = self._member_table.me, self._member_table.muted
             self._alive = (
                 *ours,
@@ -275,10 +277,10 @@ class Membership:
             standing.member = standing.as_member(standing.state)
         return standing.member
 
-    # --- coming and going ------------------------------------------------------------------
+    # --- joining and leaving ----------------------------------------------------------------------
 
     def start(self, now: float) -> Out:
-        """Begin to probe, and look for the seeds."""
+        """Start probing and dial the seeds."""
         self._prober.start(now)
         self._gossiper.start(now)
         self._push_pull.start(now)
@@ -286,44 +288,44 @@ class Membership:
         return self._seeds_due(now)
 
     def acquaint(self, cards: tuple[Card, ...]) -> None:
-        """Take these as alive, unasked, and know nobody else: for worlds that begin in the middle."""
+        """Load these members as alive without a join, for simulations that start with a formed cluster."""
         self._member_table.fill(cards)
         self._alive = None
         self._broadcaster.changed()
 
     def leave(self, now: float) -> Out:
-        """Say goodbye to as many as one can at once; they tell the rest."""
+        """Announce our departure to linked members and a random sample, which gossip it to the rest."""
         self._local_node.leave(now)
         self._alive = None
         goodbye = Gossip(self._broadcaster.me.pack(), (), ())
         out: Out = [Send(peer, goodbye, LINK) for peer in self._routes.linked.values()]
-        for key in self._member_table.sample(self._rng, _FAREWELLS):
+        for key in self._member_table.sample(self._rng, _LEAVE_FANOUT):
             out += self._routes.send(self._table[key], goodbye)
         self._closed = True
         return out
 
     def change_facts(self, facts: MemberFacts, now: float) -> Out:
-        """Say something new about ourselves; raises `UsageError` if one card cannot hold it."""
+        """Update this node's metadata; raise `UsageError` if it is invalid or too large."""
         self._local_node.change_facts(facts, now)
         return self._finish([], now)
 
     def clock_read(self, wall: int, now: float) -> Out:
-        """The wall clock shows `wall`, in Unix seconds: certificates expire."""
+        """Check certificates for expiry; `wall` is the current time in Unix seconds."""
         return self._finish(self._expiry.clock_read(wall, now), now)
 
     def credentials_ended(self, now: float) -> Out:
-        """Somebody's credentials are valid no more: whoever holds them is no member."""
+        """Recheck certificates after a revocation, and remove the revoked members."""
         return self._finish(self._expiry.look(now), now)
 
     def catalog_changed(self, root: Callable[[], bytes]) -> None:
-        """Let probes and answers carry the first 8 bytes of a new root, computed when the next one leaves."""
+        """Put a new 8-byte catalog root in our heartbeat; `root` is called when the next one is sent."""
         self._broadcaster.root = root
         self._broadcaster.changed()
 
     # --- links -------------------------------------------------------------------------------
 
     def link_opened(self, peer: PeerId, address: Address, now: float) -> Out:
-        """A link to `peer` is open; our hello went ahead of what is said here."""
+        """Handle a newly opened link to `peer`. Our hello has already been sent on it."""
         key = peer[:8]
         is_seed = self.seed_answered(address, peer)
         if peer == self.me:
@@ -341,11 +343,11 @@ class Membership:
         return out + self._prober.link_opened(key)
 
     def seeds(self) -> int:
-        """Return how many seeds there are, ourselves not counted."""
+        """Return the number of seeds, excluding this node."""
         return len(self._seeds)
 
     def seed_answered(self, address: Address, peer: PeerId) -> bool:
-        """Note who is at `address`, also if the link was not kept; return whether it is a seed."""
+        """Record which peer answered at `address`, even on a dropped link; return whether it is a seed."""
         is_seed = self._seeds.answered(address, peer[:8])
         if peer == self.me:
             self._seeds.drop(address)
@@ -353,27 +355,27 @@ class Membership:
         return is_seed
 
     def link_broken(self, peer: PeerId, now: float) -> Out:
-        """The link to `peer` ended: perhaps it crashed, so ask it now."""
+        """Handle a closed link by probing `peer` right away, since it may have crashed."""
         key = peer[:8]
         self._routes.linked.pop(key, None)
         standing = self._table.get(key)
         if standing is not None and standing.state < DEAD:
             self._prober.hurry(key, now)
         elif standing is None:
-            # A seed that has no place for us hangs up before it says who it is.
+            # A seed that has no room for us closes the link before it sends its metadata.
             self._seeds.lost(key, now)
             self._schedule_seeds()
         return []
 
     def dial_failed(self, address: Address, peer: PeerId | None, now: float) -> Out:
-        """Nobody answered at `address`."""
+        """Handle a failed dial; seeds are retried with backoff."""
         if peer is None:
             self._seeds.failed(address, now)
             self._schedule_seeds()
         return []
 
     def card_heard(self, packed: bytes, from_peer: PeerId, now: float) -> Out:
-        """A hello brought its sender's card."""
+        """Handle the metadata in a peer's hello."""
         try:
             card = read_card(packed)
         except PeerMisbehaved as error:
@@ -386,25 +388,25 @@ class Membership:
         return self._finish(self._states.admit(card, None, Origin(from_peer), now), now)
 
     def certificate_arrived(self, certificate: "NodeCertificate", now: float) -> Out:
-        """A certificate that some card may wait for."""
+        """Handle a verified certificate, which pending metadata may be waiting for."""
         return self._finish(self._states.certificate_arrived(certificate, now), now)
 
     # --- messages ----------------------------------------------------------------------------
 
     def receive(self, message: Message, sender: PeerId, source: Source, now: float) -> Out:
-        """Handle a message from a verified sender; those of other machines are ignored."""
+        """Handle a message from a verified sender, ignoring types meant for other state machines."""
         handler = _HANDLERS.get(type(message))
         if handler is None or self._closed:
             return []
         if now > self._prober.due + self._settings.stalled_after:
-            self._states.back_at = now  # what waited in the socket may be heard before we are woken
+            self._states.back_at = now  # after a stall, buffered messages may arrive before `wake` runs
         if sender == self.me:
             return self._finish(self._hear_ourselves(message, source, now), now)
         out: Out = handler(self, message, sender, source, now)
         return self._finish(out, now) if self._states.dirty or self._local_node.dirty else out
 
     def _finish(self, out: Out, now: float) -> Out:
-        """After an input that changed what we believe: let what follows from it follow."""
+        """Invalidate caches and schedule gossip and reconnects if the last input changed any state."""
         if not (self._states.dirty or self._local_node.dirty):
             return out
         self._states.dirty = self._local_node.dirty = False
@@ -422,7 +424,7 @@ class Membership:
         return out
 
     def _hear_ourselves(self, message: Message, source: Source, now: float) -> Out:
-        """Somebody speaks with our own key: our own echo, or a clone."""
+        """Handle a message sent with our own key: either our own message looped back, or a clone's."""
         if isinstance(message, Cards):
             return self._push_pull.hear_cards(message, self.me, source, now)
         if isinstance(message, CardsWanted):
@@ -441,11 +443,11 @@ class Membership:
 
     def _hear_ping(self, message: Ping, sender: PeerId, source: Source, now: float) -> Out:
         if message.target != self._key:
-            return []  # for whoever had our address before
+            return []  # meant for the previous owner of our address
         out: Out = []
         if message.updates:
             out += self._push_pull.hear_updates(message.updates, sender, source, now)
-        standing = self._hear_pulse(message.pulse, sender, source, now, out)
+        standing = self._hear_heartbeat(message.pulse, sender, source, now, out)
         if standing is not None and type(source) is Address:
             self._routes.heard_from(standing, source, now)
         out.append(answer(sender, source, self._broadcaster.ack(message.number, standing)))
@@ -455,7 +457,7 @@ class Membership:
         out: Out = []
         if message.updates:
             out += self._push_pull.hear_updates(message.updates, sender, source, now)
-        standing = self._hear_pulse(message.pulse, sender, source, now, out)
+        standing = self._hear_heartbeat(message.pulse, sender, source, now, out)
         ours = self._prober.acked(message.number, sender)
         if not ours:
             out += self._prober.relay_ack(message.number, sender[:8], message.pulse)
@@ -489,16 +491,16 @@ class Membership:
     def _hear_page(self, message: MembersPage, sender: PeerId, source: Source, now: float) -> Out:
         return self._push_pull.hear_page(message, sender, source, now)
 
-    def _hear_wishes(self, message: CardsWanted, sender: PeerId, source: Source, now: float) -> Out:
+    def _hear_cards_wanted(self, message: CardsWanted, sender: PeerId, source: Source, now: float) -> Out:
         return self._push_pull.hear_wishes(message, sender, source, now)
 
     def _hear_cards(self, message: Cards, sender: PeerId, source: Source, now: float) -> Out:
         return self._push_pull.hear_cards(message, sender, source, now)
 
-    def _hear_pulse(
+    def _hear_heartbeat(
         self, pulse: bytes, sender: PeerId, source: Source, now: float, out: Out
     ) -> Standing | None:
-        """Learn what the sender says of itself; return how it stands now, if we know it."""
+        """Apply the sender's heartbeat; return its updated state, or None if the sender is unknown."""
         boot, incarnation, version, digest, root = PULSE.unpack(pulse)
         key = sender[:8]
         standing = self._table.get(key)
@@ -507,7 +509,7 @@ class Membership:
             return None
         card = standing.card
         if boot < card.boot:
-            # An older life: a recording, or a clone, which must hear of the newer one to stop.
+            # An older boot is a replay or a clone. Send the newer metadata, which makes a clone stop.
             out.append(answer(sender, source, Cards((card.packed,), (), b"")))
             return standing
         if boot > card.boot or version > card.version:
@@ -523,10 +525,10 @@ class Membership:
             out.append(PulseHeard(sender, root))
         return standing
 
-    # --- time ------------------------------------------------------------------------------------
+    # --- timers -----------------------------------------------------------------------------------
 
     def wake(self, now: float) -> Out:
-        """Do what is due."""
+        """Run the timers that are due."""
         out: Out = []
         if self._closed:
             return out
@@ -569,7 +571,7 @@ class Membership:
 
     def _seeds_due(self, now: float) -> Out:
         for address in self._seeds.due(now):
-            # Whom we know there need not be dialled.
+            # Do not dial a seed address that belongs to a live member.
             for key in self._member_table.others():
                 standing = self._table[key]
                 if standing.state == ALIVE and address in standing.card.facts.addresses:
@@ -583,7 +585,7 @@ class Membership:
         self._deadlines.set(("seeds", 0), self._seeds.next_wakeup())
 
     def next_wakeup(self) -> float:
-        """Return when to be woken."""
+        """Return when `wake` must next be called."""
         if self._closed:
             return NEVER
         probe, gossip = self._prober.due, self._gossiper.due
@@ -600,6 +602,6 @@ _HANDLERS: dict[type[Message], Callable[..., Out]] = {
     Nack: Membership._hear_nack,
     Gossip: Membership._hear_gossip,
     MembersPage: Membership._hear_page,
-    CardsWanted: Membership._hear_wishes,
+    CardsWanted: Membership._hear_cards_wanted,
     Cards: Membership._hear_cards,
 }

@@ -1,21 +1,21 @@
-"""Node metadata: what a member says of itself, on a signed *card* that relays cannot change.
+"""Node metadata (`Card`): a member's description of itself, signed so that relays cannot alter it.
 
-A packed card is a signature (64 bytes, Ed25519) and a body, the msgpack array
+The packed form is a 64-byte Ed25519 signature followed by the msgpack array
 
     [format, name, peer id, boot, nonce, version, addresses, role, ephemeral,
      provider, storage group, disk used, training, patience, software,
-     state, refuses, wants, disk free, abilities]
+     state, refuses, wants, disk free, abilities, host]
 
-`refuses` are codes of `policy/eligibility.py`, one for each kind in the order of
-`FIRST_KINDS`, empty for what it takes, then `kind:code` for each other kind that is
-refused; `wants` names kinds. An older card ends before `state`: it is ready, refuses
-nothing and wants what its role's row says. Who has no `abilities` leaves them out.
+`refuses` holds refusal codes from `policy/eligibility.py`: one per kind in `FIRST_KINDS` order (empty if the
+kind is accepted), then `kind:code` for each other refused kind. `wants` lists kinds. Metadata in the older
+layout ends before `state`; such a member is ready, refuses nothing and wants its role's default kinds.
+`abilities` and `host` are omitted from the end when empty.
 
-Fields that newer peers add at the end are ignored here, and stay under the
-signature. Cards of one member are ordered by boot, nonce and version.
+Fields appended by newer releases are ignored here but remain covered by the signature. One member's metadata
+is ordered by (boot, nonce, version).
 
-A boot number is believed from a card only, never from hearsay: nobody but the
-holder of a key can move its boot, to 2^63 or anywhere else.
+A boot number is accepted only from signed metadata, never from a gossiped update, so no other peer can change
+it (for example, exhaust it by setting it to 2^63).
 """
 
 from collections.abc import Iterable
@@ -36,45 +36,32 @@ from ringgossip.results import MemberFacts as MemberFacts
 
 # --- abilities --------------------------------------------------------------------------------
 #
-# Short words on a member's signed card that say which newer messages it understands.
+# Abilities are feature flags in a member's metadata that list the newer messages it understands. A member
+# with no abilities, or whose metadata is unknown, is treated as release 0.1.0. Unknown abilities are kept
+# and ignored, because newer peers may rely on them.
 #
-# A member that lists none, or whose card is not known, is taken for one of version 0.1.0. Words that are not
-# known here are kept and ignored: a later version may rely on them between others.
-#
-# `tokens` says that a member knows of members that joined by a token, and `joined` that it is one of these.
-# Whoever lacks the first takes their certificates for false ones, and whoever tells of them for a liar: only
-# the others hear of them, of what they publish and of what is believed of them.
-#
-# `kind:<name>` says that a member knows a kind that not every version knows. Only such members are told of
-# its records and compare its catalog with us.
-#
-# `folders` says that a member knows versions that are whole folders. Only such members are told of their
-# records.
-#
-# `knocks` says that a member connects to us if we ask whether others can, and echoes datagrams.
-#
-# `compression` says that a member gives what differs from an older version: chunks as zstd frames, and the
-# changes of manifest pages.
-#
-# `bridges` says that a member connects two others that have no way to each other, and takes part itself.
-#
-# `leaf` says that a member takes part in bridges, but connects no two others.
-#
-# `reports` says that a member answers who asks how it is doing.
-#
-# `lifecycle` says that a member knows expiry and older versions, and the messages that go with them.
-#
-# `streams:<count>` says that a member takes chunks in segments, on up to so many bulk connections.
-#
-# `https:<port>` says that a member has an HTTPS port, at which links are accepted too.
+# tokens           Supports token nodes. Other members would reject a token node's certificate and penalize
+#                  the peer that sent it, so they are sent nothing about token nodes or their records.
+# joined           Is a token node.
+# kind:<name>      Knows a kind that not every release has. Only such members are sent its records and
+#                  compare its catalog with ours.
+# folders          Supports versions that are whole folders. Only such members are sent their records.
+# knocks           Dials back on request, to test whether we are reachable, and echoes datagrams.
+# compression      Serves deltas against an older version: chunks as zstd frames, and manifest page changes.
+# bridges          Relays between two members that cannot reach each other, and uses relays itself.
+# leaf             Uses relays, but does not act as one.
+# reports          Answers requests for a status report.
+# lifecycle        Supports expiry and older versions, and the related messages.
+# streams:<count>  Accepts chunks in segments, on up to <count> bulk connections.
+# https:<port>     Has an HTTPS port, which also accepts links.
 
 TOKENS = "tokens"
 JOINED = "joined"
-HEARS_KEYS = "keys"  # it takes the authority's order for a new gossip key
-SHOWS_ITSELF = "sni"  # it shows that it knows the cluster before it sees a certificate
+HEARS_KEYS = "keys"  # accepts the authority's order to rotate the gossip key
+SHOWS_ITSELF = "sni"  # proves that it knows the cluster before it is shown a certificate
 KNOCKS = "knocks"
 COMPRESSION = "compression"
-REFERRALS = "referred"  # told that others have a chunk, it asks them, and says so if that was in vain
+REFERRALS = "referred"  # follows referrals to other holders of a chunk, and reports if they failed
 REPORTS = "reports"
 BRIDGES = "bridges"
 LEAF = "leaf"
@@ -88,10 +75,10 @@ _STREAMS = "streams:"
 def our_abilities(
     joined: bool = False, https: int | None = None, streams: int = Streams().per_peer
 ) -> frozenset[str]:
-    """Return what a member of this version can do, with the kinds that are registered now.
+    """Return this release's abilities, including the currently registered kinds.
 
-    `joined`: it is a member by a token. `https`: the number of its HTTPS port. `streams`: its limit of bulk
-    connections per peer.
+    `joined` marks a token node, `https` is its HTTPS port, and `streams` is its limit of bulk connections per
+    peer.
     """
     others = (JOINED if joined else HEARS_KEYS, REFERRALS, f"{_STREAMS}{streams}")
     words = (TOKENS, SHOWS_ITSELF, REPORTS, KNOCKS, BRIDGES, FOLDERS, LIFECYCLE, *others)
@@ -101,18 +88,18 @@ def our_abilities(
 
 
 def https_port(abilities: Iterable[str]) -> int | None:
-    """Return the number of a member's HTTPS port; None: it has none."""
+    """Return a member's HTTPS port, or None if it has none."""
     return _number(abilities, _HTTPS)
 
 
 def max_streams(abilities: Iterable[str]) -> int:
-    """Return a member's limit of bulk connections per peer; 0: an older release, which has one."""
+    """Return a member's limit of bulk connections per peer, or 0 for older releases, which use one."""
     return _number(abilities, _STREAMS) or 0
 
 
 def _number(abilities: Iterable[str], prefix: str) -> int | None:
-    said = (word.removeprefix(prefix) for word in abilities if word.startswith(prefix))
-    numbers = [int(text) for text in said if text.isascii() and text.isdecimal() and len(text) <= 5]
+    values = (word.removeprefix(prefix) for word in abilities if word.startswith(prefix))
+    numbers = [int(text) for text in values if text.isascii() and text.isdecimal() and len(text) <= 5]
     return next((number for number in numbers if 0 < number < 65536), None)
 
 
@@ -122,14 +109,14 @@ def kinds_of(abilities: Iterable[str]) -> tuple[str, ...]:
 
 
 def unknown_kinds(abilities: Iterable[str]) -> dict[str, str]:
-    """Return the kinds known here that such a member lacks, each with the code of that refusal."""
+    """Map each locally registered kind that the member does not know to its refusal code."""
     if len(KINDS) == len(FIRST_KINDS):
         return {}
     known = kinds_of(abilities)
     return {kind: "unknown_kind" for kind in KINDS if kind not in known}
 
 
-# --- the card ---------------------------------------------------------------------------------
+# --- node metadata --------------------------------------------------------------------------------
 
 MAX_CARD_BYTES = 1200
 MAX_BOOT = 2**63 - 1
@@ -148,7 +135,7 @@ _DOMAIN = b"ringgossip card 1\0"
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Card:
-    """One packed card and what is in it. `read_card` makes them; trust only after `fault_of`."""
+    """Node metadata, packed and parsed. Created by `read_card`; untrusted until `fault_of` passes it."""
 
     packed: bytes
     name: str
@@ -158,20 +145,20 @@ class Card:
     version: int
     facts: MemberFacts
     key: bytes  # first half of the peer id
-    fingerprint: int  # 64 bits of the hash of the packed card, for the digest of a member list
-    joined: bool  # it is a member by a token
-    hears_of_joined: bool  # such members may be spoken of to it
+    fingerprint: int  # 64-bit hash of `packed`, used in the member-list digest
+    joined: bool  # is a token node
+    hears_of_joined: bool  # supports token nodes
 
     @property
     def age(self) -> tuple[int, bytes, int]:
-        """What orders the cards of one member; the largest is the newest."""
+        """The sort key for one member's metadata; the largest is the newest."""
         return (self.boot, self.nonce, self.version)
 
 
 def make_card(
     notary: Notary, cluster: str, facts: MemberFacts, boot: int, nonce: bytes, version: int
 ) -> Card:
-    """Sign a card of our own. Raises `UsageError` if it would be too long or is not sayable."""
+    """Build and sign this node's metadata. Raise `UsageError` if it is invalid or too large."""
     ours = notary.certificate
     if not 0 <= boot <= MAX_BOOT or not 0 <= version <= MAX_VERSION or len(nonce) != NONCE_BYTES:
         raise UsageError(f"no card can be made for boot {boot}, version {version}")
@@ -201,7 +188,7 @@ def make_card(
 
 @lru_cache(maxsize=4096)
 def read_card(packed: bytes) -> Card:
-    """Read a card; nothing is trusted yet. Raises `PeerMisbehaved` with the reason."""
+    """Parse metadata without verifying it. Raise `PeerMisbehaved` if it is malformed."""
     if not SIGNATURE_BYTES < len(packed) <= MAX_CARD_BYTES:
         raise PeerMisbehaved(f"its card has {len(packed)} bytes, at most {MAX_CARD_BYTES} are allowed")
     try:
@@ -251,7 +238,7 @@ def read_card(packed: bytes) -> Card:
 
 
 def fault_of(card: Card, certificate: NodeCertificate, notary: Notary, cluster: str) -> str | None:
-    """Return why `card` is not what the holder of `certificate` says; None: it is. About 100 us."""
+    """Verify `card` against `certificate`; return the problem, or None. Takes about 100 us."""
     if certificate.peer_id != card.peer or certificate.name != card.name:
         return f"the card of {card.name!r} does not fit its certificate"
     if card.joined != (certificate.grant is not None):

@@ -1,4 +1,16 @@
-"""Push-pull sync: compare member lists with seeds, with members, and with those declared dead."""
+"""Push-pull sync: compare member lists with seeds, with members, and with those declared dead.
+
+Gossip delivers state updates, and missing node metadata (`Card`) is requested on demand. Full lists cost
+O(members), so they are compared only on joining, and when a peer's digest differs from ours for longer than
+gossip takes to converge. One side sends pages of states, and the other replies with what the first lacks. A
+page covers a whole key range, so each is answered independently. Token nodes are omitted for members that do
+not support them.
+
+A "dead" update about a member that we consider alive, or only just began to suspect, is downgraded to
+"suspect" so that the member can refute it: the sender may have been on the other side of a partition that has
+healed. A real death on our side is preceded by a suspicion seconds earlier. List entries are older than
+gossip, so "dead" in a list is always downgraded.
+"""
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
@@ -27,17 +39,6 @@ from ringgossip.protocol.timers import Deadlines
 from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT, Cards, CardsWanted, Gossip, MembersPage, Message
 
 # --- push-pull --------------------------------------------------------------------------------
-#
-# News brings statements; cards that are missing are asked for. Whole lists are compared with whom we join,
-# and with whoever shows another digest than ours for longer than news takes to go round: pages of states
-# there, what the other lacks back. A page says all that the sender knows of a range of keys, so each is
-# answered by itself. It takes O(members), and is for those whose digests differ. Members that know of none
-# who joined by a token hear nothing of these.
-#
-# "Dead" of a member that we hold alive, or began to suspect just now, is taken as an accusation, which the
-# accused hears and can refute: the teller may have been on the other side of a partition that has healed. Who
-# hears of a death in his own half has heard of the suspicion seconds before; what stands in a list is older,
-# and no more than an accusation even then.
 
 LOWEST = bytes(8)
 HIGHEST = b"\xff" * 8
@@ -50,29 +51,31 @@ _MAX_CARDS = 100
 Source = Address | LinkId
 
 _MAX_ASKED = 512
-_ASK_AGAIN = 0.3  # seconds after which the same card is asked for again
-_ASK_AT_ONCE = 60  # cards in one question by datagram
-_MOST_PAGES = 24  # datagrams that one list may take; longer ones wait for a link
-# While many join, so many cards answer a list that came by datagram; from another place for each who asks.
-_A_START = 8
-_YOUNG = 5.0  # seconds after the start in which all we hear is known elsewhere
-_NO_NEWS = 4  # members that show our digest; cards that we would still tell are no news then
-_FEW_CARDS = 16  # so many new cards in a list may be news elsewhere; more are not
-_GREETED = 64  # members that hear from ourselves that we are back
+_REQUEST_RETRY = 0.3  # seconds before the same metadata is requested again
+_MAX_REQUEST_KEYS = 60  # max keys per datagram request
+_MAX_PAGES = 24  # max datagrams per list; longer lists wait for a link
+# During a mass join, a list page received by datagram is answered with only this many entries, starting at a
+# different key for each requester.
+_STARTER_ENTRIES = 8
+_STARTUP_SECONDS = 5.0  # seconds after startup during which everything we learn is assumed known to others
+_AGREEING_MEMBERS = 4  # stop broadcasting queued metadata once this many members report our digest
+_FEW_CARDS = 16  # metadata from a sync reply is rebroadcast only up to this many entries
+_MAX_GREETED = 64  # max members notified directly after a restart
 
 
 @dataclass(slots=True)
 class Difference:
-    """What a page shows. Keys and standings, in the order of keys."""
+    """The differences between a received page and our member list, in key order."""
 
-    better: list[tuple[Standing, bool, bool]] = field(default_factory=list)  # send its card, its certificate
+    # Entries to send back: (standing, include metadata, include certificate).
+    better: list[tuple[Standing, bool, bool]] = field(default_factory=list)
     wanted: list[bytes] = field(default_factory=list)
     strangers: list[bytes] = field(default_factory=list)
     heard: list[Update] = field(default_factory=list)
 
 
 def pages(member_table: MemberTable, whole: bool, to: Card | None) -> list[MembersPage]:
-    """Return our list for a member, as one page for a link or as pages of one datagram."""
+    """Return our member list for a peer: one page if `whole` (for a link), else datagram-sized pages."""
     listed = member_table.list_entries(LOWEST, HIGHEST, to)
     entries = [(key, standing.list_entry()) for key, standing in listed.items()]
     if whole:
@@ -115,9 +118,10 @@ def compare(page: MembersPage, member_table: MemberTable, sender: Card | None) -
 
 
 def pack_cards(found: Iterable[tuple[Standing, bytes, bytes]], room: int) -> Iterator[Cards]:
-    """Put standings, each with a card and a certificate or `b""`, into messages of at most `room` bytes.
+    """Pack (standing, metadata, certificate) entries into messages of at most `room` bytes.
 
-    A state travels with its card, so that a dead stranger is never taken for a live one.
+    The metadata and certificate may be `b""`. A state is sent in the same message as its metadata, so that
+    the receiver never mistakes an unknown dead member for a live one.
     """
     cards: list[bytes] = []
     certificates: list[bytes] = []
@@ -142,7 +146,7 @@ def pack_cards(found: Iterable[tuple[Standing, bytes, bytes]], room: int) -> Ite
 
 
 class PushPull:
-    """Reads and answers what is said of members."""
+    """Handles received state updates, metadata and member lists."""
 
     __slots__ = (
         "_agreed",
@@ -181,28 +185,29 @@ class PushPull:
         self._asked: dict[bytes, float] = {}
         self._differs_since = NEVER
         self._exchanged_at = -NEVER
-        self._waiting: dict[bytes, None] = {}  # with whom to compare as soon as there is a link
+        self._waiting: dict[bytes, None] = {}  # members to sync with as soon as a link opens
         self._started_at = -NEVER
-        self._agreed_on = 0  # a digest,
-        self._agreed: dict[bytes, None] = {}  # and who has shown the same
-        # We are back from an earlier life, and said so to these; None: we are new, or were here all the time.
+        self._agreed_on = 0  # the digest that `_agreed` refers to
+        self._agreed: dict[bytes, None] = {}  # members that reported that digest
+        # Members already notified of our restart; None unless we have learned that this run is a restart.
         self._greeted: dict[bytes, None] | None = None
 
     def start(self, now: float) -> None:
-        """Begin as one who knows little."""
+        """Record the start time."""
         self._started_at = now
 
     def is_young(self, now: float) -> bool:
-        """Tell whether we started only just now."""
-        return now - self._started_at < _YOUNG
+        """Return whether this node started within the last few seconds."""
+        return now - self._started_at < _STARTUP_SECONDS
 
-    # --- statements -------------------------------------------------------------------------
+    # --- state updates ----------------------------------------------------------------------------
 
     def hear_gossip(self, message: Gossip, sender: PeerId, source: Source, now: float) -> Out:
-        """Take in a datagram of news."""
+        """Handle a gossip message."""
         out: Out = []
         if message.cards:
-            # Whom one meets who begins, and has a link, most others know: lists bring it to the rest.
+            # A node that just started and has a link does not rebroadcast: most peers already know these
+            # members, and list sync reaches the rest.
             spread = not (self._routes.linked and self.is_young(now))
             out += self._hear_packed(message.cards, message.certificates, {}, Origin(sender, spread), now)
         if message.updates:
@@ -210,7 +215,7 @@ class PushPull:
         return out
 
     def hear_updates(self, packed: bytes, sender: PeerId, source: Source, now: float) -> Out:
-        """Take in statements."""
+        """Apply packed state updates, and request any missing metadata."""
         out: Out = []
         wanted: list[bytes] = []
         strangers: list[bytes] = []
@@ -227,21 +232,21 @@ class PushPull:
             else:
                 if state == DEAD and self._doubts(standing, now):
                     update = (key, boot, incarnation, SUSPECT, accuser)
-                out += self._weigh(standing, update, accuser, sender, source, now)
+                out += self._apply_update(standing, update, accuser, sender, source, now)
         if wanted or strangers:
             out += self.want(wanted, strangers, sender, source, now)
         return out
 
     def _doubts(self, standing: Standing, now: float) -> bool:
-        """Tell whether "dead" is no more than an accusation: who dies was suspected for a while.
+        """Return whether to downgrade "dead" to "suspect": a real death follows a period of suspicion.
 
-        What waited for us while we were away is as old as that.
+        The period restarts after a local stall, because messages buffered meanwhile are stale.
         """
         since = max(self._states.suspected_since(standing.card.key), self._states.back_at)
         return self._settings.doubt_deaths and standing.state < DEAD and now < since + self._settings.doubt
 
     def _hear_states(self, updates: Iterable[Update], sender: PeerId, source: Source, now: float) -> Out:
-        """Take in entries of somebody's list."""
+        """Apply the entries of a peer's member list."""
         out: Out = []
         for key, boot, incarnation, state, tail in updates:
             standing = self._table.get(key)
@@ -249,10 +254,10 @@ class PushPull:
                 if state == DEAD and standing.state < DEAD:
                     state = SUSPECT
                 update = (key, boot, incarnation, state, tail)
-                out += self._weigh(standing, update, sender[:4], sender, source, now)
+                out += self._apply_update(standing, update, sender[:4], sender, source, now)
         return out
 
-    def _weigh(
+    def _apply_update(
         self, standing: Standing, update: Update, accuser: bytes, sender: PeerId, source: Source, now: float
     ) -> Out:
         key, boot, incarnation, state, _ = update
@@ -260,36 +265,36 @@ class PushPull:
             refuted = self._local_node.hear(boot, incarnation, state, now)
             me = self._broadcaster.me
             if refuted or (state in (SUSPECT, DEAD) and boot == me.card.boot and me.state == ALIVE):
-                # Whoever accuses hears the answer first, also if he missed an earlier one.
+                # Reply to the accuser directly, even if we refuted before: it may have missed that.
                 return [answer(sender, source, Gossip(self._broadcaster.me.pack(), (), ()))]
             return []
         out = self._states.hear(standing, (boot, incarnation, state), accuser, now)
         return out + self.echo(standing)
 
     def echo(self, before: Standing) -> Out:
-        """If this member became a suspect just now, tell it, so that it can answer."""
+        """Notify a member that has just become a suspect, so that it can refute."""
         after = self._table[before.card.key]
         if self._broadcaster.buddy and before.state == ALIVE and after.state == SUSPECT:
             return self.warn(after)
         return []
 
     def warn(self, suspect: Standing) -> Out:
-        """Tell a member what is said of it."""
+        """Send a suspect the accusation against it."""
         return [*self._routes.send(suspect, Gossip(self._broadcaster.accuse(suspect), (), ()))]
 
-    # --- cards ------------------------------------------------------------------------------------
+    # --- node metadata ----------------------------------------------------------------------------
 
     def want(
         self, known: Iterable[bytes], strangers: Iterable[bytes], sender: PeerId, source: Source, now: float
     ) -> Out:
-        """Ask for cards, and for the certificates of strangers; each not more often than makes sense."""
+        """Request metadata, plus certificates for unknown members (`strangers`); rate-limited per key."""
         asked = self._asked
-        first = [key for key in known if now >= asked.get(key, -NEVER) + _ASK_AGAIN]
-        second = [key for key in strangers if now >= asked.get(key, -NEVER) + _ASK_AGAIN]
+        first = [key for key in known if now >= asked.get(key, -NEVER) + _REQUEST_RETRY]
+        second = [key for key in strangers if now >= asked.get(key, -NEVER) + _REQUEST_RETRY]
         if not first and not second:
             return []
         if isinstance(source, Address):
-            first, second = first[:_ASK_AT_ONCE], second[:_ASK_AT_ONCE]
+            first, second = first[:_MAX_REQUEST_KEYS], second[:_MAX_REQUEST_KEYS]
         for key in (*first, *second):
             asked.pop(key, None)
             asked[key] = now
@@ -298,9 +303,9 @@ class PushPull:
         return [answer(sender, source, CardsWanted(b"".join(first), b"".join(second)))]
 
     def hear_wishes(self, message: CardsWanted, sender: PeerId, source: Source, now: float) -> Out:
-        """Send cards that somebody lacks."""
-        asker = self._card_of(sender)
-        hears = asker is not None and asker.hears_of_joined
+        """Answer a request for metadata."""
+        requester = self._card_of(sender)
+        hears = requester is not None and requester.hears_of_joined
         found: list[tuple[Standing, bool, bool]] = []
         for keys, with_certificate in ((message.known, False), (message.strangers, True)):
             for at in range(0, len(keys), 8):
@@ -308,16 +313,17 @@ class PushPull:
                 if standing is not None and (hears or not standing.card.joined):
                     found.append((standing, True, with_certificate))
         if isinstance(source, Address):
-            del found[2 * _ASK_AT_ONCE :]
+            del found[2 * _MAX_REQUEST_KEYS :]
         out = self._send_cards(found, sender, source)
         if message.known == self._member_table.me and self._greeted is None:
             self._greeted = {}
         return out + self._greet(now)
 
     def _greet(self, now: float) -> Out:
-        """If somebody knows us from an earlier life, say to all at once that we are back.
+        """Send our metadata directly to other members if a peer knows us from an earlier boot.
 
-        Who comes for the first time is told of by those it joins: where fifty do, lists cost less.
+        A first-time node is announced by the peers it joins through instead: when fifty nodes join at once,
+        list sync is cheaper.
         """
         greeted = self._greeted
         if greeted is None or not self.is_young(now):
@@ -325,7 +331,7 @@ class PushPull:
         hello = Gossip(b"", (self._broadcaster.me.card.packed,), ())
         out: Out = []
         for key in self._member_table.others():
-            if key not in greeted and len(greeted) < _GREETED:
+            if key not in greeted and len(greeted) < _MAX_GREETED:
                 greeted[key] = None
                 out += self._routes.send(self._table[key], hello)
         return out
@@ -365,14 +371,14 @@ class PushPull:
             elif known is not None and known.card.packed == card.packed:
                 self._broadcaster.card_known(card.key)
             else:
-                # What one says of itself is news, whatever it came with; so is what changes by gossip.
+                # Always rebroadcast the sender's own metadata, and gossiped changes to known members.
                 news = card.peer == origin.peer or (card.key in self._table and not stated)
-                told = Origin(origin.peer) if news else origin
-                out += self._states.admit(card, stated.get(card.key), told, now)
+                effective_origin = Origin(origin.peer) if news else origin
+                out += self._states.admit(card, stated.get(card.key), effective_origin, now)
         return out
 
     def hear_cards(self, message: Cards, sender: PeerId, source: Source, now: float) -> Out:
-        """Take in a part of somebody's list."""
+        """Handle a reply to a member list or to a metadata request."""
         if not message.cards and message.certificates:
             return self._states.learn(message.certificates, sender, now)
         updates = read_updates(message.states)
@@ -381,10 +387,10 @@ class PushPull:
         out = self._hear_packed(message.cards, message.certificates, stated, Origin(sender, spread), now)
         return out + self._hear_states(updates, sender, source, now) + self._greet(now)
 
-    # --- lists --------------------------------------------------------------------------------------
+    # --- member lists -----------------------------------------------------------------------------
 
     def list_for(self, peer: PeerId) -> Out:
-        """Send our whole list on the link to `peer`; what it knows better comes back."""
+        """Send our whole list over the link to `peer`, which replies with any newer entries."""
         return [Send(peer, page, LINK) for page in pages(self._member_table, True, self._card_of(peer))]
 
     def _card_of(self, peer: PeerId) -> Card | None:
@@ -392,44 +398,44 @@ class PushPull:
         return None if standing is None else standing.card
 
     def knock(self, dialled: Out) -> Out:
-        """Ask seeds that are dialled by datagram too: a handshake takes its time where many begin at once."""
+        """Send our list by datagram to the seeds being dialled: handshakes are slow during a mass join."""
         if self._routes.by_link_alone:
             return []
         seeds = [item.address for item in dialled if isinstance(item, Dial)]
         return [Send(address, page, DATAGRAM) for address in seeds for page in self._few_pages(None)]
 
     def _few_pages(self, to: Card | None) -> list[MembersPage]:
-        """Return our list in datagrams, or nothing if it takes too many."""
+        """Return our list as datagram-sized pages, or no pages if it is too long."""
         parts = pages(self._member_table, False, to)
-        return parts if len(parts) <= _MOST_PAGES else []
+        return parts if len(parts) <= _MAX_PAGES else []
 
     def hear_page(self, message: MembersPage, sender: PeerId, source: Source, now: float) -> Out:
-        """Compare somebody's list with ours."""
+        """Compare a page of a peer's list with ours; send what it lacks and request what we lack."""
         difference = compare(message, self._member_table, self._card_of(sender))
         out = self._hear_states(difference.heard, sender, source, now)
         better = difference.better
-        crowded = self._broadcaster.untold >= _A_START
-        if isinstance(source, Address) and crowded and len(better) > _A_START:
-            # Enough to begin with; a link is being opened, and brings the rest at a third of the price.
+        crowded = self._broadcaster.untold >= _STARTER_ENTRIES
+        if isinstance(source, Address) and crowded and len(better) > _STARTER_ENTRIES:
+            # Send only enough to get started. The link being opened delivers the rest at a third of the cost.
             first = next((at for at, (mine, *_) in enumerate(better) if mine.card.key > sender[:8]), 0)
-            better = (better[first:] + better[:first])[:_A_START]
+            better = (better[first:] + better[:first])[:_STARTER_ENTRIES]
         out += self._send_cards(better, sender, source)
         if difference.wanted or difference.strangers:
             out += self.want(difference.wanted, difference.strangers, sender, source, now)
         return out
 
     def agree(self, key: bytes) -> None:
-        """A member's digest is ours: it has every card that we tell, or says so."""
+        """Handle a matching digest, which shows that this member already has our queued metadata."""
         self._differs_since = NEVER
         if self._broadcaster.cards.waiting:
             if self._agreed_on != self._member_table.digest:
                 self._agreed_on, self._agreed = self._member_table.digest, {}
             self._agreed[key] = None
-            if len(self._agreed) >= _NO_NEWS:
+            if len(self._agreed) >= _AGREEING_MEMBERS:
                 self._broadcaster.cards_known()
 
     def differ(self, standing: Standing, now: float) -> Out:
-        """Another's digest is not ours: if that lasts longer than news takes, compare."""
+        """Handle a digest mismatch: compare lists if it lasts longer than gossip takes to converge."""
         settle = self._settings.list_settle
         if self._differs_since == NEVER:
             self._differs_since = now
@@ -437,7 +443,7 @@ class PushPull:
         if (
             lasting < settle
             or now - self._exchanged_at < self._settings.list_gap
-            # Where something always changes, nothing ever settles.
+            # Wait for our list to settle, but not forever: under constant churn it never does.
             or (now - self._states.changed_at < settle and lasting < 8 * settle)
         ):
             return []
@@ -454,7 +460,7 @@ class PushPull:
         return [NeedLink(peer)]
 
     def awaited(self, key: bytes) -> bool:
-        """Tell, once, whether lists were to be compared with this member as soon as there is a link."""
+        """Return whether a sync with this member was waiting for a link, and clear that flag."""
         if key in self._waiting:
             del self._waiting[key]
             return True
@@ -462,53 +468,51 @@ class PushPull:
 
 
 def answer(sender: PeerId, source: Source, message: Message) -> Send:
-    """Return the way back to where something came from."""
+    """Return a `Send` that replies over the route the request arrived on."""
     return Send(source, message, DATAGRAM) if isinstance(source, Address) else Send(sender, message, LINK)
 
 
 # --- joining and reconnecting -----------------------------------------------------------------
-#
-# Find the others at first, and find them again: seeds, and members that were declared dead.
-#
-# A seed that does not answer is tried again within a second, then more slowly, for as long as we run; one
-# that is known and alive needs no more. One of the dead is asked now and then, so that a partition heals: the
-# question says of what it is accused, and if it lives it refutes that.
 
-_LINK_SHARE = 0.25  # so many visits also try to open a link: datagrams may be blocked
+_LINK_SHARE = 0.25  # fraction of retries that also dial a link, in case datagrams are blocked
 _REVISIT = ("revisit", 0)
 
 
 class Seeds:
-    """The addresses we were given."""
+    """Dials the configured seed addresses.
+
+    A seed that does not answer is retried within a second, then with backoff for as long as this node runs. A
+    seed that is a known live member is not dialled.
+    """
 
     __slots__ = ("_due", "_failures", "_peers", "_rng", "_settings")
 
     def __init__(self, addresses: tuple[Address, ...], settings: MembershipSettings, rng: Draw) -> None:
         self._due: dict[Address, float] = dict.fromkeys(addresses, NEVER)
         self._failures: dict[Address, int] = {}
-        self._peers: dict[Address, bytes] = {}  # who answered there
+        self._peers: dict[Address, bytes] = {}  # key of the member that answered at each address
         self._settings = settings
         self._rng = rng
 
     def __len__(self) -> int:
-        """Return how many there are, ourselves not counted."""
+        """Return the number of seeds, excluding this node."""
         return len(self._due)
 
     def start(self, now: float) -> None:
-        """Dial all at once."""
+        """Make every seed due now."""
         for address in self._due:
             self._due[address] = now
 
     def drop(self, address: Address) -> None:
-        """This one is ourselves."""
+        """Remove a seed that turned out to be this node."""
         self._due.pop(address, None)
 
     def wake(self, now: float) -> Out:
-        """Dial those that are due."""
+        """Dial the seeds that are due."""
         out: Out = []
         for address, due in self._due.items():
             if due <= now:
-                # Silence comes from links that are not kept; it grows longer each time.
+                # A dial whose link is not kept may report no result, so retry after a growing timeout.
                 failures = self._failures.get(address, 0)
                 self._failures[address] = min(failures + 1, 16)
                 self._due[address] = now + self._settings.seed_answer_within * 2 ** min(failures, 3)
@@ -516,11 +520,11 @@ class Seeds:
         return out
 
     def due(self, now: float) -> list[Address]:
-        """Return which are about to be dialled."""
+        """Return the seeds that are due to be dialled."""
         return [address for address, due in self._due.items() if due <= now]
 
     def failed(self, address: Address, now: float) -> None:
-        """Nobody answered there."""
+        """Schedule a retry with exponential backoff and jitter."""
         if address in self._due:
             failures = max(1, self._failures.get(address, 0))
             delay = min(
@@ -529,7 +533,7 @@ class Seeds:
             self._due[address] = now + delay * (0.7 + 0.6 * self._rng.random())
 
     def answered(self, address: Address, key: bytes) -> bool:
-        """A member answered there; return whether that is one of the seeds."""
+        """Record that a member answered at `address`; return whether the address is a seed."""
         if address not in self._due:
             return False
         self._failures.pop(address, None)
@@ -538,7 +542,7 @@ class Seeds:
         return True
 
     def lost(self, key: bytes, now: float) -> None:
-        """The member that answered at a seed's address is gone: another may start there."""
+        """Resume dialling the seed addresses of a lost member, since another may start there."""
         for address, peer in list(self._peers.items()):
             if peer == key:
                 del self._peers[address]
@@ -550,7 +554,10 @@ class Seeds:
 
 
 class Reconnecting:
-    """Goes round among the dead, the youngest first."""
+    """Pings dead members in turn, most recent death first, so that partitions heal.
+
+    The ping carries the "dead" update, which a member that is still running refutes.
+    """
 
     __slots__ = (
         "_broadcaster",
@@ -583,7 +590,7 @@ class Reconnecting:
         self._dead: list[bytes] = []
 
     def add(self, key: bytes, now: float) -> None:
-        """This member was declared dead."""
+        """Start retrying a member that was declared dead."""
         if key in self._dead:
             self._dead.remove(key)
         self._dead.insert(0, key)
@@ -594,7 +601,7 @@ class Reconnecting:
         self._deadlines.set(_REVISIT, min(at, self._deadlines.get(_REVISIT)))
 
     def wake(self, now: float) -> Out:
-        """Ask the next one."""
+        """Ping the next dead member."""
         for _ in range(len(self._dead)):
             key = self._dead.pop(0)
             standing = self._member_table.by_key.get(key)
