@@ -1,11 +1,10 @@
-"""Simulated clusters: many peers with the protocol code of production, in one process and in virtual time.
+"""Deterministic cluster simulation: many peers run the production protocol code in virtual time.
 
-`kernel` keeps time and chance; `network`, `bandwidth`, `links` and `disk` are what
-a peer uses; `notary` replaces cryptography by something cheap that is still checked;
-`node` drives one `PeerCore`; `faults` are what goes wrong; `checks` are what must hold
-all the same; `world` puts it together.
+`kernel` provides the event loop and seeded randomness, `net` and `disk` model the network and storage, and
+`notary` replaces cryptography with cheap signatures that are still verified. `node` drives one `PeerCore`,
+`faults` injects failures, `checks` verifies the promises, and `world` combines them in one process.
 
-In a test of your own (README in simulations/ has an example):
+To use it in your own tests (the README in simulations/ has an example):
 
     from ringgossip.simulation import Weather, World, fault_plans, read_story, run_story
 """
@@ -39,7 +38,7 @@ _FROM = {
 
 
 def __getattr__(name: str) -> Any:
-    """Load a public name when it is first used, so that importing the package costs nothing."""
+    """Import a public name on first use, so that importing the package is cheap."""
     if name not in _FROM:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(importlib.import_module(f"{__name__}.{_FROM[name]}"), name)

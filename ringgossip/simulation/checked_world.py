@@ -1,7 +1,7 @@
-"""The `World` for users' own tests: it checks all promises by itself while time passes.
+"""The `World` for users' own tests, which checks all promises automatically as time advances.
 
-Every world checks what a step touched. Members, tables, rates and rules need a
-look from time to time, which stories take for themselves.
+The base class checks only what each step touched. Membership, table sizes, rates and rules need periodic
+checks. Stories schedule those themselves; this class runs them inside `run`.
 """
 
 from collections.abc import Sequence
@@ -11,11 +11,11 @@ from ringgossip.simulation import world
 from ringgossip.simulation.checks.periodic import BoundChecks, MemberChecks, RuleChecks
 from ringgossip.simulation.specs import PeerSpec
 
-_LOOK_EVERY = 0.5  # virtual seconds; a look at many takes longer, so that it is rarer
+_CHECK_INTERVAL = 0.5  # minimum virtual seconds between checks; longer in large clusters, to save CPU
 
 
 class World(world.World):
-    """Many nodes and everything between them; raises `PromiseBroken` as soon as a promise breaks."""
+    """A simulated cluster that raises `PromiseBroken` as soon as a promise is violated."""
 
     def __init__(
         self,
@@ -25,23 +25,23 @@ class World(world.World):
         no_false_death: bool = False,
         **more: Any,
     ) -> None:
-        """As `world.World`; with `no_false_death` nobody who runs and can be reached may be declared dead."""
+        """See `world.World`. With `no_false_death`, declaring a reachable, running peer dead is an error."""
         super().__init__(peers, check=check, **more)
-        self._looks: list[MemberChecks | BoundChecks | RuleChecks] = []
+        self._periodic: list[MemberChecks | BoundChecks | RuleChecks] = []
         if check:
             members = MemberChecks(self, self.checks, no_false_death=no_false_death)
-            self._looks = [members, BoundChecks(self, self.checks), RuleChecks(self, self.checks)]
-        self._look_every = max(_LOOK_EVERY, len(self.nodes) / 128)
-        self._look_at = self._look_every
+            self._periodic = [members, BoundChecks(self, self.checks), RuleChecks(self, self.checks)]
+        self._check_interval = max(_CHECK_INTERVAL, len(self.nodes) / 128)
+        self._next_check = self._check_interval
 
     def run(self, seconds: float) -> None:
-        """Let time pass, and look at everything now and then."""
+        """Advance virtual time, running the periodic checks along the way."""
         until = self.now + seconds
         while self.now < until:
-            super().run(min(until, self._look_at) - self.now)
-            if self.now >= self._look_at:
-                for checks in self._looks:
+            super().run(min(until, self._next_check) - self.now)
+            if self.now >= self._next_check:
+                for checks in self._periodic:
                     checks.look()
-                self._look_at = self.now + self._look_every
+                self._next_check = self.now + self._check_interval
         if not seconds:
             super().run(0.0)

@@ -1,4 +1,4 @@
-"""Read CSV files that people measured or exported; every complaint is a line with file, line and column."""
+"""Read user-supplied CSV files. Errors name the file, line and column."""
 
 import csv
 import re
@@ -10,9 +10,9 @@ from ringgossip.config.yaml_nodes import decoded
 from ringgossip.errors import ConfigError
 
 _SEPARATORS = (
-    ",;\t"  # the last two are what spreadsheets write where the comma is decimal, and when copied from
+    ",;\t"  # spreadsheets write semicolons in decimal-comma locales, and tabs to the clipboard
 )
-_LARGEST = 256 * 1024 * 1024
+_MAX_FILE_BYTES = 256 * 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,17 +20,17 @@ class Row:
     """One line of a table."""
 
     file: str
-    line: int  # from 1
+    line: int  # 1-based
     cells: list[str]
     text: str
     separator: str
 
     def cell(self, number: int) -> str:
-        """Return what stands in a column, from 0; empty if the line ends before."""
+        """Return the cell in a 0-based column, or "" if the row is shorter."""
         return self.cells[number] if number < len(self.cells) else ""
 
     def wrong(self, number: int, text: str) -> ConfigError:
-        """Return an error about one cell."""
+        """Return an error that points at one cell."""
         # A quoted cell may hold separators.
         begins = [
             0,
@@ -41,13 +41,13 @@ class Row:
 
 
 def read_table(path: Path) -> Iterator[Row]:
-    """Return the lines of a file that say something; commas, semicolons or tabs part the cells.
+    """Yield the rows of a comma-, semicolon- or tab-separated file, skipping blanks and comments.
 
-    Raises `ConfigError`, also while it is read.
+    Raises `ConfigError` during iteration.
     """
     try:
-        if path.stat().st_size > _LARGEST:
-            raise ConfigError(f"{path}: is larger than {_LARGEST} bytes; is it a table?")
+        if path.stat().st_size > _MAX_FILE_BYTES:
+            raise ConfigError(f"{path}: is larger than {_MAX_FILE_BYTES} bytes; is it a table?")
         text = decoded(path.read_bytes(), path)
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read: {error.strerror or error}") from None
@@ -66,12 +66,12 @@ def read_table(path: Path) -> Iterator[Row]:
 
 
 def number_of(row: Row, column: int) -> float | None:
-    """Return the number in a cell, and None for an empty one; raises `ConfigError`."""
+    """Return the number in a cell, or None if it is empty. Raises `ConfigError`."""
     said = row.cell(column)
     if not said:
         return None
     try:
-        # Where semicolons part the cells, 12,5 is a number.
+        # Accept a decimal comma (12,5) unless the comma is the separator.
         value = float(said.replace(",", ".") if row.separator != "," else said)
     except ValueError:
         raise row.wrong(column, f"{said[:40]!r} is no number") from None

@@ -1,4 +1,4 @@
-"""Find out why a simulated run failed: by its trace, another run, or the fewest faults that it needs."""
+"""Debug a failed simulation: filter its trace, compare it with another run, or shrink its faults."""
 
 import json
 import re
@@ -23,24 +23,23 @@ from ringgossip.simulation.stories.story import EVENT_NAMES, Story
 from ringgossip.wire.messages import TAGS
 
 # --- traces -----------------------------------------------------------------------------------
+# Trace filters keep only some events of a run:
 #
-# Keep only some of what happens in a run: what was asked for, or what concerns somebody or something last.
-#
-# trace = Selection(["peer=trainer-0", "kind=GetChunks", "time=10..20"], story.names) run_story(story, seed=7,
-# trace=trace)
+#     trace = Selection(["peer=trainer-0", "kind=GetChunks", "time=10..20"], story.names)
+#     run_story(story, seed=7, trace=trace)
 
 KEYS = ("peer", "kind", "time")
 
 
 class Selection(Trace):
-    """Keeps the events of some peers, of some kinds, or of some time."""
+    """A trace filtered by peer, event kind and time range."""
 
     def __init__(self, asked: Iterable[str], names: Sequence[str]) -> None:
         """Each of `asked` is `peer=NAME`, `kind=WORD` or `time=FROM..UNTIL`. Raises `UsageError`."""
         super().__init__()
         self._peers: set[int] = set()
         self._kinds: set[int] = set()
-        self._words: list[str] = []  # messages and events by their names
+        self._words: list[str] = []  # message and event names
         self._from, self._until = 0.0, float("inf")
         for said in asked:
             key, _, value = said.partition("=")
@@ -56,7 +55,7 @@ class Selection(Trace):
                 self._words.append(_word(value))
 
     def wants(self, when: float, owner: int, kind: int) -> bool:
-        """Tell whether such an event of this peer may be wanted now."""
+        """Return whether an event with this time, peer and kind can pass the filter."""
         return (
             self._from <= when <= self._until
             and (not self._peers or owner in self._peers)
@@ -64,7 +63,7 @@ class Selection(Trace):
         )
 
     def append(self, line: TraceLine) -> None:
-        """Keep an event if it was asked for."""
+        """Keep the event if it passes the filter."""
         when, owner, kind, _, text = line
         if self.wants(when, owner, kind) and (
             not (self._kinds or self._words)
@@ -102,7 +101,7 @@ def _word(value: str) -> str:
 
 
 class Concerning(Trace):
-    """Keeps the last events until a moment that concern some peers and artifacts, or have some names."""
+    """A trace of the last `most` events before `until` that involve given peers, artifacts or names."""
 
     def __init__(
         self,
@@ -122,7 +121,7 @@ class Concerning(Trace):
         self._faults: deque[TraceLine] = deque(maxlen=most)
 
     def wants(self, when: float, owner: int, kind: int) -> bool:
-        """Tell whether such an event of this peer may be wanted now."""
+        """Return whether an event with this time, peer and kind can pass the filter."""
         return (
             when <= self._until
             and (owner == NOBODY or not self._owners or owner in self._owners)
@@ -130,7 +129,7 @@ class Concerning(Trace):
         )
 
     def append(self, line: TraceLine) -> None:
-        """Keep an event in the place of the oldest, if it concerns them."""
+        """Keep the event if it is relevant, evicting the oldest one."""
         when, owner, kind, _, text = line
         if not text or not self.wants(when, owner, kind):
             return
@@ -141,19 +140,17 @@ class Concerning(Trace):
             self._last.append(line)
 
     def lines(self) -> list[TraceLine]:
-        """Return what was kept, the oldest first, and the last faults in any case."""
+        """Return the kept events in time order. The most recent faults are always included."""
         return sorted([*self._faults, *self._last], key=lambda line: line[0])
 
 
-# --- the last events --------------------------------------------------------------------------
-#
-# Show why a promise broke or when it came true: the last events of the peers and artifacts that it names.
-#
-# The seed is run twice: first to see what broke, then to keep what led there.
+# --- explaining a promise -------------------------------------------------------------------------
+# Show why a promise broke, or when it became true, from the last events of the peers and artifacts that it
+# names. The seed runs twice: first to see what broke, then to trace the events that led there.
 
 MOST = 25
 
-# What a measure counts, by the event that tells of it.
+# The event that each measure counts.
 _COUNTS = {
     "suspicions": "PeerSuspected", "false_suspicions": "PeerSuspected",
     "false_deaths": "PeerLost", "deaths_across_walls": "PeerLost",
@@ -162,7 +159,7 @@ _COUNTS = {
 
 @dataclass(frozen=True, slots=True)
 class Explanation:
-    """A promise, whom and what it names, and the last events that concern them."""
+    """A promise, the peers, artifacts and events that it names, and their last trace lines."""
 
     promise: Promise
     about: tuple[str, ...]
@@ -170,7 +167,7 @@ class Explanation:
 
 
 def explain(story: Story, seed: int, name: str, progress: Progress | None = None) -> Explanation:
-    """Explain one promise of one seed; raises `UsageError` if the story has none of this name."""
+    """Explain one promise for one seed. Raises `UsageError` if the story has no such promise."""
     run = run_story(story, seed, progress=progress)
     known = {each.name: each for each in run.promises}
     if name not in known:
@@ -195,47 +192,44 @@ def _named(run: Run, promise: Promise, names: Sequence[str]) -> tuple[list[str],
     detail = promise.detail.partition("; faults then: ")[0]
     if promise.kind == "limit" and run.outcome is not None:
         detail = run.outcome.slowest
-    # The names in the sentence that says what broke.
+    # Extract the names from the failure message.
     said = dict.fromkeys(word.strip(".:") for word in re.findall(r"[\w./:-]+", detail))
     files = {copy.artifact for copy in (*run.history.records, *run.history.copies)}
     return [word for word in said if word in names], [word for word in said if word in files], []
 
 
-# --- two runs compared ------------------------------------------------------------------------
-#
-# Compare the traces of two runs and show the first event that differs.
-#
-# A trace is what the kernel notes: time, peer, kind and detail of every event, and what each input made its
-# peer do. It can be saved, to compare runs of two Pythons or two machines.
+# --- comparing two runs ---------------------------------------------------------------------------
+# A trace holds the time, peer, kind and detail of every event, and the effects of each input. It can be
+# saved, to compare runs across Python versions or machines.
 
-_BEFORE = 5
-_LONGEST = 400
-_CONTEXT = 40  # characters shown before the first that differs
+_PRIOR_EVENTS = 5
+_MAX_LINE_LENGTH = 400
+_CONTEXT = 40  # characters shown before the first difference
 _NO_TRACE = "is no trace; `ringgossip simulate STORY --trace FILE` writes one"
 
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """The first event in which two runs differ; None: that run was over."""
+    """The first event in which two runs differ. `one` or `other` is None if that run had ended."""
 
     number: int
-    before: tuple[str, ...]  # the last events that both had
+    before: tuple[str, ...]  # the last events common to both runs
     one: str | None
     other: str | None
 
 
 def line_text(line: TraceLine, shared: int = 0, names: Sequence[str] = ()) -> str:
-    """Return an event as a person reads it; `shared` letters of its text are those of another event."""
+    """Format an event for display. `shared` is the length of its common prefix with another event."""
     when, owner, kind, detail, text = line
     who = names[owner] if owner < len(names) else "world" if owner == NOBODY else f"peer {owner}"
-    if shared > _LONGEST // 2:
-        # Shorten what both have in common, so that the difference is visible.
-        text = f"{text[: _LONGEST // 4]} ... {text[shared - _CONTEXT :]}"
-    return f"{when:.6f} s  {who}  {KIND_NAMES[kind]} {detail}  {text}"[:_LONGEST]
+    if shared > _MAX_LINE_LENGTH // 2:
+        # Shorten the common prefix, so that the difference is visible.
+        text = f"{text[: _MAX_LINE_LENGTH // 4]} ... {text[shared - _CONTEXT :]}"
+    return f"{when:.6f} s  {who}  {KIND_NAMES[kind]} {detail}  {text}"[:_MAX_LINE_LENGTH]
 
 
 def _shared(left: TraceLine | None, right: TraceLine | None) -> int:
-    """Return how many letters the texts of two events have in common at their beginning."""
+    """Return the length of the common prefix of two events' texts."""
     if left is None or right is None:
         return 0
     pairs = enumerate(zip(left[4], right[4], strict=False))
@@ -248,7 +242,7 @@ def first_difference(
     """Return the first event in which two traces differ; None if they are the same."""
     for number, (left, right) in enumerate(zip_longest(one, other)):
         if left != right:
-            before = tuple(line_text(line, 0, names) for line in one[max(0, number - _BEFORE) : number])
+            before = tuple(line_text(line, 0, names) for line in one[max(0, number - _PRIOR_EVENTS) : number])
             shared = _shared(left, right)
             return Difference(
                 number,
@@ -260,7 +254,7 @@ def first_difference(
 
 
 def save_trace(path: Path, trace: Sequence[TraceLine], names: Sequence[str] = ()) -> None:
-    """Write a trace, one JSON object a line for each event."""
+    """Write a trace as JSON Lines, one object per event."""
     with path.open("w", encoding="utf-8") as file:
         for when, owner, kind, detail, text in trace:
             who = names[owner] if owner < len(names) else None
@@ -269,7 +263,7 @@ def save_trace(path: Path, trace: Sequence[TraceLine], names: Sequence[str] = ()
 
 
 def load_trace(path: Path) -> list[TraceLine]:
-    """Read a trace. Raises `UsageError` for a file that is none."""
+    """Read a trace. Raises `UsageError` if the file is not a trace."""
     lines = list(_lines(path))
     if not lines:
         raise UsageError(f"{path}: {_NO_TRACE}")
@@ -284,7 +278,7 @@ def _lines(path: Path) -> Iterator[TraceLine]:
                 if isinstance(line, dict):
                     line["kind"] = KIND_NAMES.index(line["kind"])
                     line = [line[key] for key in ("time", "number", "kind", "detail", "text")]
-                when, owner, kind, detail, said = line  # a list in traces of older versions
+                when, owner, kind, detail, said = line  # older versions wrote lists, not objects
                 if not 0 <= kind < len(KIND_NAMES):
                     raise ValueError(number)
                 yield (float(when), int(owner), int(kind), int(detail), str(said))
@@ -293,18 +287,16 @@ def _lines(path: Path) -> Iterator[TraceLine]:
 
 
 # --- shrinking --------------------------------------------------------------------------------
-#
 # Find the fewest and simplest faults that still break a promise, and write them as a story.
 #
-# Every purpose draws random numbers from a generator of its own, so the rest of a run stays as it was when a
-# fault is removed; that is why this works. Source: delta debugging (Zeller and Hildebrandt 2002), the
-# algorithm ddmin.
+# This works because each source of randomness has its own generator, so removing a fault does not change the
+# other random draws. Source: the ddmin algorithm of delta debugging (Zeller and Hildebrandt 2002).
 
 Fails = Callable[[Sequence[Fault]], bool]
 
 
 class Budget:
-    """How often, and for how many seconds, a failure may be tried again; Ctrl-C spends it."""
+    """Limits the attempts and seconds spent on shrinking. Ctrl-C exhausts it."""
 
     def __init__(self, tries: int = 400, seconds: float = 300.0) -> None:
         self.tries = tries
@@ -313,15 +305,14 @@ class Budget:
         self._end = monotonic() + seconds
 
     def spent(self) -> bool:
-        """Tell whether it is over."""
+        """Return whether the budget is exhausted."""
         return self.interrupted or self.used >= self.tries or monotonic() > self._end
 
 
 def shrink(plan: Sequence[Fault], fails: Fails, budget: Budget | None = None) -> list[Fault]:
-    """Return a smallest plan found that still fails; `plan` itself must fail.
+    """Return the smallest failing plan found. `plan` itself must fail.
 
-    Removing any one fault of the result makes the failure go away, unless the
-    budget was spent before: by tries, by time, or by Ctrl-C.
+    Removing any single fault from the result makes the failure disappear, unless the budget ran out first.
     """
     budget = budget or Budget()
     known: dict[str, bool] = {}
@@ -335,7 +326,7 @@ def shrink(plan: Sequence[Fault], fails: Fails, budget: Budget | None = None) ->
             try:
                 known[key] = fails(candidate)
             except KeyboardInterrupt:
-                # What was found until now is smaller than what one began with.
+                # Stop, but keep the smallest plan found so far.
                 budget.interrupted = True
                 return False
         return known[key]
@@ -345,7 +336,7 @@ def shrink(plan: Sequence[Fault], fails: Fails, budget: Budget | None = None) ->
     least = _fewer(list(plan), tried)
     for place in range(len(least)):
         least = _simpler(least, place, tried)
-    # A simpler fault may have made another one needless.
+    # Simplifying one fault may have made another unnecessary.
     return _fewer(least, tried)
 
 
@@ -382,7 +373,7 @@ def _simpler(plan: list[Fault], place: int, fails: Fails) -> list[Fault]:
 
 
 def _simplifications(fault: Fault) -> list[Fault]:
-    """Return what is simpler than this: defaults, whole numbers, shorter times, fewer peers."""
+    """Return simpler variants of a fault: defaults, round numbers, shorter times, fewer peers."""
     found: list[Fault] = []
     for field in fields(fault):
         value: Any = getattr(fault, field.name)
@@ -401,18 +392,18 @@ def _simplifications(fault: Fault) -> list[Fault]:
 
 
 def story_text(path: Path, plan: Sequence[Fault], story: Story, seed: int, failure: str) -> str:
-    """Return a whole story with these faults and no swarm; the same seed runs it the same."""
+    """Return a complete story with these faults and no swarm, which replays identically with `seed`."""
     import yaml
 
     said: dict[str, Any] = deepcopy(dict(story.said))
     said.pop("faults", None)
     said.pop("swarm", None)
     nodes = "" if len(story.specs) == len(read_story(path).specs) else f" --nodes {len(story.specs)}"
-    # The name takes part in no draw once there is no swarm.
+    # Without a swarm, the story's name does not affect any random draw.
     does = "Crashes" if failure == "crash" else f"Breaks {failure}"
     said["about"] = f"{does} with --seed {seed}{nodes}. {said.get('about') or ''}".strip()
     said.setdefault("story", story.name)
-    # The new story may lie elsewhere.
+    # Make paths absolute, because the new story may be saved in another folder.
     for block, key, file in files_of(said, path):
         block[key] = str(file.resolve())
     text = yaml.safe_dump(said, sort_keys=False, allow_unicode=True, width=100, default_flow_style=None)

@@ -1,9 +1,8 @@
-"""A simulated disk: what the store of a peer keeps, and what a crash takes from it.
+"""A simulated disk: the contents of a peer's store, and what a crash can lose.
 
-It outlives restarts of its peer. Content is symbolic: a chunk is its hash and a
-file its manifest, so nothing expensive is computed; a damaged chunk is one with
-a wrong hash. A crash may take what was written and not yet synced: any of the chunks,
-and the latest entries of the index.
+The disk survives restarts of its peer. Content is symbolic, to keep it cheap: a chunk is its hash, a file is
+its manifest, and a damaged chunk is one with the wrong hash. A crash may lose unsynced writes: any subset of
+the chunks, and the most recent index entries.
 """
 
 from collections.abc import Callable
@@ -14,37 +13,38 @@ from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.protocol.core import KeyStep, Restored, Spent
 
-# As in `storage/`: from which size a receiver keeps a spare, and which share of the disk must stay free.
-_SPARE_FROM = 4 * 2**20
-_PLENTY = 0.1
+# As in `storage/`: the minimum size at which a receiver keeps a spare (an old version used as a delta base),
+# and the fraction of the disk that spares must leave free.
+_MIN_SPARE_BYTES = 4 * 2**20
+_MIN_FREE_FRACTION = 0.1
 
 
 @dataclass(frozen=True, slots=True)
 class DiskTimes:
-    """How long things take, in seconds, and how much fits, in bytes."""
+    """Disk latencies in seconds, throughput, and capacity in bytes."""
 
     read: float = 0.0002
     write: float = 0.0005
     sync: float = 0.004
     bytes_per_second: float | None = 500e6
-    sync_interval: float = 1.0  # How long foreign records and chunks may wait for a sync in common.
+    sync_interval: float = 1.0  # Max delay before received records and chunks are synced in one batch.
     capacity: int | None = None
 
 
 @dataclass(slots=True)
 class Holding:
-    """A whole, visible copy. `path` says where; a user's own file is never ours to drop."""
+    """A complete, visible copy at `path`. If it is the user's own file, the store never deletes it."""
 
     record: Record
     path: str
     of_user: bool
     pinned: bool = False
-    synced: bool = False  # A crash cannot take it.
+    synced: bool = False  # Survives a crash.
 
 
 @dataclass(slots=True)
 class Partial:
-    """A file in progress; bit sets of what is written, and of what is synced too."""
+    """A partial download, with bitmaps of the chunks written (`have`) and synced."""
 
     record: Record
     manifest: Manifest
@@ -54,39 +54,39 @@ class Partial:
 
 @dataclass(slots=True)
 class Disk:
-    """One peer's store and the files of its user."""
+    """One peer's store and its user's files."""
 
     times: DiskTimes
     store: bytes = b""
     records: dict[ArtifactKey, Record] = field(default_factory=dict)
     certificates: dict[bytes, None] = field(default_factory=dict)
     spent: Spent = field(default_factory=Spent)
-    keys: tuple[bytes, KeyStep] = (b"", KeyStep.END)  # the last change of the gossip key
+    keys: tuple[bytes, KeyStep] = (b"", KeyStep.END)  # the latest gossip key order and its step
     flags: dict[tuple[ArtifactKey, str], int] = field(default_factory=dict)
     manifests: dict[bytes, Manifest] = field(default_factory=dict)
     holdings: dict[tuple[ArtifactKey, int], Holding] = field(default_factory=dict)
     partials: dict[bytes, Partial] = field(default_factory=dict)
     reserved: dict[bytes, int] = field(default_factory=dict)
     user_files: dict[str, bytes] = field(default_factory=dict)  # path -> root of what the user wrote
-    damaged: dict[tuple[bytes, int], bytes] = field(default_factory=dict)  # (root, index) -> the hash it has
-    lost: dict[tuple[ArtifactKey, int], None] = field(default_factory=dict)  # copies that faults took
-    tearing: bool = False  # The next crash leaves chunks that are there in part.
-    lying: bool = False  # It says that it has synced, and has not.
+    damaged: dict[tuple[bytes, int], bytes] = field(default_factory=dict)  # (root, index) -> actual hash
+    lost: dict[tuple[ArtifactKey, int], None] = field(default_factory=dict)  # copies lost to faults
+    tearing: bool = False  # The next crash leaves torn (partly written) chunks.
+    lying: bool = False  # Syncs report success but do nothing.
     trouble: str | None = None  # Every write fails with this reason while it is set.
-    unreadable: bool = False  # And so does every read.
-    false_chunks: float = 0.0  # The share of chunks that a liar gives with other bytes.
+    unreadable: bool = False  # Every read fails while this is set.
+    false_chunks: float = 0.0  # The fraction of chunks that a Byzantine peer serves with wrong bytes.
     boots: int = 0
-    previous: dict[ArtifactKey, Manifest] = field(default_factory=dict)  # kept for patches of newer ones
+    previous: dict[ArtifactKey, Manifest] = field(default_factory=dict)  # spares, kept as delta bases
     _by_root: dict[bytes, dict[tuple[ArtifactKey, int], Holding]] = field(default_factory=dict)
     _by_key: dict[ArtifactKey, dict[int, Holding]] = field(default_factory=dict)
     _staged: dict[bytes, tuple[str, bool]] = field(default_factory=dict)
     _places: dict[bytes, tuple[bytes, int]] = field(default_factory=dict)
-    _journal: list[Callable[[], object]] = field(default_factory=list)  # undoes the unsynced, oldest first
+    _journal: list[Callable[[], object]] = field(default_factory=list)  # undo log of unsynced writes
 
     # --- starting, syncing, crashing ---------------------------------------------------
 
     def open(self, generator: Random) -> Restored:
-        """Return what the store remembers; a store that does not exist yet is born."""
+        """Return the persisted state, creating the store if it does not exist."""
         fresh = not self.store
         if fresh:
             self.store = generator.getrandbits(64).to_bytes(8, "big")
@@ -108,7 +108,7 @@ class Disk:
         )
 
     def sync(self) -> None:
-        """Sync: no crash takes what was written so far."""
+        """Make all writes so far durable."""
         if self.lying:
             return
         if self._journal:
@@ -120,11 +120,11 @@ class Disk:
 
     @property
     def unsynced(self) -> bool:
-        """Whether a crash could take something."""
+        """Whether a crash could lose any writes."""
         return bool(self._journal) or any(part.have != part.synced for part in self.partials.values())
 
     def crash(self, generator: Random, *, lose_unsynced: bool) -> None:
-        """Lose some of what was not synced: any of the chunks, and the latest entries of the index."""
+        """Simulate a crash. With `lose_unsynced`, lose random unsynced chunks and recent index entries."""
         self._staged.clear()
         if lose_unsynced:
             kept = int(generator.random() * (len(self._journal) + 1))
@@ -139,11 +139,11 @@ class Disk:
                     if gone >> index & 1:
                         self.damaged[partial.record.root, index] = b"torn".ljust(32, b"\0")
         self.lying = False
-        self._hash_again()
+        self._rehash_partials()
         self.sync()
 
-    def _hash_again(self) -> None:
-        """Keep only chunks with the right hash after a crash; they count as synced then."""
+    def _rehash_partials(self) -> None:
+        """Rehash partial downloads after a crash, and discard chunks with the wrong hash."""
         for root, partial in self.partials.items():
             for index in range(partial.manifest.chunk_count):
                 if partial.have >> index & 1 and self.damaged.pop((root, index), None) is not None:
@@ -164,14 +164,14 @@ class Disk:
     # --- index ---------------------------------------------------------------------------
 
     def stage(self, manifest: Manifest, path: str, of_user: bool) -> None:
-        """Note content that this peer is about to publish."""
+        """Register content that this peer is about to publish."""
         self.manifests[manifest.root] = manifest
         self._staged[manifest.root] = (path, of_user)
         if of_user:
             self.user_files[path] = manifest.root
 
     def put_record(self, record: Record, *, ours: bool) -> None:
-        """Write a record; with one of our own its staged content becomes a holding, and all is synced."""
+        """Write a record. For one of our own, also turn its staged content into a holding, and sync."""
         key, before = record.key, self.records.get(record.key)
         if before is None or before.sequence <= record.sequence:
             self.records[key] = record
@@ -193,13 +193,13 @@ class Disk:
             self.records[key] = before
 
     def put_certificate(self, der: bytes) -> None:
-        """Keep a certificate."""
+        """Store a certificate."""
         if der not in self.certificates:
             self.certificates[der] = None
             self._journal.append(lambda: self.certificates.pop(der, None))
 
     def put_flag(self, key: ArtifactKey, flag: str, sequence: int) -> None:
-        """Keep what was decided about an artifact; sequence 0 forgets it."""
+        """Store a flag of an artifact; sequence 0 clears it."""
         before = self.flags.get((key, flag), 0)
         self._journal.append(lambda: self._set_flag(key, flag, before))
         self._set_flag(key, flag, sequence)
@@ -214,39 +214,39 @@ class Disk:
 
     @property
     def used(self) -> int:
-        """Bytes taken by our copies and set aside for transfers. Spares count as free."""
+        """Bytes used by the store's copies or reserved for downloads. Spares count as free."""
         ours = {held.record.root: held.record.size for held in self.holdings.values() if not held.of_user}
         return sum(ours.values()) + sum(self.reserved.values())
 
     def reserve(self, record: Record) -> str | None:
-        """Set space aside for a whole new file; return why not."""
+        """Reserve space for a whole file. Return the reason on failure, otherwise None."""
         if self.trouble is not None:
             return self.trouble
         capacity = self.times.capacity
         if capacity is not None and self.used + record.size > capacity:
             return "no space left on the disk"
         self.reserved[record.root] = record.size
-        while self.previous and not self._is_plenty():
+        while self.previous and not self._has_room_for_spares():
             del self.previous[next(iter(self.previous))]
         return None
 
     def keep_spare(self, record: Record, *, ours: bool) -> None:
-        """Keep a version that is about to be dropped, to make patches from, if there is plenty of room."""
+        """Keep a version that is about to be dropped as a delta base, if there is enough free space."""
         self.previous.pop(record.key, None)
         manifest = self.manifests.get(record.root)
-        if manifest is not None and (ours or record.size >= _SPARE_FROM) and self._is_plenty():
+        if manifest is not None and (ours or record.size >= _MIN_SPARE_BYTES) and self._has_room_for_spares():
             self.previous[record.key] = manifest
 
-    def _is_plenty(self) -> bool:
+    def _has_room_for_spares(self) -> bool:
         if self.times.capacity is None:
             return True
         spares = sum(manifest.size for manifest in self.previous.values())
-        return self.used + spares <= (1 - _PLENTY) * self.times.capacity
+        return self.used + spares <= (1 - _MIN_FREE_FRACTION) * self.times.capacity
 
-    # --- files in progress -------------------------------------------------------------------
+    # --- partial downloads ------------------------------------------------------------------------
 
     def begin(self, record: Record, manifest: Manifest) -> tuple[int, int]:
-        """Open or resume a partial file; return what is there and what can be copied from elsewhere."""
+        """Open or resume a partial file. Return bitmaps of chunks present and of those copyable locally."""
         partial = self.partials.get(record.root)
         if partial is None:
             partial = self.partials[record.root] = Partial(record, manifest)
@@ -254,14 +254,14 @@ class Disk:
         copying = 0
         for index in range(manifest.chunk_count):
             place = self._places.get(manifest.chunk_hash(index))
-            # The same content may be here under another name.
+            # The same content may be stored under another name.
             elsewhere = place is not None and (place[0] != record.root or self.has(record.root))
             if elsewhere and not partial.have >> index & 1:
                 copying |= 1 << index
         return partial.have, copying
 
     def copy(self, root: bytes, copying: int) -> tuple[int, int]:
-        """Copy chunks that lie elsewhere in the store; return which came over and which could not be read."""
+        """Copy chunks from other files in the store. Return bitmaps of the copied and the failed chunks."""
         partial = self.partials.get(root)
         copied = failed = 0
         if partial is None or self.trouble is not None:
@@ -278,7 +278,7 @@ class Disk:
         return copied, failed
 
     def write(self, root: bytes, index: int) -> str | None:
-        """Write one verified chunk to its place; return why not."""
+        """Write one verified chunk. Return the reason on failure, otherwise None."""
         partial = self.partials.get(root)
         if self.trouble is not None:
             return self.trouble
@@ -289,13 +289,13 @@ class Disk:
         return None
 
     def abandon(self, root: bytes, keep: bool) -> None:
-        """Give the reservation back; keep what is verified if asked."""
+        """Release the reservation, and delete the partial file unless `keep` is set."""
         self.reserved.pop(root, None)
         if not keep:
             self.partials.pop(root, None)
 
     def finalise(self, record: Record, keep_predecessor: bool) -> tuple[str | None, str]:
-        """Make a whole version visible, synced; return its path, or None and why not."""
+        """Make a complete version visible and sync it. Return (path, "") or (None, reason)."""
         if self.trouble is not None:
             return None, self.trouble
         partial = self.partials.get(record.root)
@@ -307,7 +307,7 @@ class Disk:
         self.reserved.pop(record.root, None)
         path = f"replicas/{record.kind}/{record.origin}/{record.name}"
         if self.newest(record.key) > record.sequence:
-            # A newer version came first, and keeps the plain name.
+            # A newer version arrived first and keeps the unsuffixed name.
             path += f"@{record.sequence}"
         for holding in self._by_key.get(record.key, {}).values():
             if holding.path == path:
@@ -317,7 +317,7 @@ class Disk:
         self.sync()
         return path, ""
 
-    # --- whole copies ------------------------------------------------------------------------
+    # --- complete copies --------------------------------------------------------------------------
 
     def _hold(self, holding: Holding) -> None:
         record = holding.record
@@ -335,13 +335,13 @@ class Disk:
         return None
 
     def older(self, record: Record) -> Manifest | None:
-        """Return the manifest of the newest whole copy of an artifact, if that is another content."""
+        """Return the manifest of an artifact's newest complete copy, if its content differs from `record`."""
         held = self._by_key.get(record.key)
         newest = held[max(held)].record if held else None
         return None if newest is None or newest.root == record.root else self.manifests.get(newest.root)
 
     def versions(self, root: bytes) -> list[Manifest]:
-        """Return the manifests of all versions here of this content's artifact."""
+        """Return the manifests of all local versions of the artifact that has this root."""
         whole = self._holding_of(root)
         key = (whole or self.partials[root]).record.key
         held = [self.manifests.get(one.record.root) for one in self._by_key.get(key, {}).values()]
@@ -361,7 +361,7 @@ class Disk:
                 del self._places[hash_]
 
     def lose(self, record: Record) -> None:
-        """A held copy turned out to be damaged: it is moved aside."""
+        """Remove a copy that is damaged or missing, and record the loss."""
         self.lost[record.key, record.sequence] = None
         self._remove(record)
 
@@ -372,31 +372,31 @@ class Disk:
             del self._by_key[record.key][record.sequence]
 
     def lose_root(self, root: bytes) -> list[Record]:
-        """All copies of this content turned out to be damaged; return what they were copies of."""
+        """Mark all copies of this content as lost, and return their records."""
         records = [holding.record for holding in self._by_root.get(root, {}).values()]
         for record in records:
             self.lose(record)
         return records
 
     def newest(self, key: ArtifactKey) -> int:
-        """Return the highest sequence of an artifact that is here whole; 0 if none is."""
+        """Return the highest sequence of an artifact that is stored complete, or 0."""
         return max(self._by_key.get(key, ()), default=0)
 
     def has(self, root: bytes) -> bool:
-        """Tell whether a whole copy of this content is here, under whatever name."""
+        """Return whether a complete copy of this content is stored under any name."""
         return bool(self._by_root.get(root))
 
     def holds(self, key: ArtifactKey, sequence: int) -> bool:
-        """Tell whether a whole, synced copy of this or a later version is here."""
+        """Return whether a complete copy of this or a later version is stored."""
         return any(number >= sequence for number in self._by_key.get(key, ()))
 
     def holds_synced(self, key: ArtifactKey, sequence: int) -> bool:
-        """Tell whether no crash could take this or a later version from here."""
+        """Return whether a synced copy of this or a later version is stored."""
         versions = self._by_key.get(key, {})
         return any(number >= sequence and holding.synced for number, holding in versions.items())
 
     def read(self, root: bytes, index: int) -> bytes | None:
-        """Return the hash of what lies at a chunk's place; None if there is nothing, or it cannot be read."""
+        """Return the actual hash of a stored chunk, or None if it is missing or unreadable."""
         manifest = self.manifests.get(root)
         if manifest is None or index >= manifest.chunk_count or self.unreadable:
             return None
@@ -406,6 +406,6 @@ class Disk:
         return self.damaged.get((root, index)) or manifest.chunk_hash(index)
 
     def belongs_to_user(self, root: bytes) -> bool:
-        """Tell whether this content is read from the user's own file."""
+        """Return whether this content is read from the user's own file."""
         holding = self._holding_of(root)
         return holding is not None and holding.of_user

@@ -1,7 +1,7 @@
-"""Carry out what a core asks of its simulated disk, each in its time, and move chunk bodies to its links.
+"""Perform a core's disk effects on its simulated disk, and move chunk bodies between disk and links.
 
-Every answer takes the time that the disk takes, and does not come if the peer
-crashes first; what was not finished by then has not happened.
+Each result arrives after the simulated disk latency. If the peer crashes first, the operation has no effect
+and no result arrives.
 """
 
 from collections.abc import Callable
@@ -48,7 +48,7 @@ _READY_SECONDS = 0.0005
 
 
 class DiskEffects:
-    """The disk of one peer, as its core uses it."""
+    """Performs the disk effects of one peer's core."""
 
     __slots__ = ("_before", "_core", "_give", "_index", "_kernel", "_look", "_sync_due", "disk", "notary")
 
@@ -64,10 +64,10 @@ class DiskEffects:
         before: Callable[[Finalise | Drop | Evict], None],
         look: Callable[[LookAt], str],
     ) -> None:
-        """`core` returns the core that runs, and `give` gives it an input.
+        """`core` returns the running core, and `give` delivers an input to it.
 
-        `before` is called before copies appear or go; `look` says what is wrong with a file that
-        another peer has on the same disk.
+        `before` is called before a copy is added or removed. `look` checks another peer's file on shared
+        storage, and returns why it is unusable or "".
         """
         self.disk = disk
         self._index = index
@@ -84,17 +84,17 @@ class DiskEffects:
         _PERFORM[type(effect)](self, effect)
 
     def forget(self) -> None:
-        """The process is gone, and with it what it was about to do."""
+        """Forget the pending sync, because the process has died."""
         self._sync_due = False
 
     def later(self, seconds: float, method: Callable[..., list[Effect]], *arguments: Any) -> None:
-        """Give the core an answer after some time, unless it has crashed by then."""
+        """Deliver a result to the core after `seconds`, unless the peer has crashed by then."""
         kernel = self._kernel
         boot = kernel.boot(self._index)
         kernel.at(kernel.now + seconds, self._index, boot, self._give, DISK, 0, method, *arguments)
 
     def sync_soon(self) -> None:
-        """Something was written that the next common sync will make durable."""
+        """Schedule a batched sync, unless one is pending."""
         if not self._sync_due:
             self._sync_due = True
             when = self._kernel.now + self.disk.times.sync_interval
@@ -140,7 +140,7 @@ class DiskEffects:
         self.disk.put_flag(effect.key, effect.flag, effect.sequence)
         self.sync_soon()
 
-    # --- files in progress ------------------------------------------------------------------
+    # --- partial downloads ------------------------------------------------------------------------
 
     def _reserve(self, effect: Reserve) -> None:
         disk, root = self.disk, effect.record.root
@@ -187,7 +187,7 @@ class DiskEffects:
     def _abandon(self, effect: Abandon) -> None:
         self.disk.abandon(effect.root, effect.keep)
 
-    # --- whole copies -----------------------------------------------------------------------
+    # --- complete copies --------------------------------------------------------------------------
 
     def _finalise(self, effect: Finalise) -> None:
         record = effect.record
@@ -199,7 +199,7 @@ class DiskEffects:
                 return self._core().rejected(record, reason, False, now)
             return self._core().finalised(record, path, now)
 
-        # The file, its folder and the index.
+        # Three syncs: the file, its folder and the index.
         self.later(3 * self.disk.times.sync, answer)
 
     def _drop(self, effect: Drop | Evict) -> None:
@@ -229,7 +229,7 @@ class DiskEffects:
 
         self.later(_READY_SECONDS, answer)
 
-    # --- a disk that several peers share ----------------------------------------------------
+    # --- shared storage ---------------------------------------------------------------------------
 
     def _tell_place(self, effect: TellPlace) -> None:
         record = effect.record
@@ -273,16 +273,15 @@ DISK_EFFECTS = tuple(_PERFORM)
 
 
 # --- chunk bodies between disk and links ----------------------------------------------------------
-#
-# A body that was asked for and has not begun to leave can be taken back. A received body counts only if its
-# bytes have the hash that the core named when the first piece came.
+# A requested body can be cancelled until it starts to be sent. A received body counts only if it has the hash
+# that the core specified when its first piece arrived.
 
 _Key = tuple[PeerId, int, int]  # peer, request, index
-_PATCH = 0.02  # of a changed chunk's length travels: 100 games more in 10,000, or 1 % of all weights
+_DELTA_RATIO = 0.02  # delta size / chunk size; models 100 new games in 10,000, or 1 % of weights changed
 
 
 class Bodies:
-    """The bodies coming to and going from one node."""
+    """The incoming and outgoing chunk bodies of one node."""
 
     __slots__ = ("_accepted", "_core", "_ends", "_granted", "_links", "_store")
 
@@ -293,29 +292,29 @@ class Bodies:
         ends: dict[PeerId, list[End]],
         core: Callable[[], PeerCore],
     ) -> None:
-        """`ends` are the links that the core knows: of several of one peer the last is used.
+        """`ends` holds the links that the core knows; of several links to one peer, the last is used.
 
-        `core` returns the core that runs.
+        `core` returns the running core.
         """
         self._store = store
         self._links = links
         self._ends = ends
         self._core = core
-        self._accepted: dict[_Key, tuple[AcceptBody, End | None]] = {}  # and on which link
-        self._granted: dict[_Key, tuple[int, End | None]] = {}  # bytes, and the same
+        self._accepted: dict[_Key, tuple[AcceptBody, End | None]] = {}  # with the link used
+        self._granted: dict[_Key, tuple[int, End | None]] = {}  # length and link
 
     def forget_all(self) -> None:
-        """The process is gone."""
+        """Forget all transfers, because the process has died."""
         self._accepted.clear()
         self._granted.clear()
 
     def forget(self, end: End) -> None:
-        """A link is gone, and what was under way on it; another link to the same peer goes on."""
+        """Forget the transfers on a closed link. Other links to the same peer are unaffected."""
         self._accepted = {key: body for key, body in self._accepted.items() if body[1] is not end}
         self._granted = {key: body for key, body in self._granted.items() if body[1] is not end}
 
     def granted_to(self, peer: PeerId) -> list[int]:
-        """Return the lengths of the bodies that were granted to a peer and have not left."""
+        """Return the lengths of the bodies that were granted to a peer but are not sent yet."""
         return [length for key, (length, _) in self._granted.items() if key[0] == peer]
 
     def _link_to(self, peer: PeerId) -> End | None:
@@ -326,20 +325,20 @@ class Bodies:
         rate = self._store.disk.times.bytes_per_second
         return base + (length / rate if rate else 0.0)
 
-    # --- coming -------------------------------------------------------------------------
+    # --- receiving --------------------------------------------------------------------------------
 
     def accept(self, effect: AcceptBody) -> None:
-        """The core wants this body."""
+        """Record that the core accepts this body."""
         self._accepted[effect.peer, effect.request, effect.index] = effect, self._link_to(effect.peer)
 
     def begins(self, end: End, peer: PeerId, body: Body, now: float) -> list[Effect]:
-        """Its first piece is here."""
+        """Handle the first piece of an incoming body."""
         if end not in self._ends.get(peer, ()):
             return []
         return self._core().body_arrives(peer, body.request, body.index, body.length, now)
 
     def ends(self, end: End, peer: PeerId, body: Body, now: float) -> list[Effect]:
-        """Its last piece is here."""
+        """Handle the last piece of an incoming body: verify its hash, then write it."""
         accepted, _ = self._accepted.pop((peer, body.request, body.index), (None, None))
         if accepted is None or end not in self._ends.get(peer, ()):
             return []
@@ -357,7 +356,7 @@ class Bodies:
         self._store.sync_soon()
         return self._core().chunk_stored(peer, body.request, body.root, body.index, body.length, now)
 
-    # --- going --------------------------------------------------------------------------
+    # --- sending ----------------------------------------------------------------------------------
 
     def read(self, effect: SendChunk) -> None:
         """Read a chunk and send it."""
@@ -388,9 +387,9 @@ class Bodies:
         return []
 
     def length_of(self, effect: SendChunk) -> int:
-        """Return how many bytes travel: few where both sides have the chunk that this one came of.
+        """Return a chunk's size on the wire: a small delta if both sides have its base, else full size.
 
-        What is new in the simulation is new altogether, and does not shrink.
+        New content is treated as incompressible.
         """
         if not (effect.compress and effect.base):
             return effect.length
@@ -402,10 +401,10 @@ class Bodies:
             effect.index < older.chunk_count and older.chunk_hash(effect.index) == effect.base
             for older in disk.versions(effect.root)
         )
-        return max(1, int(_PATCH * effect.length)) if known else effect.length
+        return max(1, int(_DELTA_RATIO * effect.length)) if known else effect.length
 
     def sent(self, peer: PeerId, body: Body, now: float) -> list[Effect]:
-        """The last piece of a body has left."""
+        """Handle the last piece of a body being sent."""
         key = (peer, body.request, body.index)
         if key not in self._granted:
             return []

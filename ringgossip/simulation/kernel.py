@@ -1,12 +1,11 @@
-"""Virtual time and chance: one queue of events, seeded random numbers, and the clocks of machines.
+"""The simulation kernel: an event queue in virtual time, seeded randomness, and per-machine clocks.
 
-Rules of this package: an event is a plain tuple in one queue; nobody looks at a
-real clock; nobody iterates over a set; only `random()` and `getrandbits()` are
-drawn, because Python keeps those two alike between its versions.
+Rules that keep this package deterministic: every event is a plain tuple in one queue; no code reads a real
+clock or iterates over a set; only `random()` and `getrandbits()` are used, because their output is stable
+across Python versions.
 
-Every purpose draws from a generator of its own, derived from the master seed by a
-hash of its labels. Removing one fault from a plan therefore does not change what
-the others draw, and a failing plan can be made shorter.
+Each source of randomness has its own generator, derived from the master seed and a hash of its labels.
+Removing one fault from a plan therefore does not change the other draws, so a failing plan can be shrunk.
 """
 
 import gc
@@ -20,26 +19,26 @@ from typing import Any
 
 NEVER = float("inf")
 
-ANY_BOOT = -1  # An event that outlives the process it is for: a packet, a disk that wakes up.
+ANY_BOOT = -1  # For events that survive a restart of their owner, such as a packet in flight.
 NOBODY = 0xFFFFFFFF  # The owner of events that belong to no peer.
 
 # Kinds of events, for the run's hash and its trace.
 ALARM, DATAGRAM, STREAM, DISK, FAULT, VERB, TOLD, OTHER = range(8)
 KIND_NAMES = ("alarm", "datagram", "stream", "disk", "fault", "verb", "told", "other")
 
-# A calendar queue (Brown 1988, "Calendar queues: a fast O(1) priority queue"): events are put in order when
-# their day comes, since a heap of thousands costs a miss of the cache a step.
-_DAYS_A_SECOND = 64  # a power of two, by which a time is divided exactly
+# A calendar queue (Brown 1988, "Calendar queues: a fast O(1) priority queue"): events are sorted only when
+# their bucket ("day") comes up, because a heap of thousands costs a cache miss per level.
+_DAYS_PER_SECOND = 64  # a power of two, so that bucket boundaries are exact
 
 _ENTRY = "dIBq"
-_ENTRIES = 512  # are packed and hashed at once
+_ENTRIES = 512  # log entries packed and hashed per batch
 _PACK_ALL = struct.Struct("<" + _ENTRIES * _ENTRY).pack
 
-_SELDOM = (50_000, 20, 20)  # collections of garbage: a world lives until its end, and has few cycles
+_GC_THRESHOLDS = (50_000, 20, 20)  # GC thresholds: a world's objects are long-lived and form few cycles
 
 Action = Callable[..., object]
 TraceLine = tuple[float, int, int, int, str]
-Queued = tuple[float, int, int, int, Action, tuple[Any, ...]]  # when, order, owner, boot, what to call
+Queued = tuple[float, int, int, int, Action, tuple[Any, ...]]  # time, order, owner, boot, action, args
 
 
 def derive(seed: int, *labels: object) -> int:
@@ -52,7 +51,7 @@ def derive(seed: int, *labels: object) -> int:
 def garbage_seldom_collected() -> Iterator[None]:
     """Collect garbage less often than Python's default while the block runs."""
     usual = gc.get_threshold()
-    gc.set_threshold(*_SELDOM)
+    gc.set_threshold(*_GC_THRESHOLDS)
     try:
         yield
     finally:
@@ -60,15 +59,15 @@ def garbage_seldom_collected() -> Iterator[None]:
 
 
 class Trace(list[TraceLine]):
-    """Everything that happens in a run; others keep only some of it."""
+    """A trace of all events in a run. Subclasses filter it."""
 
     def wants(self, when: float, owner: int, kind: int) -> bool:
-        """Tell whether such an event of this peer may be wanted now: to say it in words is dear."""
+        """Return whether such an event may be kept; if not, the costly formatting is skipped."""
         return True
 
 
 class Kernel:
-    """Virtual time and the queue of everything that will happen in it."""
+    """Virtual time and its event queue."""
 
     __slots__ = (
         "_alarms", "_boots", "_days", "_far", "_hash", "_horizon", "_near", "_order", "_pending", "_shuffle",
@@ -76,33 +75,33 @@ class Kernel:
     )  # fmt: skip
 
     def __init__(self, seed: int, *, shuffle: bool = False, trace: list[TraceLine] | None = None) -> None:
-        """Start at time 0; with `shuffle`, events of one instant happen in an order drawn from the seed."""
+        """Start at time 0. With `shuffle`, simultaneous events run in a seeded random order."""
         self.seed = seed
         self.now = 0.0
         self.events = 0
         self.trace = trace
-        self.say: Callable[[Any], str] = repr  # how a trace says a value
-        self._near: list[Queued] = []  # a heap of what happens before the horizon
+        self.say: Callable[[Any], str] = repr  # formats a value for the trace
+        self._near: list[Queued] = []  # heap of the events before the horizon
         self._horizon = 0.0
-        self._far: dict[int, list[Queued]] = {}  # the rest, by the day on which it happens, in no order
+        self._far: dict[int, list[Queued]] = {}  # later events, unsorted, by day
         self._days: list[int] = []  # a heap of those days
         self._order = 0
         self._shuffle = Random(derive(seed, "shuffle")) if shuffle else None
         self._hash = hashlib.blake2b(digest_size=16)
-        self.log: list[float] = []  # what `note` was told and is not hashed yet, four to an entry
+        self.log: list[float] = []  # entries from `note` that are not hashed yet, four values each
         self._boots: list[int] = []
         self._alarms: list[Action | None] = []
-        self.wanted: list[float] = []  # when each owner is to be woken, as `set_alarm` said last
-        self._pending: list[float] = []  # when it will be asked whether it still wants that
+        self.wanted: list[float] = []  # each owner's latest requested wake-up time
+        self._pending: list[float] = []  # time of each owner's queued alarm event
 
     def generator(self, *labels: object) -> Random:
-        """Return the generator of one purpose: the same labels start the same sequence."""
+        """Return a random generator for these labels. The same labels give the same sequence."""
         return Random(derive(self.seed, *labels))
 
-    # --- who events belong to ---------------------------------------------------
+    # --- event owners -----------------------------------------------------------------------------
 
     def add_owner(self) -> int:
-        """Make room for one more peer and return its number."""
+        """Register a peer and return its index."""
         self._boots.append(0)
         self._alarms.append(None)
         self.wanted.append(NEVER)
@@ -110,7 +109,7 @@ class Kernel:
         return len(self._boots) - 1
 
     def reboot(self, owner: int, alarm: Action | None) -> int:
-        """Begin a new boot of `owner` (None: it is down): what was queued for the old one never happens."""
+        """Start a new boot of `owner`, cancelling its queued events. `alarm` is None if it is down."""
         self._boots[owner] += 1
         self._alarms[owner] = alarm
         self.wanted[owner] = self._pending[owner] = NEVER
@@ -120,14 +119,14 @@ class Kernel:
         """Return the number of this owner's current boot."""
         return self._boots[owner]
 
-    # --- what will happen ---------------------------------------------------------
+    # --- scheduling -------------------------------------------------------------------------------
 
     def at(self, when: float, owner: int, boot: int, action: Action, *arguments: Any) -> None:
         """Call `action(*arguments)` at `when` if `owner` is then still in `boot` (or `ANY_BOOT`)."""
         self.queue(when, owner, boot, action, arguments)
 
     def queue(self, when: float, owner: int, boot: int, action: Action, arguments: tuple[Any, ...]) -> None:
-        """The same, for arguments that are a tuple already."""
+        """Like `at`, with the arguments as a tuple."""
         self._order += 1
         order = self._order
         if self._shuffle is not None:
@@ -137,9 +136,9 @@ class Kernel:
         if when < self._horizon:
             heappush(self._near, (when, order, owner, boot, action, arguments))
             return
-        at = when * _DAYS_A_SECOND
+        at = when * _DAYS_PER_SECOND
         if at == NEVER:
-            return  # it never comes
+            return
         day = int(at)
         events = self._far.get(day)
         if events is None:
@@ -149,13 +148,13 @@ class Kernel:
             events.append((when, order, owner, boot, action, arguments))
 
     def _next_day(self) -> bool:
-        """Put the events of the next day in order; return whether there is one."""
+        """Move the next day's events into the heap. Return False if there are none."""
         if not self._days:
             return False
         day = heappop(self._days)
         self._near = self._far.pop(day)
         heapify(self._near)
-        self._horizon = (day + 1) / _DAYS_A_SECOND
+        self._horizon = (day + 1) / _DAYS_PER_SECOND
         return True
 
     def after(self, delay: float, action: Action, *arguments: Any) -> None:
@@ -172,10 +171,10 @@ class Kernel:
     def _ring(self, owner: int, when: float) -> None:
         pending = self._pending
         if pending[owner] != when:
-            return  # An earlier alarm was set since and has done this one's work.
+            return  # Superseded by an earlier alarm.
         wanted = self.wanted[owner]
         if wanted > when and wanted > self.now:
-            # It was put off since, as every probe that is answered puts it off.
+            # The alarm was postponed meanwhile, as happens after every acked probe.
             pending[owner] = wanted
             if wanted != NEVER:
                 self.queue(wanted, owner, self._boots[owner], self._ring, (owner, wanted))
@@ -185,10 +184,10 @@ class Kernel:
         if alarm is not None:
             alarm()
 
-    # --- making it happen -----------------------------------------------------------
+    # --- running ----------------------------------------------------------------------------------
 
     def run(self, until: float) -> None:
-        """Let everything happen that is due up to and including `until`."""
+        """Run all events that are due up to and including `until`."""
         boots = self._boots
         while self.next_time() <= until and self._near:
             near = self._near
@@ -206,10 +205,10 @@ class Kernel:
         """Return when the next event is due; `NEVER` if nothing is."""
         return self._near[0][0] if self._near or self._next_day() else NEVER
 
-    # --- remembering it ---------------------------------------------------------------
+    # --- hashing and tracing ----------------------------------------------------------------------
 
     def note(self, owner: int, kind: int, detail: int = 0, text: str = "", value: object = None) -> None:
-        """Add what happened now to the run's hash, and to its trace if one is kept: there `value` is said."""
+        """Add an event to the run's hash and to its trace, if any. The trace shows `value` if given."""
         log = self.log
         log += (self.now, owner, kind, detail)
         if text or len(log) >= 4 * _ENTRIES:
@@ -227,7 +226,7 @@ class Kernel:
     def trace_input(
         self, owner: int, kind: int, method: str, arguments: Sequence[Any], effects: Sequence[Any]
     ) -> None:
-        """Add to the trace what a peer was given, and what it asked for."""
+        """Add a peer's input and the resulting effects to the trace."""
         trace, say = self.trace, self.say
         if trace is None or (isinstance(trace, Trace) and not trace.wants(self.now, owner, kind)):
             return
@@ -236,7 +235,7 @@ class Kernel:
 
     @property
     def run_hash(self) -> str:
-        """A hash over everything that happened so far: equal runs have equal ones."""
+        """A hash of all events so far. Identical runs have identical hashes."""
         self._hash_log()
         return self._hash.hexdigest()
 
@@ -248,7 +247,7 @@ EPOCH = 1_700_000_000
 
 
 class Clock:
-    """The clock of one machine; `offset` in seconds, `drift` as a share: 0.01 is a hundredth too fast."""
+    """One machine's clock, with an offset in seconds and a drift (0.01 runs 1 % fast)."""
 
     __slots__ = ("_drift", "_kernel", "_offset", "_shown", "off", "wall_offset")
 
@@ -257,26 +256,26 @@ class Clock:
         self._shown = 0.0
         self._offset = 0.0
         self._drift = 0.0
-        self.off = False  # A fault has changed it. Until then it shows the simulation's time.
-        self.wall_offset = 0.0  # of the wall clock alone, which may go back
+        self.off = False  # True once a fault has skewed the clock; until then it shows simulation time.
+        self.wall_offset = 0.0  # affects only the wall clock, which may go backwards
 
     @property
     def offset(self) -> float:
-        """Seconds that it is ahead."""
+        """Seconds by which the clock is ahead."""
         return self._offset
 
     @offset.setter
     def offset(self, seconds: float) -> None:
-        self._put_out_of_order()
+        self._mark_skewed()
         self._offset = seconds
 
-    def _put_out_of_order(self) -> None:
+    def _mark_skewed(self) -> None:
         if not self.off:
             self.off = True
             self._shown = self._kernel.now
 
     def __call__(self) -> float:
-        """Return what the clock shows."""
+        """Return the monotonic time."""
         if not self.off:
             return self._kernel.now
         now = self._kernel.now * (1.0 + self._drift) + self._offset
@@ -285,21 +284,21 @@ class Clock:
         return self._shown
 
     def wall(self) -> int:
-        """Return what the wall clock shows, in Unix seconds."""
+        """Return the wall-clock time, in Unix seconds."""
         return EPOCH + int(self._kernel.now + self.offset + self.wall_offset)
 
     def set_drift(self, share: float) -> None:
-        """Run too fast by a share from now on, without a jump."""
+        """Set the drift from now on, without a jump in time."""
         self.offset += self._kernel.now * (self._drift - share)
         self._drift = share
 
     def in_world_time(self, when: float) -> float:
-        """Return when the clock will show `when`, in the world's time."""
+        """Return the simulation time at which this clock will show `when`."""
         if when == NEVER or not self.off:
             return when
         return (when - self._offset) / (1.0 + self._drift)
 
     def round_up_to(self, due: float) -> None:
-        """Show at least `due` if only rounding is missing; else the peer would be woken too early again."""
+        """Advance to `due` if the gap is only a rounding error, so that the peer does not wake too early."""
         if self() < due < self._shown + 1e-6:
             self._shown = due

@@ -1,13 +1,12 @@
-"""Simulate peers that have only membership and no artifacts, for large clusters.
+"""Membership-only peers without artifacts, for simulating large clusters.
 
     world = MembersWorld(1000, seed=7)
     world.start()
     world.run(60)
 
-A `MembersCore` has the same inputs as a `PeerCore`, but only two machines of
-production: membership and dialing. There is no catalog, so probes carry no root.
-Certificates are read from the authority that issued them, where a real peer keeps
-those that it was sent.
+A `MembersCore` takes the same inputs as a `PeerCore`, but runs only two of the production state
+machines: membership and dialing. There is no catalog, so probes carry no catalog root.
+Certificates come straight from the authority, whereas a real peer stores those that it receives.
 """
 
 from collections import deque
@@ -45,7 +44,7 @@ Out = list[Effect | Notice]
 
 
 class MembersCore:
-    """One peer that only knows who is there."""
+    """A peer core that runs only membership and dialing."""
 
     __slots__ = (
         "_hello", "counters", "dialing", "membership",
@@ -80,7 +79,7 @@ class MembersCore:
         )
         self.dialing = Dialing(settings.links, self.membership.me, rng, self.membership.addresses)
 
-    # --- the inputs of a world: see `protocol.peer` --------------------------------------
+    # --- driver inputs: see `protocol.peer` -------------------------------------------------------
 
     def start(self, now: float) -> Out:
         return self._settle(self.membership.start(now), now)
@@ -176,15 +175,15 @@ class MembersCore:
                     effects.append(item)
         return effects
 
-    # --- questions ------------------------------------------------------------------------------
+    # --- queries ----------------------------------------------------------------------------------
 
     def members(self) -> tuple[Member, ...]:
-        """Return everybody we know of, ourselves included."""
+        """Return all known members, including this peer."""
         return self.membership.members()
 
 
 class MembersWorld(World):
-    """A world of such peers; takes what `World` takes."""
+    """A `World` of membership-only peers, with the same arguments."""
 
     def __init__(self, peers: int | Sequence[PeerSpec], **more: Any) -> None:
         super().__init__(peers, check=False, **more)
@@ -204,5 +203,5 @@ class MembersWorld(World):
         )
 
     def acquaint(self) -> None:
-        """Let everybody who runs know everybody else, as if they had met long ago."""
+        """Give all running peers the full member list, skipping the join phase."""
         acquaint(self.nodes)

@@ -1,9 +1,8 @@
-"""One simulated machine, which drives one `PeerCore`.
+"""One simulated machine: the driver of one `PeerCore`.
 
-It gives the core its inputs, one at a time, performs the effects on the
-simulated network, links and disk, and brings the answers back. A pause or a
-slow processor only makes inputs wait; nothing is lost but datagrams beyond
-what a socket buffers. `DiskEffects` performs what concerns the disk.
+It feeds inputs to the core one at a time, performs the resulting effects on the simulated network, links and
+disk, and feeds the results back. A pause or a slow CPU only delays inputs; nothing is lost except datagrams
+that overflow the socket buffer. Disk effects are delegated to `DiskEffects`.
 """
 
 from collections import deque
@@ -52,31 +51,31 @@ from ringgossip.simulation.notary import FakeNotary
 from ringgossip.wire.codec import UnknownMessage, decode
 from ringgossip.wire.messages import TAGS, DialMe, Message
 
-_SOCKET_BUFFER = 256  # datagrams that wait while a process is paused: about 200 KiB, Linux' default
-_MOST_CAUGHT = 64  # packets that a liar keeps
-_SAME_INSTANT = 10_000  # wake-ups at one time before we call that a bug
-_CALENDAR_INTERVAL = 30.0  # seconds between two looks at the wall clock
+_SOCKET_BUFFER = 256  # datagrams buffered while a process is paused: about 200 KiB, the Linux default
+_MAX_CAPTURED = 64  # packets that a Byzantine peer keeps for replay
+_MAX_WAKES_PER_INSTANT = 10_000  # more wake-ups than this at one instant indicate a busy loop
+_CALENDAR_INTERVAL = 30.0  # seconds between wall clock readings
 
 
 class Restless(AssertionError):
-    """A peer that wants to be woken again and again at the same time."""
+    """A peer keeps requesting wake-ups at the same instant: a busy loop."""
 
 
 class Observer(Protocol):
-    """Who checks what nodes do."""
+    """Hooks through which the checks observe nodes."""
 
     def after_step(self, node: "Node", effects: Sequence[Effect]) -> None:
-        """See what one input made a peer do."""
+        """Inspect the effects of one input."""
         ...
 
     def before(self, node: "Node", effect: Finalise | Drop | Evict) -> None:
-        """See which copy is about to appear on a disk, or to go."""
+        """Inspect an effect that is about to add a copy to a disk or remove one."""
         ...
 
 
 @dataclass(slots=True)
 class Shared:
-    """What all nodes of a world have in common."""
+    """State shared by all nodes of a world."""
 
     kernel: Kernel
     network: Network
@@ -84,13 +83,13 @@ class Shared:
     wire: Wire
     cluster: str
     checks: Observer | None = None
-    lies: bool = False  # Somebody lies: a broken limit is no bug of ours then.
+    lies: bool = False  # A Byzantine peer exists, so malformed messages are expected.
     published: Callable[["Node", Published | PublishRefused], None] = lambda node, answer: None
     look: Callable[["Node", Record, str], str] = lambda node, record, place: "nothing is there"
 
 
 class Node:
-    """One simulated machine, and its peer while that runs."""
+    """One simulated machine and the peer process that runs on it."""
 
     __slots__ = (
         "_booted_at", "_current", "_datagrams_waiting", "_free_at", "_inbox", "_ran", "_wakes", "_woken_at",
@@ -114,12 +113,12 @@ class Node:
         self.stopped: str | None = None  # why the peer asked to be stopped
         self.service = 0.0  # seconds that each input takes
         self.stranger = False
-        self.retired = False  # The authority has ended its credentials.
-        self.keys = [shared.cluster]  # Its gossip keys, the one in use first; a stranger has another.
-        self.ended_keys: list[str] = []  # They open no packet; links accept them.
+        self.retired = False  # The authority has revoked its credentials.
+        self.keys = [shared.cluster]  # Gossip keys, the active one first.
+        self.ended_keys: list[str] = []  # Old keys: rejected for datagrams, still accepted for links.
         self.dialect = CURRENT
         self.catching = False
-        self.caught: list[Packet] = []  # what a liar may say again
+        self.caught: list[Packet] = []  # packets that a Byzantine peer may replay
         self.clock = Clock(self.kernel)
         self.told: list[tuple[float, Event]] = []
         self.answers: dict[int, Any] = {}
@@ -143,7 +142,7 @@ class Node:
         self.bodies = Bodies(self.disk_effects, shared.links, self._current, self._running)
 
     def __repr__(self) -> str:
-        return f"Node({self.name})"  # in traces, which are compared
+        return f"Node({self.name})"  # no memory address, because traces are compared
 
     @property
     def certificate(self) -> NodeCertificate:
@@ -156,17 +155,17 @@ class Node:
 
     @property
     def seconds_run(self) -> float:
-        """How long a peer ran here until now, over all its restarts."""
+        """Total seconds that the peer has run, across restarts."""
         return self._ran + (0.0 if self.core is None else self.kernel.now - self._booted_at)
 
     def _running(self) -> PeerCore:
         assert self.core is not None
         return self.core
 
-    # --- life -----------------------------------------------------------------------------
+    # --- lifecycle --------------------------------------------------------------------------------
 
     def boot(self, make_core: Callable[[float], PeerCore]) -> None:
-        """Start a peer; `make_core` is given the node's clock."""
+        """Start the peer. `make_core` receives the node's current time."""
         self.kernel.reboot(self.index, self._alarm)
         self.presence = Presence.RUNNING
         self.paused = False
@@ -178,7 +177,7 @@ class Node:
         self._step(OTHER, 1, self.core.start)
 
     def halt(self, presence: Presence) -> None:
-        """End the process at once; it says nothing any more."""
+        """Kill the process at once, without a leave announcement."""
         self.presence = presence
         self._ran = self.seconds_run
         self.core = None
@@ -196,22 +195,22 @@ class Node:
         self.disk_effects.forget()
 
     def pause(self) -> None:
-        """Stop the process where it is; what arrives waits."""
+        """Suspend the process; inputs queue up."""
         self.paused = True
 
     def resume(self) -> None:
-        """Let it go on, with all that has arrived meanwhile."""
+        """Resume the process and deliver the queued inputs."""
         if self.paused:
             self.paused = False
             self._drain()
 
     def clock_changed(self) -> None:
-        """Ask again when to wake: the same deadline is at another time of the world now."""
+        """Reschedule the wake-up, because the node's deadline now maps to a different world time."""
         if self.core is not None:
             self.kernel.set_alarm(self.index, self.clock.in_world_time(self.core.next_wakeup()))
 
     def follow_calendar(self) -> None:
-        """Tell the peer what its wall clock shows, now and regularly; links end with their certificates."""
+        """Feed the wall clock to the core, now and periodically; reset links with expired certificates."""
         if self.core is None:
             return
         kernel, links, wall = self.kernel, self.shared.links, self.clock.wall()
@@ -225,7 +224,7 @@ class Node:
     # --- inputs ---------------------------------------------------------------------------
 
     def give(self, kind: int, detail: int, method: Callable[..., list[Effect]], *arguments: Any) -> None:
-        """Give the core an input, now or when it has time for it."""
+        """Deliver an input to the core, or queue it if the process is paused or busy."""
         if self.core is None:
             return
         if self.paused or self._inbox or self._free_at > self.kernel.now:
@@ -253,7 +252,7 @@ class Node:
         self._perform(kind, detail, effects)
 
     def _perform(self, kind: int, detail: int, effects: list[Effect]) -> None:
-        """Perform the effects of an input, and ask when to wake the peer next."""
+        """Perform the effects of an input, and schedule the next wake-up."""
         core, kernel = self.core, self.kernel
         assert core is not None
         if self.service:
@@ -284,14 +283,14 @@ class Node:
             self.clock.round_up_to(core.next_wakeup())
         self._wakes = self._wakes + 1 if now == self._woken_at else 0
         self._woken_at = now
-        if self._wakes > _SAME_INSTANT:
+        if self._wakes > _MAX_WAKES_PER_INSTANT:
             raise Restless(f"{self.name} wakes again and again at {now}")
         if self.paused or self._inbox or self._free_at > now or self.kernel.trace is not None:
             self.give(ALARM, 0, core.wake)
         else:
             self._perform(ALARM, 0, core.wake(self.clock() if self.clock.off else now))
 
-    # --- what the network brings -----------------------------------------------------------
+    # --- network inputs ---------------------------------------------------------------------------
 
     def _datagram(self, packet: Packet, source: Address, damaged: bool) -> None:
         core, kernel = self.core, self.kernel
@@ -303,7 +302,7 @@ class Node:
                 return
             self._datagrams_waiting += 1
         if self.catching:
-            self.caught = [*self.caught[1 - _MOST_CAUGHT :], packet]
+            self.caught = [*self.caught[1 - _MAX_CAPTURED :], packet]
         if key in self.ended_keys and not damaged:
             carried, tag = DialMe(), TAGS[DialMe]
         elif damaged or key not in self.keys:
@@ -316,13 +315,13 @@ class Node:
         if must_wait or kernel.trace is not None or self.clock.off:
             self.give(DATAGRAM_EVENT, tag, core.receive, message, sender, source)
             return
-        # Nearly every datagram gets here: the same as `_step`, but faster.
+        # Fast path for nearly all datagrams; equivalent to `_step`.
         self._perform(DATAGRAM_EVENT, tag, core.receive(message, sender, source, kernel.now))
 
     def _open(self, carried: Any, sender: PeerId) -> Message | None:
         message = carried
         try:
-            # Liars send bytes on either wire.
+            # Byzantine peers send raw bytes even on the `sized` wire.
             if type(carried) is bytes:
                 message = decode(carried)
         except PeerMisbehaved as error:
@@ -335,7 +334,7 @@ class Node:
         return None if kind is UnknownMessage or kind in self.dialect.lacks else message
 
     def judge(self, certificate: NodeCertificate) -> str | None:
-        """Say why this certificate is refused in a handshake; None: it is good."""
+        """Return why the handshake rejects this certificate, or None if it is valid."""
         try:
             self.notary.read_certificate(certificate.der)
         except PeerMisbehaved as error:
@@ -371,7 +370,7 @@ class Node:
         return effects
 
     def backlog(self, end: End) -> int:
-        """Return how many bytes the peer at the other end has requested that have not left yet."""
+        """Return how many bytes the remote peer has requested that are not sent yet."""
         return 0 if self.core is None or end.peer is None else self.core.backlog(end.peer.peer_id)
 
     def on_link_message(self, end: End, carried: Any, size: int) -> None:
@@ -386,14 +385,14 @@ class Node:
         if must_wait or kernel.trace is not None or self.clock.off or end not in self._current.get(peer, ()):
             self.give(STREAM, detail, self._heard, end, peer, message)
             return
-        # Nearly every message gets here: the same as `_step`, but faster.
+        # Fast path for nearly all messages; equivalent to `_step`.
         self._perform(STREAM, detail, self.core.receive(message, peer, LinkId(end.number), kernel.now))
 
     def _heard(self, end: End, peer: PeerId, message: Message, now: float) -> list[Effect]:
         core = self.core
         assert core is not None
         if not self.uses(peer, end):
-            return []  # closed, or broken while this waited
+            return []  # the link closed or broke while this message was queued
         return core.receive(message, peer, LinkId(end.number), now)
 
     def on_link_broken(self, end: End, reason: str) -> None:
@@ -405,14 +404,14 @@ class Node:
         assert core is not None
         if not self.uses(peer, end):
             return []
-        self._let_go(peer, end)
+        self._forget_link(peer, end)
         return core.link_broken(LinkId(end.number), reason, now)
 
     def uses(self, peer: PeerId, end: End) -> bool:
-        """Tell whether this link is open as far as the core knows."""
+        """Return whether the core considers this link open."""
         return end in self._current.get(peer, ())
 
-    def _let_go(self, peer: PeerId, end: End) -> None:
+    def _forget_link(self, peer: PeerId, end: End) -> None:
         ends = self._current[peer]
         ends.remove(end)
         if not ends:
@@ -420,7 +419,7 @@ class Node:
         self.bodies.forget(end)
 
     def link_to(self, peer: PeerId) -> End | None:
-        """Return the current link of a peer: the last one opened of those still open."""
+        """Return the most recently opened link to a peer that is still open."""
         ends = self._current.get(peer)
         return ends[-1] if ends else None
 
@@ -442,7 +441,7 @@ class Node:
         self.shared.links.dial(self, effect.address, effect.peer)
 
     def _knock(self, effect: Knock) -> None:
-        """Whoever could be dialled is found; nobody else listens anywhere in a simulated network."""
+        """Perform a dial-back. It succeeds if the node at the address is reachable and accepts links."""
         network, kernel = self.shared.network, self.kernel
         target = network.owner_at.get(effect.address, -1)
         found = target >= 0 and network.accepts[target] and network.reachable(self.index, target)
@@ -459,7 +458,7 @@ class Node:
         for peer, ends in self._current.items():
             for end in ends:
                 if end.number == effect.link:
-                    self._let_go(peer, end)
+                    self._forget_link(peer, end)
                     self.shared.links.close(end)
                     return
 
@@ -481,7 +480,7 @@ class Node:
             shared.links.send(end, carried, size)
 
     def sealed(self, carried: Any, tag: int, sender: PeerId) -> Packet:
-        """Return a packet under our key; only a liar names another sender."""
+        """Return a packet sealed with our gossip key. Only a Byzantine peer passes another `sender`."""
         return sender, self.keys[0], carried, tag
 
     def _change_keys(self, effect: ChangeKeys) -> None:

@@ -1,9 +1,8 @@
-"""Certificates and signatures that cost nearly nothing and are still checked.
+"""Cheap fake certificates and signatures that are still verified.
 
-A fake certificate has the fields of a real one and a mark of its authority; a
-fake signature is a short keyed hash. Nobody in the simulation can make one
-without the key, so a forgery is refused as it would be with Ed25519, at a
-hundredth of the cost.
+A fake certificate has the fields of a real one plus a MAC from its authority, and a fake signature is a short
+keyed hash. Neither can be made without the key, so forgeries are rejected as with Ed25519, at a hundredth of
+the cost.
 """
 
 import hashlib
@@ -25,7 +24,7 @@ def _keyed(key: bytes, data: bytes, size: int) -> bytes:
 
 
 class Authority:
-    """Issues the certificates of one cluster; it holds every key, as only a simulation may."""
+    """Issues one cluster's certificates. Unlike a real authority, it knows every node's secret key."""
 
     __slots__ = ("_certificates", "_key", "_secrets", "cluster")
 
@@ -43,9 +42,9 @@ class Authority:
         may: Rights = None,
         joined: bool = False,
     ) -> "FakeNotary":
-        """Give a node its certificate and key; a later generation of a name replaces an earlier one.
+        """Issue a node's certificate and key. A later generation of a name replaces an earlier one.
 
-        `joined`: as if it had made them itself with the one token that there is.
+        With `joined`, the certificate is that of a token node, created from the simulation's only token.
         """
         secret = _keyed(self._key, f"{name}\0{generation}".encode(), 32)
         public = _keyed(secret, b"public", 32)
@@ -59,13 +58,13 @@ class Authority:
         return FakeNotary(self, certificate, secret)
 
     def retire(self, name: str, generation: int = 1) -> NodeCertificate:
-        """Sign the order that ends a name up to this generation."""
+        """Sign the order that retires a name up to this generation."""
         fields = "\0".join((name, self.cluster, str(generation), RETIRED)).encode()
         body = _MARK + bytes(32) + fields
         return self.read(body + _keyed(self._key, body, 64))
 
     def order_key(self, number: int) -> KeyOrder:
-        """Sign the order for a new gossip key; later ones have higher numbers."""
+        """Sign the order for a new gossip key; later orders have higher numbers."""
         key = _keyed(self._key, f"gossip key {number}".encode(), 32)
         return KeyOrder.sign(self.cluster, number, key, lambda data: _keyed(self._key, data, 64))
 
@@ -105,7 +104,7 @@ class Authority:
         return certificate
 
     def verify(self, certificate: NodeCertificate, signature: bytes, data: bytes) -> bool:
-        """Tell whether the holder of `certificate` signed `data`."""
+        """Return whether the holder of `certificate` signed `data`."""
         secret = self._secrets.get(certificate.public_key_bytes)
         return secret is not None and _signature(secret, data) == signature
 
@@ -119,14 +118,14 @@ def _signature(secret: bytes, data: bytes) -> bytes:
 
 
 class FakeNotary:
-    """The `Notary` of one simulated peer."""
+    """The signer (`Notary`) of one simulated peer."""
 
     __slots__ = ("_authority", "_secret", "certificate", "knows_tokens")
 
     def __init__(self, authority: Authority, certificate: NodeCertificate, secret: bytes) -> None:
         self._authority = authority
         self.certificate = certificate
-        self.knows_tokens = True  # the first version does not
+        self.knows_tokens = True  # False for a peer of the first release
         self._secret = secret
 
     def sign(self, data: bytes) -> bytes:
@@ -145,11 +144,11 @@ class FakeNotary:
         return self._authority.read_key_order(packed)
 
     def verify(self, certificate: NodeCertificate, signature: bytes, data: bytes) -> bool:
-        """Tell whether the holder of `certificate` signed `data`."""
+        """Return whether the holder of `certificate` signed `data`."""
         return self._authority.verify(certificate, signature, data)
 
     def verify_record(self, record: Record, der: bytes) -> str | None:
-        """Return why this certificate does not prove that its node signed the record; None when it does."""
+        """Return why the record fails verification against this certificate, or None if it passes."""
         try:
             certificate = self._authority.read(der)
         except PeerMisbehaved as error:

@@ -1,4 +1,4 @@
-"""What a simulated cluster is given: the description of each peer, and made-up content to publish."""
+"""Inputs of a simulated cluster: peer specifications, and synthetic content to publish."""
 
 import hashlib
 from dataclasses import dataclass, field, replace
@@ -16,7 +16,7 @@ from ringgossip.simulation.disk import DiskTimes
 
 @dataclass(frozen=True, slots=True)
 class PeerSpec:
-    """What one peer of the world is like."""
+    """The configuration of one simulated peer."""
 
     name: str
     role: str = "selfplay"
@@ -25,45 +25,41 @@ class PeerSpec:
     storage_group: str | None = None
     accepts: bool = True
     udp_blocked: bool = False
-    up: float | None = None  # bytes a second
+    up: float | None = None  # bytes per second
     down: float | None = None
     disk: DiskTimes = field(default_factory=DiskTimes)
     rules: RuleSettings = field(default_factory=RuleSettings)
-    max_concurrent: int | None = None  # artifacts pulled at a time
-    version: str = "current"  # of the software: current, older or newer
-    joined: bool = False  # By a token: it has no datagrams, and older peers know nothing of it.
-    stranger: bool = False  # Has a certificate of another authority, and another gossip key.
+    max_concurrent: int | None = None  # max concurrent artifact downloads
+    version: str = "current"  # software version: current, older or newer
+    joined: bool = False  # A token node: it has no datagrams, and older peers do not know it.
+    stranger: bool = False  # Has a certificate from another authority, and a different gossip key.
     may: tuple[str, ...] | None = None  # What its certificate allows it to publish; None: everything.
-    certificate_life: float | None = None  # Seconds after which its certificate has expired.
-    certified: bool = False  # A stranger whose certificate is good: only its gossip key is another.
+    certificate_life: float | None = None  # Seconds until its certificate expires.
+    certified: bool = False  # With `stranger`: the certificate is valid, and only the gossip key differs.
     there: tuple[
         tuple[float, float | None], ...
-    ] = ()  # From when until when its machine is there; empty: always.
-    notice: float | None = None  # Seconds before that it is told; None: the machine is dark at once.
-    region: str = ""  # Where it stands, if latency goes by regions; empty: where its provider is.
+    ] = ()  # (start, end) intervals in which the machine exists; empty: always.
+    notice: float | None = None  # Seconds of warning before an interval ends; None: no warning.
+    region: str = ""  # Region for latency models; empty: use `provider`.
     streams: Streams = field(default_factory=Streams)  # As in node.yaml; "system" is CUBIC.
 
     def settings(self, common: ProtocolSettings) -> ProtocolSettings:
-        """Return the settings of its core: what all have in common, and its own rules and limits."""
+        """Return the cluster's common settings, combined with this peer's rules and limits."""
         if self.max_concurrent is not None:
             common = replace(common, download=replace(common.download, active=self.max_concurrent))
         return replace(common, rules=self.rules)
 
 
 # --- publications -----------------------------------------------------------------------------
-#
-# What is published in a simulated cluster: made-up content, and what came of each publication.
-#
-# Hashes are drawn from labels: real manifests of content that is nowhere. A new version of a file keeps the
-# chunks that did not change, so that reuse between versions is as real as it is in production. The hash of a
-# chunk that did change begins as it did before: by that the simulation knows that the two have much in
-# common, and that a patch is short.
+# Content is synthetic: manifests are real, but their hashes are derived from labels and no bytes exist. A new
+# version keeps the hashes of unchanged chunks, so chunk reuse works as in production. A modified chunk keeps
+# the first bytes of its old hash, which marks the two chunks as similar and their delta as small.
 
 _FAMILY_BYTES = 8
 
 
 def new_content(label: str, size: int, chunk_size: int) -> Manifest:
-    """Return the manifest of content nobody has seen before; the same label gives the same one."""
+    """Return the manifest of synthetic content. The same label gives the same manifest."""
     hashes = (
         hashlib.blake2b(f"{label}\0{index}".encode(), digest_size=HASH_BYTES).digest()
         for index in range(chunk_count(size, chunk_size))
@@ -72,10 +68,10 @@ def new_content(label: str, size: int, chunk_size: int) -> Manifest:
 
 
 def changed_content(before: Manifest, label: str, size: int, share: float, generator: Random) -> Manifest:
-    """Return the next version of a file: a `share` of its chunks is new, and so is what it grew by."""
+    """Return a file's next version, in which a fraction `share` of chunks and all growth are new."""
     fresh = new_content(label, size, before.chunk_size)
     hashes = bytearray(fresh.hashes)
-    # The last chunk of the old version may be shorter than the same chunk now.
+    # Reuse only full chunks: the last chunk of either version may be short.
     kept = min(before.size // before.chunk_size, size // before.chunk_size)
     for index in range(kept):
         at = index * HASH_BYTES
@@ -85,13 +81,13 @@ def changed_content(before: Manifest, label: str, size: int, share: float, gener
 
 
 def are_alike(chunk: bytes, older: bytes) -> bool:
-    """Tell by their hashes whether one chunk came of another by some changes."""
+    """Return whether `chunk` is a modified version of `older`, judging by their hashes."""
     return chunk[:_FAMILY_BYTES] == older[:_FAMILY_BYTES]
 
 
 @dataclass(slots=True)
 class Publication:
-    """Who published what, and when; `record` or `refused` is the answer."""
+    """One publish request and its outcome, which is `record` or `refused`."""
 
     peer: int
     key: ArtifactKey

@@ -1,10 +1,9 @@
-"""Run many seeds of one story: which fail, which differ when repeated, and what no seed ever reached.
+"""Run many seeds of a story, and report failures, nondeterminism and conditions never reached.
 
-Seeds go to the workers of an executor, a few at a time, and come back as
-small outcomes. One in twenty is run twice: two runs of one seed must have the
-same hash. A "sometimes" that no seed reached fails the batch: a story that
-never reaches its subject tests nothing. Any `concurrent.futures.Executor` will do:
-a pool of processes here, Dask's where one machine is too small.
+Seeds are submitted to an executor a few at a time, and return as small outcomes. One seed in twenty runs
+twice, and both runs must have the same hash. A `sometimes` condition that no seed reaches fails the batch,
+because a story that never reaches its subject tests nothing. Any `concurrent.futures.Executor` works: a local
+process pool, or Dask when one machine is too small.
 """
 
 import logging
@@ -24,13 +23,13 @@ from ringgossip.simulation.kernel import derive
 from ringgossip.simulation.stories.running import Progress, Run, run_story
 from ringgossip.simulation.stories.story import Story
 
-_ONE_IN = 20
-_BREATH = 0.5  # seconds between two looks at workers that have no results
+_RERUN_ONE_IN = 20
+_POLL_INTERVAL = 0.5  # max seconds to wait for a result between progress callbacks
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What came of one seed; `run` only if it was asked for."""
+    """The result of one seed. `run` is set only on request."""
 
     seed: int
     passed: bool
@@ -39,24 +38,24 @@ class Outcome:
     hash: str
     measures: dict[str, float]
     seen: dict[str, int]
-    seconds: float = 0.0  # that it took, on a real clock
+    seconds: float = 0.0  # wall-clock duration
     run: Run | None = None
 
 
 @dataclass(slots=True)
 class Batch:
-    """What came of many seeds."""
+    """The results of many seeds of one story."""
 
     story: str
     asked: Sequence[int]
-    number: int = 0  # of the story, where several are run
+    number: int = 0  # index of the story, if several are run
     peers: int = 1
     outcomes: dict[int, Outcome] = field(default_factory=dict)
-    differing: list[int] = field(default_factory=list)  # seeds of which two runs were not alike
+    differing: list[int] = field(default_factory=list)  # seeds whose two runs differed
     twice: int = 0
-    never: list[str] = field(default_factory=list)  # each "sometimes" that no seed reached
+    never: list[str] = field(default_factory=list)  # `sometimes` conditions that no seed reached
     interrupted: bool = False
-    broken: str = ""  # what ended the workers, if something did
+    broken: str = ""  # the error that ended the workers, if any
 
     @property
     def failed(self) -> list[Outcome]:
@@ -65,7 +64,7 @@ class Batch:
 
     @property
     def passed(self) -> bool:
-        """Whether everything was finished and held."""
+        """Whether all seeds finished and all checks passed."""
         done = len(self.outcomes) == len(self.asked)
         return done and not (self.failed or self.differing or self.never)
 
@@ -75,7 +74,7 @@ class Batch:
         return next((seed for seed in self.asked if seed not in self.outcomes), None)
 
     def as_dict(self) -> dict[str, Any]:
-        """Return it as plain data."""
+        """Return the batch as JSON-compatible data."""
         return {
             "story": self.story,
             "seeds": len(self.asked),
@@ -92,9 +91,9 @@ class Batch:
 
 
 def seconds_left(batches: Sequence[Batch], elapsed: float) -> float | None:
-    """Estimate how long the rest takes after `elapsed` seconds; None while nothing is finished.
+    """Estimate the remaining seconds after `elapsed`, or return None if no run has finished.
 
-    A story of which no run is finished takes as long for each peer as the others did.
+    A story without a finished run is assumed to take as long per peer as the others.
     """
     took = [[outcome.seconds for outcome in batch.outcomes.values()] for batch in batches]
     spent = fsum(seconds for batch in took for seconds in batch)
@@ -110,12 +109,12 @@ def seconds_left(batches: Sequence[Batch], elapsed: float) -> float | None:
 
 
 def is_run_twice(seed: int) -> bool:
-    """Tell whether a seed is one of the twentieth that is compared with itself."""
-    return derive(seed, "twice") % _ONE_IN == 0
+    """Return whether this seed is among the one in twenty that run twice to check determinism."""
+    return derive(seed, "twice") % _RERUN_ONE_IN == 0
 
 
 def run_seed(story: Story, seed: int, keep: bool = False, progress: Progress | None = None) -> Outcome:
-    """Run one seed; what a worker does."""
+    """Run one seed. This is the workers' entry point."""
     began = monotonic()
     run = run_story(story, seed, timeline=keep, progress=progress)
     broken = [each for each in run.promises if each.broken]
@@ -157,14 +156,13 @@ def sweep_stories(
     waiting: Callable[[Sequence[Batch]], None] = lambda batches: None,
     progress: Progress | None = None,
 ) -> list[Batch]:
-    """Run all seeds of several stories, and return a batch for each story.
+    """Run all seeds of several stories, and return one batch per story.
 
-    Every story is run with the first seed before any is with the second. Pairs of a
-    story's number and a seed that are `done` are left out. Ctrl-C, or a worker that is
-    killed, ends it with what is finished.
+    All stories run with the first seed before any runs with the second. (story index, seed) pairs in `done`
+    are skipped. On Ctrl-C, or if a worker is killed, the results so far are returned.
 
-    `heard` is called for each run that is finished, `waiting` now and then, and `progress`
-    hears how far a run is where that is told in this process.
+    `heard` is called after each finished run, and `waiting` periodically. `progress` reports progress within
+    a run, but only if the run executes in this process.
     """
     batches = [
         Batch(story.name, [seed for seed in seeds if (number, seed) not in done], number, len(story.specs))
@@ -177,13 +175,13 @@ def sweep_stories(
         for again in (False, True)
         if (batch.number, seed) not in done and (not again or is_run_twice(seed))
     )
-    under_way: dict[Future[Outcome], tuple[Batch, int, bool]] = {}
+    in_flight: dict[Future[Outcome], tuple[Batch, int, bool]] = {}
     hashes: dict[tuple[int, int], str] = {}
-    # Where `submit` tells a run before it returns, a second one in advance would only hide the first.
+    # An inline `submit` blocks until the run ends, so a second job would delay the first one's result.
     inside, room = (progress, 1) if isinstance(executor, Here) else (None, 2 * jobs)
 
     def take(future: "Future[Outcome]") -> None:
-        batch, seed, again = under_way.pop(future)
+        batch, seed, again = in_flight.pop(future)
         outcome = future.result()
         batch.twice += again
         if hashes.setdefault((batch.number, seed), outcome.hash) != outcome.hash:
@@ -194,16 +192,16 @@ def sweep_stories(
 
     try:
         while True:
-            while len(under_way) < room and (job := next(todo, None)) is not None:
+            while len(in_flight) < room and (job := next(todo, None)) is not None:
                 batch, seed, again = job
                 future = executor.submit(run_seed, stories[batch.number], seed, keep and not again, inside)
-                under_way[future] = job
-            if not under_way:
+                in_flight[future] = job
+            if not in_flight:
                 break
             waiting(batches)
-            finished, _ = wait(under_way, timeout=_BREATH, return_when=FIRST_COMPLETED)
-            # In the order in which they were sent: a set has none.
-            for future in [future for future in under_way if future in finished]:
+            finished, _ = wait(in_flight, timeout=_POLL_INTERVAL, return_when=FIRST_COMPLETED)
+            # Keep submission order; `finished` is an unordered set.
+            for future in [future for future in in_flight if future in finished]:
                 take(future)
     except (KeyboardInterrupt, Exception) as error:
         if isinstance(error, Exception) and not is_lost(error):
@@ -211,8 +209,8 @@ def sweep_stories(
         for batch in batches:
             batch.interrupted = isinstance(error, KeyboardInterrupt)
             batch.broken = "" if batch.interrupted else str(error)
-        # What is finished is kept, also if nobody had taken it yet. What is not ends with its worker.
-        for future in [future for future in under_way if future.done() and not future.cancelled()]:
+        # Collect the results that are ready. Unfinished runs end with their workers.
+        for future in [future for future in in_flight if future.done() and not future.cancelled()]:
             if future.exception() is None:
                 take(future)
     for story, batch in zip(stories, batches):
@@ -222,11 +220,11 @@ def sweep_stories(
     return batches
 
 
-# --- what runs the seeds --------------------------------------------------------------------------
+# --- executors ------------------------------------------------------------------------------------
 
 
 class Here(Executor):
-    """Does everything at once in this process."""
+    """An executor that runs each job synchronously in this process."""
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> "Future[Any]":
         future: Future[Any] = Future()
@@ -238,21 +236,21 @@ class Here(Executor):
 
 
 def is_lost(error: Exception) -> bool:
-    """Tell whether what failed is a worker, and not what it ran."""
-    return isinstance(error, BrokenExecutor) or type(error).__name__ == "KilledWorker"  # as Dask calls it
+    """Return whether the error means that a worker died, as opposed to its job failing."""
+    return isinstance(error, BrokenExecutor) or type(error).__name__ == "KilledWorker"  # Dask's name
 
 
 def _ignore_interrupts() -> None:
-    """Ctrl-C reaches the whole group of processes; the one that a person started decides."""
+    """Ignore Ctrl-C in a worker: it reaches the whole process group, and the parent handles it."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
 
 
 @contextmanager
 def engine(name: str = "processes", jobs: int = 1, scheduler: str | None = None) -> Iterator[Executor]:
-    """Give an executor with `jobs` workers; what still runs at the end is stopped at once.
+    """Yield an executor with `jobs` workers. Jobs still running on exit are stopped at once.
 
-    With `dask`, workers are those of the `scheduler` at that address, or a cluster
-    on this machine. Raises `UsageError` if Dask is not installed.
+    With `dask`, use the workers of the `scheduler` at that address, or else a local cluster. Raises
+    `UsageError` if Dask is not installed.
     """
     if name == "dask":
         yield from _dask(jobs, scheduler)
@@ -264,7 +262,7 @@ def engine(name: str = "processes", jobs: int = 1, scheduler: str | None = None)
         try:
             yield pool
         finally:
-            # A run cannot be interrupted, so end its process; the pool then gives up what was left.
+            # A run cannot be interrupted, so terminate its process; the pool then drops pending jobs.
             for worker in active_children():
                 if worker not in others:
                     worker.terminate()
@@ -284,7 +282,7 @@ def _dask(jobs: int, scheduler: str | None) -> Iterator[Executor]:
         with client:
             yield client.get_executor(pure=False)
         return
-    # No status pages: they would take a port that somebody else may need.
+    # No dashboard: it would occupy a port that another program may need.
     here: dict[str, Any] = {"host": "127.0.0.1", "dashboard_address": None}
     # Ctrl-C reaches the workers too; without this each would print a traceback and warnings.
     here["silence_logs"] = logging.ERROR

@@ -1,4 +1,4 @@
-"""A whole simulated cluster: nodes, a network between them, and methods to do things to them.
+"""A simulated cluster: its nodes, the network between them, and methods to control both.
 
     world = World(5, seed=7)
     world.start()
@@ -8,8 +8,8 @@
     ...
     assert world.settle(within=60) is not None
 
-What a step touched is checked after it; a broken promise raises `PromiseBroken`.
-The same arguments and verbs give the same `run_hash`.
+After each step, the state that it touched is checked; a violation raises `PromiseBroken`.
+The same arguments and the same calls give the same `run_hash`.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -46,20 +46,18 @@ from ringgossip.simulation.node import Node, Shared
 from ringgossip.simulation.notary import Authority, FakeNotary
 from ringgossip.simulation.specs import PeerSpec, Publication, changed_content, new_content
 
-# --- values in words --------------------------------------------------------------------------
-#
-# Say values of a run in words: peers and artifacts by their names, and messages whole.
+# --- trace formatting -----------------------------------------------------------------------------
 
-_UPDATE = Struct(">8s8sIB4s")  # a statement about a member: `wire/messages.py` says what is in it
+_UPDATE = Struct(">8s8sIB4s")  # a packed membership update; see `wire/messages.py`
 
 
 class Words:
-    """Says values in words: peers and artifacts by their names, other bytes as hexadecimal digits."""
+    """Formats values for traces: peers and artifacts by name, other bytes in hexadecimal."""
 
     def __init__(
         self, names: Sequence[str], known: Callable[[bytes], str | None], owner_at: Mapping[Address, int]
     ) -> None:
-        """`known` returns what bytes stand for, if they are the number of a peer or the root of a content."""
+        """`known` maps a peer ID or a content root to a readable name, and other bytes to None."""
         self._names, self._known, self._owner_at = names, known, owner_at
         self._bytes: dict[bytes, str] = {}
 
@@ -102,7 +100,7 @@ class Words:
         return f"{type(value).__name__}({said})"
 
     def _field(self, name: str, value: Any) -> str:
-        """Say what is packed in a field of a message, if it is something that people look for."""
+        """Format a message field, unpacking membership updates and records."""
         if name in ("updates", "states") and isinstance(value, bytes) and value:
             updates = _UPDATE.iter_unpack(value)
             said = (f"{self(key)} {STATE_NAMES[state]} {number}" for key, _, number, state, _ in updates)
@@ -115,15 +113,15 @@ class Words:
 # --- the world --------------------------------------------------------------------------------
 
 Partners = Callable[[str, Sequence[str], int, Random], Sequence[str]]
-"""Whom does a peer tell news now? Given its name, the other members that it sees, how many it would
-tell, and a generator to draw from (only its `random()` is alike on every Python)."""
+"""Chooses the members that a peer gossips new records to. Arguments: the peer's name, the other members that
+it sees, its fanout, and a random generator (only `random()` is reproducible across Python versions)."""
 
-_LAST_WORDS = 0.3  # seconds between a peer's goodbye and the end of its process
+_LEAVE_DELAY = 0.3  # seconds from a peer's leave announcement to the end of its process
 _OLDER_STREAMS = Streams(per_peer=1, congestion="system")  # what older releases use
 
 
 class World:
-    """Many nodes and everything between them."""
+    """A set of simulated nodes with their network, fault schedule and checks."""
 
     def __init__(
         self,
@@ -132,7 +130,7 @@ class World:
         seed: int = 0,
         weather: Weather | None = None,
         settings: ProtocolSettings | None = None,
-        carrier: str | None = None,  # unlimited, pieces or fluid; else pieces where a line has a limit
+        carrier: str | None = None,  # unlimited, pieces or fluid; default: pieces if any rate is limited
         wire: str = "sized",  # sized or real
         seeds: Iterable[int] = (0, 1),
         shuffle: bool = False,
@@ -141,11 +139,11 @@ class World:
         cluster: str = "simulated",
         partners: Partners | None = None,
     ) -> None:
-        """`partners` chooses whom a peer tells news, as `Partners` says."""
-        # Peers given as a number take everything; in specs, `rules` says what each takes.
-        alike = RuleSettings(want=tuple(KINDS))
+        """`partners` overrides the choice of gossip targets; see `Partners`."""
+        # If `peers` is a number, every peer wants every kind. Otherwise each spec's `rules` apply.
+        want_all = RuleSettings(want=tuple(KINDS))
         if isinstance(peers, int):
-            peers = [PeerSpec(f"peer-{i}", rules=alike) for i in range(peers)]
+            peers = [PeerSpec(f"peer-{i}", rules=want_all) for i in range(peers)]
         self.kernel = Kernel(seed, shuffle=shuffle, trace=trace)
         self.fair_weather = weather if weather is not None else Weather()
         limited = any(spec.up or spec.down for spec in peers)
@@ -167,15 +165,15 @@ class World:
         self._contents: dict[tuple[int, str, str], tuple[int, Manifest]] = {}
         self._names = 0
         self._last_boot: list[int] = []
-        self.gone: dict[int, None] = {}  # Machines that no fault brings back.
+        self.gone: dict[int, None] = {}  # Nodes that are permanently gone and never restart.
         self.faults = FaultSchedule(self.kernel, self, self._new_number)
         self.day = 0
-        self.disk_uses: dict[int, DiskUse] = {}  # how full a peer's disk looks to it, if it can tell
+        self.disk_uses: dict[int, DiskUse] = {}  # disk usage that each peer sees, where known
         for spec in self.specs:
             self._add(spec)
         if trace is not None:
-            self.kernel.say = Words([node.name for node in self.nodes], self._called, self.network.owner_at)
-        self._something_expires = any(
+            self.kernel.say = Words([node.name for node in self.nodes], self._name_of, self.network.owner_at)
+        self._anything_expires = any(
             spec.certificate_life is not None or spec.rules.retention for spec in self.specs
         )
         self._seeds = tuple(self.nodes[i].home for i in seeds if i < len(self.nodes))
@@ -196,8 +194,8 @@ class World:
         self.nodes.append(node)
         self._last_boot.append(0)
 
-    def _called(self, value: bytes) -> str | None:
-        """Say what bytes stand for: a peer's number, or half of it, or the root of a content."""
+    def _name_of(self, value: bytes) -> str | None:
+        """Return a readable name for a peer ID, its first half, or a content root."""
         if len(value) in (PEER_ID_BYTES, PEER_ID_BYTES // 2):
             named = (node.name for node in self.nodes if node.certificate.peer_id.startswith(value))
             return next(named, None)
@@ -214,15 +212,15 @@ class World:
 
     @property
     def now(self) -> float:
-        """Seconds since the world began."""
+        """Virtual seconds since the simulation started."""
         return self.kernel.now
 
     @property
     def run_hash(self) -> str:
-        """A hash over everything that has happened."""
+        """A hash of all events so far."""
         return self.kernel.run_hash
 
-    # --- life ---------------------------------------------------------------------------------
+    # --- node lifecycle ---------------------------------------------------------------------------
 
     def start(self, *peers: int) -> None:
         """Start these peers, or all of them."""
@@ -235,8 +233,8 @@ class World:
         boot = self._last_boot[index] = max(self._last_boot[index] + 1, node.clock.wall())
         generator = self.kernel.generator("peer", index, boot)
         node.boot(lambda now: self._core(node, self.specs[index], boot, generator, now))
-        # Where nothing expires, one reading of the wall clock is enough.
-        if self._something_expires:
+        # If nothing expires, the core needs the wall clock only once.
+        if self._anything_expires:
             node.follow_calendar()
         elif node.core is not None:
             node.give(OTHER, 3, node.core.clock_read, node.clock.wall())
@@ -268,7 +266,7 @@ class World:
         return core
 
     def facts_of(self, index: int) -> MemberFacts:
-        """Return what a peer's configuration says that it tells about itself."""
+        """Return the node metadata that a peer advertises according to its spec."""
         spec = self.specs[index]
         return MemberFacts(
             addresses=(self.network.addresses[index],),
@@ -276,34 +274,34 @@ class World:
             ephemeral=spec.ephemeral,
             provider=spec.provider,
             storage_group=spec.storage_group,
-            # Compressed chunks are only shorter here: runs are the same on a Python without zstd.
+            # Compression is modelled only as a smaller size, so runs do not depend on zstd.
             abilities=frozenset()
             if self.nodes[index].dialect.lacks
             else our_abilities(spec.joined, streams=spec.streams.per_peer) | {COMPRESSION},
         )
 
     def crash(self, index: int, *, machine: bool = False) -> None:
-        """Kill a process, or the whole machine: then nobody is told, and what was not synced may be lost."""
+        """Kill a peer's process. With `machine`, send no TCP resets and possibly lose unsynced writes."""
         self._verb(index, "crash")
         node = self.nodes[index]
         node.halt(Presence.SILENT if machine else Presence.REFUSING)
-        # Only a dead machine loses what was written and not synced; a killed process does not.
+        # Unsynced writes survive a killed process, because they are in the page cache.
         node.disk.crash(self.kernel.generator("crash", index, self.now), lose_unsynced=machine)
 
     def wipe(self, index: int) -> None:
-        """Empty a store. If nobody else runs who knows its history, numbers may be given out twice."""
+        """Empty a peer's store. It may reuse sequences if no running peer remembers its history."""
         self._verb(index, "wipe")
         self.nodes[index].disk.wipe()
         self.checks.forgetful[self.nodes[index].name] = None
 
     def restart(self, index: int) -> None:
-        """Start a peer again, if it does not run."""
+        """Restart a peer, unless it is running or permanently gone."""
         if not self.nodes[index].running and index not in self.gone:
             self._verb(index, "restart")
             self._boot(index)
 
     def leave(self, index: int) -> None:
-        """Let a peer say goodbye; a moment later it stops."""
+        """Make a peer announce that it leaves, and stop it shortly afterwards."""
         self._verb(index, "leave")
         node = self.nodes[index]
         if node.core is None:
@@ -315,10 +313,10 @@ class World:
             node.halt(Presence.REFUSING)
 
         boot = self.kernel.boot(index)
-        self.kernel.at(self.now + _LAST_WORDS, index, boot, stop)
+        self.kernel.at(self.now + _LEAVE_DELAY, index, boot, stop)
 
     def train(self, index: int, training: bool) -> None:
-        """Let a peer say that its node trains, or no longer does."""
+        """Set the `training` flag in a peer's node metadata."""
         self._verb(index, "train")
         node = self.nodes[index]
         if node.core is not None:
@@ -326,7 +324,7 @@ class World:
             node.give(VERB, 0, node.core.change_facts, facts)
 
     def move(self, index: int, *, restart: bool = True) -> None:
-        """Give a peer's machine a new address; its process is started again there, or goes on."""
+        """Give a node a new address. With `restart`, also restart its process."""
         if index in self.gone:
             return
         self._verb(index, "move")
@@ -338,7 +336,7 @@ class World:
             self._boot(index)
 
     def enroll(self, index: int) -> None:
-        """Give a peer's name new credentials: its machine was replaced, or somebody has a copy of them."""
+        """Issue new credentials for a peer's name, as after a machine replacement or a credential leak."""
         self._verb(index, "enroll")
         if self.nodes[index].running:
             self.crash(index)
@@ -354,22 +352,22 @@ class World:
         self.kernel.note(index, VERB, 0, name)
 
     def limit(self, index: int, up: float | None, down: float | None) -> None:
-        """Set a peer's rates in bytes a second; needs the carrier `pieces`."""
+        """Set a peer's rates in bytes per second. Requires the `pieces` carrier."""
         assert isinstance(self.carrier, Pieces), "only the carrier `pieces` changes rates"
         self.carrier.set_rates(index, up, down)
 
     def counter(self, name: str) -> int:
-        """Return the sum of a counter over the peers that run."""
+        """Return the sum of a counter over all running peers."""
         return sum(node.core.counters.get(name, 0) for node in self.nodes if node.core is not None)
 
     # --- faults ----------------------------------------------------------------------------------
 
     def plan(self, faults: Iterable[Fault]) -> None:
-        """Let these faults happen, each at its time of the run."""
+        """Schedule faults, each at its own time in the run."""
         self.faults.plan(faults)
 
     def stop_faults(self) -> None:
-        """End every fault under way."""
+        """End all active faults and heal the network."""
         self.faults.stop()
         self.network.weather = self.fair_weather
         self.network.drop_all_walls()
@@ -379,7 +377,7 @@ class World:
         return self._names
 
     def new_name(self, what: str) -> str:
-        """Return a name nobody has in this world."""
+        """Return a name that is unique in this world."""
         return f"{what}-{self._new_number()}"
 
     # --- workload ----------------------------------------------------------------------------------
@@ -396,10 +394,11 @@ class World:
         metadata: Mapping[str, Scalar] | None = None,
         same_as: str | None = None,
     ) -> int:
-        """Publish the next version of a file; returns the ticket of its `Publication`.
+        """Publish the next version of a file, and return the ticket of its `Publication`.
 
-        Of a file that was published before, a share of `changed` of its chunks is new.
-        `same_as`: it is a copy of that file of its own, or else of anybody's, if there is one.
+        If the file was published before, `changed` is the fraction of its chunks that differ.
+        `same_as` names a published file whose content to copy: this peer's if it has one, otherwise
+        another peer's. It is ignored if there is no such file.
         """
         self._verb(index, "publish")
         node = self.nodes[index]
@@ -418,7 +417,7 @@ class World:
         ticket = self._new_number()
         key = ArtifactKey(kind, node.name, name)
         self.publications[ticket] = Publication(index, key, manifest, self.now, self.kernel.boot(index))
-        # Games are snapshots in our own store; models and arrays are used where their author put them.
+        # Games are snapshotted into the store; models and arrays are served from the user's own file.
         of_user = not KINDS[kind].live
         path = f"/user/{name}" if of_user else f"replicas/{kind}/{node.name}/{name}"
         node.disk.stage(manifest, path, of_user)
@@ -431,7 +430,7 @@ class World:
         return ticket
 
     def withdraw(self, index: int, kind: str, name: str) -> int:
-        """Let a peer withdraw a file of its own; returns the ticket."""
+        """Make a peer withdraw one of its files, and return the ticket."""
         self._verb(index, "withdraw")
         node = self.nodes[index]
         assert node.core is not None, f"{node.name} does not run"
@@ -440,7 +439,7 @@ class World:
         return ticket
 
     def retire(self, name: str, by: int) -> None:
-        """Let the authority retire a name as far as it was given out first, and hand the order to `by`."""
+        """Sign an order that retires the first generation of a name, and submit it to peer `by`."""
         self._verb(by, "retire")
         node, order = self.nodes[by], self.authority.retire(name)
         for other in self.nodes:
@@ -450,7 +449,7 @@ class World:
             node.give(VERB, 0, lambda now: core.order(order.der, now)[1])
 
     def rotate_keys(self, by: int) -> None:
-        """Let the authority order a new gossip key, and hand the order to the peer `by`."""
+        """Sign an order for a new gossip key, and submit it to peer `by`."""
         self._verb(by, "rotate_keys")
         node, order = self.nodes[by], self.authority.order_key(self._new_number())
         if node.core is not None:
@@ -458,7 +457,7 @@ class World:
             node.give(VERB, 0, lambda now: core.new_gossip_key(order.packed, now)[1])
 
     def _look(self, node: Node, record: Record, place: str) -> str:
-        """Look at a file on the disk that a node shares with others."""
+        """Check a peer's copy on shared storage. Return why it is unusable, or "" if it is usable."""
         name, _, path = place.partition("/")
         group = self.specs[node.index].storage_group
         for other in self.nodes:
@@ -484,11 +483,11 @@ class World:
 
     @garbage_seldom_collected()
     def run(self, seconds: float) -> None:
-        """Let time pass."""
+        """Advance virtual time."""
         self.kernel.run(self.now + seconds)
 
     def run_until(self, condition: Callable[[], bool], within: float, step: float = 0.1) -> float | None:
-        """Let time pass until `condition` holds; return how long it took, None if it did not come true."""
+        """Run until `condition` holds. Return the seconds taken, or None after `within` seconds."""
         started = self.now
         while not condition():
             if self.now - started >= within:
@@ -497,26 +496,26 @@ class World:
         return self.now - started
 
     def problems(self) -> list[str]:
-        """Return what keeps the running peers from having converged (promises L1 and L2)."""
+        """Return the reasons why the running peers have not converged (promises L1 and L2)."""
         return problems(self)
 
     def settle(self, within: float, step: float = 0.25) -> float | None:
-        """Stop all faults, wait for convergence; return how long it took, None if it did not come.
+        """Stop all faults and run until convergence. Return the seconds taken, or None on timeout.
 
-        `step` is how often one looks, and not how exact the answer is.
+        `step` is the polling interval; it does not limit the precision of the result.
         """
         self.stop_faults()
-        began = looked_at = self.now
-        since: dict[str, float] = {}  # when each came true that holds
+        began = polled_at = self.now
+        since: dict[str, float] = {}  # for each promise that holds now, when it became true
         while True:
             for name, find in (("L1", data_problems), ("L2", view_problems)):
                 if find(self):
                     since.pop(name, None)
                 elif name not in since:
-                    since[name] = self.changes.came_true(name, looked_at)
+                    since[name] = self.changes.came_true(name, polled_at)
             if len(since) == 2 or self.now - began >= within:
                 break
-            looked_at = self.now
+            polled_at = self.now
             self.run(step)
         self.checks.user_files_untouched()
         return max(since.values()) - began if len(since) == 2 else None

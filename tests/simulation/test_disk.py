@@ -84,8 +84,8 @@ def test_a_torn_chunk_is_there_and_false_until_it_is_hashed_again(monkeypatch: p
     disk.begin(record, manifest)
     for index in range(8):
         disk.write(record.root, index)
-    hashes_again = Disk._hash_again
-    monkeypatch.setattr(Disk, "_hash_again", lambda disk: None)
+    hashes_again = Disk._rehash_partials
+    monkeypatch.setattr(Disk, "_rehash_partials", lambda disk: None)
     disk.tearing = True
     disk.crash(Random(1), lose_unsynced=True)
     torn = sum(1 << index for _, index in disk.damaged)

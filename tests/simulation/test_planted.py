@@ -270,7 +270,7 @@ def receipt_before_the_rename(patch: pytest.MonkeyPatch) -> None:
 
 def key_not_asked_on_links(patch: pytest.MonkeyPatch) -> None:
     """A good certificate opens a link, whatever gossip key its owner has: nobody can be left outside."""
-    shake = Links._shake
+    shake = Links._handshake
 
     def trusting(links: Links, source: Any, address: Any, expected: Any, target: int, started: float) -> None:
         accepting: Any = links._sides[target]
@@ -279,7 +279,7 @@ def key_not_asked_on_links(patch: pytest.MonkeyPatch) -> None:
         shake(links, source, address, expected, target, started)
         source.keys, accepting.keys = here, there
 
-    patch.setattr(Links, "_shake", trusting)
+    patch.setattr(Links, "_handshake", trusting)
 
 
 def every_knock_is_told(patch: pytest.MonkeyPatch) -> None:

@@ -1,1 +1,1 @@
-"""The simulated network: latency, loss, partitions, lines with a rate, and connections."""
+"""The simulated network: latency, loss, partitions, bandwidth limits and connections."""

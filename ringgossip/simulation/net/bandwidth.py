@@ -1,12 +1,11 @@
-"""How fast bytes travel: without limits, in queues of 16 KiB pieces, or as a fluid.
+"""Bandwidth models (carriers): unlimited, queues of 16 KiB pieces, or fluid flows.
 
-Every peer has an uplink and a downlink, each with a rate in bytes a second or
-none. Datagrams and messages pass ahead of chunk bodies, which take turns piece by
-piece. A stream has at most one window of pieces between the sender's uplink and the
-receiver, as TCP has; that alone makes the shares come out close to max-min fairness.
-No body leaves faster than congestion control allows (`tcp.py`).
+Every peer has an uplink and a downlink, each with an optional rate in bytes per second. Datagrams and
+messages have priority over chunk bodies, which are served round-robin, piece by piece. As in TCP, a stream
+has at most one window of pieces in flight; that alone brings the shares close to max-min fairness. No body is
+sent faster than congestion control allows (`tcp.py`).
 
-As a fluid, bodies flow at a fair share instead of in pieces: a third cheaper where much is moved.
+The fluid model gives each body a fair-share rate instead. It is a third cheaper in transfer-heavy runs.
 """
 
 from collections import deque
@@ -18,7 +17,7 @@ from ringgossip.simulation.kernel import ANY_BOOT, Action, Kernel
 
 PIECE = 16 * 1024
 INFINITE = float("inf")
-WINDOW = 32 * PIECE  # A guess: what TCP settles at on a long path with a few Mbit/s.
+WINDOW = 32 * PIECE  # An estimate of TCP's steady-state window on a long path with a few Mbit/s.
 _BURST = 0.002  # seconds by which pieces may run ahead of their pacing; saves an event for most of them
 
 
@@ -34,7 +33,7 @@ class Stream(Protocol):
         ...
 
     def body_clear_at(self, departure: float, size: int) -> float:
-        """Return the same for `size` bytes of a body; never before earlier bytes of bodies."""
+        """Return when `size` bytes of a body that leave at `departure` arrive; bodies stay in order."""
         ...
 
     def is_lossy(self) -> bool:
@@ -42,19 +41,19 @@ class Stream(Protocol):
         ...
 
     def begin_body(self, size: int, now: float) -> float:
-        """Start to send a body; return the bytes a second that congestion control allows, or infinity."""
+        """Start sending a body. Return the rate that congestion control allows (bytes/s), or infinity."""
         ...
 
     def window(self, rate: float) -> float:
-        """Return how many bytes TCP keeps on their way to the receiver over a bottleneck of `rate`."""
+        """Return how many bytes TCP keeps in flight over a bottleneck of `rate`."""
         ...
 
     def arrive(self, item: Any, size: int, first: bool, last: bool) -> None:
-        """Take one piece of an item at the receiver; calls `Carrier.delivered` when it is taken."""
+        """Receive one piece of an item, and call `Carrier.delivered` once it is accepted."""
         ...
 
     def departed(self, item: Any) -> None:
-        """Hear that the last byte of an item has left the sender."""
+        """Handle the last byte of an item leaving the sender."""
         ...
 
 
@@ -62,7 +61,7 @@ class Carrier(Protocol):
     """Moves datagrams and streams, as fast as uplinks and downlinks allow."""
 
     def add(self, up: float | None, down: float | None) -> None:
-        """Connect the next peer with its rates in bytes a second; None: no limit."""
+        """Add the next peer, with its rates in bytes per second; None: no limit."""
         ...
 
     def datagram(
@@ -72,35 +71,35 @@ class Carrier(Protocol):
         ...
 
     def message(self, stream: Stream, item: Any, size: int) -> None:
-        """Carry a control message; in order with what else leaves on this stream."""
+        """Send a control message, in order with the other traffic on this stream."""
         ...
 
     def body(self, stream: Stream, item: Any, size: int) -> None:
-        """Carry a chunk's body after the bodies already waiting on this stream."""
+        """Send a chunk body after those already queued on this stream."""
         ...
 
     def delivered(self, stream: Stream, size: int) -> None:
-        """Hear that the receiver took a piece: the stream's window opens."""
+        """Acknowledge a piece, which frees room in the stream's window."""
         ...
 
     def close(self, stream: Stream) -> None:
-        """Forget everything of a stream that has not left."""
+        """Discard a stream's unsent data."""
         ...
 
     def sent(self, owner: int) -> float:
-        """Return the bytes that have left an uplink until now, whatever they were."""
+        """Return the total bytes sent on a peer's uplink so far."""
         ...
 
 
 class Unlimited:
-    """Only the network's delay counts, and congestion control under loss. The cheapest carrier."""
+    """The cheapest carrier: models only latency, and congestion control under loss."""
 
     __slots__ = ("_free_at", "_kernel", "_sent")
 
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
         self._sent: list[int] = []
-        self._free_at: dict[Stream, float] = {}  # when the next body may leave, where there is loss
+        self._free_at: dict[Stream, float] = {}  # per lossy stream, when the next body may start
 
     def add(self, up: float | None, down: float | None) -> None:
         self._sent.append(0)
@@ -127,7 +126,7 @@ class Unlimited:
             self.message(stream, item, size)
             kernel.at(kernel.now, stream.source, ANY_BOOT, stream.departed, item)
             return
-        # Messages must not wait behind bodies, so each leaves when its last byte would.
+        # Queue a body only when its last byte would leave, so that messages do not wait behind it.
         begins = max(kernel.now, self._free_at.get(stream, 0.0))
         rate = stream.begin_body(size, begins)
         leaves = self._free_at[stream] = begins + size / rate
@@ -139,7 +138,7 @@ class Unlimited:
         kernel.queue(leaves, stream.source, ANY_BOOT, self._leave, (stream, item, size, not announced, True))
 
     def _leave(self, stream: Stream, item: Any, size: int, first: bool, last: bool) -> None:
-        """Let the first piece of a body go, which announces it, or all that is left."""
+        """Send either the first piece of a body, which announces it, or the rest."""
         if stream.closed:
             return
         kernel = self._kernel
@@ -157,22 +156,22 @@ class Unlimited:
 
 
 class _Line:
-    """An uplink or a downlink: what waits is served at `rate`, control before the rest."""
+    """An uplink or downlink queue, served at `rate`, with control traffic first."""
 
     __slots__ = ("busy", "control", "free_at", "own", "owner", "rate", "rest")
 
     def __init__(self, owner: int, rate: float | None) -> None:
         self.owner = owner
         self.rate = rate
-        self.busy = False  # Something is being sent; an event comes when it has left.
-        self.free_at = 0.0  # of an uplink; no event comes while nothing waits
+        self.busy = False  # A transmission is in progress, and an event is scheduled for its end.
+        self.free_at = 0.0  # uplink only: when the last transmission ends (no event if the queue is empty)
         self.control: deque[tuple[Any, ...]] = deque()
-        self.rest: deque[Any] = deque()  # up: streams whose turn it is; down: pieces that have come
-        self.own = (self,)  # as the arguments of an event
+        self.rest: deque[Any] = deque()  # uplink: streams in round-robin order; downlink: arrived pieces
+        self.own = (self,)  # prebuilt event arguments
 
 
 class _Waiting:
-    """The bodies waiting on one stream, the first one perhaps begun; and its window."""
+    """The send queue and window of one stream. The first body may be partly sent."""
 
     __slots__ = ("bodies", "in_network", "in_turn", "offset", "rate", "ready_at", "window")
 
@@ -182,15 +181,15 @@ class _Waiting:
         self.offset = 0
         self.in_network = 0
         self.in_turn = False
-        self.rate = INFINITE  # that congestion control allows for the first body
+        self.rate = INFINITE  # congestion-control rate for the first body
         self.ready_at = 0.0  # when congestion control lets the next piece go
 
 
 class Pieces:
-    """Uplinks and downlinks as queues of pieces, control first, bodies taking turns.
+    """Models uplinks and downlinks as queues of pieces: control traffic first, bodies round-robin.
 
-    Most events of a world in which much is moved happen here, up to three for each piece: it leaves,
-    it lands, it is through the downlink. So this is written out more than it would be elsewhere.
+    This is the hot path of transfer-heavy runs, with up to three events per piece (leaving the uplink,
+    reaching the downlink, leaving the downlink), so the code is inlined more than usual.
     """
 
     __slots__ = ("_down", "_kernel", "_landed", "_sent", "_served", "_up", "_waiting", "piece", "window")
@@ -203,7 +202,7 @@ class Pieces:
         self._down: list[_Line] = []
         self._sent: list[int] = []
         self._waiting: dict[Stream, _Waiting] = {}
-        self._served, self._landed = self._serve_up, self._land  # bound once
+        self._served, self._landed = self._serve_up, self._land  # bind the methods once, for speed
 
     def add(self, up: float | None, down: float | None) -> None:
         owner = len(self._up)
@@ -212,11 +211,11 @@ class Pieces:
         self._down.append(_Line(owner, down))
 
     def set_rates(self, owner: int, up: float | None, down: float | None) -> None:
-        """Change a peer's rates; what is being served is finished at the old one."""
+        """Change a peer's rates. A transmission in progress finishes at the old rate."""
         self._up[owner].rate = up
         self._down[owner].rate = down
 
-    # --- leaving ---------------------------------------------------------------------
+    # --- sending ----------------------------------------------------------------------------------
 
     def datagram(
         self, source: int, target: int, size: int, delay: float, action: Action, a: tuple[Any, ...] = ()
@@ -240,7 +239,7 @@ class Pieces:
         self._take_turns(stream, waiting)
 
     def _window_of(self, stream: Stream) -> float:
-        """Return how many bytes may be on their way to the receiver."""
+        """Return how many bytes the stream may have in flight."""
         up, down = self._up[stream.source].rate, self._down[stream.target].rate
         rate = min(INFINITE if up is None else up, INFINITE if down is None else down)
         return max(self.window, stream.window(rate))
@@ -260,7 +259,7 @@ class Pieces:
             self._serve_up(line)
 
     def _serve_up(self, line: _Line) -> None:
-        """Send what is next, and go on when it has left; all at once where there is no limit."""
+        """Send the next queued item and schedule the one after it; without a rate limit, send all."""
         kernel, control, turns, rate = self._kernel, line.control, line.rest, line.rate
         line.busy = False
         now = kernel.now
@@ -290,7 +289,7 @@ class Pieces:
             line.free_at = leaves
 
     def _send_piece(self, line: _Line, stream: Stream, waiting: _Waiting, now: float) -> float:
-        """Let the next piece of a stream leave; return when it has left."""
+        """Send the next piece of a stream, and return when its transmission ends."""
         item, total = waiting.bodies[0]
         at, rate = waiting.offset, line.rate
         if not at:
@@ -320,7 +319,7 @@ class Pieces:
                 line.rest.append(stream)
         return leaves
 
-    # --- arriving ----------------------------------------------------------------------
+    # --- receiving --------------------------------------------------------------------------------
 
     def _fly(self, when: float, target: int, size: int, control: bool, action: Action, a: Any) -> None:
         line = self._down[target]
@@ -335,7 +334,7 @@ class Pieces:
             self._serve_down(line)
 
     def _serve_down(self, line: _Line) -> None:
-        """Deliver what is next, if anything waits; everything at once where there is no limit any more."""
+        """Deliver the next queued item; if the rate limit was removed, deliver all."""
         kernel, rate = self._kernel, line.rate
         while line.control or line.rest:
             size, action, a = (line.control or line.rest).popleft()
@@ -364,11 +363,11 @@ class Pieces:
         return self._sent[owner]
 
 
-# --- as a fluid -----------------------------------------------------------------------------------
+# --- fluid model ----------------------------------------------------------------------------------
 
 
 class _Flow:
-    """One body under way at a rate that changes."""
+    """One body in transfer, at a variable rate."""
 
     __slots__ = ("item", "left", "max_rate", "rate", "since", "size", "stream", "version")
 
@@ -378,13 +377,13 @@ class _Flow:
         self.size = size
         self.left = float(size)
         self.rate = 0.0
-        self.max_rate = INFINITE  # that congestion control allows
+        self.max_rate = INFINITE  # limit set by congestion control
         self.since = now
         self.version = 0
 
 
 class Fluid:
-    """Bodies flow at a local fair share, one per stream at a time; datagrams and messages pass at once."""
+    """Bodies flow at a local fair-share rate, one per stream at a time. Control traffic never queues."""
 
     __slots__ = ("_down", "_in", "_kernel", "_out", "_queues", "_sent", "_up")
 
@@ -395,7 +394,7 @@ class Fluid:
         self._out: list[dict[_Flow, None]] = []
         self._in: list[dict[_Flow, None]] = []
         self._queues: dict[Stream, deque[_Flow]] = {}
-        self._sent: list[float] = []  # What flows under way have sent is added when one asks.
+        self._sent: list[float] = []  # Excludes active flows, which `sent` adds.
 
     def add(self, up: float | None, down: float | None) -> None:
         self._up.append(up)
@@ -482,7 +481,7 @@ class Fluid:
         self._share(stream)
 
     def _through(self, flow: _Flow) -> float:
-        """Return how much of a body has left by now."""
+        """Return how many bytes of a body have been sent so far."""
         if flow.rate == INFINITE:
             return flow.size
         return min(float(flow.size), flow.size - flow.left + flow.rate * (self._kernel.now - flow.since))
@@ -502,6 +501,6 @@ class Fluid:
 
 
 def carrier_of(word: str | None, kernel: Kernel, *, limited: bool) -> Carrier:
-    """Return the carrier of this name; of none: queues of pieces where a line has a limit."""
+    """Return the named carrier. The default is `pieces` if any rate is limited, otherwise `unlimited`."""
     known: dict[str, Callable[[Kernel], Carrier]] = {"unlimited": Unlimited, "pieces": Pieces, "fluid": Fluid}
     return known[word or ("pieces" if limited else "unlimited")](kernel)

@@ -1,12 +1,11 @@
-"""Simulated links: a stream in each direction, complete and in order until the link breaks.
+"""Simulated links: a reliable, ordered stream in each direction, until the link breaks.
 
 Chunk bodies share the stream with messages until they are striped over several connections (`tcp.py`). From
 then on neither waits for the other's retransmissions.
 
-Opening costs the round trips of TCP and TLS. A wall or a dead machine stalls a
-stream; a stall longer than `break_after` breaks the link at both ends. A process
-that dies resets its links at once; a machine that dies says nothing, and its
-partners notice when what they send is not acknowledged.
+Opening a link costs the TCP and TLS round trips. A partition (`Wall`) or a dead machine stalls a stream, and
+a stall longer than `break_after` breaks the link at both ends. A process that dies resets its links at once.
+A machine that dies sends nothing, so its peers notice only when their data is not acknowledged.
 """
 
 from collections import deque
@@ -40,17 +39,13 @@ from ringgossip.wire.messages import (
 )
 from ringgossip.wire.seal import OVERHEAD_BYTES
 
-# --- messages on their way --------------------------------------------------------------------
-#
-# How a message travels in the simulation: its size, and what a peer of another version makes of it.
-#
-# `real` packs every message with the codec of production and unpacks it at the other side, so that a message
-# that breaks its own limits is found. `sized` only computes how long it would be, without packing it: an
-# expression is compiled for each kind of message from the annotations of its fields.
-# `tests/simulation/test_sizes.py` compares it with the real codec. Source: msgpack's specification of
-# formats.
+# --- message encoding -----------------------------------------------------------------------------
+# The `real` wire encodes and decodes every message with the production codec, which catches messages that
+# exceed their own limits. The `sized` wire only computes the encoded length, with an expression compiled per
+# message type from its field annotations. `tests/simulation/test_sizes.py` compares that with the real codec.
+# Source: the msgpack format specification.
 
-# --- how long a message would be ------------------------------------------------------------------
+# --- encoded sizes --------------------------------------------------------------------------------
 
 
 def packed_size(message: Message) -> int:
@@ -94,7 +89,7 @@ def _expression(shape: Shape, value: str, depth: int = 0) -> str:
     elif shape.type is bool:
         size = "1"
     elif shape.type is float:
-        # Whoever makes the message may write 1 for 1.0.
+        # The caller may pass an int (1) for a float field (1.0).
         size = f"(9 if type({value}) is float else whole({value}))"
     elif shape.limits is not None:
         item = f"v{depth}"
@@ -127,20 +122,20 @@ _SIZES = _Sizes()
 
 # --- peers of another version ---------------------------------------------------------------------
 
-# Messages that only make things faster, so that an older peer may lack them.
-_LUXURIES = frozenset({NewsKnown, Nack, HaveMore, CancelChunks, PlaceWanted, Placed, SetRoots})
+# Messages that are only optimisations, so an older peer may lack them.
+_OPTIONAL_MESSAGES = frozenset({NewsKnown, Nack, HaveMore, CancelChunks, PlaceWanted, Placed, SetRoots})
 
 
 @dataclass(frozen=True, slots=True)
 class Dialect:
-    """What a version knows."""
+    """How a software version's messages differ from the current ones."""
 
     name: str
     lacks: frozenset[type[Message]] = frozenset()
     more_fields: bool = False
 
     def spoken(self, packed: bytes) -> bytes:
-        """Return a packed message as this version packs it."""
+        """Return an encoded message as this version would encode it."""
         if not self.more_fields:
             return packed
         fields = msgpack.unpackb(packed, use_list=True)
@@ -151,28 +146,28 @@ class Dialect:
 CURRENT = Dialect("current")
 DIALECTS: dict[str, Dialect] = {
     "current": CURRENT,
-    "older": Dialect("older", lacks=_LUXURIES),
+    "older": Dialect("older", lacks=_OPTIONAL_MESSAGES),
     "newer": Dialect("newer", more_fields=True),
 }
 
 
 # --- what the network carries ---------------------------------------------------------------------
 
-# What UDP, TCP and IP add: a datagram's headers, and a share of a segment's.
+# Size of the IPv4 and UDP headers.
 UDP_BYTES = 28
 _DATAGRAM_BYTES = OVERHEAD_BYTES + UDP_BYTES
 
 
 class BrokenLimit(AssertionError):
-    """A machine made a message that its own wire refuses."""
+    """A state machine produced a message that violates the limits of the wire format."""
 
 
 Packet = tuple[PeerId, str, Any, int]
-"""A sealed datagram: who sealed it, under which gossip key, what is in it, and the tag of that."""
+"""A sealed datagram: sender, gossip key, payload, and the payload's message tag."""
 
 
 class Wire:
-    """Turns messages into what the network carries and back."""
+    """Converts messages to simulated network payloads and sizes."""
 
     __slots__ = ("real",)
 
@@ -180,24 +175,24 @@ class Wire:
         self.real = real
 
     def datagram(self, message: Message, dialect: Dialect = CURRENT) -> tuple[Any, int]:
-        """Return what to carry and its length on the wire, seal and headers included."""
+        """Return a datagram's payload and its size on the wire, including encryption and headers."""
         if self.real and dialect is CURRENT:
             carried: Any = encode(message)
             size = len(carried)
         else:
-            carried, size = self._said(message, dialect)
+            carried, size = self._encode(message, dialect)
         if size > MAX_DATAGRAM_PLAINTEXT:
             name = type(message).__name__
             raise BrokenLimit(f"{name} of {size} bytes: a datagram holds {MAX_DATAGRAM_PLAINTEXT}")
         return carried, size + _DATAGRAM_BYTES
 
     def frame(self, message: Message, dialect: Dialect = CURRENT) -> tuple[Any, int]:
-        """Return what to carry on a link and its length."""
-        carried, size = self._said(message, dialect)
+        """Return a link message's payload and its size, including the frame header."""
+        carried, size = self._encode(message, dialect)
         return carried, size + HEADER_BYTES
 
-    def _said(self, message: Message, dialect: Dialect) -> tuple[Any, int]:
-        # A version that knows more fields says them on either wire.
+    def _encode(self, message: Message, dialect: Dialect) -> tuple[Any, int]:
+        # A version with extra fields is always encoded, even on the `sized` wire.
         if not self.real and not dialect.more_fields:
             return message, packed_size(message)
         packed = encode(message)
@@ -209,20 +204,20 @@ class Wire:
 # --- links ------------------------------------------------------------------------------------
 
 _OPEN, _FIN = object(), object()
-_HANDSHAKE_POLL = 0.25  # How often a dialler looks whether a paused peer goes on with TLS.
+_HANDSHAKE_POLL = 0.25  # Seconds between checks whether a stalled handshake can continue.
 
 
 class Presence(Enum):
     """What answers at a peer's address."""
 
     RUNNING = "running"
-    REFUSING = "refusing"  # The machine is there, the process is not: connections are refused or reset.
+    REFUSING = "refusing"  # The machine is up but the process is not: connections are refused or reset.
     SILENT = "silent"  # The machine is off.
 
 
 @frozen
 class Body:
-    """A chunk's body under way: what it was asked as, and the hash that its bytes really have."""
+    """A chunk body in transit: the request that it answers, and the actual hash of its bytes."""
 
     request: int
     root: bytes
@@ -232,7 +227,7 @@ class Body:
 
 
 class Side(Protocol):
-    """What links need of the peer at one end."""
+    """The interface that links need from the node at each end."""
 
     index: int
     paused: bool
@@ -244,7 +239,7 @@ class Side(Protocol):
     def certificate(self) -> NodeCertificate: ...
 
     def judge(self, certificate: NodeCertificate) -> str | None:
-        """Say why a certificate is refused in the handshake; None: it is good."""
+        """Return why the handshake rejects a certificate, or None if it is valid."""
         ...
 
     @property
@@ -254,7 +249,7 @@ class Side(Protocol):
     def ended_keys(self) -> list[str]: ...
 
     def backlog(self, end: "End") -> int:
-        """Return how many bytes the peer at the other end has requested that have not left yet."""
+        """Return how many bytes the remote peer has requested that are not sent yet."""
         ...
 
     def link_refused(self, address: Address, reason: str) -> None: ...
@@ -277,7 +272,7 @@ class Side(Protocol):
 
 
 class End:
-    """One peer's end of a link, and the stream that leaves from it."""
+    """One peer's end of a link, and its outgoing stream."""
 
     __slots__ = ("boot", "number", "open", "other", "out", "peer", "side")
 
@@ -309,14 +304,14 @@ class Direction:
         self._links = links
         self._delay = links.network.stream_delay
         self._clear = self._body_clear = 0.0
-        self._rtt = 0.0  # when the last body began
+        self._rtt = 0.0  # as of the start of the last body
         self._stalled: deque[tuple[Any, int, bool, bool]] = deque()
         self._stalls = 0
         self.source = source
         self.target = target
         self.closed = False
         self.detour: Detour | None = None
-        self.connections: Connections | None = None  # until the first body
+        self.connections: Connections | None = None  # None until the first body
 
     def clear_at(self, departure: float) -> float:
         when = departure + self._delay(self.source, self.target)
@@ -342,7 +337,7 @@ class Direction:
         return when
 
     def rtt(self) -> float:
-        """Return the usual round-trip time without queues, in seconds."""
+        """Return the mean round-trip time without queueing, in seconds."""
         network, detour = self._links.network, self.detour
         direct = network.mean_delay(self.source, self.target) + network.mean_delay(self.target, self.source)
         return direct if detour is None else direct + 2 * detour.delay
@@ -364,7 +359,8 @@ class Direction:
 
     def window(self, rate: float) -> float:
         assert self.connections is not None, "no body has begun"
-        # Twice what one way holds. What waits at the receiver for a retransmission takes a round trip more.
+        # The bandwidth-delay product. Under loss, data also waits at the receiver for retransmissions, so
+        # allow three times as much.
         seconds = self._rtt * (3 if self.is_lossy() else 1)
         return min(self.connections.count * MAX_WINDOW, rate * seconds) if seconds else 0.0
 
@@ -384,7 +380,7 @@ class Direction:
         self._take(item, size, first, last)
 
     def resume(self) -> None:
-        """Deliver what was stalled, if the way is open again."""
+        """Deliver stalled data if the route is open again."""
         while self._stalled and not self.closed and self._links.passes(self):
             self._take(*self._stalled.popleft())
         if self._stalled and not self.closed:
@@ -402,9 +398,9 @@ class Direction:
         if size:
             links.carrier.delivered(self, size)
         if type(item) is Body and not first and not last and end.open:
-            return  # one of many pieces: whoever died since has closed this end
+            return  # A middle piece needs no action; a crash would have closed this end.
         if not links.lives(end):
-            # The connection is unknown to whoever runs there now.
+            # The process that owned this connection is gone.
             links.break_end(end.other, "connection reset")
             self.closed = True
         elif item is _OPEN:
@@ -413,7 +409,7 @@ class Direction:
         elif item is _FIN:
             links.break_end(end, "closed by the other side")
         elif not end.open:
-            # Half-open until now: whoever has no such connection answers with a reset.
+            # The link was half-open: the side without the connection answers with a reset.
             links.break_end(end.other, "connection reset")
             self.closed = True
         elif isinstance(item, Body):
@@ -448,27 +444,27 @@ class Links:
         self.break_after = break_after  # As TCP_USER_TIMEOUT.
         self.dial_timeout = dial_timeout
         self.stalled: dict[Direction, None] = {}
-        self.ends: dict[int, dict[int, End]] = {}  # Open ends of each peer by their number.
+        self.ends: dict[int, dict[int, End]] = {}  # Each peer's open ends, by number.
         self.senders: dict[int, Sender] = {}
         self._sides: dict[int, Side] = {}
         self._next = 0
-        self.message_bytes = 0  # that were sent, without bodies
-        network.on_change.append(self._ways_changed)
+        self.message_bytes = 0  # total sent, excluding chunk bodies
+        network.on_change.append(self._routes_changed)
 
     def add(self, side: Side, streams: Streams) -> None:
-        """Make a peer known, up or not."""
+        """Register a peer, whether or not it is running."""
         self.senders[side.index] = Sender(streams)
         self._sides[side.index] = side
         self.ends[side.index] = {}
 
     def lives(self, end: End) -> bool:
-        """Tell whether the process that opened this end still runs."""
+        """Return whether the process that opened this end is still running."""
         return end.side.presence is Presence.RUNNING and self.kernel.boot(end.side.index) == end.boot
 
     # --- opening -------------------------------------------------------------------------
 
     def dial(self, source: Side, address: Address, expected: Any) -> None:
-        """Open a link; the side hears `on_link_opened` or `on_dial_failed`."""
+        """Start opening a link. The result arrives through `on_link_opened` or `on_dial_failed`."""
         kernel, network = self.kernel, self.network
         target = network.owner_at.get(address, -1)
         boot = kernel.boot(source.index)
@@ -483,7 +479,7 @@ class Links:
         if presence is Presence.REFUSING:
             return self._fail_later(source, boot, trip, address, expected, "connection refused")
         # One round trip for TCP, one for TLS 1.3.
-        shake = (self._shake, source, address, expected, target, kernel.now)
+        shake = (self._handshake, source, address, expected, target, kernel.now)
         kernel.at(kernel.now + 2 * trip, source.index, boot, *shake)
         return None
 
@@ -493,18 +489,18 @@ class Links:
         when = self.kernel.now + delay
         self.kernel.at(when, source.index, boot, source.on_dial_failed, address, expected, reason)
 
-    def _shake(self, source: Side, address: Address, expected: Any, target: int, started: float) -> None:
+    def _handshake(self, source: Side, address: Address, expected: Any, target: int, started: float) -> None:
         kernel, network = self.kernel, self.network
         boot, accepting = kernel.boot(source.index), self._sides[target]
         late = kernel.now - started >= self.dial_timeout
-        way_open, detour = network.way(source.index, target)
-        blocked = not way_open or network.owner_at.get(address) != target
+        route_open, detour = network.way(source.index, target)
+        blocked = not route_open or network.owner_at.get(address) != target
         if accepting.presence is Presence.REFUSING:
             return source.on_dial_failed(address, expected, "connection reset")
         if accepting.presence is Presence.SILENT or blocked or accepting.paused:
             if late:
                 return source.on_dial_failed(address, expected, "timed out")
-            shake = (self._shake, source, address, expected, target, started)
+            shake = (self._handshake, source, address, expected, target, started)
             kernel.at(kernel.now + _HANDSHAKE_POLL, source.index, boot, *shake)
             return None
         refused = accepting.judge(source.certificate)
@@ -532,7 +528,7 @@ class Links:
         dialler.out.receiver, acceptor.out.receiver = acceptor, dialler
         dialler.out.detour = acceptor.out.detour = detour
         dialler.peer, acceptor.peer = accepting.certificate, source.certificate
-        # The acceptor knows the dialler half a round trip later, before anything that follows on the stream.
+        # The acceptor sees the link open half a round trip later, before any data on the stream.
         self.carrier.message(dialler.out, _OPEN, 0)
         self.register(dialler)
         source.on_link_opened(dialler, address, True)
@@ -542,11 +538,11 @@ class Links:
         return self._next
 
     def register(self, end: End) -> None:
-        """Count an end among those that may be used."""
+        """Mark an end as open."""
         end.open = True
         self.ends[end.side.index][end.number] = end
 
-    # --- using -----------------------------------------------------------------------------
+    # --- sending ----------------------------------------------------------------------------------
 
     def send(self, end: End, message: Any, size: int) -> None:
         """Send a message in order with the other messages of this end."""
@@ -555,14 +551,14 @@ class Links:
             self.carrier.message(end.out, message, size)
 
     def send_body(self, end: End, body: Body) -> None:
-        """Send a chunk's body; the side hears `on_body_sent` when its last byte has left."""
+        """Send a chunk body. `on_body_sent` is called when its last byte has left."""
         if end.open:
             self.carrier.body(end.out, body, body.length)
 
-    # --- ending -----------------------------------------------------------------------------
+    # --- closing ----------------------------------------------------------------------------------
 
     def close(self, end: End) -> None:
-        """End a link from this side; the other side hears it after what was sent before."""
+        """Close a link from this end. The other end sees the close after the messages already sent."""
         if end.open:
             self._forget(end)
             end.other.out.closed = True
@@ -570,7 +566,7 @@ class Links:
             self.carrier.message(end.out, _FIN, 0)
 
     def break_end(self, end: End, reason: str) -> None:
-        """Tell one side that its link is gone."""
+        """Break one end of a link, and notify its peer."""
         if end.open:
             self._forget(end)
             end.out.closed = True
@@ -579,13 +575,13 @@ class Links:
                 end.side.on_link_broken(end, reason)
 
     def reset(self, end: End) -> None:
-        """Break a link at both ends, as a firewall does that has lost its table of connections."""
+        """Break a link at both ends, like a firewall that has lost its connection table."""
         self.break_end(end, "connection reset")
         self.break_end(end.other, "connection reset")
         end.other.out.closed = True
 
     def drop_all(self, side: Side, *, silently: bool) -> None:
-        """The process of `side` died: its partners hear a reset, or nothing if the whole machine is off."""
+        """Drop the links of a dead process. Its peers get a reset, unless `silently` (machine off)."""
         for end in list(self.ends[side.index].values()):
             self._forget(end)
             end.out.closed = True
@@ -602,7 +598,7 @@ class Links:
     # --- stalling ------------------------------------------------------------------------------
 
     def passes(self, direction: Direction) -> bool:
-        """Tell whether data on this stream is taken and acknowledged now."""
+        """Return whether data on this stream can currently be delivered and acknowledged."""
         if direction.receiver.side.presence is Presence.SILENT:
             return False
         network = self.network
@@ -611,7 +607,7 @@ class Links:
         return not network.walls or network.reachable(direction.source, direction.target)
 
     def stall(self, direction: Direction) -> None:
-        """A stream got stuck; unless it moves again in time, its link breaks."""
+        """Mark a stream as stalled. Its link breaks unless it resumes within `break_after`."""
         self.stalled[direction] = None
         self.kernel.after(self.break_after, self._give_up, direction, direction.begin_stall())
 
@@ -622,16 +618,16 @@ class Links:
             self.break_end(direction.receiver, "timed out")
             direction.closed = True
 
-    def _ways_changed(self) -> None:
-        """A wall is gone: stalled streams move again after their next retransmission."""
+    def _routes_changed(self) -> None:
+        """Retry stalled streams at their next retransmission, because a partition may have healed."""
         stalled, self.stalled = self.stalled, {}
         for direction in stalled:
             wait = self.network.stream_delay(direction.source, direction.target)
             self.kernel.after(wait + self.network.weather.retransmit_after, direction.resume)
 
     def wake_stalled(self) -> None:
-        """A machine is back: whoever still sends to it finds out."""
-        self._ways_changed()
+        """Retry stalled streams after a machine has restarted, so that their senders get a reset."""
+        self._routes_changed()
 
 
 def ends_of(links: Links, one: int, other: int) -> list[End]:

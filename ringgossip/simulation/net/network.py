@@ -1,11 +1,10 @@
-"""The simulated network: latency, loss, duplication, reordering, damage, and walls between peers.
+"""The simulated network: latency, loss, duplication, reordering, corruption and partitions.
 
-Everything that can go wrong with a datagram is decided here, by a generator that
-belongs to its sender. Links ask here too: whether the way is open, and how long a
-piece of a stream takes, retransmissions included.
+The fate of each datagram is decided here, with its sender's random generator. Links also use this module to
+find out whether a route is open and how long stream data takes, retransmissions included.
 
-Only `random()` is drawn, so that a run repeats on every Python; normally distributed
-numbers are made by the method of Box and Muller (1958).
+Only `random()` is used, so that runs are reproducible across Python versions. Normal variates come from the
+method of Box and Muller (1958).
 """
 
 import math
@@ -25,25 +24,23 @@ from ringgossip.simulation.net.bandwidth import Carrier
 from ringgossip.simulation.specs import PeerSpec
 
 # --- measured latencies -----------------------------------------------------------------------
-#
-# Latencies that somebody measured: a table of round trip times between peers, or between regions.
 
 _UNKNOWN = -1.0
-_WITHIN = 0.001  # seconds, one way, within a region of which nothing was measured
-_LONGEST = 20_000.0  # milliseconds
+_LOCAL_DELAY = 0.001  # default one-way delay within a region, in seconds
+_MAX_RTT_MS = 20_000.0  # milliseconds
 
 
 @dataclass(frozen=True, slots=True)
 class Matrix:
-    """One-way delays between places, in seconds; each is half of a round trip that was measured.
+    """One-way delays between locations, in seconds: half of each measured round-trip time.
 
-    `jitter` is the most that a packet may take longer, as a share.
+    `jitter` is the maximum extra delay of a packet, as a fraction.
     """
 
     file: str
-    places: Mapping[str, int]  # the row of each
+    places: Mapping[str, int]  # location name -> row
     rows: Sequence["array[float]"] = field(repr=False)
-    holes: Mapping[tuple[int, int], str] = field(repr=False)  # where in the file a pair without a time stands
+    holes: Mapping[tuple[int, int], str] = field(repr=False)  # missing pair -> its position in the file
     jitter: float = 0.0
     peers: tuple[int, ...] = ()  # the row of each peer
 
@@ -53,13 +50,13 @@ class Matrix:
         return usual * (1.0 + self.jitter * generator.random()) if self.jitter else usual
 
     def mean(self, source: int, target: int, generator: Random) -> float:
-        """Return the usual delay."""
+        """Return the mean delay."""
         return self.rows[self.peers[source]][self.peers[target]] * (1.0 + self.jitter / 2)
 
     def among(self, specs: Sequence[PeerSpec]) -> "Matrix":
-        """Return the same for these peers; raises `ConfigError` if one stands nowhere, or a time is missing.
+        """Return this matrix with each peer mapped to a row: by its name, else region, else provider.
 
-        A peer stands where its own name does, or else its region, or its provider.
+        Raises `ConfigError` if a peer has no row or a required time is missing.
         """
         peers = []
         for spec in specs:
@@ -79,10 +76,10 @@ class Matrix:
 
 
 def read_matrix(path: Path, jitter: float = 0.0) -> Matrix:
-    """Read round trip times in milliseconds; raises `ConfigError`.
+    """Read a table of round-trip times in milliseconds. Raises `ConfigError`.
 
-    The first row and the first column hold the same names. Of a pair that was measured from both
-    sides the mean counts, and one side is enough.
+    The first row and the first column hold the same names. One direction per pair is enough; if both are
+    given, their mean is used.
     """
     head, *lines = read_table(path)
     names = head.cells[1:]
@@ -118,7 +115,7 @@ def read_matrix(path: Path, jitter: float = 0.0) -> Matrix:
             if found and (one != other or found[0]):
                 delay = sum(found) / len(found) / 2000
             elif one == other:
-                delay = _WITHIN
+                delay = _LOCAL_DELAY
             else:
                 delay = 0.0
                 holes[other, one] = str(rows[names[one]].wrong(other + 1, "")).removesuffix(": ")
@@ -130,8 +127,8 @@ def _trips(row: Row, count: int) -> "array[float]":
     found = array("d")
     for column in range(1, count + 1):
         trip = number_of(row, column)
-        if trip is not None and trip > _LONGEST:
-            raise row.wrong(column, f"{row.cell(column)} ms is no round trip: at most {_LONGEST:.0f}")
+        if trip is not None and trip > _MAX_RTT_MS:
+            raise row.wrong(column, f"{row.cell(column)} ms is no round trip: at most {_MAX_RTT_MS:.0f}")
         found.append(_UNKNOWN if trip is None else trip)
     return found
 
@@ -140,10 +137,10 @@ def _trips(row: Row, count: int) -> "array[float]":
 
 
 class Latency(Protocol):
-    """One-way delay between two peers, in seconds.
+    """A model of the one-way delay between two peers, in seconds.
 
-    What also has `mean`, with the same arguments, is asked for the round trip of a
-    stream; of others one drawn delay is taken for it.
+    A model may also define `mean`, with the same arguments, which is used for a stream's round-trip time.
+    Without it, one sampled delay is used.
     """
 
     def delay(self, source: int, target: int, generator: Random) -> float:
@@ -153,7 +150,7 @@ class Latency(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Constant:
-    """Always the same."""
+    """A constant delay."""
 
     seconds: float = 0.001
 
@@ -165,7 +162,7 @@ class Constant:
 
 @dataclass(frozen=True, slots=True)
 class Uniform:
-    """Anything between two bounds."""
+    """A delay distributed uniformly between two bounds."""
 
     low: float = 0.0005
     high: float = 0.002
@@ -179,7 +176,7 @@ class Uniform:
 
 @dataclass(frozen=True, slots=True)
 class Lognormal:
-    """A typical value and a long tail; `spread` is the deviation of the logarithm."""
+    """A long-tailed delay; `spread` is the standard deviation of its logarithm."""
 
     median: float = 0.02
     spread: float = 0.5
@@ -193,12 +190,11 @@ class Lognormal:
 
 @dataclass(frozen=True, slots=True)
 class Regions:
-    """Peers live in regions: every pair has a base delay that stays, and each packet some jitter.
+    """Latency by region: each pair of peers has a fixed base delay, and each packet adds jitter.
 
-    `between` maps two region names to the delay between them. Where it says nothing, `far`
-    is typical, and `near` within one region: a pair's own base lies within a third of that.
-    `jitter` is the most that a packet may take longer, as a share; None: 0.1 where
-    delays are typical ones, none where `between` says them.
+    `between` maps two region names to their delay. For pairs that it omits, the base delay is within a third
+    of `near` (same region) or `far` (different regions). `jitter` is the maximum extra delay of a packet, as
+    a fraction; None means 0 for pairs in `between` and 0.1 for the others.
     """
 
     region: Sequence[str]
@@ -219,14 +215,14 @@ class Regions:
         return base * (1.0 + jitter / 2)
 
     def _find(self, low: int, high: int) -> tuple[float, float]:
-        """Return the base delay and the jitter of a pair, and keep them."""
+        """Compute and cache the base delay and jitter of a pair."""
         here, there = self.region[low], self.region[high]
-        said = self.between.get((here, there), self.between.get((there, here)))
-        if said is not None:
-            found = said, self.jitter or 0.0
+        given = self.between.get((here, there), self.between.get((there, here)))
+        if given is not None:
+            found = given, self.jitter or 0.0
         else:
             typical = self.near if here == there else self.far
-            # From the pair alone, not from a generator: who talks first must not change where peers are.
+            # Derived from the pair, not from a generator, so that it does not depend on event order.
             base = typical * (2 / 3 + 2 / 3 * derive(0, "pair", low, high) / 2**128)
             found = base, 0.1 if self.jitter is None else self.jitter
         self._base[low, high] = found
@@ -238,7 +234,7 @@ def normal(generator: Random) -> float:
     return math.sqrt(-2.0 * math.log(1.0 - generator.random())) * math.cos(2.0 * math.pi * generator.random())
 
 
-# --- what happens to a datagram -------------------------------------------------------------------
+# --- datagram delivery ----------------------------------------------------------------------------
 
 _MAX_REPAIRS = 15  # retransmissions of one segment, as tcp_retries2
 
@@ -247,7 +243,7 @@ Receiver = Callable[[Any, Address, bool], None]  # payload, source address, dama
 
 @dataclass(frozen=True, slots=True)
 class BurstLoss:
-    """Loss that comes in bursts: good and bad times, drawn for every packet.
+    """Bursty loss: a two-state Markov chain (good and bad) that steps with every packet.
 
     Source: Gilbert 1960, Elliott 1963.
     """
@@ -259,7 +255,7 @@ class BurstLoss:
 
 @dataclass(frozen=True, slots=True)
 class Weather:
-    """How the network behaves between any two peers. Shares are probabilities of one packet."""
+    """Network conditions between any two peers. Rates such as `loss` are per-packet probabilities."""
 
     latency: Latency = field(default_factory=Uniform)
     loss: float = 0.0
@@ -269,13 +265,13 @@ class Weather:
     reorder_delay: float = 0.05
     corruption: float = 0.0
     mtu: int = 1500
-    mapping_seconds: float = 30.0  # How long a translated port stays open after its peer has sent.
-    retransmit_after: float = 0.2  # RFC 6298 says at least 1 s; Linux takes 200 ms.
+    mapping_seconds: float = 30.0  # How long a NAT mapping stays open after the last outgoing packet.
+    retransmit_after: float = 0.2  # RFC 6298 says at least 1 s; Linux uses 200 ms.
 
 
 @dataclass(frozen=True, slots=True)
 class Wall:
-    """Nothing passes from `sources` to `targets`: lost, or with `hold` kept until the wall is gone."""
+    """A one-way partition. Packets from `sources` to `targets` are lost, or with `hold` delayed."""
 
     name: str
     sources: frozenset[int]
@@ -288,7 +284,7 @@ class Wall:
 
 @dataclass(frozen=True, slots=True)
 class Detour:
-    """Another way for streams between two groups, past walls and closed doors."""
+    """An alternative route for streams between two groups, which bypasses partitions and NAT."""
 
     name: str
     here: frozenset[int]
@@ -296,17 +292,17 @@ class Detour:
     delay: float
 
     def leads(self, source: int, target: int) -> bool:
-        """Tell whether it connects these two."""
+        """Return whether this detour connects the two peers."""
         return (source in self.here and target in self.there) or (
             source in self.there and target in self.here
         )
 
 
 class Network:
-    """The addresses of all peers, the quality of the network, and the walls in it."""
+    """Peer addresses, network conditions and partitions."""
 
     __slots__ = (
-        "_bad_times", "_delay", "_fair", "_generators", "_held", "_mappings", "_mean_delay", "_receivers",
+        "_delay", "_fair", "_generators", "_held", "_in_burst", "_mappings", "_mean_delay", "_receivers",
         "_weather", "accepts", "addresses", "bytes_sent", "carrier", "detours", "fate",
         "kernel", "on_change", "owner_at", "packets_sent", "stream_loss", "udp_blocked", "walls",
     )  # fmt: skip
@@ -317,10 +313,10 @@ class Network:
         self.carrier = carrier
         self.owner_at: dict[Address, int] = {}
         self.addresses: list[Address] = []
-        self.accepts: list[bool] = []  # False: nobody can open a connection to this peer.
+        self.accepts: list[bool] = []  # False: the peer accepts no inbound connections (NAT).
         self.udp_blocked: list[bool] = []
         self.on_change: list[Callable[[], None]] = []
-        self.fate: dict[str, int] = {}  # Why packets did not arrive, counted.
+        self.fate: dict[str, int] = {}  # Dropped packets, counted by reason.
         self.packets_sent: list[int] = []
         self.bytes_sent: list[int] = []
         self._receivers: list[Receiver | None] = []
@@ -328,18 +324,18 @@ class Network:
         self.walls: list[Wall] = []
         self.detours: list[Detour] = []
         self._held: list[tuple[Wall, int, int, Address, Any, int, bool]] = []
-        self._bad_times: dict[tuple[int, int], bool] = {}
+        self._in_burst: dict[tuple[int, int], bool] = {}
         self._mappings: dict[tuple[int, int], float] = {}
 
     @property
     def weather(self) -> Weather:
-        """How the network behaves now."""
+        """The current network conditions."""
         return self._weather
 
     @weather.setter
     def weather(self, weather: Weather) -> None:
         self._weather = weather
-        # Whether only the delay has to be drawn for a packet.
+        # Fast path: without impairments, only the delay is sampled.
         self._fair = not (
             weather.loss or weather.burst or weather.corruption or weather.duplication or weather.reordering
         )
@@ -350,10 +346,10 @@ class Network:
             burst = weather.burst
             self.stream_loss = max(weather.loss, burst.loss * burst.enter / (burst.enter + burst.leave))
 
-    # --- who is where ---------------------------------------------------------------
+    # --- addresses --------------------------------------------------------------------------------
 
     def add(self, address: Address, *, accepts: bool = True, udp_blocked: bool = False) -> int:
-        """Connect one more peer; returns its number, which the kernel must have given it too."""
+        """Add a peer and return its index, which must match its index in the kernel."""
         index = len(self.addresses)
         self.addresses.append(address)
         self.owner_at[address] = index
@@ -366,7 +362,7 @@ class Network:
         return index
 
     def listen(self, index: int, receiver: Receiver | None) -> None:
-        """Give packets for this peer to `receiver`; None: nobody listens."""
+        """Deliver this peer's packets to `receiver`, or drop them if it is None."""
         self._receivers[index] = receiver
 
     def move(self, index: int, address: Address) -> None:
@@ -375,19 +371,19 @@ class Network:
         self.addresses[index] = address
         self.owner_at[address] = index
 
-    # --- walls ------------------------------------------------------------------------
+    # --- partitions -------------------------------------------------------------------------------
 
     def raise_wall(self, wall: Wall) -> None:
-        """Put up a wall; packets in flight do not pass it either."""
+        """Start a partition. It also stops packets that are already in flight."""
         self.walls.append(wall)
 
     def drop_wall(self, name: str) -> None:
-        """Take all walls of this name away; what they held goes on its way, in order."""
+        """Remove all partitions with this name, and resend the packets that they held, in order."""
         self.walls = [wall for wall in self.walls if wall.name != name]
         self._changed()
 
     def drop_all_walls(self) -> None:
-        """Take every wall away."""
+        """Remove all partitions."""
         self.walls = []
         self._changed()
 
@@ -405,26 +401,26 @@ class Network:
             listener()
 
     def wall_between(self, source: int, target: int) -> Wall | None:
-        """Return a wall that stops what goes from `source` to `target`."""
+        """Return a partition that blocks traffic from `source` to `target`, if any."""
         for wall in self.walls:
             if wall.stops(source, target):
                 return wall
         return None
 
     def reachable(self, source: int, target: int) -> bool:
-        """Tell whether packets pass in both directions, as a stream needs them to."""
+        """Return whether packets pass in both directions, as a stream requires."""
         return not self.walls or not (self.wall_between(source, target) or self.wall_between(target, source))
 
     def open_detour(self, detour: Detour) -> None:
-        """Let streams go another way too."""
+        """Add an alternative route for streams."""
         self.detours.append(detour)
 
     def close_detour(self, detour: Detour) -> None:
-        """Close it; the streams on it get stuck."""
+        """Remove a detour; the streams that use it stall."""
         self.detours = [each for each in self.detours if each is not detour]
 
     def way(self, source: int, target: int) -> tuple[bool, Detour | None]:
-        """Tell whether a new stream can get there, and by which detour, if the plain way is closed."""
+        """Return whether a new stream can reach `target`, and the detour that it needs, if any."""
         if self.accepts[target] and self.reachable(source, target):
             return True, None
         found = next((each for each in self.detours if each.leads(source, target)), None)
@@ -433,7 +429,7 @@ class Network:
     # --- datagrams -----------------------------------------------------------------------
 
     def send(self, source: int, address: Address, payload: Any, size: int) -> None:
-        """Send a datagram of `size` bytes; it may arrive, late, twice or damaged."""
+        """Send a datagram of `size` bytes. It may be lost, delayed, duplicated or corrupted."""
         weather = self._weather
         self.packets_sent[source] += 1
         self.bytes_sent[source] += size
@@ -467,10 +463,10 @@ class Network:
         return None
 
     def _lost_in_burst(self, source: int, target: int, burst: BurstLoss, generator: Random) -> bool:
-        bad = self._bad_times.get((source, target), False)
+        bad = self._in_burst.get((source, target), False)
         if generator.random() < (burst.leave if bad else burst.enter):
             bad = not bad
-            self._bad_times[source, target] = bad
+            self._in_burst[source, target] = bad
         return bad and generator.random() < burst.loss
 
     def _arrive(
@@ -501,7 +497,7 @@ class Network:
     # --- streams -----------------------------------------------------------------------------
 
     def stream_delay(self, source: int, target: int) -> float:
-        """Return how long one piece of a stream is on its way: what is lost is sent again, ever later."""
+        """Sample the delay of one stream segment, including retransmissions with exponential backoff."""
         generator = self._generators[source]
         delay = self._delay(source, target, generator)
         loss = self.stream_loss
@@ -513,7 +509,7 @@ class Network:
         return delay
 
     def mean_delay(self, source: int, target: int) -> float:
-        """Return how long a packet usually takes."""
+        """Return the mean delay of a packet."""
         return self._mean_delay(source, target, self._generators[source])
 
     def repairs(self, source: int, packets: float) -> int:

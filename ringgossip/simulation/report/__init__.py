@@ -1,4 +1,4 @@
-"""One HTML page about a run, or about many seeds of one story; its charts are SVG."""
+"""Render an HTML report with SVG charts for one run, or for many seeds of one story."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
@@ -10,7 +10,7 @@ from ringgossip.simulation.stories.story import MEASURES
 from ringgossip.text import printable_html as escape
 
 STEPS = 120
-MOST_PEERS = 60  # rows of a map that a person can read
+MOST_PEERS = 60  # max rows in a heat map, to keep it readable
 MOST_BARS = 20
 MOST_ARTIFACTS = 24
 MOST_LINKS = 10
@@ -19,7 +19,7 @@ _MARKS = {"suspected": "suspected", "lost": "lost", "left": "left", "recovered":
 
 
 def quantile(values: Sequence[float], share: float) -> float:
-    """Return the least of `values` that a share of them does not exceed."""
+    """Return the `share` quantile of `values` (nearest rank)."""
     return percentile(sorted(values), share)
 
 
@@ -115,12 +115,15 @@ def membership(timeline: Timeline) -> str:
 
 
 def use_of_lines(timeline: Timeline) -> tuple[str, float]:
-    """A map of how much of each uplink (or of the highest rate) was in use, and what full colour means."""
+    """Return a heat map of uplink utilisation, and the utilisation that full colour stands for.
+
+    An unlimited uplink is measured against the highest rate of any peer.
+    """
     return _use_map(timeline, uses(timeline)[:MOST_PEERS], "uplink")
 
 
 def use_of_downlinks(timeline: Timeline) -> tuple[str, float]:
-    """The same of downlinks, if any has a limit."""
+    """Like `use_of_lines` for downlinks; empty if no downlink has a limit."""
     if all(limit is None for limit in timeline.downlinks):
         return "", 0.0
     return _use_map(timeline, uses(timeline, down=True)[:MOST_PEERS], "downlink")
@@ -131,7 +134,7 @@ def _use_map(timeline: Timeline, found: Sequence[Use], line: str) -> tuple[str, 
     if not top:
         return "", 0.0
     shares = [[min(1.0, rate / (use.limit or top)) for rate in use.course] for use in found]
-    # Where lines are wide, a few percent of them are all that there is to see.
+    # Scale to the peak, because fast links may use only a few percent of their capacity.
     most = max(max(row) for row in shares) or 1.0
     rows: list[list[float | None]] = [[round(share / most, 2) for share in row] for row in shares]
     names, title = [use.peer for use in found], f"share of its {line} that each peer used, over time"
@@ -165,7 +168,7 @@ def sources(timeline: Timeline) -> str:
 
 
 def between(report: RunReport) -> str:
-    """A map of chunk bytes from each peer (row) to each other (column)."""
+    """Return a heat map of chunk bytes from each peer (row) to each other peer (column)."""
     names, flows = report.timeline.peers[:MOST_PEERS], report.flows
     top = max(flows.values(), default=0)
     cells = {pair: amount / top for pair, amount in flows.items() if amount and max(pair) < len(names)}
@@ -175,7 +178,7 @@ def between(report: RunReport) -> str:
 def busiest_links(
     timeline: Timeline, flows: Mapping[tuple[int, int], int]
 ) -> list[tuple[str, str, int, float | None]]:
-    """Return (from, to, bytes, bytes a second that the slower of both ends allows), most bytes first."""
+    """Return (source, target, bytes, bottleneck rate in bytes/s) for the top links, busiest first."""
     most = sorted(flows.items(), key=lambda flow: (-flow[1], flow[0]))[:MOST_LINKS]
     found = []
     for (source, target), amount in most:
@@ -186,7 +189,7 @@ def busiest_links(
 
 
 def from_others(timeline: Timeline) -> float | None:
-    """Return the share of all chunk bytes that did not come from who had published something."""
+    """Return the fraction of chunk bytes that were sent by peers that published nothing."""
     if not timeline.sent or not sum(timeline.sent[-1]):
         return None
     origins = {one.by for one in timeline.publications}
@@ -196,7 +199,7 @@ def from_others(timeline: Timeline) -> float | None:
     return other / sum(timeline.sent[-1])
 
 
-_MOST_FAILED = 20  # seeds that are named
+_MAX_FAILED_LISTED = 20  # max failed seeds listed
 _KEYS = {
     "suspected": "suspected",
     "lost": "declared dead",
@@ -247,7 +250,7 @@ td.number, th.number { text-align: right; white-space: nowrap; font-variant-nume
 
 
 def render(reports: Sequence[RunReport]) -> str:
-    """Return the page of one or several runs of one story; details are those of the first that failed."""
+    """Return the page for one or more runs of a story. Details show the first failed run, if any."""
     failed = [report for report in reports if not report.result["passed"]]
     shown = (failed or list(reports))[0]
     timeline, runs = shown.timeline, len(reports)
@@ -353,8 +356,8 @@ def _head(reports: Sequence[RunReport], shown: RunReport, failed: Sequence[RunRe
     elif len(reports) == 1:
         verdict = f'<span class="fail">Broken: {what}.</span>'
     else:
-        numbers = ", ".join(str(report.result["seed"]) for report in failed[:_MOST_FAILED])
-        more = "" if len(failed) <= _MOST_FAILED else ", ..."
+        numbers = ", ".join(str(report.result["seed"]) for report in failed[:_MAX_FAILED_LISTED])
+        more = "" if len(failed) <= _MAX_FAILED_LISTED else ", ..."
         verdict = (
             f'<span class="fail">{len(failed)} of {len(reports)} seeds broke a promise: {numbers}{more}.'
             f"</span> The first of them broke {what}."
@@ -383,7 +386,7 @@ _FACTS = (
 
 
 def _facts(measures: Mapping[str, float]) -> str:
-    """The handful of numbers that a reader looks for first."""
+    """Return the headline figures as HTML."""
     said = [
         f"<div><dt>{words}</dt><dd>{escape(number_text(measures[name]))}{unit}</dd></div>"
         for name, words, unit in _FACTS
@@ -399,7 +402,7 @@ def _section(name: str, words: str, chart: str) -> str:
 
 
 def _table(head: Sequence[str], rows: Sequence[Sequence[str]], numbers: Collection[int] = ()) -> str:
-    """Return a table; on a telephone every row becomes a block of words."""
+    """Return an HTML table. On narrow screens each row becomes a block of labelled values."""
     styles = [' class="number"' if column in numbers else "" for column in range(len(head))]
     words = [f"<th{style}>{escape(word)}</th>" for style, word in zip(styles, head, strict=True)]
     lines = [f'<tr class="head">{"".join(words)}</tr>']
@@ -413,7 +416,7 @@ def _table(head: Sequence[str], rows: Sequence[Sequence[str]], numbers: Collecti
 
 
 def published(timeline: Timeline) -> Iterator[tuple[str, ...]]:
-    """Show when each artifact was published, and its time to half of its receivers and to the last."""
+    """Yield a row per version: when it was published, and its time to half and to all receivers."""
     for one in timeline.publications:
         took = [at - one.at for at, _ in one.copies]
         half, last = (f"{took[place]:.2f} s" if took else "" for place in ((len(took) - 1) // 2, -1))
@@ -430,7 +433,7 @@ def _published(timeline: Timeline) -> str:
 
 
 def links(timeline: Timeline, flows: Mapping[tuple[int, int], int]) -> Iterator[tuple[str, ...]]:
-    """Show the links that carried most, and how much of their capacity."""
+    """Yield a row for each of the busiest links, with its utilisation."""
     for source, target, amount, limit in busiest_links(timeline, flows):
         could = "no limit" if limit is None else f"{limit / 1e6:.3g} MB/s"
         share = "" if limit is None else f"{amount / limit / timeline.seconds:.1%}"
@@ -454,7 +457,7 @@ def _membership(timeline: Timeline, of_shown: str) -> str:
 
 
 def _never(reports: Sequence[RunReport]) -> list[str]:
-    """Return what several seeds were to reach at least once, and none did."""
+    """Return the `sometimes` conditions that no seed reached; empty for a single run."""
     wanted = [each["name"] for each in reports[0].result["promises"] if each["kind"] == "sometimes"]
     if len(reports) == 1:
         return []
@@ -471,7 +474,7 @@ def _checks(reports: Sequence[RunReport], result: Mapping[str, Any]) -> str:
     for promise in result["promises"]:
         said = ": ".join(part for part in (promise["sentence"], promise["detail"]) if part)
         if promise["kind"] == "sometimes":
-            # One seed need not reach it; a batch must.
+            # A single seed need not reach the condition, but a batch must.
             times = [report.result.get("seen", {}).get(promise["name"], 0) for report in reports]
             reached = sum(count > 0 for count in times)
             style = "pass" if reached else "fail" if runs > 1 else "soft"
@@ -493,7 +496,7 @@ def _checks(reports: Sequence[RunReport], result: Mapping[str, Any]) -> str:
 
 
 def _measures(reports: Sequence[RunReport]) -> str:
-    """Every measure of one run; of several the median, and between which values most seeds lie."""
+    """Return the table of measures; for several seeds, the median and the 10th to 90th percentile."""
     names = dict.fromkeys(name for report in reports for name in report.result["measures"])
     rows = []
     for name in names:

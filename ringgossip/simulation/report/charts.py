@@ -1,7 +1,7 @@
-"""Charts as SVG text, without scripts and fonts; colours come from the page, so that dark mode works.
+"""SVG charts without scripts or fonts. Colours come from the page's CSS, so dark mode works.
 
-Every chart is drawn twice, for a wide screen and for a telephone; the page
-shows the one that fits. Shrinking the wide one would make its text too small.
+Every chart is drawn twice, for wide screens and for phones, and the page shows the one that fits.
+Scaling down the wide one would make its text too small.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -19,16 +19,16 @@ Point = tuple[float, float]
 Asked = ParamSpec("Asked")
 
 _LANE = 15  # pixels
-_LETTER = 6.4  # pixels of a letter, about
+_CHAR_WIDTH = 6.4  # approximate character width in pixels
 
 
 @dataclass(frozen=True, slots=True)
 class Sheet:
-    """What a chart is drawn on: pixels, how many letters a name may have, and marks on the axis of time."""
+    """A chart layout: its width in pixels, max characters in a name, and max ticks on the time axis."""
 
     width: int
-    left: int  # of the drawing, if numbers stand before it
-    named: int  # the same, if names do
+    left: int  # left margin with numeric labels
+    named: int  # left margin with name labels
     letters: int
     marks: int
 
@@ -38,7 +38,7 @@ NARROW = Sheet(320, 42, 76, 11, 5)
 
 
 def _both(draw: Callable[Concatenate[Sheet, Asked], str]) -> Callable[Asked, str]:
-    """Draw a chart on both sheets."""
+    """Decorate a chart function so that it draws both the wide and the narrow layout."""
 
     @wraps(draw)
     def drawn(*args: Asked.args, **more: Asked.kwargs) -> str:
@@ -77,7 +77,7 @@ def ticks(low: float, high: float, most: int = 6) -> list[float]:
 
 
 def number_text(value: float) -> str:
-    """Return a number as short as it can be said."""
+    """Format a number compactly, with a k, M or G suffix."""
     if value == 0:
         return "0"
     if abs(value) >= 1e9:
@@ -90,14 +90,14 @@ def number_text(value: float) -> str:
 
 
 def short(name: str, most: int) -> str:
-    """Return a name in at most so many letters: numbers at its end tell one peer from the next."""
+    """Shorten a name to `most` characters, keeping its end, where a number distinguishes peers."""
     if len(name) <= most:
         return name
     return f"{name[: most // 2 - 1]}…{name[-(most - most // 2) :]}"
 
 
 def frame(sheet: Sheet, height: int, parts: Sequence[str], title: str) -> str:
-    """Return a whole SVG of a chart; `title` is read aloud and shown on hovering."""
+    """Wrap chart parts in an SVG element. `title` serves screen readers and the tooltip."""
     return (
         f'<svg role="img" viewBox="0 0 {sheet.width} {height}">'
         f"<title>{escape(title)}</title>{''.join(parts)}</svg>"
@@ -118,7 +118,7 @@ def time_axis(sheet: Sheet, scale: Scale, y: float) -> list[str]:
     for value in ticks(scale.low, scale.high, sheet.marks):
         x, said = scale(value), f"{number_text(value)} s"
         parts.append(f'<line class="axis" x1="{x:.1f}" x2="{x:.1f}" y1="{y:.1f}" y2="{y + 4:.1f}"/>')
-        parts.append(text(min(x, sheet.width - _wide(said) / 2), y + 17, said, "middle"))
+        parts.append(text(min(x, sheet.width - _text_width(said) / 2), y + 17, said, "middle"))
     return parts
 
 
@@ -141,7 +141,7 @@ def lines(
     title: str,
     percent: bool = False,
 ) -> str:
-    """Return a chart of lines over time; each is (name, style, points), a band lies between two of them."""
+    """Return a line chart over time. A series is (name, style, points); `band` shades between two curves."""
     height = 240
     bottom = height - AXIS
     across = Scale(0.0, seconds, sheet.left, sheet.width - RIGHT)
@@ -170,7 +170,7 @@ def heat(
     seconds: float,
     title: str,
 ) -> str:
-    """Return a map of rows over time: None is dark, 0 is empty, 1 is full."""
+    """Return a heat map of rows over time. Values run from 0 (empty) to 1 (full); None is grey."""
     each = 14 if len(names) <= 60 else max(2, 840 // len(names))
     height = TOP + each * len(names) + AXIS
     across = Scale(0.0, seconds, sheet.named, sheet.width - RIGHT)
@@ -199,7 +199,7 @@ def heat(
 
 @_both
 def matrix(sheet: Sheet, names: Sequence[str], cells: Mapping[tuple[int, int], float], title: str) -> str:
-    """Return a square of rows and columns in one order; `cells` are (row, column) -> 0 to 1."""
+    """Return a square heat map. `cells` maps (row, column) to a value from 0 to 1."""
     side = (sheet.width - RIGHT - sheet.named) / len(names)
     each = min(14.0, side)
     parts = []
@@ -208,7 +208,7 @@ def matrix(sheet: Sheet, names: Sequence[str], cells: Mapping[tuple[int, int], f
         x, y = sheet.named + side * column, TOP + each * row
         box = f"M{x:.1f} {y:.1f}h{side - 0.6:.1f}v{each - 0.6:.1f}h{0.6 - side:.1f}z"
         shades.setdefault(1 + round(9 * value), []).append(box)
-    # One path a shade: a mark for each cell would make a heavy page of a large cluster.
+    # One path per shade: an element per cell would bloat the page for a large cluster.
     for shade, boxes in sorted(shades.items()):
         parts.append(f'<path class="held" fill-opacity="{shade / 10}" d="{"".join(boxes)}"/>')
     step = max(1, -(-11 // int(each)))
@@ -222,7 +222,7 @@ def matrix(sheet: Sheet, names: Sequence[str], cells: Mapping[tuple[int, int], f
 def columns(
     sheet: Sheet, counts: Sequence[int], longest: float, marks: Sequence[tuple[str, float]], title: str
 ) -> str:
-    """Return a histogram of times from 0 to `longest`; each mark is (word, seconds), from left to right."""
+    """Return a histogram of times from 0 to `longest`. `marks` are (label, seconds), ascending."""
     height, top = 200, max([*counts, 1])
     bottom = height - AXIS
     across, up = Scale(0.0, longest, sheet.left, sheet.width - RIGHT), Scale(0.0, top, bottom, TOP + 14)
@@ -244,7 +244,7 @@ def columns(
     for word, seconds in marks:
         x, said = across(seconds), f"{word} {number_text(seconds)} s"
         parts.append(f'<line class="mark" x1="{x:.1f}" x2="{x:.1f}" y1="{TOP + 8}" y2="{bottom}"/>')
-        wide = _wide(said)
+        wide = _text_width(said)
         if x + 4 > free and x + 4 + wide < sheet.width:
             parts.append(text(x + 4, TOP + 9, said))
             free = x + 4 + wide
@@ -254,14 +254,14 @@ def columns(
     return frame(sheet, height, [*parts, *time_axis(sheet, across, bottom)], title)
 
 
-def _wide(words: str) -> float:
-    """Return about how many pixels a label takes."""
-    return _LETTER * len(words)
+def _text_width(words: str) -> float:
+    """Return the approximate width of a label in pixels."""
+    return _CHAR_WIDTH * len(words)
 
 
 @_both
 def bars(sheet: Sheet, rows: Sequence[tuple[str, float, float | None, str]], title: str, unit: str) -> str:
-    """Return horizontal bars: (name, value, limit or None, hint); the limit is a mark."""
+    """Return a horizontal bar chart of (name, value, limit or None, tooltip) rows."""
     each = 20
     height = TOP + each * len(rows)
     top = max([value for _, value, _, _ in rows] + [limit or 0.0 for _, _, limit, _ in rows] + [1e-9])
@@ -291,17 +291,17 @@ def lanes(
     seconds: float,
     title: str,
 ) -> str:
-    """Return a time line: faults as named bars above, below them per peer marks of (time, style, hint)."""
+    """Return a timeline: faults as labelled bars, then a row of (time, style, tooltip) marks per peer."""
     across = Scale(0.0, seconds, sheet.named, sheet.width - RIGHT)
     parts, y = [], TOP
     taken: list[float] = []
     for words, begin, end in sorted(faults, key=lambda one: one[1]):
         x, width = across(begin), max(2.0, across(end) - across(begin))
         name, hint = words.partition(":")[0], f"{words}, {begin:.1f} to {end:.1f} s"
-        # The name stands behind its bar, before it if there is no room, or else on it.
-        after, before = x + width + 3, x - 3 - _wide(name)
-        if after + _wide(name) < sheet.width:
-            at, first, last = after, x, after + _wide(name)
+        # Put the label after its bar if it fits, else before it, else on it.
+        after, before = x + width + 3, x - 3 - _text_width(name)
+        if after + _text_width(name) < sheet.width:
+            at, first, last = after, x, after + _text_width(name)
         else:
             at = before if before > across.start else x + 3
             first, last = min(before, x) if before > across.start else x, x + width
@@ -331,7 +331,7 @@ def lanes(
         x = across(stop_at)
         parts.append(f'<line class="limit" x1="{x:.1f}" x2="{x:.1f}" y1="{TOP}" y2="{y}"/>')
         said = "faults stop here"
-        at, anchor = (x - 4, "end") if x + 4 + _wide(said) > sheet.width else (x + 4, "start")
+        at, anchor = (x - 4, "end") if x + 4 + _text_width(said) > sheet.width else (x + 4, "start")
         parts.append(text(at, y + 24 + 14, said, anchor))
     parts += time_axis(sheet, across, y + 2)
     return frame(sheet, y + AXIS + 18, parts, title)

@@ -1,8 +1,7 @@
-"""Collect what a report shows of a run, as plain data that can be saved and sent between processes.
+"""Collect a run's report data as plain values that can be saved and sent between processes.
 
-Most of it is what the peers told their applications, and when. What left each
-uplink is sampled by the runner between two stretches of time, because a sample in
-the event queue would change the run.
+Most of it comes from the events that peers emitted. The runner samples uplink traffic between calls to
+`World.run`, because a sampling event in the queue would change the run.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -13,7 +12,7 @@ from ringgossip import events
 from ringgossip.simulation.faults import fault_text
 from ringgossip.simulation.world import World
 
-BUSY = 10_000.0  # bytes a second
+BUSY = 10_000.0  # bytes per second above which a link counts as busy
 
 _MEMBERSHIP = {
     events.PeerJoined: "joined",
@@ -39,18 +38,18 @@ class Published:
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """One peer's word about another: `what` is joined, suspected, recovered, restarted, lost or left."""
+    """A membership event at peer `by`: `about` joined, was suspected, recovered, restarted, lost or left."""
 
     at: float
     by: str
     about: str
     what: str
-    false: bool  # said of one that ran and could be reached
+    false: bool  # a false alarm: the member was running and reachable
 
 
 @dataclass(frozen=True, slots=True)
 class FaultBar:
-    """One fault of the plan, as text, and when it was."""
+    """A fault's description and time span."""
 
     text: str
     begin: float
@@ -59,12 +58,12 @@ class FaultBar:
 
 @dataclass(frozen=True, slots=True)
 class Timeline:
-    """One run. For each sample `sent` and `got` are every peer's chunk bytes until then, `left` all bytes."""
+    """One run's data. Each sample has per-peer totals: chunk bytes `sent` and `got`, all bytes `left`."""
 
     seconds: float
     faults_stop_at: float
     peers: tuple[str, ...]
-    uplinks: tuple[float | None, ...]  # bytes a second; None: no limit
+    uplinks: tuple[float | None, ...]  # bytes per second; None: no limit
     downlinks: tuple[float | None, ...]
     publications: tuple[Published, ...]
     seen: tuple[Seen, ...]
@@ -88,11 +87,11 @@ class RunReport:
     command: str
     about: str = ""
     flows: Mapping[tuple[int, int], int] = field(default_factory=dict)  # chunk bytes from one peer to another
-    alone: str = ""  # what runs only this one of several seeds
+    alone: str = ""  # the command that runs only this seed
 
 
 class _Counted:
-    """One counter of every peer, over their restarts: a peer that starts anew counts from 0 again."""
+    """Accumulates one counter per peer across restarts, which reset it to 0."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -111,7 +110,7 @@ class _Counted:
 
 
 class Samples:
-    """What left and what came, as the runner saw it between stretches of time."""
+    """Periodic samples of each peer's traffic counters."""
 
     def __init__(self) -> None:
         self.times: list[float] = []
@@ -135,7 +134,7 @@ def collect(
     faults_stop_at: float,
     false_alarms: Collection[tuple[float, int, str]] = (),  # when, observer, member
 ) -> Timeline:
-    """Take out of a finished world what the report shows."""
+    """Extract the timeline from a finished world."""
     copies: dict[str, list[tuple[float, str, int]]] = {}
     seen: list[Seen] = []
     for node in world.nodes:
@@ -184,7 +183,7 @@ def collect(
 def _first_copies(
     copies: Sequence[tuple[float, str, int]], sequence: int, origin: str
 ) -> tuple[tuple[float, str], ...]:
-    """Return when each peer had this version or a later one: who has what came next lacks nothing."""
+    """Return when each peer other than the origin first had this version or a later one."""
     first: dict[str, float] = {}
     for at, name, has in sorted(copies):
         if has >= sequence and name != origin:
@@ -194,18 +193,18 @@ def _first_copies(
 
 @dataclass(frozen=True, slots=True)
 class Use:
-    """What a line carried: bytes in all, a second while it was busy, at most; and what it allows."""
+    """Traffic on one uplink or downlink: total bytes, mean rate while busy, peak rate and limit."""
 
     peer: str
     total: float
     mean: float
     highest: float
     limit: float | None
-    course: tuple[float, ...]  # bytes a second in equal stretches of the run
+    course: tuple[float, ...]  # bytes per second in equal intervals of the run
 
 
 def uses(timeline: Timeline, down: bool = False, steps: int = 96) -> list[Use]:
-    """Return how every uplink was used, or every downlink: there only chunks count."""
+    """Return the traffic on every uplink, or with `down` the chunk traffic on every downlink."""
     if down:
         return [_use(timeline, timeline.got, timeline.downlinks, index, steps) for index in _all(timeline)]
     return [_use(timeline, timeline.left, timeline.uplinks, index, steps) for index in _all(timeline)]
@@ -232,7 +231,7 @@ def _use(
             continue
         rate = amount / (end - begin)
         highest = max(highest, rate)
-        # Probes alone are no use of a line.
+        # Probe traffic alone does not count as busy.
         if rate > BUSY:
             busy, moved = busy + end - begin, moved + amount
         first, last = int(begin / width), min(steps - 1, int(end / width))

@@ -1,12 +1,11 @@
-"""Repeat published experiments with the protocol code of production, and compare the results.
+"""Reproduce published experiments with the production protocol code, and compare the results.
 
-A user's own study, which expects figures of a story, is read and run by `stories`.
+This module reads the study files, `simulations/truth/*.yaml`, which hold each setup and its published
+results. `running` runs the studies, compares the results and prints the table.
 
-Each family of experiments is a module, which sets the parameters of the paper:
-`epidemics` (Demers) drives the rumor machine, `swim` and `lifeguard` drive
-membership. Another family is another module beside them. This one reads
-`simulations/truth/*.yaml`, which say what is run and what was published; `running`
-runs them, judges and prints.
+Each family of experiments is a module that applies the paper's parameters: `epidemics` (Demers) drives the
+rumor state machine, `swim` and `lifeguard` drive membership, and `broadcast` drives chunk transfer. `stories`
+handles user-defined studies, which check a story's measures against expected values.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -20,15 +19,12 @@ from ringgossip.config.yaml_nodes import Document, KeyPath, Problem, dotted, rea
 from ringgossip.errors import ConfigError, UsageError
 
 # --- reading studies --------------------------------------------------------------------------
-#
-# Read the experiments of `simulations/truth/*.yaml`: what is run, and what was published.
-#
-# A file holds one study: its family (which module runs it), its source, what holds for all its cases
-# (`setup`), and the cases, each with the quantities that it yields and their published values, as printed.
+# A file holds one study: its family (the module that runs it), its source, the `setup` common to all cases,
+# and the cases. Each case lists its quantities and their values exactly as the paper prints them.
 
-# Who runs a study: a module of this folder with `run(setup, seed)`, which yields what one run
-# measured by name, and `theory(setup, means)`. To add a study, write its YAML file in
-# `simulations/truth/`; if it needs a module of its own, that module's line goes here.
+# Each family is a module in this package with `run(setup, seed)`, which returns one run's measurements by
+# name, and `theory(setup, means)`. To add a study, put its YAML file in `simulations/truth/`; if it needs a
+# new module, list that module here.
 FAMILIES = (
     "epidemics",
     "swim",
@@ -45,42 +41,42 @@ _QUANTITY = ("published", "statistic", "judge", "bound", "note")
 
 @dataclass(frozen=True, slots=True)
 class Quantity:
-    """One row to be: a name, the published value as printed, and how ours is found and judged."""
+    """A quantity to compare: its published value as printed, our statistic, and the comparison rule."""
 
     name: str
     published: str
     statistic: str = "mean"
     judge: str = "equal"
-    bound: str = ""  # what `at_most` and `at_least` compare with, if that is not the published value
+    bound: str = ""  # threshold for `at_most` and `at_least`; empty: the published value
     note: str = ""
-    within: str = ""  # how much it may differ, such as 5% or 0.01; empty: as published figures may
+    within: str = ""  # tolerance, such as 5% or 0.01; empty: the default rule in `running`
 
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """One setup, run so many times."""
+    """One setup, repeated `runs` times."""
 
     name: str
     setup: Mapping[str, Any]
     runs: int
-    quick_runs: int  # 0: left out of a quick table
+    quick_runs: int  # 0: skipped in quick mode
     quantities: tuple[Quantity, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Study:
-    """One file."""
+    """The contents of one study file."""
 
     name: str
     family: str
     source: str
     note: str
-    batch: int  # runs that one worker does in one go
+    batch: int  # runs per worker job
     cases: tuple[Case, ...]
 
 
 class Reader:
-    """Checks one file; every complaint is one line with its place."""
+    """Validates one study file. Each error is one line that includes its position in the file."""
 
     def __init__(self, path: Path, document: Document) -> None:
         self._path = path
@@ -174,7 +170,7 @@ class Reader:
 
 
 def read_study(path: Path) -> Study:
-    """Read one file; raises `ConfigError` with one line for whatever is wrong in it."""
+    """Read a study file. Raises `ConfigError` for the first problem in it."""
     document = read_document(path)
     if document.problems:
         raise ConfigError(sorted(document.problems, key=lambda problem: problem.place)[0].line(str(path)))

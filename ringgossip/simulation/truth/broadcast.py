@@ -1,15 +1,14 @@
-"""Compare the time in which a file reaches everybody with the least possible time.
+"""Compare the time to distribute a file to all peers with the theoretical minimum.
 
-The peers are production's `Transfer` and `Serving`.
+The peers are the production `Transfer` and `Serving` state machines, which decide what to request from which
+peer and which request to serve next. All peers know the manifest from the start.
 
-Every peer sends one chunk after the other, as fast as its uplink allows; a slower
-downlink takes them one after the other too. A word between two peers takes about
-a five-hundredth of a chunk's time. Who asks whom for what, and who is
-served next, is up to the machines; the manifest is known to all.
+Each peer sends one chunk at a time, as fast as its uplink allows, and a slower downlink also receives one at
+a time. A control message takes about 1/500 of a chunk's transfer time.
 
 Sources: Mundinger, Weber, Weiss 2008, "Optimal scheduling of peer-to-peer file
-dissemination" (equal lines: M + floor(log2 N) chunk times); Kumar and Ross 2006,
-"Peer-assisted file distribution: the minimum distribution time" (any lines).
+dissemination" (equal bandwidths: M + floor(log2 N) chunk times); Kumar and Ross 2006,
+"Peer-assisted file distribution: the minimum distribution time" (arbitrary bandwidths).
 """
 
 import heapq
@@ -58,8 +57,8 @@ Sample = float | list[float]
 
 CHUNK = 2**20
 _LINK = LinkId(1)
-_ANSWERS = (Busy, Have, HaveMore, NoChunks)  # what goes to those who pull
-_TOO_LONG = 20.0  # times the bound: then the run is given up
+_ANSWERS = (Busy, Have, HaveMore, NoChunks)  # messages for the downloading side
+_TIMEOUT_FACTOR = 20.0  # a run is aborted after this multiple of the lower bound
 
 
 def _record(manifest: Manifest) -> Record:
@@ -72,7 +71,7 @@ def _record(manifest: Manifest) -> Record:
 
 
 class _Peer:
-    """The machines of one peer, its uplink and its downlink."""
+    """One peer's state machines, uplink and downlink."""
 
     def __init__(self, number: int, up: float, down: float | None, swarm: "Swarm", seed: str) -> None:
         self.id = PeerId(hash_bytes(f"{seed}/{number}".encode())[:16])
@@ -110,7 +109,7 @@ class _Peer:
         )
         self.queue: deque[SendChunk] = deque()
         self.sending = False
-        self.free_at = 0.0  # of the downlink
+        self.free_at = 0.0  # when the downlink is next free
         self.accepted: dict[tuple[PeerId, int, int], AcceptBody] = {}
         self.sent = 0
         self.received = 0
@@ -119,7 +118,7 @@ class _Peer:
 
 
 class Swarm:
-    """Peer 0 has a file of `chunks` chunks; all others want it. Rates are in chunks a second."""
+    """Peer 0 has a file of `chunks` chunks, and all others want it. Rates are in chunks per second."""
 
     def __init__(self, chunks: int, ups: Sequence[float], downs: Sequence[float | None], seed: str) -> None:
         hashes = b"".join(hash_bytes(f"{seed} {index}".encode()) for index in range(chunks))
@@ -145,7 +144,7 @@ class Swarm:
         heapq.heappush(self._events, (when, self._serial, action, arguments))
 
     def run(self, until: float) -> float:
-        """Let everybody pull; return when the last one has the file (`until` if somebody has not)."""
+        """Run the downloads. Return when the last one finished, or `until` if any did not."""
         for peer in self.peers:
             for other in self.peers:
                 if other is not peer:
@@ -191,7 +190,7 @@ class Swarm:
 
     def _wake(self, peer: _Peer, alarm: float) -> None:
         if alarm != peer.alarm:
-            return  # An earlier one came between.
+            return  # Superseded by an earlier alarm.
         peer.alarm = float("inf")
         self._perform(peer, [*peer.serving.wake(self.now), *peer.transfer.wake(self.now)])
 
@@ -211,12 +210,12 @@ class Swarm:
         end = begin + chunk.length / peer.up
         arrived = end + self._delay
         if to.down is not None:
-            # Its first byte passes at once if nothing is before it; the downlink is a queue too.
+            # The downlink is a queue too; if it is idle, reception starts with the first byte.
             arrived = max(arrived, max(to.free_at, begin + self._delay) + chunk.length / to.down)
             to.free_at = arrived
         self._at(begin + self._delay, self._begins, to, peer, chunk)
         self._at(end, self._free, peer)
-        # To who takes less than we give, no more is sent meanwhile: as much as one chunk is on the way.
+        # Report the chunk as sent only once a slower receiver has taken it, which limits data in flight.
         self._at(max(end, arrived - self._delay), self._sent, peer, chunk)
         self._at(arrived, self._arrived, to, peer, chunk)
 
@@ -258,14 +257,14 @@ def _bound(setup: Mapping[str, Any], ups: Sequence[float], downs: Sequence[float
 
 
 def run(setup: Mapping[str, Any], seed: str) -> dict[str, Sample]:
-    """Spread one file; return the time over the least time, and the copies that the seed sent."""
+    """Distribute one file. Return the time, its ratio to the bound, and the traffic in file copies."""
     receivers = setup["n"]
     seed_up = setup.get("seed", 1.0)
     ups = [seed_up, *_rates(setup, "up", receivers)]
     downs = [None, *_rates(setup, "down", receivers)]
     bound = _bound(setup, ups, downs)
     swarm = Swarm(setup["m"], ups, downs, seed)
-    took = swarm.run(_TOO_LONG * bound)
+    took = swarm.run(_TIMEOUT_FACTOR * bound)
     size = setup["m"] * CHUNK
     return {
         "rounds": took,

@@ -1,11 +1,10 @@
 """Measure how many sites a rumor reaches, how fast, and with how much traffic.
 
-Each site is a production `Rumors`, and all work in synchronous cycles.
+Each site is a production `Rumors` state machine, and all sites work in synchronous cycles.
 
-In a cycle every site that has something to do calls one other, drawn uniformly.
-Whether the called one knew is judged on the state at the start of the cycle, so
-all who reach it first in one cycle were useful; what is learned in a cycle is
-told from the next one on.
+In each cycle, every active site contacts one other site, chosen uniformly at random. Whether the recipient
+already knew the rumor depends on its state at the start of the cycle, so all contacts in the cycle that first
+reaches it count as useful. A site starts to spread the rumor in the following cycle.
 
 Source: Demers et al. 1987, "Epidemic algorithms for replicated database
 maintenance", sections 1.3 (simple epidemics) and 1.4 (tables 1 to 3).
@@ -29,7 +28,7 @@ Sample = float | list[float]
 _FOREVER = 2**31
 _LINK = LinkId(1)
 _CYCLE = 1.0
-_MOST_CYCLES = 2000
+_MAX_CYCLES = 2000
 
 
 def _news() -> Record:
@@ -46,11 +45,11 @@ def _peers(count: int) -> list[PeerId]:
 
 
 class Sites:
-    """One update among `count` sites, of which the first knows it."""
+    """One update spreading among `count` sites, starting at site 0."""
 
     def __init__(self, count: int, settings: RumorSettings, pulls: bool, rng: Random) -> None:
         self.count = count
-        self.sent = 0  # copies of the update, in all
+        self.sent = 0  # total copies of the update sent
         self.cycle = 0
         self.last_arrival = 0
         self._pulls = pulls
@@ -62,7 +61,7 @@ class Sites:
         self._number = {peer: number for number, peer in enumerate(self._peers)}
         self._machines: dict[int, Rumors] = {}
         self._active: dict[int, Rumors] = {}
-        self._callers: list[int] = []  # the active, and some who no longer are: for `step_alone`
+        self._callers: list[int] = []  # for `step_alone`: active sites, with inactive ones removed lazily
         self._learn(0)
 
     @property
@@ -72,7 +71,7 @@ class Sites:
 
     @property
     def active(self) -> int:
-        """How many sites still tell it."""
+        """How many sites are still spreading the update."""
         return len(self._active)
 
     def _another(self, site: int) -> int:
@@ -91,10 +90,10 @@ class Sites:
         machine.tell(self._record, self.cycle * _CYCLE)
 
     def step(self) -> None:
-        """Let one cycle pass."""
+        """Run one cycle."""
         self.cycle += 1
         now = self.cycle * _CYCLE
-        calls: list[tuple[int, int]] = []  # who tells, who is told
+        calls: list[tuple[int, int]] = []  # (sender, recipient)
         for site, machine in list(self._active.items()):
             for effect in machine.wake(now):
                 if isinstance(effect, Send) and isinstance(effect.message, News):
@@ -116,20 +115,20 @@ class Sites:
             self.last_arrival = self.cycle
 
     def _knew(self, source: int, site: int, now: float) -> bool:
-        """Let a site hear the update from another; tell whether it knew, which the other hears too."""
+        """Deliver the update to `site`. Return whether it already knew; if so, `source` gets feedback."""
         recipient = self._machines.get(site)
         if recipient is None:
             return False
-        teller = self._machines[source]
+        spreader = self._machines[source]
         for answer in recipient.heard([self._hash], self._peers[source], _LINK):
             assert isinstance(answer, Send)
-            teller.receive(answer.message, self._peers[site], _LINK, now)
-            if not teller.hot():
+            spreader.receive(answer.message, self._peers[site], _LINK, now)
+            if not spreader.hot():
                 self._active.pop(source, None)
         return True
 
     def step_alone(self) -> None:
-        """Let one active site, drawn at random, call another; what it learns counts at once."""
+        """Let one random active site contact another, which learns the update immediately."""
         callers = self._callers
         while True:
             place = int(self._rng.random() * len(callers))
@@ -149,12 +148,12 @@ class Sites:
 
 
 def _settings(setup: Mapping[str, Any]) -> RumorSettings:
-    """Return the machine's settings: told once a cycle, by `wake` or when asked, and nothing on arrival."""
+    """Return settings that send a rumor once per cycle (push or pull), and never on arrival."""
     simple = setup["epidemic"] == "simple"
     feedback = bool(setup.get("feedback", False))
     return RumorSettings(
         fanout=1 if "push" in setup["style"] else 0,
-        interval=_CYCLE / 2,  # due in every cycle, whatever its jitter
+        interval=_CYCLE / 2,  # due in every cycle, despite jitter
         lose_interest=_FOREVER if simple else int(setup["k"]),
         coin=bool(setup.get("coin", False)),
         feedback=feedback,
@@ -167,15 +166,15 @@ def _settings(setup: Mapping[str, Any]) -> RumorSettings:
 
 
 def run(setup: Mapping[str, Any], seed: str) -> dict[str, Sample]:
-    """Run one epidemic to its end; return residue, traffic and t_last, or the cycles until all know."""
+    """Run one epidemic. Return residue, traffic and t_last, or the cycles until all sites know."""
     style = setup["style"]
     sites = Sites(setup["n"], _settings(setup), "pull" in style, Random(seed))
     if setup["epidemic"] == "simple":
-        while sites.known < sites.count and sites.cycle < _MOST_CYCLES:
+        while sites.known < sites.count and sites.cycle < _MAX_CYCLES:
             sites.step()
         return {"cycles": float(sites.cycle)}
     alone = setup.get("alone", False)
-    while sites.active and sites.cycle < _MOST_CYCLES * (sites.count if alone else 1):
+    while sites.active and sites.cycle < _MAX_CYCLES * (sites.count if alone else 1):
         if alone:
             sites.step_alone()
         else:
@@ -188,7 +187,7 @@ def run(setup: Mapping[str, Any], seed: str) -> dict[str, Sample]:
 
 
 def theory(setup: Mapping[str, Any], means: Mapping[str, float]) -> dict[str, float]:
-    """Return what formulas say: of the setup, or of the residue that belongs to the traffic measured."""
+    """Return the theoretical values, computed from the setup or from the measured traffic."""
     if setup["epidemic"] == "simple":
         # Pittel 1987 for push; for the others only the order of magnitude is known.
         return {"cycles": log2(setup["n"]) + log(setup["n"])} if setup["style"] == "push" else {}

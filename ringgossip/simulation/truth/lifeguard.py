@@ -1,13 +1,12 @@
-"""Measure how soon blocked members are found, and how many others are wrongly declared dead.
+"""Measure how soon blocked members are detected, and how many healthy ones are declared dead.
 
-Members that are blocked can neither send nor receive; what they say and hear is
-delivered afterwards. Their own work stands still where it wants to speak: the
-probe under way ends late and unanswered, and deadlines that passed meanwhile
-are met before anything that waited is heard.
+A blocked member can neither send nor receive; its messages are delivered after the block. It also stalls at
+its next send: the current probe ends late and unanswered, and timeouts that expired meanwhile fire before any
+queued message is handled.
 
-The threshold experiment blocks some members at one instant, once, and times
-what the others find. The interval experiment blocks them again and again and
-counts who is declared dead without having been blocked.
+The threshold experiment blocks some members once, simultaneously, and times their detection. The interval
+experiment blocks them repeatedly, and counts false positives: members that are declared dead but were never
+blocked.
 
 Source: Dadgar, Phillips, Currey 2018, "Lifeguard: local health awareness for
 more accurate failure detection", section V.
@@ -24,19 +23,19 @@ from ringgossip.simulation.net.network import Wall
 from ringgossip.simulation.truth.running import Sample
 from ringgossip.simulation.truth.swim import world_of
 
-_WARM = 3.3
+_WARM_UP = 3.3
 _WALL = "blocked"
-_AFTER = 5.0  # seconds in which what was held back by the last block is heard
+_AFTER = 5.0  # seconds to deliver the messages delayed by the last block
 
 
 def published(alpha: float, beta: float, health: bool) -> ProtocolSettings:
-    """Return what memberlist does, which the paper measured: everything of Lifeguard, or nothing."""
+    """Return settings that mimic memberlist as the paper measured it, with or without Lifeguard."""
     membership = MembershipSettings(
         stalled_after=NEVER,
         suspicion_alpha=alpha,
         suspicion_beta=beta,
         buddy=health,
-        # Lists are compared every so often, whoever differs; who is said to be dead is.
+        # As in memberlist: sync member lists at a fixed interval, and accept death reports unchecked.
         list_settle=30.0,
         list_gap=30.0,
         doubt_deaths=False,
@@ -46,7 +45,7 @@ def published(alpha: float, beta: float, health: bool) -> ProtocolSettings:
 
 
 class Blocking:
-    """Blocks the first so many members of a world, all at the same instants."""
+    """Blocks the first `count` members of a world, all at the same time."""
 
     def __init__(self, world: MembersWorld, count: int) -> None:
         self._world = world
@@ -54,12 +53,12 @@ class Blocking:
         self.healthy = range(count, len(world.nodes))
 
     def block(self, seconds: float) -> None:
-        """Let this much time pass while they are blocked."""
+        """Block the members for `seconds`, advancing virtual time."""
         world = self._world
         some, everybody = frozenset(self.blocked), frozenset(range(len(world.nodes)))
         world.network.raise_wall(Wall(_WALL, some, everybody, hold=True))
         world.network.raise_wall(Wall(_WALL, everybody, some, hold=True))
-        # Within one interval each comes to its next probe, whose ping does not leave: there it stands.
+        # Each member reaches its next probe within one interval, and stalls on sending that ping.
         running = min(seconds, world.settings.membership.probe_interval)
         world.run(running)
         for index in self.blocked:
@@ -70,7 +69,7 @@ class Blocking:
         world.network.drop_wall(_WALL)
 
     def lost(self, at: range, whom: range) -> list[tuple[float, int]]:
-        """Return when each of `at` declared one of `whom` dead, and which."""
+        """Return (time, member) for each time that an observer in `at` declared one of `whom` dead."""
         nodes = self._world.nodes
         number = {nodes[index].name: index for index in whom}
         return [
@@ -82,14 +81,14 @@ class Blocking:
 
 
 def _threshold(setup: Mapping[str, Any], seed: str) -> dict[str, Sample]:
-    """Block some members once; time the first who finds each, and the last of the healthy."""
+    """Block some members once. Time the first detection of each, and full dissemination."""
     world = world_of(setup["n"], seed, published(setup["alpha"], setup["beta"], setup["health"]))
     blocking = Blocking(world, setup["blocked"])
-    world.run(_WARM)
+    world.run(_WARM_UP)
     began = world.now
     seconds = setup["seconds"]
     blocking.block(seconds)
-    first = dict.fromkeys(blocking.blocked, seconds)  # Who was not found by then counts so.
+    first = dict.fromkeys(blocking.blocked, seconds)  # An undetected member counts as `seconds`.
     last = dict.fromkeys(blocking.blocked, 0.0)
     heard = dict.fromkeys(blocking.blocked, 0)
     for when, whom in blocking.lost(blocking.healthy, blocking.blocked):
@@ -109,7 +108,7 @@ def _false_positives(settings: ProtocolSettings, setup: Mapping[str, Any], seed:
     count, seconds, pause = cells[int(seed.rpartition("/")[2]) % len(cells)]
     world = world_of(setup["n"], seed, settings)
     blocking = Blocking(world, count)
-    world.run(_WARM)
+    world.run(_WARM_UP)
     began = world.now
     while world.now - began < setup["lasting"]:
         blocking.block(seconds)
@@ -119,7 +118,7 @@ def _false_positives(settings: ProtocolSettings, setup: Mapping[str, Any], seed:
 
 
 def _interval(setup: Mapping[str, Any], seed: str) -> dict[str, Sample]:
-    """Count declarations that somebody is dead who was never blocked, in one cell of the grid."""
+    """Count false positives for one cell of the parameter grid."""
     swim = _false_positives(published(5, 1, False), setup, seed)
     lifeguard = _false_positives(published(5, setup["beta"], setup["health"]), setup, seed)
     ours = _false_positives(ProtocolSettings(), setup, seed)
@@ -136,5 +135,5 @@ def run(setup: Mapping[str, Any], seed: str) -> dict[str, Sample]:
 
 
 def theory(setup: Mapping[str, Any], means: Mapping[str, float]) -> dict[str, float]:
-    """The paper has no formulas for these."""
+    """Return nothing: the paper has no formulas for these quantities."""
     return {}

@@ -1,7 +1,6 @@
-"""Run studies, on one process or several, and judge what comes out.
+"""Run studies on one or more processes, and compare the results with the published values.
 
-A run depends on its study, case and number only (its seed is made of them), so
-the table is the same whatever runs where.
+A run's seed depends only on its study, case and number, so the table does not depend on scheduling.
 """
 
 from collections import Counter
@@ -21,24 +20,23 @@ from ringgossip.simulation.sweep import Here
 from ringgossip.simulation.truth import Case, Quantity, Study
 
 # --- the table ------------------------------------------------------------------------------------
-#
-# A row is within when |measured - published| is at most half of the last printed digit, plus three standard
-# errors, plus 3 % of the published value. A bound is kept without any allowance. Residues under 1e-4 are
-# printed, not judged: two hundred runs of a thousand sites cannot see them.
+# A row is within tolerance if |measured - published| is at most half of the last printed digit, plus three
+# standard errors, plus 3 % of the published value. Bounds get no tolerance. Residues under 1e-4 are printed
+# but not judged, because 200 runs of 1,000 sites cannot resolve them.
 
 Sample = float | Sequence[float]
 
-BROKEN = "broken promises"  # of a run; told only if there are any
+BROKEN = "broken promises"  # per run; shown only if there are any
 
-_ERRORS = 3.0
-_SHARE = 0.03
+_STANDARD_ERRORS = 3.0
+_RELATIVE_TOLERANCE = 0.03
 _TOO_RARE = 1e-4
 _WIDTH = 110
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One published quantity beside ours."""
+    """A published value beside our measurement."""
 
     study: str
     quantity: str
@@ -50,7 +48,7 @@ class Row:
     notes: tuple[str, ...] = ()
 
     def as_json(self) -> dict[str, Any]:
-        """Return what scripts read."""
+        """Return the row as JSON-compatible data."""
         return {
             "study": self.study,
             "quantity": self.quantity,
@@ -68,17 +66,17 @@ class Table:
     """All rows of a run."""
 
     rows: tuple[Row, ...]
-    cases: int = 0  # asked for
+    cases: int = 0  # requested
     cases_done: int = 0
     interrupted: bool = False
 
     @property
     def passed(self) -> bool:
-        """Tell whether all was run, and nothing that was judged is outside."""
+        """Whether all cases ran, and every judged row is within tolerance."""
         return not self.interrupted and all(row.within is not False for row in self.rows)
 
     def as_json(self) -> dict[str, Any]:
-        """Return what scripts read."""
+        """Return the table as JSON-compatible data."""
         return {
             "passed": self.passed,
             "cases": self.cases,
@@ -87,7 +85,7 @@ class Table:
         }
 
     def text(self, expected: str = "published") -> str:
-        """Return the table for people, with the notes below it, and a verdict."""
+        """Format the table as text, followed by its notes and a verdict."""
         head = ("study", "quantity", expected, "theory", "measured", "std.err", "within")
         cells = [head]
         notes: dict[str, int] = {}
@@ -129,7 +127,7 @@ def half_digit(printed: str) -> float:
 def is_within(
     printed: str, measured: float, standard_error: float, judge: str = "equal", tolerance: str = ""
 ) -> bool:
-    """Judge one value; `tolerance` is what a user allows instead of our rule, such as 5% or 0.01."""
+    """Return whether a measurement passes. `tolerance`, such as 5% or 0.01, overrides the default rule."""
     published = float(printed)
     if judge == "at_most":
         return measured <= published
@@ -138,7 +136,7 @@ def is_within(
     if tolerance:
         share = float(tolerance.rstrip("% "))
         return abs(measured - published) <= (share * abs(published) / 100 if "%" in tolerance else share)
-    allowed = half_digit(printed) + _ERRORS * standard_error + _SHARE * abs(published)
+    allowed = half_digit(printed) + _STANDARD_ERRORS * standard_error + _RELATIVE_TOLERANCE * abs(published)
     return abs(measured - published) <= allowed
 
 
@@ -147,10 +145,10 @@ def _error_of_mean(values: Sequence[float]) -> float:
 
 
 def summarise(samples: Sequence[Sample], statistic: str) -> tuple[float, float]:
-    """Return a statistic of what the runs yielded, and its standard error from run to run.
+    """Return a statistic of the runs' samples, and its standard error across runs.
 
-    A run yields a number, or several that go together: of those, the median is
-    taken over all runs' values; for a ratio they are its upper and lower part.
+    A sample is a number or a list. Lists are pooled across runs, except that for `ratio` each is a
+    (numerator, denominator) pair.
     """
     if statistic == "ratio":
         pairs = [(each[0], each[1]) for each in samples if not isinstance(each, int | float)]
@@ -158,7 +156,7 @@ def summarise(samples: Sequence[Sample], statistic: str) -> tuple[float, float]:
         if not lower:
             return 0.0, 0.0
         ratio = sum(high for high, _ in pairs) / lower
-        # The jackknife's first order: how each run's residual moves the ratio.
+        # First-order jackknife: how much each run's residual moves the ratio.
         residuals = [high - ratio * low for high, low in pairs]
         return ratio, sqrt(sum(each * each for each in residuals)) / lower
     groups = [[float(each)] if isinstance(each, int | float) else list(each) for each in samples]
@@ -177,7 +175,7 @@ def summarise(samples: Sequence[Sample], statistic: str) -> tuple[float, float]:
 def judge(
     study: str, case: str, quantity: Quantity, samples: Sequence[Sample], theory: float | None, note: str = ""
 ) -> Row:
-    """Make a row of what the runs of a case yielded for one quantity."""
+    """Build the row for one quantity from a case's samples."""
     measured, error = summarise(samples, quantity.statistic)
     name = f"{case}: {quantity.name}" if case else quantity.name
     within: bool | None = is_within(
@@ -193,7 +191,7 @@ def judge(
 
 
 def columns(results: Sequence[Mapping[str, Sample]], name: str) -> list[Sample]:
-    """Return what all runs yielded for one quantity."""
+    """Return every run's sample of one quantity."""
     return [result[name] for result in results if name in result]
 
 
@@ -204,7 +202,7 @@ Result = dict[str, Sample]
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """How far everything is, told after each batch of runs of one study."""
+    """Progress of one study and overall, reported after each batch of runs."""
 
     study: str
     runs_done: int
@@ -214,7 +212,7 @@ class Progress:
 
 
 def run_batch(family: str, setup: Mapping[str, Any], seeds: Sequence[str]) -> list[Result]:
-    """Run one setup once for each seed; what a worker process does."""
+    """Run one setup once per seed. This is the workers' entry point."""
     run: Callable[[Mapping[str, Any], str], Result] = import_module(f"{__package__}.{family}").run
     return [run(setup, seed) for seed in seeds]
 
@@ -244,7 +242,7 @@ def _rows(study: Study, case: Case, results: Sequence[Result]) -> list[Row]:
 
 
 def _batches(studies: Sequence[Study], quick: bool) -> Iterator[tuple[int, int, list[str]]]:
-    """Yield what a worker does in one go: which study, which of its cases, and the seeds."""
+    """Yield worker jobs as (study index, case index, seeds)."""
     for at, study in enumerate(studies):
         for number, case in enumerate(study.cases):
             runs = case.quick_runs if quick else case.runs
@@ -259,9 +257,9 @@ def run_truth(
     executor: Executor | None = None,
     heard: Callable[[Progress], None] = lambda progress: None,
 ) -> Table:
-    """Run these studies, and return the table. Ctrl-C ends it with the cases that are finished.
+    """Run these studies and return the table. On Ctrl-C, return only the finished cases.
 
-    Raises `ConfigError` for a study that asks for what its runs do not yield.
+    Raises `ConfigError` if a study lists a quantity that its runs do not produce.
     """
     workers = executor if executor is not None else Here()
     batches = list(_batches(studies, quick))

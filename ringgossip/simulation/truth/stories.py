@@ -1,4 +1,4 @@
-"""A study of one's own: a story, what is varied in it, and which figures are expected.
+"""User-defined studies: a story, a parameter sweep, and expected values of its measures.
 
     study: news
     story: spread.yaml
@@ -8,7 +8,7 @@
       - {measure: record_seconds_all, where: {network.loss: 0}, value: 0.021, within: 5%}
       - {measure: record_seconds_all, at_most: 1}
 
-Run number 3 has the seed 3, as `ringgossip simulate` counts them.
+Run number N uses seed N, so `ringgossip simulate` can reproduce it.
 """
 
 import re
@@ -32,24 +32,24 @@ _KEYS = ("study", "source", "note", "story", "runs", "quick_runs", "sweep", "exp
 _EXPECTED = ("measure", "where", "value", "within", "at_most", "at_least", "statistic", "note")
 _STATISTICS = ("median", "mean", "highest", "lowest")
 _TOLERANCE = re.compile(r"[0-9.]+(?:e-?[0-9]+)? *%?\Z")
-_MOST_CASES = 1000
+_MAX_CASES = 1000
 _WHICH = "`ringgossip simulate STORY --seeds A..B` says which."
 
 
 def run(setup: Mapping[str, Any], seed: str) -> dict[str, float]:
-    """Run the story once, and return what it measures."""
+    """Run the story once, and return its measures."""
     result = run_story(setup["story"], int(seed.rpartition("/")[2]))
     broken = sum(each.broken for each in result.promises) + (result.crash is not None)
     return result.measures | {BROKEN: broken}
 
 
 def theory(setup: Mapping[str, Any], means: Mapping[str, float]) -> dict[str, float]:
-    """Return nothing: what is expected stands in the file."""
+    """Return nothing: the expected values come from the study file."""
     return {}
 
 
 def read_own(path: Path) -> Study:
-    """Read a study of a user, or one in the form of the installed ones; raises `ConfigError`."""
+    """Read a user-defined study, or one in the built-in format. Raises `ConfigError`."""
     document = read_document(path)
     if document.problems or (isinstance(document.value, dict) and "family" in document.value):
         return read_study(path)
@@ -66,8 +66,8 @@ def read_own(path: Path) -> Study:
         for key, values in reader.table(whole.get("sweep") or {}, ("sweep",)).items()
     }
     combinations = [dict(zip(varied, values)) for values in product(*varied.values())]
-    if len(combinations) > _MOST_CASES:
-        raise reader.refuse(("sweep",), f"these are more than {_MOST_CASES} combinations")
+    if len(combinations) > _MAX_CASES:
+        raise reader.refuse(("sweep",), f"these are more than {_MAX_CASES} combinations")
     expected = whole.get("expect")
     if not isinstance(expected, list) or not expected:
         raise reader.refuse(("expect",), "must be a list like `- {measure: settle_seconds, at_most: 2}`")
@@ -91,7 +91,7 @@ def read_own(path: Path) -> Study:
 def _expected(
     reader: Reader, said: Any, at: KeyPath, varied: Mapping[str, Sequence[Any]]
 ) -> tuple[dict[str, Any], Quantity]:
-    """Return for which values something is expected, and what."""
+    """Parse one `expect` entry into its `where` filter and its quantity."""
     table = reader.table(said, at, _EXPECTED)
     measure = reader.text(table, "measure", at)
     if measure not in MEASURES:

@@ -1,9 +1,8 @@
-"""Measure how soon our `Membership` detects a crash, its traffic, and how fast news spreads.
+"""Measure `Membership`: crash detection time, message load, and dissemination speed.
 
-Detection and load are measured in a simulated cluster; a crash takes the
-whole machine, so that no broken link tells of it. The curve of infection is
-derived for members that meet whom they want at any moment; therefore those
-meet in `Contacts`.
+Detection and load are measured in a simulated cluster. A crash takes down the whole machine, so that no
+connection reset reveals it. The paper's infection curve assumes that any two members can interact at any
+moment, so that experiment uses `Contacts` instead.
 
 Source: Das, Gupta, Motivala 2002, "SWIM: scalable weakly-consistent
 infection-style process group membership protocol", sections 3.1, 4.1, 4.3, 5.
@@ -31,16 +30,16 @@ from ringgossip.simulation.truth.running import Sample
 from ringgossip.wire.messages import Gossip, Ping
 
 _PERIOD = 1.0  # seconds
-_WARM = 3  # periods before anything is done
-_LONGEST = 60.0  # periods to wait for a first detection
+_WARM_UP = 3  # warm-up periods
+_MAX_WAIT = 60.0  # periods to wait for a first detection
 _JUST_BEFORE = 0.01
 
-# Pings and acks carry all news; there is no gossip beside them. (What is never due is never told.)
+# Updates travel only on pings and acks: the interval is so long that separate gossip is never sent.
 PIGGYBACK = GossipSettings(interval=1e9, fanout=0, forward=False)
 
 
 def world_of(members: int, seed: str, settings: ProtocolSettings) -> MembersWorld:
-    """Return members that know each other and have no links, on a network that loses nothing."""
+    """Return a world whose members know each other but have no links, on a lossless network."""
     world = MembersWorld(
         members,
         seed=derive(0, seed),
@@ -54,13 +53,13 @@ def world_of(members: int, seed: str, settings: ProtocolSettings) -> MembersWorl
 
 
 def _detection(setup: Mapping[str, Any], seed: str) -> dict[str, Sample]:
-    """Crash one, and wait for the first who finds it silent: that one asked a period earlier."""
+    """Crash one member and time its first failed probe, sent one period before the first suspicion."""
     in_step = bool(setup["in_step"])
     interval = setup.get("interval", _PERIOD)
     stagger = 0.0 if in_step else 1.0
     probing = MembershipSettings(probe_interval=interval, probe_stagger=stagger, worst_health=0)
     world = world_of(setup["n"], seed, ProtocolSettings(probing, PIGGYBACK))
-    world.run(_WARM * interval - _JUST_BEFORE if in_step else _WARM * interval)
+    world.run(_WARM_UP * interval - _JUST_BEFORE if in_step else _WARM_UP * interval)
     crashed_at = world.now
     world.crash(0, machine=True)
     name = world.nodes[0].name
@@ -69,7 +68,7 @@ def _detection(setup: Mapping[str, Any], seed: str) -> dict[str, Sample]:
         return min((when for node in world.nodes for when, event in node.told
                     if isinstance(event, PeerSuspected) and event.name == name), default=inf)  # fmt: skip
 
-    world.run_until(lambda: found() < inf, _LONGEST * interval, 0.5)
+    world.run_until(lambda: found() < inf, _MAX_WAIT * interval, 0.5)
     periods = (found() - crashed_at) / _PERIOD - 1
     if in_step:
         return {"periods": float(ceil(periods))}
@@ -77,10 +76,10 @@ def _detection(setup: Mapping[str, Any], seed: str) -> dict[str, Sample]:
 
 
 def _load(setup: Mapping[str, Any], seed: str) -> dict[str, Sample]:
-    """Count what members say and hear while nothing happens."""
+    """Count the datagrams sent and received per member and period in an idle cluster."""
     probing = MembershipSettings(probe_interval=setup.get("interval", _PERIOD))
     world = world_of(setup["n"], seed, ProtocolSettings(probing))
-    world.run(_WARM * _PERIOD)
+    world.run(_WARM_UP * _PERIOD)
     network = world.network
 
     def counted() -> tuple[int, int]:
@@ -95,7 +94,7 @@ def _load(setup: Mapping[str, Any], seed: str) -> dict[str, Sample]:
 
 
 def _round(setup: Mapping[str, Any], seed: str) -> dict[str, Sample]:
-    """Return the longest that one member waited before it asked the same one again."""
+    """Return the longest gap, in periods, between two probes of one target by one member."""
     contacts = Contacts(setup["n"], ProtocolSettings(), Random(seed))
     last: dict[tuple[int, int], int] = {}
     longest = 0
@@ -108,7 +107,7 @@ def _round(setup: Mapping[str, Any], seed: str) -> dict[str, Sample]:
 
 
 def _infection(setup: Mapping[str, Any], seed: str) -> dict[str, Sample]:
-    """Tell one member, or let it go until so many know; count who knows at some moments after that."""
+    """Spread one update, and count infected members at given times after `first` members have it."""
     rng = Random(seed)
     count = setup["n"]
     gossip = replace(PIGGYBACK, retransmit=setup["told"])
@@ -120,7 +119,7 @@ def _infection(setup: Mapping[str, Any], seed: str) -> dict[str, Sample]:
     now = 0.0
     found: dict[str, Sample] = {}
     while moments:
-        # All members together ask `count` times in a period, each at any moment as likely.
+        # Probes form a Poisson process with a total rate of `count` per period.
         now += contacts.wait() / count
         while moments and now >= began + moments[0]:
             found[_moment(moments.pop(0))] = float(contacts.infected)
@@ -148,7 +147,7 @@ def run(setup: Mapping[str, Any], seed: str) -> dict[str, Sample]:
 
 
 def theory(setup: Mapping[str, Any], means: Mapping[str, float]) -> dict[str, float]:
-    """Return what the paper's formulas say."""
+    """Return the values that the paper's formulas predict."""
     count = setup["n"]
     if setup["measure"] == "detection":
         if setup["in_step"]:
@@ -164,16 +163,15 @@ def theory(setup: Mapping[str, Any], means: Mapping[str, float]) -> dict[str, fl
 
 
 # --- members that meet in random pairs ------------------------------------------------------------
-#
-# Formulas of epidemics know no network and no clocks. Here an experiment says who asks next, and everything
-# that is said in consequence is heard before anything else happens.
+# Epidemic formulas assume no network and no clocks. Here the experiment picks which member probes next, and
+# all resulting messages are delivered before anything else happens.
 
 _BOOT = 1
 _CLUSTER = "truth"
 
 
 class Contacts:
-    """Members by number."""
+    """Numbered `Membership` state machines whose messages are delivered instantly."""
 
     def __init__(self, count: int, settings: ProtocolSettings, rng: Random) -> None:
         authority = Authority(_CLUSTER)
@@ -197,20 +195,20 @@ class Contacts:
             machine.acquaint(cards)
         self._infected: dict[int, None] = {}
         self._source = -1
-        # A machine's own clock runs a period from one question to the next, whenever that is asked.
+        # Each member's clock advances by one period per probe, whenever that probe happens.
         self._clocks = [0.0] * count
 
     @property
     def infected(self) -> int:
-        """How many know the news."""
+        """How many members have the update."""
         return len(self._infected)
 
     def wait(self) -> float:
-        """Draw the time until something happens that happens once a period, at any moment as likely."""
+        """Draw an exponential waiting time with a mean of one period."""
         return -log(1.0 - self._rng.random())
 
     def infect(self, number: int) -> None:
-        """Give a member something to tell: a higher incarnation, since nobody may call it dead."""
+        """Start an update: send the member a suspicion, which it refutes with a higher incarnation."""
         self._source = number
         card = self._cards[number]
         stranger = self._cards[number - 1]
@@ -219,7 +217,7 @@ class Contacts:
         self._deliver(number, self._machines[number].receive(accusation, stranger.peer, nowhere, 0.0), 0.0)
 
     def probe(self, number: int, now: float) -> list[int]:
-        """Let a member begin its next period; return whom it asked, and whom others asked at that."""
+        """Start a member's next period. Return the targets of all resulting pings, direct or indirect."""
         clock = self._clocks[number] = self._clocks[number] + self._interval
         return self._deliver(number, self._machines[number].wake(clock), clock)
 
@@ -228,7 +226,7 @@ class Contacts:
         queue = deque([(number, effects)])
         while queue:
             source, out = queue.popleft()
-            self._look_at(source)
+            self._check_infected(source)
             sender, address = self._machines[source].me, self._addresses[source]
             for effect in out:
                 if not isinstance(effect, Send) or not isinstance(effect.to, Address):
@@ -242,7 +240,7 @@ class Contacts:
                 queue.append((target, answer))
         return asked
 
-    def _look_at(self, number: int) -> None:
+    def _check_infected(self, number: int) -> None:
         if self._source >= 0 and number not in self._infected:
             seen = self._machines[number].member(self._machines[self._source].me)
             if seen is not None and seen.incarnation > 0:
