@@ -1,5 +1,5 @@
-"""What is shared: chunks, manifests, records, catalogs and digests. Data and pure functions.
+"""Data structures and pure functions for shared content: chunks, manifests, records, catalogs, digests.
 
-Nothing here knows peers, time or sockets. Import the modules directly:
-`chunks`, `manifest`, `record`, `digest`, `catalog`, and `kinds`.
+Nothing here depends on peers, time or sockets. Import the modules directly: `chunks`, `manifest`, `record`,
+`digest`, `catalog` and `kinds`.
 """

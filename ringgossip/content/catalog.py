@@ -1,45 +1,33 @@
 """The catalog: the newest record of every artifact in the cluster, and every certificate.
 
-**Admission depends on nothing but records and certificates**, never on the order
-in which they come: what a catalog holds is a function of the set of all that
-was ever offered to it. Otherwise two catalogs could differ for ever.
+**Admission does not depend on arrival order.** A catalog's contents are a function of the set of records and
+certificates ever offered to it. Otherwise two catalogs might never converge.
 
-1. A record needs the certificate it names, of this cluster and of the node that
-   is its origin. Until that certificate comes, the record waits at the door
-   (`protocol/catalog/admission.py`) and is refused here.
-2. Of one artifact the highest sequence is kept. Of two records with one
-   sequence, the one with the smaller body hash; the next smallest is kept beside
-   it as proof that the origin signed both, until a higher sequence comes.
-   Nothing follows the highest possible sequence, so there the record of a later generation
-   of its origin wins, and within one generation the higher stamp: whoever had a node's key
-   cannot end a name for good.
-3. Of one origin at most 200,000 artifacts are kept: those with the smallest key
-   hashes among all that were ever offered. "The first 200,000" would depend on
-   the order; the smallest of a union are the smallest of the smallest, so two
-   catalogs that exchange what they keep end up equal. An honest origin asks
-   `room_for` before it publishes and never gets there.
+1. A record needs the certificate that it names, which must belong to this cluster and to the record's origin.
+   Until that certificate arrives, the record is refused here and waits in `protocol/catalog/admission.py`.
+2. For each artifact, the record with the highest sequence wins. If two records have the same sequence, the
+   smaller body hash wins, and the runner-up is kept as proof of equivocation until a higher sequence arrives.
+   At the maximum sequence, the origin's later certificate generation wins, then the higher stamp, so that a
+   stolen key cannot block a name permanently.
+3. At most 200,000 artifacts are kept per origin: those with the smallest key hashes. Unlike "the first
+   200,000", this set is independent of arrival order, so two catalogs that exchange their records converge.
+   An honest origin checks `room_for` before it publishes and never exceeds the limit.
 
-Not everything that exists is listed: an artifact whose newest record is a
-withdrawal is not, nor what was signed under a name that the authority retired
-(with a certificate of that generation or an earlier one). Its records stay, so
-that catalogs agree; `unlisted` is a function of the record, its certificate
-and the authority's orders, which are replicated among the certificates. Nor is anything listed that
-its author had no right to publish: a certificate may name kinds and names. Expiry by age is the one
-exception: it depends on `expired_until`, which each peer advances by its own clock.
+An artifact is *unlisted* if its newest record is a withdrawal, has expired, was signed with a retired
+certificate, or is outside the author's publishing rights. Its record stays in the catalog, so that catalogs
+agree. `unlisted` depends only on the record, its certificate and the authority's retirement orders, which are
+replicated with the certificates. The one exception is expiry, which depends on `expired_until`, advanced by
+each peer's own clock.
 
-Credentials end in two ways: the name was enrolled again, and somebody has met the new
-certificate; or the authority retired it, or the token by which the node joined. `ended`
-says so of a certificate, and whoever holds such a one is no member any more.
+Credentials are revoked (`ended`) when a newer certificate for the same name is known, or when the authority
+has retired the name or the token that the node joined with. Their holder is no longer a member.
 
-The caller has verified the signature of a record, and that a certificate is
-signed by the cluster's authority, before either is offered here.
-Each kind, and the certificates, have a digest. `root` stands for those that every
-version knows; kinds that were added since are compared one by one (`added_root`),
-so that members with different kinds agree about those they share. Nodes that joined by
-a token are refused by the first version: their certificates, and what they published of
-the first kinds, are sets of their own (`JOINED`), which only later versions compare. So are
-the folders of each kind (`folders_of`), whoever published them.
-Source: design section 4.
+The caller verifies the signatures of records and certificates before offering them.
+
+Records and certificates are grouped into *sets*, each with its own Merkle digest. `root` covers the sets that
+every release knows. The other sets are compared one by one (`added_root`), so that members with different
+releases or kinds agree on the sets they share. These are: kinds added later; the certificates and built-in
+kinds of token nodes (`JOINED`), which 0.1.0 rejects; and the folders of each kind (`folders_of`).
 """
 
 import heapq
@@ -60,9 +48,10 @@ if TYPE_CHECKING:
     from ringgossip.identity.certificate import NodeCertificate
 
 CERTIFICATES: Final = "certificates"
-# What every version compares, and `Catalog.root` stands for. Certificates first: records are judged by them.
+# The sets that every release compares and `Catalog.root` covers. Certificates come first, because records are
+# verified against them.
 SETS: Final = (CERTIFICATES, *FIRST_KINDS)
-# The same of nodes that joined by a token.
+# The corresponding sets for token nodes.
 JOINED: Final = {set_: f"joined/{set_}" for set_ in SETS}
 OF_JOINED: Final = {joined: set_ for set_, joined in JOINED.items()}
 _FOLDERS: Final = "folders/"
@@ -70,17 +59,17 @@ _MAX_SHARED_SEQUENCE: Final = 2**32
 
 _CERTIFICATE_CONTEXT: Final = "ringgossip certificate key"
 _ROOT_CONTEXT: Final = "ringgossip catalog root"
-# A heap gives the smallest; of the key hashes we need the largest.
+# `heapq` is a min-heap; inverting the key hashes makes it a max-heap.
 _INVERT: Final = bytes(255 - byte for byte in range(256))
 
 
 def folders_of(kind: str) -> str:
-    """Return the set of the catalog with the folders of a kind."""
+    """Return the name of the catalog set that holds the folders of `kind`."""
     return _FOLDERS + kind
 
 
 def has_folders(set_: str) -> bool:
-    """Tell whether this set of the catalog is one of folders."""
+    """Return whether this catalog set holds folders."""
     return set_.startswith(_FOLDERS)
 
 
@@ -90,85 +79,89 @@ def kind_of(set_: str) -> str:
 
 
 class Outcome(Enum):
-    """What became of a record that was offered."""
+    """The result of offering a record to the catalog."""
 
-    NEW = auto()  # the first of its artifact
-    NEWER = auto()  # replaced one with a lower sequence
-    KNOWN = auto()  # held already, or its proof is
-    OLDER = auto()  # one with a higher sequence is held
-    EQUIVOCATION = auto()  # the origin signed another with this sequence: see rule 2
-    REFUSED = auto()  # for the reason given
+    NEW = auto()  # the first record of its artifact
+    NEWER = auto()  # replaced a record with a lower sequence
+    KNOWN = auto()  # already held, or an equivocation that is already proven
+    OLDER = auto()  # a record with a higher sequence is held
+    EQUIVOCATION = auto()  # the origin signed another record with this sequence (rule 2)
+    REFUSED = auto()  # see `Admission.reason`
 
 
 @dataclass(frozen=True, slots=True)
 class Admission:
-    """The outcome; the reason of a refusal; the record that was held before; one that rule 3 put out."""
+    """The result of `Catalog.admit`.
+
+    `reason` explains a refusal, `previous` is the record held before, and `displaced` is a record evicted by
+    the per-origin limit.
+    """
 
     outcome: Outcome
     reason: str | None = None
     previous: Record | None = None
     displaced: Record | None = None
-    crowded: bool = False  # its origin has more artifacts than are kept
+    crowded: bool = False  # the origin has exceeded the per-origin limit
 
 
 @dataclass(frozen=True, slots=True)
 class CatalogLimits:
-    """How much a catalog takes."""
+    """Size limits of a catalog."""
 
-    # Rule 3. It must be the same at every member, so it is no setting of a node.
+    # Rule 3. Not a node setting, because it must be the same on every member.
     records_per_origin: int = 200_000
 
 
 class Catalog:
-    """All records and certificates of a cluster, as one member knows them."""
+    """One member's copy of the cluster's records and certificates."""
 
     def __init__(
         self, cluster: str, limits: CatalogLimits | None = None, kinds: Iterable[str] | None = None
     ) -> None:
-        """`kinds`: what this member knows; None: all that are registered."""
+        """Create an empty catalog for `kinds` (None: all registered kinds)."""
         self.cluster = cluster
         self.kinds = tuple(KINDS if kinds is None else kinds)
         self._limits = limits if limits is not None else CatalogLimits()
         sets = (CERTIFICATES, *self.kinds, *JOINED.values(), *map(folders_of, self.kinds))
         self._digests = {set_: Digest() for set_ in sets}
         self._records: dict[str, dict[bytes, Record]] = {kind: {} for kind in self.kinds}
-        # One record in most cases; a tuple of them where several origins use the name.
-        self._root: bytes | None = None  # of the digests as they are; None: they changed since
+        self._root: bytes | None = None  # Cache of `root`; None after a digest changed.
+        # Usually one record per name; a tuple if several origins use the name.
         self._names: dict[str, dict[str, Record | tuple[Record, ...]]] = {kind: {} for kind in self.kinds}
         self._proofs: dict[bytes, Record] = {}
         self._certificates: dict[PeerId, NodeCertificate] = {}
         self._certificate_keys: dict[bytes, PeerId] = {}
-        # By name, those of the highest generation: whose certificate it is, and the order that retires it.
+        # By node name, the certificate and the retirement order with the highest generation.
         self._newest: dict[str, NodeCertificate] = {}
         self._orders: dict[str, NodeCertificate] = {}
-        self._joined: dict[str, int] = {}  # how many certificates each token has brought
-        self._limited = False  # there is a certificate that does not allow everything
+        self._joined: dict[str, int] = {}  # number of certificates per token
+        self._limited = False  # whether any certificate has restricted rights
         self._counts: dict[str, int] = {}
         self._keys_of: dict[str, set[bytes]] = {}  # only for origins that `keys_of` was called with
         self.expired_until = 0  # Unix seconds; records that expire by then are unlisted
-        # Of origins at their limit only: inverted key hash and kind of every record.
+        # Only for origins at their limit: a heap of (inverted key hash, kind) of their records.
         self._full: dict[str, list[tuple[bytes, str]]] = {}
 
-    # --- what is compared ------------------------------------------------------------------
+    # --- digests ----------------------------------------------------------------------------------
 
     @property
     def root(self) -> bytes:
-        """Return 8 bytes that are equal where `SETS` are: what rides on probes."""
+        """The 8-byte hash over all `SETS`, which is piggybacked on probes."""
         if self._root is None:
             roots = [self._digests[set_].whole_root for set_ in SETS]
             self._root = hash_tagged(_ROOT_CONTEXT, *roots)[:ROOT_WIRE_BYTES]
         return self._root
 
     def added_root(self, set_: str) -> bytes:
-        """Return 8 bytes that are equal where a set is that not every version knows."""
+        """Return the 8-byte root hash of a set that `root` does not cover."""
         return self._digests[set_].root
 
     def has_set(self, set_: str) -> bool:
-        """Tell whether there is a digest of this name here."""
+        """Return whether this catalog has a set with this name."""
         return set_ in self._digests
 
     def set_of(self, record: Record) -> str:
-        """Return the set in which an admitted record stands."""
+        """Return the set that an admitted record belongs to."""
         if record.is_folder:
             return folders_of(record.kind)
         signer = self._certificates.get(record.signer)
@@ -179,7 +172,7 @@ class Catalog:
         return self._digests[set_]
 
     def digest(self, set_: str) -> Digest:
-        """Return the digest of certificates or of records; only the catalog changes it."""
+        """Return the digest of a set. The caller must not modify it."""
         return self._digests[set_]
 
     def by_hash(self, set_: str, key_hash: bytes) -> Record | None:
@@ -196,7 +189,7 @@ class Catalog:
         peer_id = self._certificate_keys.get(key_hash)
         return None if peer_id is None else self._certificates[peer_id]
 
-    # --- what is known -----------------------------------------------------------------------
+    # --- queries ----------------------------------------------------------------------------------
 
     def __len__(self) -> int:
         return sum(map(len, self._records.values()))
@@ -206,11 +199,11 @@ class Catalog:
         return self._records[key.kind].get(key.hash) if key.kind in self._records else None
 
     def proof(self, key: ArtifactKey) -> Record | None:
-        """Return another record that the origin signed with the sequence of the one we hold, if any."""
+        """Return the proof of equivocation, if any: a second record with the held record's sequence."""
         return self._proofs.get(key.hash)
 
     def records(self, kind: str | None = None) -> Iterator[Record]:
-        """Yield all records, or those of one kind, in order of arrival; nothing may be admitted meanwhile."""
+        """Yield all records, or those of one kind, in arrival order. Do not call `admit` meanwhile."""
         for one in self.kinds if kind is None else (kind,):
             yield from self._records.get(one, {}).values()
 
@@ -221,18 +214,18 @@ class Catalog:
         return self._keys_of[origin]
 
     def retired(self, name: str) -> int:
-        """Return the generation up to which the authority has retired a name; 0: it has not."""
+        """Return the highest retired generation of a name, or 0 if it was never retired."""
         order = self._orders.get(name)
         return 0 if order is None else order.generation
 
     def newest(self, name: str) -> "NodeCertificate | None":
-        """Return the certificate of a node with the highest generation."""
+        """Return the node's certificate with the highest generation."""
         return self._newest.get(name)
 
     def ended(self, certificate: "NodeCertificate") -> "NodeCertificate | None":
-        """Return what ended these credentials, the order or the newer certificate; None: they are valid.
+        """Return the retirement order or newer certificate that revokes `certificate`, or None.
 
-        It says nothing of their time, which every peer judges by its own clock.
+        Expiry is not checked here: each peer checks it against its own clock.
         """
         order = self._order_against(certificate)
         if order is not None:
@@ -241,15 +234,15 @@ class Catalog:
         return newest if newest is not None and certificate.generation < newest.generation else None
 
     def _order_against(self, certificate: "NodeCertificate") -> "NodeCertificate | None":
-        """Return the order that retires this node, or all that joined by its token."""
+        """Return the order that retires this node or the token that it joined with, if any."""
         order = self._orders.get(certificate.name)
         if order is not None and certificate.generation <= order.generation:
             return order
         return None if certificate.grant is None else self._orders.get(certificate.grant.token)
 
     def unlisted(self, record: Record) -> str:
-        """Return why this newest record of an artifact is not listed, a word; empty: it is."""
-        # Most clusters have neither orders nor limited certificates, and this is asked of all records.
+        """Return the reason code if an artifact's newest record is unlisted, else an empty string."""
+        # Fast path: this runs for every record, and most clusters have no orders or restricted rights.
         if (self._orders or self._limited) and (signer := self._certificates.get(record.signer)):
             if signer.may is not None and not allows(signer.may, record.kind, record.name):
                 return "not_permitted"
@@ -258,7 +251,7 @@ class Catalog:
         return self._own_end(record) if record.withdrawn or record.expires_at else ""
 
     def _own_end(self, record: Record) -> str:
-        """Return how the record itself ends its artifact: `expired`, `withdrawn`, or empty."""
+        """Return `expired`, `withdrawn` or an empty string, ignoring the signer's status."""
         if 0 < record.expires_at <= self.expired_until or (record.withdrawn and record.life.expired):
             return "expired"
         return "withdrawn" if record.withdrawn else ""
@@ -268,12 +261,12 @@ class Catalog:
         return signer is not None and self._order_against(signer) is not None
 
     def is_over(self, key: ArtifactKey) -> bool:
-        """Tell whether an artifact was listed and is no more: nobody counts on any copy of it."""
+        """Return whether an artifact is known but unlisted, so that no peer relies on a copy of it."""
         newest = self.get(key)
         return newest is not None and bool(self.unlisted(newest))
 
     def listed(self, kind: str | None = None) -> Iterator[Record]:
-        """Yield what is listed, as `records` does."""
+        """Like `records`, but skip unlisted records."""
         return (record for record in self.records(kind) if not self.unlisted(record))
 
     def named(self, kind: str, name: str) -> tuple[Record, ...]:
@@ -283,16 +276,16 @@ class Catalog:
         return tuple(sorted(records, key=lambda record: (-record.stamp, record.origin)))
 
     def latest(self, kind: str, name: str) -> Record | None:
-        """Return what is listed of this name with the highest stamp; of equal ones the smaller origin's."""
+        """Return the listed record of this name with the highest stamp; the smaller origin wins a tie."""
         held = self._names[kind].get(name)
         if isinstance(held, Record):
             return None if self.unlisted(held) else held
         return next((record for record in self.named(kind, name) if not self.unlisted(record)), None)
 
     def newer_author(self, record: Record) -> str:
-        """Return the other node whose publication of this name counts; empty: this record's own does.
+        """Return the other origin whose publication of this name supersedes `record`, or an empty string.
 
-        Every node has live databases of its own: of those, none takes the place of another.
+        Live databases never supersede each other, because every node has its own.
         """
         if KINDS[record.kind].live or isinstance(self._names[record.kind].get(record.name), Record):
             return ""
@@ -300,10 +293,10 @@ class Catalog:
         return "" if latest is None or latest.origin == record.origin else latest.origin
 
     def conflict(self, kind: str, name: str) -> tuple[Record, Record] | None:
-        """Return the latest record and another origin's with the same stamp, if there is one.
+        """Return the latest record and another origin's record with the same stamp, if there is one.
 
-        Then neither author knew of the other. Live databases never conflict: every node
-        has a `games.db` of its own.
+        Equal stamps mean concurrent publications. Live databases never conflict, because every node has its
+        own `games.db`.
         """
         if KINDS[kind].live or isinstance(self._names[kind].get(name), Record):
             return None
@@ -313,10 +306,10 @@ class Catalog:
         return records[0], records[1]
 
     def stamp_after(self, kind: str, name: str) -> int:
-        """Return the stamp of the next publication of this name: above all seen, but at most 2**48.
+        """Return the stamp for the next publication of this name: above all seen, but at most 2**48.
 
-        What was withdrawn or expired counts. What a retired node signed, or one without the right to,
-        does not: else it could take the last stamp for good.
+        Withdrawn and expired records count. Records of retired or unauthorised nodes do not, or such a node
+        could take the highest stamp permanently.
         """
         stamps = (
             one.stamp
@@ -339,14 +332,14 @@ class Catalog:
         return min(highest + 1, MAX_SEQUENCE)
 
     def would_follow(self, key: ArtifactKey, stamp: int, generation: int) -> bool:
-        """Tell whether our next publication, with this stamp, would take the place of the newest record."""
+        """Return whether our next publication, with this stamp, would replace the newest record."""
         held = self.get(key)
         if held is None or held.sequence < MAX_SEQUENCE:
             return True
         return (generation, stamp) > self._precedence(held)
 
     def room_for(self, key: ArtifactKey) -> bool:
-        """Say whether its origin may publish this artifact without another of its own being put out."""
+        """Return whether the origin can publish this artifact without exceeding its record limit."""
         return self._counts.get(key.origin, 0) < self._limits.records_per_origin or self.get(key) is not None
 
     # --- certificates --------------------------------------------------------------------------
@@ -355,15 +348,15 @@ class Catalog:
         return self._certificates.get(peer_id)
 
     def certificates(self) -> "Iterator[NodeCertificate]":
-        """Yield all certificates in order of arrival; none may be added meanwhile."""
+        """Yield all certificates in arrival order. Do not add certificates meanwhile."""
         yield from self._certificates.values()
 
     def joined_by(self, token: str) -> int:
-        """Return how many nodes are known that joined by this token."""
+        """Return the number of known certificates that were issued with this token."""
         return self._joined.get(token, 0)
 
     def add_certificate(self, certificate: "NodeCertificate") -> None:
-        """Take a verified certificate. Raises `PeerMisbehaved` for one of another cluster."""
+        """Add a verified certificate. Raises `PeerMisbehaved` if it belongs to another cluster."""
         if certificate.cluster != self.cluster:
             raise PeerMisbehaved(f"a certificate of cluster {certificate.cluster!r} in {self.cluster!r}")
         peer_id = certificate.peer_id
@@ -383,7 +376,7 @@ class Catalog:
             latest[certificate.name] = certificate
 
     def share_certificates(self, other: "Catalog") -> None:
-        """Know the very certificates that another catalog knows: for worlds that begin in the middle."""
+        """Copy another catalog's certificates, for simulations that start with a formed cluster."""
         self._certificates = dict(other._certificates)
         self._certificate_keys = dict(other._certificate_keys)
         self._root = None
@@ -397,7 +390,7 @@ class Catalog:
     # --- admission -------------------------------------------------------------------------------
 
     def admit(self, record: Record) -> Admission:
-        """Offer a record whose signature is valid. Never raises for what is in a record."""
+        """Offer a record whose signature was verified. Never raises because of the record's contents."""
         if record.kind not in self._records:
             return Admission(Outcome.REFUSED, f"there is no kind {record.kind} here")
         certificate = self._certificates.get(record.signer)
@@ -420,13 +413,13 @@ class Catalog:
         return self._compare(key_hash, held, record)
 
     def _precedence(self, record: Record) -> tuple[int, int]:
-        """Order the records with the highest possible sequence; of any other, all are equal."""
+        """Return the tie-breaker between records at the maximum sequence; (0, 0) for all others."""
         if record.sequence < MAX_SEQUENCE:
             return 0, 0
         return self._certificates[record.signer].generation, record.stamp
 
     def _compare(self, key_hash: bytes, held: Record, record: Record) -> Admission:
-        """Apply rule 2 to two records with one sequence: keep the two smallest of all."""
+        """Apply rule 2 to two records with the same sequence: keep the two smallest hashes seen."""
         new_hash, held_hash = record.hash, held.hash
         proof = self._proofs.get(key_hash)
         if new_hash == held_hash or (proof is not None and proof.hash <= new_hash):
@@ -491,7 +484,7 @@ class Catalog:
             self._names[kind][name] = others if len(others) > 1 else others[0]
 
     def _largest_keys(self, origin: str) -> list[tuple[bytes, str]]:
-        """Return a heap of the origin's key hashes, the largest first; made when its limit is reached."""
+        """Return a max-heap of the origin's key hashes, built when the origin first reaches its limit."""
         heap = self._full.get(origin)
         if heap is None:
             heap = self._full[origin] = [

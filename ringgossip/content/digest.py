@@ -8,27 +8,25 @@ from ringgossip.content.chunks import HASH_BYTES, hash_tagged
 from ringgossip.errors import PeerMisbehaved
 
 # --- the tree ---------------------------------------------------------------------------------
-#
-# A Merkle tree over the bits of the key hash, 16 children a node. What a subtree hashes to depends only on
-# the entries below its prefix, never on the order in which they came:
+# A Merkle tree over the bits of the key hash, with 16 children per node. The hash of a subtree depends only
+# on the entries below its prefix, not on their insertion order:
 #
 #     no entries                 32 zero bytes
 #     at most LEAF_ENTRIES       hash("leaf", entries in order of their keys)
 #     more                       hash("node", the hashes of its 16 children)
 #                                hash("half node", the hashes of its 4 children)
 #
-# so depth grows with the set and shrinks with it. A half node is one of the four quarters of a node: prefixes
-# have an even number of bits, those between two levels of the tree are hashed when asked for. Leaves hold up
-# to 32 entries as one run of bytes, which is what keeps a million keys near 80 bytes each; hashes are cached
-# and recomputed only along the paths that changed.
+# Depth therefore grows and shrinks with the set. Prefixes have an even number of bits. A prefix halfway
+# between two tree levels is a "half node": it covers 4 of a node's 16 children and is hashed on demand. A
+# leaf stores up to 32 entries in one bytes object, which keeps memory near 80 bytes per key at a million
+# keys. Hashes are cached and recomputed only along changed paths.
 #
-# Source: Merkle 1987; Dynamo (DeCandia et al. 2007), section
-# 4.7; targets.md section 2.
+# Sources: Merkle 1987; Dynamo (DeCandia et al. 2007), section 4.7.
 
 LEAF_ENTRIES: Final = 32
 ENTRY_BYTES: Final = 2 * HASH_BYTES
 ROOT_WIRE_BYTES: Final = 8
-# Longest prefix that may be asked for; nobody can make more than a handful of keys share it.
+# The longest prefix that a peer may request. Making more than a few keys share 64 bits is infeasible.
 MAX_BITS: Final = 64
 
 _LEAF_CONTEXT: Final = "ringgossip digest leaf"
@@ -38,7 +36,7 @@ _EMPTY: Final = bytes(HASH_BYTES)
 
 
 class _Leaf:
-    """At most `LEAF_ENTRIES` entries, key hash and value hash joined, in order of their keys."""
+    """Up to `LEAF_ENTRIES` concatenated entries (key hash + value hash), sorted by key."""
 
     __slots__ = ("entries", "hash")
 
@@ -48,7 +46,7 @@ class _Leaf:
 
 
 class _Node:
-    """More than `LEAF_ENTRIES` entries, by the next four bits of their keys."""
+    """An inner node: more than `LEAF_ENTRIES` entries, split by the next four bits of their keys."""
 
     __slots__ = ("children", "count", "hash")
 
@@ -62,7 +60,7 @@ _Tree = _Leaf | _Node | None
 
 
 class Digest:
-    """A set of (key hash, value hash), one value a key, that can prove what it holds."""
+    """A map from key hash to value hash, stored as a Merkle tree."""
 
     __slots__ = ("_top",)
 
@@ -79,7 +77,7 @@ class Digest:
 
     @property
     def root(self) -> bytes:
-        """The first 8 bytes of the whole root: what rides on probes."""
+        """The first 8 bytes of `whole_root`, which are piggybacked on probes."""
         return self.whole_root[:ROOT_WIRE_BYTES]
 
     def get(self, key_hash: bytes) -> bytes | None:
@@ -98,7 +96,7 @@ class Digest:
         return entries[at + HASH_BYTES : at + ENTRY_BYTES]
 
     def insert(self, key_hash: bytes, value_hash: bytes) -> None:
-        """Add a key, or give it another value; both are 32 bytes."""
+        """Insert a key or update its value. Both are 32 bytes."""
         if len(key_hash) != HASH_BYTES or len(value_hash) != HASH_BYTES:
             raise ValueError("keys and values of a digest are hashes of 32 bytes")
         path, leaf = self._descend(key_hash)
@@ -115,7 +113,7 @@ class Digest:
         self._replace(path, key_hash, grown)
 
     def remove(self, key_hash: bytes) -> bool:
-        """Take a key out; return whether it was there."""
+        """Remove a key; return whether it was present."""
         path, leaf = self._descend(key_hash)
         entries = leaf.entries if leaf is not None else b""
         at = _position(entries, key_hash)
@@ -133,7 +131,7 @@ class Digest:
         return True
 
     def copy(self) -> "Digest":
-        """Return a digest of the same set. Leaves are shared: none is ever changed."""
+        """Return a copy. Leaves are immutable, so they are shared."""
         other = Digest()
         other._top = _copy(self._top)
         return other
@@ -176,9 +174,9 @@ class Digest:
                 yield run[at : at + ENTRY_BYTES]
 
     def _find(self, bits: int, prefix: int) -> tuple[_Tree, int]:
-        """Return the tree at the last whole level above or at the prefix, and its depth.
+        """Return the subtree at the deepest whole level at or above the prefix, and its depth.
 
-        A leaf above the prefix is returned with depth -1: it may hold entries outside.
+        A leaf above the prefix is returned with depth -1, because it may hold entries outside the prefix.
         """
         tree = self._top
         for depth in range(bits // 4):
@@ -196,7 +194,7 @@ class Digest:
         return path, tree  # type: ignore[return-value]
 
     def _replace(self, path: list[_Node], key_hash: bytes, tree: _Tree) -> None:
-        """Put `tree` where the path, followed for this key, ends."""
+        """Attach `tree` at the end of `path`, in the child slot for this key."""
         if path:
             path[-1].children[_nibble(key_hash, len(path) - 1)] = tree
         else:
@@ -242,7 +240,7 @@ def _slice(leaf: _Tree, bits: int, prefix: int) -> bytes:
 
 
 def _grow(entries: bytes, depth: int) -> _Leaf | _Node:
-    """Return the tree of these entries, which lies `depth` levels below the top."""
+    """Build the subtree for these entries, `depth` levels below the root."""
     count = len(entries) // ENTRY_BYTES
     if count <= LEAF_ENTRIES:
         return _Leaf(entries)
@@ -281,15 +279,14 @@ def _runs(tree: _Tree) -> Iterator[bytes]:
 
 
 # --- the walk ---------------------------------------------------------------------------------
+# A walk finds where two digests differ by descending both trees, in a few round trips.
 #
-# Find where two digests differ, by a walk down both trees in a few round trips.
+# The sides alternate. One sends the child hashes of nodes known to differ; the other compares them and
+# answers with the next level below each differing child, so each level is sent only once. When few entries
+# remain below a prefix, the sender sends a short id for each instead. The last step sends the full (key hash,
+# value hash) pairs that the other side lacks.
 #
-# Both sides alternate: one sends the hashes of the children of nodes known to differ, the other compares and
-# sends, for those children that differ, the hashes one level below; so each level crosses the wire once.
-# Where a sender has few entries left below a prefix it sends a short id of each instead, and the last step
-# sends whole (key hash, value hash) pairs, only those the other side lacks.
-#
-#     opener                                answerer
+#     initiator                             responder
 #     HASHES of depth 8           ->
 #                                 <-        HASHES of depth 10 below what differs
 #     HASHES of depth 12          ->        ... and so on ...
@@ -298,67 +295,65 @@ def _runs(tree: _Tree) -> Iterator[bytes]:
 #     WANTS of ids we lack        ->
 #                                 <-        ENTRIES that were wanted
 #
-# **Payloads.** Each is a `Payload`, a plain tuple that stands for itself: whoever answers keeps nothing
-# between two of them, and either set may change meanwhile. `nodes`, `counts` and `body` together are at most
-# `MAX_PAYLOAD_BYTES`; what does not fit goes in further payloads, which may be sent and answered in any
-# order.
+# **Payloads.** Each `Payload` is a self-contained tuple: the responder keeps no state between payloads, and
+# either set may change during the walk. `nodes`, `counts` and `body` total at most `MAX_PAYLOAD_BYTES`.
+# Anything more goes in further payloads, which may be sent and answered in any order.
 #
-#     (stage, salt, bits, width, nodes, counts, body)    four ints, three bytes
+#     (stage, salt, bits, width, nodes, counts, body)    four ints, three byte strings
 #
-#     salt    0..255, drawn by the opener, copied into every answer. A short hash
-#             is 4 bytes of the whole hash, from byte 16 + salt % 13 on; the short
-#             id of an entry is the xor of those of its key hash and value hash.
-#     bits    0..64, even: how many leading bits of a key make a prefix
-#     nodes   the prefixes, ceil(bits / 8) bytes each, left-aligned, bits beyond
-#             zero, strictly ascending; no bytes when `bits` is 0: then one node
+#     salt    0..255, chosen by the initiator, copied into every answer. A short hash
+#             is 4 bytes of the full hash, starting at byte 16 + salt % 13. The short
+#             id of an entry is the xor of its short key hash and short value hash.
+#     bits    0..64, even: the length of a prefix
+#     nodes   the prefixes, ceil(bits / 8) bytes each, left-aligned, zero-padded,
+#             strictly ascending; empty when `bits` is 0, which means the root
 #
 #     stage        width     counts            body
-#     0 HASHES     2, 4, 8   empty             2**width short hashes a node, of its children
-#                                              `width` bits below; zeros: nothing there
-#     1 IDS        0         ids of each node  short ids of all its entries, 4 bytes each
-#     2 WANTS      0         likewise          short ids, from IDS of the receiver, to send whole
-#     3 ENTRIES    0         empty             key hash + value hash, 64 bytes each; bits 0
+#     0 HASHES     2, 4, 8   empty             per node, the 2**width short hashes of its children
+#                                              `width` bits below; zeros for an empty child
+#     1 IDS        0         ids per node      short ids of all its entries, 4 bytes each
+#     2 WANTS      0         ids per node      short ids from the receiver's IDS, requested in full
+#     3 ENTRIES    0         empty             key hash + value hash, 64 bytes each; bits is 0
 #
 # HASHES are answered with HASHES, IDS and ENTRIES; IDS with WANTS and ENTRIES; WANTS with ENTRIES; ENTRIES
-# with nothing. An answer may be empty. The walk is over when no payload is left to answer.
+# with nothing. An answer may be empty. The walk ends when no payload is left to answer.
 #
-# **Short hashes.** Four bytes agree falsely once in 2**32 comparisons. Then a difference stays unseen in this
-# walk only: the roots (8 bytes, on every probe) still differ, and the next walk looks at other bytes. A
-# member that makes hashes collide on purpose would have to do so at 13 places at once.
+# **Short hashes.** Four bytes collide once in 2**32 comparisons. A collision hides a difference for one walk
+# only: the 8-byte roots on every probe still differ, and the next walk uses other bytes. A malicious member
+# would need collisions at all 13 offsets at once.
 #
-# **Bounds.** One payload is answered with at most `max_replies` others and at most about 8,000 hashes are
-# computed for it; `Walk`, the opener's side, descends into at most 16,384 nodes of a level and takes at most
-# 16 MiB. What is left out then is what the next walk finds first, after the entries found by this one were
-# fetched.
+# **Bounds.** Answering one payload produces at most `max_replies` payloads and computes at most about 8,000
+# hashes. The initiator (`Walk`) descends into at most 16,384 nodes per level and receives at most 16 MiB. The
+# next walk finds the remaining differences, once the entries found by this one have been fetched.
 #
-# **Why these numbers** (n = 1,000,000, d = 100, bound 29,696 bytes): children 4 bits below cost 64 bytes a
-# level and difference, 2 bits below cost 16 at twice the messages; with 8-byte hashes 2 bits cost 32. When at
-# most 16 nodes differ, bytes are cheap and messages are not: then 4 bits. See benchmarks/catalogs.py. Source:
-# Dynamo (DeCandia et al. 2007), section 4.7; targets.md section 2.
+# **Fan-out** (for 1,000,000 entries, 100 differences and a budget of 29,696 bytes): descending 4 bits costs
+# 64 bytes per level and difference. Descending 2 bits costs 16 bytes (32 with 8-byte hashes) but twice the
+# messages. When at most 16 nodes differ, messages matter more than bytes, so the walk descends 4 bits. See
+# benchmarks/catalogs.py. Source: Dynamo (DeCandia et al. 2007), section 4.7.
 
 HASHES: Final = 0
 IDS: Final = 1
 WANTS: Final = 2
 ENTRIES: Final = 3
 
-MAX_PAYLOAD_BYTES: Final = 32 * 1024  # Answered in some 20 ms, which is what a probe may wait.
+MAX_PAYLOAD_BYTES: Final = 32 * 1024  # Answered in about 20 ms, an acceptable delay for a probe.
 MAX_REPLIES: Final = 32
 MAX_NODES_PER_LEVEL: Final = 16_384
 MAX_WALK_BYTES: Final = 16 * 1024 * 1024
 
 _SHORT: Final = 4
-# Keys below one node share their first bits, so a short hash is taken from the second half.
+# Short hashes come from the second half of a hash, because keys below one node share their first bits.
 _FIRST_OFFSET: Final = 16
 _OFFSETS: Final = HASH_BYTES - _SHORT - _FIRST_OFFSET + 1
 _FEW_NODES: Final = 16
 _MAX_IDS: Final = 255
-_MAX_SEARCHED: Final = 2 * MAX_PAYLOAD_BYTES // _SHORT  # entries, for one payload of wants
+_MAX_SEARCHED: Final = 2 * MAX_PAYLOAD_BYTES // _SHORT  # entries scanned per WANTS payload
 
 Entry = tuple[bytes, bytes]  # key hash, value hash
 
 
 class Payload(NamedTuple):
-    """One piece of a walk; see the top of this module."""
+    """One message of a walk, in the format described above."""
 
     stage: int
     salt: int
@@ -371,11 +366,10 @@ class Payload(NamedTuple):
 
 @dataclass(slots=True)
 class Step:
-    """What came of one payload.
+    """The result of handling one payload.
 
-    `replies` go back to the peer. `theirs` are entries of the peer that we do
-    not have: keys we lack, or have with another value (ours may be the newer).
-    `ours` are entries of ours that the peer does not have, likewise.
+    `replies` go back to the peer. `theirs` are the peer's entries whose key we lack or hold with a different
+    value (which may be newer). `ours` are our entries that the peer lacks in the same sense.
     """
 
     replies: list[Payload] = field(default_factory=list)
@@ -384,7 +378,7 @@ class Step:
 
 
 class Walk:
-    """The opener's side of one walk: counts what it costs and stops at the bounds."""
+    """The initiator's side of a walk. Counts nodes and bytes, and stops at their limits."""
 
     __slots__ = ("_bytes_left", "_digest", "_max_nodes", "_nodes")
 
@@ -397,7 +391,7 @@ class Walk:
         self._bytes_left = max_bytes
 
     def open(self, salt: int) -> list[Payload]:
-        """Return what to send first; `salt` is fresh for every walk (`rng.getrandbits(8)`)."""
+        """Return the first payloads. Use a new `salt` for every walk (`rng.getrandbits(8)`)."""
         writer = _Writer(salt % 256, MAX_REPLIES)
         if len(self._digest) <= 16:
             writer.add_ids(self._digest, 0, 0)
@@ -406,7 +400,7 @@ class Walk:
         return writer.finish()
 
     def receive(self, payload: Payload) -> Step:
-        """Take an answer; raises `PeerMisbehaved` as `answer` does."""
+        """Handle an answer. Raises `PeerMisbehaved` if it is malformed."""
         _check(payload)
         self._bytes_left -= len(payload.nodes) + len(payload.counts) + len(payload.body)
         if self._bytes_left < 0:
@@ -427,9 +421,9 @@ class Walk:
 
 
 def answer(digest: Digest, payload: Payload, max_replies: int = MAX_REPLIES) -> Step:
-    """Compare a peer's payload with our set; both sides use it, and it keeps nothing.
+    """Compare a peer's payload with our set. Stateless, and used by both sides of a walk.
 
-    Raises `PeerMisbehaved` when the payload breaks a rule of its form.
+    Raises `PeerMisbehaved` if the payload is malformed.
     """
     _check(payload)
     writer = _Writer(payload.salt, max_replies)
@@ -493,8 +487,8 @@ def _answer_ids(digest: Digest, payload: Payload, writer: "_Writer") -> None:
 def _answer_wants(digest: Digest, payload: Payload, writer: "_Writer") -> None:
     left = _MAX_SEARCHED
     for prefix, wanted in _ids(payload):
-        # We only ever offer ids of nodes with few entries; do not search large ones for a stranger,
-        # nor more of them than one payload of ids can be about.
+        # Bound the work that a peer can cause. We only offer ids of small nodes, so skip large ones, and stop
+        # after more entries than one IDS payload could describe.
         count = digest.count_at(payload.bits, prefix)
         if not wanted or count > _MAX_IDS:
             continue
@@ -507,12 +501,12 @@ def _answer_wants(digest: Digest, payload: Payload, writer: "_Writer") -> None:
 
 
 class _Writer:
-    """Collects what is to be sent, in payloads of bounded size, up to a number of them."""
+    """Packs replies into a limited number of payloads of bounded size."""
 
     def __init__(self, salt: int, max_payloads: int) -> None:
         self.offset = _FIRST_OFFSET + salt % _OFFSETS
         self.ours: list[Entry] = []
-        self.full = False  # Something was left out.
+        self.full = False  # True once something did not fit.
         self._salt = salt
         self._max_payloads = max_payloads
         self._finished: list[Payload] = []
@@ -578,7 +572,7 @@ def _node_count(payload: Payload) -> int:
 
 
 def _prefixes(payload: Payload) -> Iterator[int]:
-    """Yield the prefixes of a payload; raise `PeerMisbehaved` where they are not ascending."""
+    """Yield the prefixes of a payload. Raises `PeerMisbehaved` unless they are ascending."""
     if payload.bits == 0:
         yield 0
         return
@@ -608,7 +602,7 @@ def _short_id(entry: bytes, offset: int) -> bytes:
 
 
 def _check(payload: Any) -> None:
-    """Raise `PeerMisbehaved` unless lengths, types and ranges of a payload fit each other."""
+    """Raise `PeerMisbehaved` unless the types, ranges and lengths in a payload are consistent."""
     if not isinstance(payload, tuple) or len(payload) != 7:
         raise PeerMisbehaved("a walk's payload has not seven fields")
     stage, salt, bits, width, nodes, counts, body = payload

@@ -1,20 +1,20 @@
-"""Describe a whole folder as one content, with one manifest, one root and one signature.
+"""Represent a folder as one byte stream, with one manifest, one root and one signature.
 
-The bytes of its files follow each other, and at the end stands a listing of them:
+The stream is the concatenation of:
 
-    1. of every file all chunks that it fills      each begins at a chunk's border
-    2. what is left of these files
+    1. the full chunks of every file               each file starts at a chunk boundary
+    2. the remaining bytes of those files
     3. files smaller than a chunk
-    4. the listing: msgpack [[path, size, executable], [path, target of a link], [path of an empty folder]]
-    5. the listing's length (8 bytes) and a mark (8 bytes)
+    4. the listing: msgpack [[path, size, executable], [path, symlink target], [path of an empty folder]]
+    5. the listing's length (8 bytes) and a magic number (8 bytes)
 
-An unchanged shard gives the same chunks, wherever it stands, and nothing is padded. Everything
-that moves, keeps and compares contents works as for a file. The listing stands last, as in a zip, so
-that a longer one moves no other byte; whoever receives a folder asks for its end first.
+An unchanged shard yields the same chunks at any position, without padding, and transfer, storage and
+comparison work as for a single file. The listing comes last, as in a zip, so that a longer listing shifts no
+file data. A receiver requests the end of the stream first.
 
-A listing comes from another machine: it is refused unless every path stays inside, means one file
-on every disk, and leads through no link. A link may lead up and then down, `../../shards/a`: so whatever
-other links there are, it stays inside too.
+A received listing is untrusted. It is rejected unless every path stays inside the folder, is unique on
+case-insensitive file systems, and passes through no symlink. A symlink target may only go up and then down
+(`../../shards/a`), which keeps it inside the folder whatever other symlinks exist.
 """
 
 import re
@@ -30,7 +30,7 @@ from ringgossip.errors import ArtifactRefused
 MAX_FILES: Final = 100_000
 MAX_DEPTH: Final = 32
 MAX_PATH_BYTES: Final = 1024
-MAX_PART_BYTES: Final = 255  # of one name in a path, as file systems have it
+MAX_PART_BYTES: Final = 255  # per path component, the usual file system limit
 MAX_LISTING_BYTES: Final = 32 * 2**20
 
 _MARK: Final = b"RGfolder"
@@ -39,12 +39,12 @@ _CONTROL: Final = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029]")
 
 
 class Entry(NamedTuple):
-    """A file, a link or an empty folder; `path` is relative, with '/'."""
+    """A file, a symlink or an empty folder. `path` is relative and uses '/'."""
 
     path: str
     size: int = 0
     executable: bool = False
-    target: str = ""  # of a link
+    target: str = ""  # set for a symlink
     is_folder: bool = False
 
     @property
@@ -53,7 +53,7 @@ class Entry(NamedTuple):
 
 
 class Part(NamedTuple):
-    """Where `length` bytes of the content lie: in the file with this number, or, for -1, in the listing."""
+    """A byte range in the file with index `file`, or in the listing if `file` is -1."""
 
     file: int
     offset: int
@@ -61,10 +61,10 @@ class Part(NamedTuple):
 
 
 class Listing:
-    """What a folder has, and where each file's bytes stand in its content."""
+    """The entries of a folder, and the position of each file's bytes in its stream."""
 
     def __init__(self, entries: Iterable[Entry], chunk_size: int) -> None:
-        """Take the entries in any order; raise `ArtifactRefused` with what cannot be part of a folder."""
+        """Build a listing from entries in any order. Raises `ArtifactRefused` for an invalid entry."""
         self.entries = tuple(sorted(entries))
         self.chunk_size = chunk_size
         _check(self.entries)
@@ -103,7 +103,7 @@ class Listing:
         return hash(self.packed)
 
     def parts(self, offset: int, length: int) -> Iterator[Part]:
-        """Yield where these bytes of the content lie, in their order; what is beyond its end is left out."""
+        """Map a byte range of the stream to file ranges, in order. Bytes past the end are ignored."""
         at = bisect_right(self._starts, offset) - 1
         while length > 0 and at < len(self._parts):
             start, part = self._starts[at], self._parts[at]
@@ -115,7 +115,7 @@ class Listing:
             at += 1
 
     def places(self) -> list[list[tuple[int, int]]]:
-        """Return where the bytes of each entry stand in the content: (from, to), in the order of the file."""
+        """Return for each entry the (start, end) ranges of the stream that hold its bytes, in order."""
         found: list[list[tuple[int, int]]] = [[] for _ in self.entries]
         for start, part in zip(self._starts, self._parts, strict=True):
             if part.file >= 0:
@@ -123,7 +123,7 @@ class Listing:
         return found
 
     def whole_chunks(self) -> Iterator[tuple[int, int, int]]:
-        """Yield (file, first chunk, how many) of every file that fills whole chunks."""
+        """Yield (file index, first chunk, chunk count) for every file with at least one full chunk."""
         for start, part in zip(self._starts, self._parts, strict=True):
             if part.file < 0 or part.offset or part.length < self.chunk_size:
                 return
@@ -131,9 +131,9 @@ class Listing:
 
 
 def listing_start(trailer: bytes, size: int) -> int:
-    """Return where the listing begins in a content of `size` bytes that ends in `trailer`.
+    """Return the offset of the listing in a stream of `size` bytes that ends in `trailer`.
 
-    Raises `ArtifactRefused` if that is no folder's.
+    Raises `ArtifactRefused` if the trailer is invalid.
     """
     length = int.from_bytes(trailer[:8])
     if len(trailer) != TRAILER_BYTES or trailer[8:] != _MARK:
@@ -144,7 +144,7 @@ def listing_start(trailer: bytes, size: int) -> int:
 
 
 def read_listing(packed: bytes, size: int, chunk_size: int) -> Listing:
-    """Read the end of a content, from `listing_start` on. Raises `ArtifactRefused` for what breaks a rule."""
+    """Parse the end of a stream, from `listing_start` on. Raises `ArtifactRefused` if it is invalid."""
     try:
         rows = msgpack.unpackb(packed[:-TRAILER_BYTES], use_list=False, max_array_len=MAX_FILES)
     except (ValueError, TypeError, RecursionError, msgpack.UnpackException) as error:
@@ -176,7 +176,7 @@ def _entry(row: Any) -> Entry:
     raise ArtifactRefused("the listing of its files has something else in it")
 
 
-# --- what may be listed --------------------------------------------------------------------------
+# --- validation -----------------------------------------------------------------------------------
 
 
 def _check(entries: tuple[Entry, ...]) -> None:
@@ -195,7 +195,7 @@ def _check(entries: tuple[Entry, ...]) -> None:
                 f"{entry.path!r} and {known[folded]!r} are one file on disks that ignore case"
             )
         known[folded] = entry.path
-    clear: set[str] = set()  # folders that are no file's and no link's name
+    clear: set[str] = set()  # parent folders known not to collide with a file or symlink
     for entry in entries:
         above = entry.path.rpartition("/")[0]
         while above and above not in clear:
@@ -206,7 +206,7 @@ def _check(entries: tuple[Entry, ...]) -> None:
 
 
 def _path_problem(path: str) -> str | None:
-    """Return why no file of a folder may be called so, or None."""
+    """Return why `path` is not allowed in a folder, or None."""
     if len(path) > MAX_PATH_BYTES:
         return f"is longer than {MAX_PATH_BYTES} bytes"
     try:
@@ -231,9 +231,9 @@ def _path_problem(path: str) -> str | None:
 
 
 def _target_problem(link: Entry) -> str | None:
-    """Return why a link may not lead there, or None.
+    """Return why a symlink's target is not allowed, or None.
 
-    It goes up from the folder in which it lies, which is no link, and then down: never out.
+    A target may go up from the symlink's folder and then down, but never out of the published folder.
     """
     if link.target.startswith("/"):
         return f"is a link that leads out of the folder, to {link.target[:200]!r}"

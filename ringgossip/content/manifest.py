@@ -1,19 +1,16 @@
-"""The manifest: a hash tree over the chunks of a content, which a receiver verifies page by page.
+"""The manifest: a Merkle tree over an artifact's chunks, which a receiver verifies page by page.
 
-The hashes of the chunks, 32 bytes each and joined, are cut into pages of 1024
-(32 KiB, level 0); the hashes of those pages into pages again (level 1), and so
-on until one page is left, the top. Every page but the top is identified by the
-hash of its bytes. The top page is identified by the root itself:
+The concatenated 32-byte chunk hashes are split into pages of 1024 hashes (32 KiB, level 0). The hashes of
+those pages are split into pages again (level 1), and so on until one top page is left. A page below the top
+is identified by the hash of its bytes. The top page is identified by the root:
 
     root = hash("root", size, chunk size, bytes of the top page)
 
-so the root binds the size and the chunk size, a single page from a stranger can
-be checked against it at once, and no other hash has to travel. An empty file
-has one empty top page and therefore a root too.
+The root thus commits to the size and chunk size, and a top page from an untrusted peer can be verified at
+once without any other hash. An empty file has one empty top page, and so a root too.
 
-A builder fetches from the top down and asks only for pages it can already
-verify; a page whose hash an older version had too needs no fetching.
-Source: Merkle 1987; design section 4.
+`ManifestBuilder` fetches from the top down and requests only pages that it can already verify. Pages shared
+with an older version are reused instead of fetched. Source: Merkle 1987.
 """
 
 from collections.abc import Collection
@@ -41,7 +38,7 @@ _ROOT_CONTEXT: Final = "ringgossip manifest root"
 
 @dataclass(frozen=True, slots=True)
 class PageId:
-    """A page and what it must hash to: for the top page, the root of the manifest."""
+    """A page's position and expected hash. For the top page, the hash is the manifest's root."""
 
     level: int
     index: int
@@ -62,26 +59,26 @@ def page_hash(page: bytes) -> bytes:
 
 
 def root_hash(size: int, chunk_size: int, top_page: bytes) -> RootHash:
-    """Return the root of a manifest: it binds size, chunk size and, through the top page, every chunk."""
+    """Return a manifest's root, which commits to the size, the chunk size and every chunk."""
     return RootHash(hash_tagged(_ROOT_CONTEXT, size.to_bytes(8), chunk_size.to_bytes(4), top_page))
 
 
 def _page_length(lengths: tuple[int, ...], level: int, index: int) -> int:
-    """Return the bytes in a page, 0 where there is no such page (or the page of an empty file)."""
+    """Return a page's length in bytes: 0 if there is no such page or the file is empty."""
     if not (0 <= level < len(lengths) and index >= 0):
         return 0
     return max(0, min(HASHES_PER_PAGE, lengths[level] - index * HASHES_PER_PAGE)) * HASH_BYTES
 
 
 class Manifest:
-    """The chunk hashes of one content; upper levels and root are computed when first asked for."""
+    """The chunk hashes of one file or folder. The upper levels and the root are computed lazily."""
 
     __slots__ = ("__weakref__", "_lengths", "_levels", "_root", "chunk_size", "hashes", "size")
 
     def __init__(self, size: int, chunk_size: int, hashes: bytes, page_hashes: bytes = b"") -> None:
-        """Take the flat hashes of all chunks; raise `ValueError` when there are not exactly as many.
+        """Create a manifest from concatenated chunk hashes. Raises `ValueError` if their count is wrong.
 
-        `page_hashes` is level 1, if that is proven already.
+        `page_hashes` is level 1, if the caller has already verified it.
         """
         check_chunk_size(chunk_size)
         if size < 0 or len(hashes) != chunk_count(size, chunk_size) * HASH_BYTES:
@@ -99,7 +96,7 @@ class Manifest:
 
     @property
     def is_tiny(self) -> bool:
-        """Whether it is less than one chunk, and so short that it is not worth looking for in other files."""
+        """Whether the content is under one chunk and too small to be worth deduplicating."""
         return self.size < min(self.chunk_size, TINY_BYTES)
 
     @property
@@ -108,19 +105,19 @@ class Manifest:
 
     @property
     def root(self) -> RootHash:
-        """The identity of the content."""
+        """The root hash, which identifies the content."""
         if self._root is None:
             self._root = root_hash(self.size, self.chunk_size, self.page(len(self._lengths) - 1, 0))
         return self._root
 
     def chunk_hash(self, index: int) -> ChunkHash:
-        """Return the hash of chunk `index`; raise `IndexError` where there is none."""
+        """Return the hash of chunk `index`; raise `IndexError` if it is out of range."""
         if not 0 <= index < self._lengths[0]:
             raise IndexError(f"chunk {index} of {self._lengths[0]}")
         return ChunkHash(self.hashes[index * HASH_BYTES : (index + 1) * HASH_BYTES])
 
     def page(self, level: int, index: int) -> bytes:
-        """Return a page, at most 32 KiB; raise `IndexError` where there is none."""
+        """Return a page, at most 32 KiB; raise `IndexError` if there is no such page."""
         length = _page_length(self._lengths, level, index)
         if not length and (level, index, self.size) != (0, 0, 0):
             raise IndexError(f"no page {index} on level {level}")
@@ -132,11 +129,11 @@ class Manifest:
         return self._levels[level][index * PAGE_BYTES : index * PAGE_BYTES + length]
 
     def find_page(self, level: int, index: int) -> bytes | None:
-        """Return a page, None where there is none."""
+        """Return a page, or None if there is no such page."""
         return self.page(level, index) if _page_length(self._lengths, level, index) else None
 
     def identity(self, level: int, index: int) -> bytes | None:
-        """Return the hash that identifies a page, None where there is none."""
+        """Return the hash that identifies a page, or None if there is no such page."""
         if not _page_length(self._lengths, level, index):
             return None
         if level == len(self._lengths) - 1:
@@ -167,7 +164,7 @@ class Manifest:
 
 
 def changed_chunks(hashes: bytes, base: bytes) -> list[int]:
-    """Return the places of those `hashes` that are not at the same place in `base`."""
+    """Return the indexes at which `hashes` differs from `base` or extends past it."""
     count, common = len(hashes) // HASH_BYTES, min(len(hashes), len(base)) // HASH_BYTES
     found: list[int] = []
     for first in range(0, common, HASHES_PER_PAGE):
@@ -178,9 +175,10 @@ def changed_chunks(hashes: bytes, base: bytes) -> list[int]:
 
 
 def _find_changes(ours: bytes, theirs: bytes, first: int, last: int, byte: int, found: list[int]) -> None:
-    """Add the places from `first` up to `last` that differ.
+    """Append to `found` the indexes in [`first`, `last`) whose hashes differ.
 
-    One byte of each hash finds 255 of 256 in one pass. What lies between these is compared whole.
+    Comparing one byte of each hash finds 255 of 256 differences in one pass. The runs between them are
+    compared in full, and a run that differs is searched again by the next byte.
     """
     column, view = slice(first * HASH_BYTES + byte, last * HASH_BYTES, HASH_BYTES), memoryview(theirs)
     differing = (int.from_bytes(ours[column]) ^ int.from_bytes(theirs[column])).to_bytes(last - first)
@@ -194,9 +192,9 @@ def _find_changes(ours: bytes, theirs: bytes, first: int, last: int, byte: int, 
 
 
 def page_changes(old: bytes, new: bytes) -> bytes:
-    """Return what makes the page `new` of `old`: how many hashes it has, a bit for each new one, and those.
+    """Encode page `new` as a delta against `old`: hash count, bitmap of changes, changed hashes.
 
-    The bits are in the order of the hashes, the least significant of a byte first.
+    The bitmap has one bit per hash, least significant bit first.
     """
     count = len(new) // HASH_BYTES
     marked, changed = 0, []
@@ -207,7 +205,7 @@ def page_changes(old: bytes, new: bytes) -> bytes:
 
 
 def changed_page(old: bytes, changes: bytes) -> bytes | None:
-    """Return the page that these changes make of `old`; None for what no `page_changes` returns."""
+    """Apply a delta from `page_changes` to page `old`; return None if the delta is malformed."""
     count = int.from_bytes(changes[:2])
     start = 2 + (count + 7) // 8
     marked = int.from_bytes(changes[2:start], "little")
@@ -222,22 +220,22 @@ def changed_page(old: bytes, changes: bytes) -> bytes | None:
 
 
 class ManifestBuilder:
-    """Collects a manifest from pages of strangers, each verified before it is kept.
+    """Assembles a manifest from untrusted pages, verifying each before storing it.
 
-    Memory grows only with verified pages, so a false size costs nothing.
+    Memory grows only with verified pages, so a record with a false size cannot exhaust it.
     """
 
     __slots__ = ("_chunk_pages", "_lengths", "_missing", "_wanted", "chunk_size", "root", "size")
 
     def __init__(self, root: bytes, size: int, chunk_size: int) -> None:
-        """Take what the signed record says; raise `UsageError` for a bad chunk size."""
+        """Start from the fields of a signed record. Raises `UsageError` for an invalid chunk size."""
         check_chunk_size(chunk_size)
         self.root = root
         self.size = size
         self.chunk_size = chunk_size
         self._lengths = level_lengths(size, chunk_size)
-        self._chunk_pages: dict[int, tuple[bytes, bytes]] = {}  # each with its hash
-        # Pages we can verify and do not have, in the order in which they became known.
+        self._chunk_pages: dict[int, tuple[bytes, bytes]] = {}  # index -> (page, its hash)
+        # Missing pages whose hashes are known, in order of discovery.
         self._wanted: dict[tuple[int, int], bytes] = {(len(self._lengths) - 1, 0): root}
         self._missing = max(1, -(-self._lengths[0] // HASHES_PER_PAGE))
         if size == 0:
@@ -249,19 +247,19 @@ class ManifestBuilder:
 
     @property
     def begun(self) -> bool:
-        """Whether the top page is here: it proves that size and chunk size are those of this root."""
+        """Whether the top page has arrived, which verifies the size and chunk size against the root."""
         return (len(self._lengths) - 1, 0) not in self._wanted
 
     def wanted(self, limit: int, asked: Collection[tuple[int, int]] = ()) -> list[PageId]:
-        """Return up to `limit` pages to ask for next, without those (level, index) in `asked`.
+        """Return up to `limit` pages to request next, skipping the (level, index) pairs in `asked`.
 
-        Upper pages come first; the pages below one are known once it was added.
+        Upper pages come first, because a page's children are known only after it was added.
         """
         open_pages = ((place, hash_) for place, hash_ in self._wanted.items() if place not in asked)
         return [PageId(level, index, hash_) for (level, index), hash_ in islice(open_pages, limit)]
 
     def add(self, level: int, index: int, data: bytes) -> bool:
-        """Take a page if it is wanted and verifies; return whether it was taken."""
+        """Add a page if it is wanted and its hash matches; return whether it was added."""
         expected = self._wanted.get((level, index))
         if expected is None or len(data) != _page_length(self._lengths, level, index):
             return False
@@ -282,9 +280,9 @@ class ManifestBuilder:
         return True
 
     def reuse(self, held: Manifest) -> int:
-        """Take every wanted page that an older version has too, wherever it lies; return how many.
+        """Copy every wanted page that the older manifest `held` has at any position; return the count.
 
-        Call it again after a page above level 0 was added.
+        Call this again after adding a page above level 0.
         """
         places = held.pages_by_hash()
         taken = 0

@@ -1,6 +1,6 @@
-"""Check what an author says of an artifact: its name and its metadata.
+"""Validate artifact names and user-supplied metadata.
 
-Programs import this too: keep it light.
+Client programs import this module too, so keep its imports cheap.
 """
 
 import difflib
@@ -17,18 +17,18 @@ if TYPE_CHECKING:
     pass
 
 # --- names ------------------------------------------------------------------------------------
+# The same rules apply when a name is published and when it is received.
 #
-# Check the name of an artifact, by the same rules when it is published and when it is received.
+# Names become paths in every member's store, so a name must stay inside its folder and mean the same file on
+# every file system: relative, '/'-separated and in Unicode NFC. A name that ends in '/' is a folder.
 #
-# Names become paths below every member's store, so a name must stay inside its folder and mean the same file
-# on every file system: relative, separated by '/', in composed form (NFC). A name that ends in '/' is that of
-# a whole folder. The answer must not depend on who asks: admission to the catalog uses it. Python versions
-# carry different Unicode tables, therefore the composed form is judged by the one table that is in all of
-# them (Unicode 3.2). Source: design sections 4 and 7; Microsoft, "Naming Files, Paths, and Namespaces".
+# Catalog admission uses these checks, so every peer must get the same result. Python versions ship different
+# Unicode tables; NFC is therefore checked with Unicode 3.2, which all of them include. Source: Microsoft,
+# "Naming Files, Paths, and Namespaces".
 
 MAX_NAME_BYTES: Final = 255
 MAX_COMPONENTS: Final = 8
-# A kept version is stored as `<name>@<sequence>`, and file systems end at 255 bytes.
+# A retained version is stored as `<name>@<sequence>`, and file names are limited to 255 bytes.
 MAX_COMPONENT_BYTES: Final = 255 - len("@") - len(str(2**53))
 
 _CONTROL = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029]")
@@ -39,14 +39,14 @@ _WINDOWS_DEVICE = re.compile(
 
 
 def check_artifact_name(name: str) -> str | None:
-    """Return why `name` may not name an artifact, or None when it may."""
-    # Before anything that costs time: a character has at least one byte.
+    """Return why `name` is not a valid artifact name, or None."""
+    # Reject very long names cheaply first: every character takes at least one byte.
     if len(name) > MAX_NAME_BYTES:
         return f"it is longer than {MAX_NAME_BYTES} bytes"
     return _name_problem(name)
 
 
-@lru_cache(maxsize=4096)  # asked at each step of a publication, and at each look through a shared folder
+@lru_cache(maxsize=4096)  # called at each step of a publication and each scan of a shared folder
 def _name_problem(name: str) -> str | None:
     try:
         encoded = name.encode()
@@ -91,12 +91,12 @@ def _component_problem(component: str) -> str | None:
 
 
 def is_folder_name(name: str) -> bool:
-    """Tell whether a whole folder is published under this name, and not a file."""
+    """Return whether `name` names a folder artifact."""
     return name.endswith("/")
 
 
 def require_artifact_name(name: str) -> str:
-    """Return `name` if it may name an artifact, else raise `UsageError` with the reason."""
+    """Return `name` if it is a valid artifact name, else raise `UsageError` with the reason."""
     problem = check_artifact_name(name)
     if problem is not None:
         shown = name if len(name) <= 80 else name[:77] + "..."
@@ -105,26 +105,22 @@ def require_artifact_name(name: str) -> str:
 
 
 def fold_name(name: str) -> str:
-    """Return what a file system that ignores case makes of `name`."""
+    """Return `name` as a case-insensitive file system compares it."""
     return ucd_3_2_0.normalize("NFC", name.casefold())
 
 
 # --- metadata ---------------------------------------------------------------------------------
+# The author supplies `board_type`, `num_players` and `quality`. The config key `{board_type}_{num_players}p`
+# is derived from the first two and never stored.
 #
-# Check the metadata that an author gives to an artifact, and derive its config key.
-#
-# `board_type`, `num_players` and `quality` are told by the author; the config key
-# `{board_type}_{num_players}p` is derived from the first two and never stored.
-#
-# The boards are a closed list, because a misspelt board would silently make a configuration of its own that
-# nobody trains; a new board is one word below. This is checked where an artifact is published, never when a
-# record is admitted: what one peer admits every peer admits, whatever its version. Source: field notes,
-# section 1 (config key).
+# Boards are a fixed list, because a misspelt board would silently create a configuration that no node trains
+# on. To add a board, extend `BOARDS`. Metadata is checked on publication, never on admission, because all
+# releases must admit the same records.
 
 BOARDS = ("hex8", "square8", "square19", "hexagonal")
 PLAYERS = (2, 3, 4)
 
-# A metadata value; the record limits the whole to 512 packed bytes.
+# A metadata value. A record's metadata is limited to 512 bytes of msgpack in total.
 Value = str | int | float
 
 _CONFIG_KEY = re.compile(r"([a-z0-9]{1,32})_([0-9])p\Z", re.ASCII)
@@ -145,7 +141,7 @@ def check_num_players(num_players: int) -> int:
 
 
 def check_quality(quality: float) -> float:
-    """Return `quality` as a float if it lies in 0..1, else raise `UsageError`."""
+    """Return `quality` as a float if it is between 0 and 1, else raise `UsageError`."""
     if isinstance(quality, bool) or not isinstance(quality, int | float) or not math.isfinite(quality):
         raise UsageError(f"quality {quality!r} is not a number: use 0 to 1")
     if not 0.0 <= quality <= 1.0:
@@ -159,10 +155,10 @@ def describe(
     quality: float | None = None,
     config_key: str | None = None,
 ) -> dict[str, Value]:
-    """Return the metadata an author gives, checked; what is None is left out.
+    """Validate the author's metadata and return it as a dict, omitting None values.
 
-    A `config_key` stands for a board and a number of players and must not
-    contradict them. Raises `UsageError`.
+    A `config_key` implies a board and a number of players, and must not contradict the other arguments.
+    Raises `UsageError`.
     """
     if config_key is not None:
         board, players = parse_config_key(config_key)
@@ -172,23 +168,23 @@ def describe(
                 "give only one of them"
             )
         board_type, num_players = board, players
-    told: dict[str, Value] = {}
+    checked: dict[str, Value] = {}
     if board_type is not None:
-        told["board_type"] = check_board_type(board_type)
+        checked["board_type"] = check_board_type(board_type)
     if num_players is not None:
-        told["num_players"] = check_num_players(num_players)
+        checked["num_players"] = check_num_players(num_players)
     if quality is not None:
-        told["quality"] = check_quality(quality)
-    return told
+        checked["quality"] = check_quality(quality)
+    return checked
 
 
 def make_config_key(board_type: str, num_players: int) -> str:
-    """Return for example `hex8_2p`. Raises `UsageError` for no board or an odd number of players."""
+    """Return a config key such as `hex8_2p`. Raises `UsageError` for an invalid board or player count."""
     return f"{check_board_type(board_type)}_{check_num_players(num_players)}p"
 
 
 def parse_config_key(config_key: str) -> tuple[str, int]:
-    """Return the board and the number of players of, for example, `hex8_2p`; else raise `UsageError`."""
+    """Split a config key such as `hex8_2p` into board and player count. Raises `UsageError`."""
     match = _CONFIG_KEY.match(config_key)
     if not match:
         raise UsageError(f"{config_key!r} is not a config key: write BOARD_Np, for example hex8_2p")
@@ -196,7 +192,7 @@ def parse_config_key(config_key: str) -> tuple[str, int]:
 
 
 def config_key_of(metadata: Mapping[str, object]) -> str | None:
-    """Return the config key of somebody's metadata, or None if it names none we know. Never raises."""
+    """Return the config key of untrusted metadata, or None if it has no valid one. Never raises."""
     board, players = metadata.get("board_type"), metadata.get("num_players")
     if not isinstance(board, str) or not isinstance(players, int):
         return None
@@ -207,6 +203,6 @@ def config_key_of(metadata: Mapping[str, object]) -> str | None:
 
 
 def did_you_mean(word: str, known: tuple[str, ...]) -> str:
-    """Return the end of an error line: the closest of `known`, or all of them."""
+    """Return a suffix for an error message that suggests the closest of `known`, or lists them all."""
     close = difflib.get_close_matches(word[:64].lower(), known, n=1, cutoff=0.6)
     return f", did you mean {close[0]!r}?" if close else f": use one of {', '.join(known)}"

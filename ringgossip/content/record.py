@@ -1,21 +1,20 @@
-"""The record: what an origin says of one version of an artifact, with its signature.
+"""The record: an origin's signed description of one version of an artifact.
 
-A record is a body, packed once by its author, and the author's signature over
-it. Relays forward both unchanged, so what was signed is what everybody sees.
+A record consists of a body, encoded once by its author, and the author's signature. Peers forward both
+unchanged, so every peer sees exactly the signed bytes.
 
     body   = msgpack [kind, origin, name, sequence, stamp, store, size, chunk_size,
                       root, metadata, signer, ...]      metadata = bin(msgpack map)
            then: withdrawn (a bool, since 0.2.0), life (an array, see `Life`, since 0.3.0)
     packed = msgpack [bin(body), bin(signature)]        at most 1,000 bytes
 
-A withdrawal says again what it ends, so that who does not know the field sees
-nothing but a new sequence of a content it has. Fields that a later version
-appends are ignored here but stay in the body and under the signature. The
-signature (Ed25519) covers a domain tag, the cluster and the body: nothing
-signed elsewhere can pass for a record, nor a record of one cluster for one of
-another. All limits are checked here, so that admission is a function of the
+A withdrawal repeats the content fields of the version that it withdraws, so a peer that does not know
+`withdrawn` sees only a new sequence of content that it already has. Fields appended by later releases are
+ignored here, but stay in the body and under the signature.
+
+The Ed25519 signature covers a domain tag, the cluster name and the body, so neither other signed data nor
+another cluster's record can pass as a record. All limits are checked here, so that admission depends on the
 bytes alone.
-Source: design section 4.
 """
 
 import math
@@ -53,7 +52,7 @@ Scalar = str | int | float | bool | None
 
 MAX_RECORD_BYTES: Final = 1000
 MAX_METADATA_BYTES: Final = 512
-MAX_SEQUENCE: Final = 2**53 - 1  # What JSON carries exactly.
+MAX_SEQUENCE: Final = 2**53 - 1  # The largest integer that JSON represents exactly.
 MAX_STAMP: Final = 2**48
 STORE_BYTES: Final = 8
 SIGNATURE_BYTES: Final = 64
@@ -61,8 +60,8 @@ SIGNATURE_BYTES: Final = 64
 _DOMAIN: Final = b"ringgossip record 1\0"
 _KEY_CONTEXT: Final = "ringgossip artifact key"
 _FIELDS: Final = 11
-_LIFE: Final = 12  # the index of that field
-_TRIES: Final = 4096  # some 10 ms, for a name whose last sequence somebody took
+_LIFE: Final = 12  # index of the `life` field in the body
+_TRIES: Final = 4096  # nonces tried by `_smaller` (about 10 ms), needed only at the maximum sequence
 
 
 @lru_cache(maxsize=4096)
@@ -71,7 +70,7 @@ def _key_hash(kind: str, origin: str, name: str) -> bytes:
 
 
 class ArtifactKey(NamedTuple):
-    """What identifies an artifact: its kind, the one node that may publish it, and its name."""
+    """The identity of an artifact: its kind, the one node that may publish it, and its name."""
 
     kind: str
     origin: str
@@ -79,17 +78,17 @@ class ArtifactKey(NamedTuple):
 
     @property
     def text(self) -> str:
-        """The key as people write it: `kind/origin/name`."""
+        """The key as text: `kind/origin/name`."""
         return f"{self.kind}/{self.origin}/{self.name}"
 
     @property
     def hash(self) -> bytes:
-        """The 32-byte key of the artifact in a digest; remembered of those asked for lately."""
+        """The artifact's 32-byte key in a digest. Recent results are cached."""
         return _key_hash(*self)
 
     @classmethod
     def parse(cls, text: str) -> "ArtifactKey":
-        """Read `kind/origin/name`; raise `UsageError` with what is wrong."""
+        """Parse `kind/origin/name`. Raises `UsageError` if it is invalid."""
         parts = text.split("/", 2)
         if len(parts) != 3:
             raise UsageError(f"{text!r} is not an artifact: write kind/origin/name")
@@ -108,7 +107,7 @@ class Life(NamedTuple):
     lifetime: int = 0  # seconds from `published_at` until the artifact expires; 0: never
     pinned: bool = False  # The author exempts the artifact from expiry.
     expired: bool = False  # of a withdrawal: the author expired the artifact, so replicas are removed
-    since: int = 0  # the sequence of the last withdrawal or expiry; versions up to it are over
+    since: int = 0  # sequence of the last withdrawal or expiry, which ends all versions up to it
     preexisting: bool = False  # The source was already there when its shared folder was first scanned.
 
     @property
@@ -136,7 +135,7 @@ def _life(fields: tuple[Any, ...]) -> Life:
 
 @frozen
 class Record:
-    """What an origin says of one version of an artifact; made by `make_record` or `unpack_record` only."""
+    """A signed description of one version of an artifact. Create with `make_record` or `unpack_record`."""
 
     kind: str
     origin: str
@@ -151,10 +150,11 @@ class Record:
     packed_metadata: bytes
     body: bytes
     signature: bytes
-    withdrawn: bool = False  # its origin says that there is no such artifact any more
+    withdrawn: bool = False  # the origin has withdrawn the artifact
     expires_at: int = 0  # `life.expires_at`, decoded once because every listing checks it
     key: ArtifactKey = field(init=False, repr=False, compare=False)
-    hash: bytes = field(init=False, repr=False, compare=False)  # of the body: its value in a digest
+    # hash of the body; the record's value in a digest
+    hash: bytes = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "key", ArtifactKey(self.kind, self.origin, self.name))
@@ -168,13 +168,13 @@ class Record:
 
     @property
     def metadata(self) -> dict[str, Scalar]:
-        """What the kind says of the content; decoded at each call, since most records are never asked."""
+        """The artifact's metadata. Decoded on each access, because most records never need it."""
         decoded: dict[str, Scalar] = msgpack.unpackb(self.packed_metadata)
         return decoded
 
     @property
     def life(self) -> Life:
-        """Its times and retention terms; decoded at each call, like `metadata`."""
+        """The timestamps and retention settings. Decoded on each access, like `metadata`."""
         return _life(msgpack.unpackb(self.body, use_list=False, strict_map_key=False))
 
     @property
@@ -184,7 +184,7 @@ class Record:
 
     @property
     def packed(self) -> bytes:
-        """What travels."""
+        """The wire encoding."""
         packed: bytes = msgpack.packb((self.body, self.signature))
         return packed
 
@@ -208,10 +208,10 @@ def make_record(
     above: Record | None = None,
     life: Life = NO_LIFE,
 ) -> Record:
-    """Pack and sign a record; raise `UsageError` for what no member would admit.
+    """Encode and sign a record. Raises `UsageError` if members would not admit it.
 
-    `sign` returns the Ed25519 signature, 64 bytes, by the key of `signer`. `above`: the record with
-    the same sequence that this one is to replace also where the smaller hash decides.
+    `sign` returns the 64-byte Ed25519 signature by the key of `signer`. `above` is a record with the same
+    sequence that the new one must replace, even on peers that break the tie by the smaller hash.
     """
     for label, value in metadata.items():
         if not isinstance(label, str) or not isinstance(value, str | int | float | bool | None):
@@ -222,7 +222,7 @@ def make_record(
             kind, origin, name, sequence, stamp, store, size, chunk_size, root, packed_metadata, signer,
         )  # fmt: skip
         extended = (*fields, withdrawn, tuple(life))
-        # Times alone are no reason to refuse a name and metadata that fitted in 0.2.0.
+        # Drop the timestamps rather than refuse a name and metadata that fitted in 0.2.0.
         only_times = life._replace(published_at=0, modified_ns=0, since=0, preexisting=False) == NO_LIFE
         if life == NO_LIFE or (only_times and _length(msgpack.packb(extended)) > MAX_RECORD_BYTES):
             extended = (*fields, withdrawn)
@@ -250,9 +250,9 @@ def _length(body: bytes) -> int:
 
 
 def _smaller(fields: tuple[Any, ...], limit: bytes) -> bytes | None:
-    """Return a body that says the same and has a smaller hash, by a number at its end; None: none was found.
+    """Append a nonce to `fields` so that the body hashes below `limit`; return the body, or None.
 
-    The largest of those tried: so there is room for many more, each below the one before.
+    Picks the largest such hash found, which leaves room for many later records with still smaller hashes.
     """
     best, found = b"", None
     for number in range(_TRIES):
@@ -269,11 +269,11 @@ def record_signed_bytes(cluster: str, body: bytes) -> bytes:
     return b"".join((_DOMAIN, len(encoded).to_bytes(2), encoded, body))
 
 
-@lru_cache(maxsize=1024)  # News of a record comes from several peers, the same bytes each time.
+@lru_cache(maxsize=1024)  # Several peers usually gossip the same record bytes.
 def unpack_record(packed: bytes) -> Record:
-    """Read what a stranger sent; raise `PeerMisbehaved` with the reason for whatever breaks a rule.
+    """Decode and validate an untrusted record. Raises `PeerMisbehaved` with the reason.
 
-    The signature is not verified here: that needs a certificate.
+    The signature is not verified here, because that needs the signer's certificate.
     """
     if len(packed) > MAX_RECORD_BYTES:
         raise PeerMisbehaved(f"a record of {len(packed)} bytes: at most {MAX_RECORD_BYTES} are allowed")
@@ -295,9 +295,9 @@ def unpack_record(packed: bytes) -> Record:
 
 
 def verify_record(record: Record, cluster: str, certificate: "NodeCertificate") -> str | None:
-    """Return why `certificate` does not prove that its node signed `record`, or None when it does.
+    """Verify that the owner of `certificate` signed `record`; return the problem, or None.
 
-    Costs about 100 microseconds; call it in a worker thread.
+    Takes about 100 microseconds; call it in a worker thread.
     """
     problem = signer_problem(record, cluster, certificate)
     if problem is not None:
@@ -308,7 +308,7 @@ def verify_record(record: Record, cluster: str, certificate: "NodeCertificate") 
 
 
 def signer_problem(record: Record, cluster: str, certificate: "NodeCertificate") -> str | None:
-    """Return why this certificate may not sign this record, or None when it may; looks at no signature."""
+    """Return why this certificate may not sign this record, or None. Does not check the signature."""
     if certificate.peer_id != record.signer:
         return f"{record.key.text} names another certificate"
     if certificate.retires:
@@ -332,7 +332,7 @@ def _record(fields: tuple[Any, ...], body: bytes, signature: bytes) -> Record:
         :_FIELDS
     ]
     return Record(
-        # The same few kinds, origins and names come again and again: keep one string of each.
+        # A few kinds, origins and names recur in many records: intern them to save memory.
         sys.intern(kind),
         sys.intern(origin),
         sys.intern(name),
@@ -346,7 +346,7 @@ def _record(fields: tuple[Any, ...], body: bytes, signature: bytes) -> Record:
         packed_metadata,
         body,
         signature,
-        # What is no `true` there is a field that we do not know: never a reason to refuse.
+        # Any value other than `true` is treated as an unknown field, not as an error.
         len(fields) > _FIELDS and fields[_FIELDS] is True,
         _life(fields).expires_at,
     )
@@ -367,7 +367,7 @@ def _problem(fields: tuple[Any, ...]) -> str | None:
         ("stamp", stamp, 0, MAX_STAMP),
         ("size", size, 0, MAX_SIZE),
     ):
-        # A bool is an int to isinstance.
+        # `isinstance` would accept a bool as an int.
         if type(value) is not int or not lowest <= value <= highest:
             return f"{label} is not a whole number from {lowest} to {highest}"
     if type(chunk_size) is not int:
@@ -396,7 +396,7 @@ def _unknown_kind(kind: str) -> str | None:
 
 
 def _key_problem(kind: str, origin: str, name: str) -> str | None:
-    if not is_kind_name(kind):  # others may know kinds that we do not: the catalog skips them
+    if not is_kind_name(kind):  # Peers may know kinds that we do not; the catalog skips those.
         return f"{kind[:20]!r} is no name of a kind"
     try:
         check_node_name(origin)
@@ -411,7 +411,7 @@ def _metadata_problem(packed: bytes) -> str | None:
         pairs = msgpack.unpackb(packed, object_pairs_hook=list)
     except (ValueError, TypeError, RecursionError, msgpack.UnpackException):
         return "metadata is no msgpack"
-    # An array looks like a list of pairs too; the first byte tells a map.
+    # An array can also decode to a list of pairs, so check the first byte for a map.
     if not isinstance(pairs, list) or not (0x80 <= packed[0] <= 0x8F or packed[0] in (0xDE, 0xDF)):
         return "metadata is no map"
     labels = set()

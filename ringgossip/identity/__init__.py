@@ -1,10 +1,9 @@
-"""Names, ids and addresses of peers, with no cryptography.
+"""Peer names, ids and addresses.
 
-A peer is identified by its certificate, never by its address: `PeerId` is the
-first half of the SHA-256 fingerprint of the certificate (openssl prints the
-whole one). Its name is what people write in files.
+A peer is identified by its certificate, never by its address: `PeerId` is the first half of the certificate's
+SHA-256 fingerprint (openssl prints the whole fingerprint). Users refer to a peer by its name.
 
-This module is light and may be imported anywhere. Most of those beside it load `cryptography`.
+This module is cheap to import. Most other modules in this package import `cryptography`.
 """
 
 import re
@@ -12,7 +11,7 @@ from typing import NamedTuple, NewType
 
 from ringgossip.errors import UsageError
 
-# 16 bytes: long enough that nobody finds a second certificate with the same prefix.
+# 16 bytes: long enough that finding a second certificate with the same prefix is infeasible.
 PeerId = NewType("PeerId", bytes)
 
 PEER_ID_BYTES = 16
@@ -21,10 +20,10 @@ _NODE_NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,62}[A-Za-z0-9])?\Z")
 
 
 def check_node_name(name: str) -> str:
-    """Return `name` if it may name a node, else raise `UsageError`.
+    """Return `name` if it is a valid node name, else raise `UsageError`.
 
-    Letters, digits, `.`, `_`, `-`; 1 to 64 of them; a letter or digit at both
-    ends, because origins become folder names on every disk of the cluster.
+    A name has 1 to 64 letters, digits, `.`, `_` or `-`, and starts and ends with a letter or digit, because
+    every node uses origin names as folder names.
     """
     if not _NODE_NAME.match(name) or ".." in name:
         raise UsageError(
@@ -35,9 +34,9 @@ def check_node_name(name: str) -> str:
 
 
 def check_cluster_name(name: str) -> str:
-    """Return `name` if it may name a cluster, else raise `UsageError`.
+    """Return `name` if it is a valid cluster name, else raise `UsageError`.
 
-    The rule of node names: it stands in certificates, and in what is signed.
+    The rules are those for node names. The cluster name appears in certificates and in signed data.
     """
     if not _NODE_NAME.match(name) or ".." in name:
         raise UsageError(
@@ -48,9 +47,9 @@ def check_cluster_name(name: str) -> str:
 
 
 class Address(NamedTuple):
-    """A host (name or IP literal) and a port; UDP and TCP share it.
+    """A host (name or IP literal) and a port, used for both UDP and TCP.
 
-    A tuple, because every packet is looked up by its address.
+    A tuple, so that the address lookup for every packet is cheap.
     """
 
     host: str
@@ -58,9 +57,9 @@ class Address(NamedTuple):
 
     @classmethod
     def parse(cls, text: str, default_port: int | None = None) -> "Address":
-        """Read `host:port`, `[v6]:port` or, given a default port, a bare host.
+        """Parse `host:port`, `[v6]:port` or, given a default port, a bare host.
 
-        Raises `UsageError` with what is wrong.
+        Raises `UsageError` for a malformed address.
         """
         host, colon, port = text.rpartition(":")
         if text.startswith("["):

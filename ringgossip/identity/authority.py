@@ -1,13 +1,15 @@
-"""The authority: it creates a cluster and enrolls its nodes.
+"""The cluster's certificate authority: create a cluster and enroll its nodes.
 
-`create_cluster` writes the authority's folder: its key (it never leaves), its
-certificate, the gossip keys and a ledger of every name that was given out.
-`enroll` writes one node's credentials. A name that is given out again gets
-the next generation; its fresh certificate then wins over the old one wherever
-both are met. The ledger is written first, so a crash can skip a generation,
-never repeat one; it is signed, so a damaged one is noticed. `retire` signs the
-order that ends a name. `sign_grant` makes what lets nodes in that were never named
-here (`identity/tokens.py`); its name stands in the ledger too, and ends in the same way.
+`create_cluster` writes the authority's folder: its private key (never copied elsewhere), its certificate, the
+gossip keys and a ledger of all issued names.
+
+`enroll` writes one node's credentials. Enrolling a name again increments its generation, and peers prefer the
+certificate with the higher generation. The ledger is written first, so a crash can skip a generation but
+never repeat one. The ledger is signed, so corruption is detected.
+
+`retire` signs an order that retires a name. `sign_grant` signs the grant inside a join token, which admits
+nodes without enrolling them (`identity/tokens.py`). Token names are in the ledger too and are retired in the
+same way.
 """
 
 import base64
@@ -68,20 +70,20 @@ NODE_KEY = "node.key"
 NODE_CERTIFICATE = "node.crt"
 
 DAY = 86400.0
-# Clocks differ, and a node whose clock is late must not refuse its new neighbour.
+# Certificates are backdated so that a node with a slow clock accepts a newly enrolled peer.
 EARLIER = 7 * DAY
 NODE_VALIDITY = 2 * 365 * DAY
 AUTHORITY_VALIDITY = 20 * 365 * DAY
 
-_JOINED = re.compile(f"[a-z2-7]{{{NAME_HASH_CHARACTERS}}}$")  # what the names of nodes end in that joined
+_TOKEN_NODE_SUFFIX = re.compile(f"[a-z2-7]{{{NAME_HASH_CHARACTERS}}}$")  # suffix of a token node's name
 _LEDGER_DOMAIN = b"ringgossip ledger 1\0"
 
 
 def create_cluster(folder: Path, cluster: str) -> AuthorityCertificate:
-    """Make a new cluster's authority in `folder` (0700, created with its parents).
+    """Create the authority of a new cluster in `folder` (mode 0700, parents included).
 
-    Raises `UsageError` for a bad name and `CredentialsError` if the folder holds
-    anything: the key in it may be the only one of a living cluster.
+    Raises `UsageError` for an invalid name, and `CredentialsError` if the folder is not empty: it may hold
+    the only copy of a running cluster's key.
     """
     check_cluster_name(cluster)
     try:
@@ -110,13 +112,13 @@ def enroll(
     validity: float = NODE_VALIDITY,
     may: Rights = None,
 ) -> Path:
-    """Write the credentials of `node` and return their folder, `<folder>/nodes/<node>` unless given.
+    """Write the credentials of `node` and return their folder (default: `<folder>/nodes/<node>`).
 
-    `not_before` is in Unix seconds (7 days ago unless given), `validity` in
-    seconds from now, `may` what the node may publish (None: everything).
-    Enrolling a name again replaces its own credentials with the next generation;
-    a folder that holds anything else is left as it is.
-    Raises `UsageError` for a bad name, `CredentialsError` for the rest.
+    `not_before` is in Unix seconds (default: 7 days ago), `validity` is in seconds from now, and `may` is
+    what the node may publish (None: everything). Enrolling a name again replaces that node's credentials with
+    the next generation. Other credentials are never overwritten.
+
+    Raises `UsageError` for an invalid name and `CredentialsError` for other failures.
     """
     check_node_name(node)
     target = folder / "nodes" / node if output is None else output
@@ -129,7 +131,7 @@ def enroll(
             key = Ed25519PrivateKey.generate()
             start = now - EARLIER if not_before is None else not_before
             der = authority.sign_node(key, node, generation, start, now + validity, may)
-            # The certificate first: it tells a later run whose folder this is.
+            # Write the certificate first: a later run reads it to see which node owns the folder.
             write_whole(target / NODE_CERTIFICATE, pem_of(der), PUBLIC)
             write_whole(target / AUTHORITY_CERTIFICATE, pem_of(authority.certificate.der), PUBLIC)
             write_whole(target / GOSSIP_KEYS, authority.gossip_keys, PRIVATE)
@@ -140,19 +142,20 @@ def enroll(
 
 
 def retire(folder: Path, node: str, *, replaced: bool = False) -> tuple[bytes, int]:
-    """Sign the order that retires a name as far as it was given out; return it in DER, and its generation.
+    """Sign an order that retires all issued generations of a name; return (DER, highest generation).
 
-    `replaced`: only the credentials before the newest ones. Enrolled again, the name
-    begins anew: the order does not reach that generation. A node that joined by a token
-    stands in no ledger, and its name belongs to its key: such a name ends for good.
-    Raises `UsageError` for a bad name, `CredentialsError` for one that was never enrolled.
+    With `replaced`, the newest generation stays valid. The order does not cover generations that are enrolled
+    later. A token node is not in the ledger and its name is derived from its key, so its name is retired
+    permanently.
+
+    Raises `UsageError` for an invalid name and `CredentialsError` for a name that was never enrolled.
     """
     check_node_name(node)
     try:
         with _authority(folder) as authority:
             generation = authority.generations.get(node)
             close = difflib.get_close_matches(node, authority.generations, n=1)
-            if generation is None and not close and not replaced and _JOINED.search(node):
+            if generation is None and not close and not replaced and _TOKEN_NODE_SUFFIX.search(node):
                 generation = MAX_GENERATION
             if generation is None:
                 hint = f"; did you mean {close[0]!r}?" if close else ""
@@ -169,19 +172,19 @@ def retire(folder: Path, node: str, *, replaced: bool = False) -> tuple[bytes, i
 
 
 def order_gossip_key(folder: Path) -> KeyOrder:
-    """Sign the order for a new gossip key; `keep_gossip_key` follows once a peer has taken it."""
+    """Sign an order for a new gossip key. Call `keep_gossip_key` once a peer has accepted the order."""
     with _authority(folder) as authority:
-        # Milliseconds: the number of a later order is higher, as long as this clock is not put back.
+        # Time in milliseconds, so later orders have higher numbers unless the clock is set back.
         number = time.time_ns() // 1_000_000
         used = KeyRing.parse(authority.gossip_keys.decode("ascii", "replace")).used
         key = secrets.token_bytes(KEY_BYTES)
-        while key_id(key) == used:  # packets name keys by these 2 bytes
+        while key_id(key) == used:  # packets identify a key by this 2-byte id
             key = secrets.token_bytes(KEY_BYTES)
         return KeyOrder.sign(authority.certificate.cluster, number, key, authority.key.sign)
 
 
 def keep_gossip_key(folder: Path, order: KeyOrder) -> None:
-    """Let nodes that are enrolled from now on have the new key, and the one before it."""
+    """Store the new key and the previous one, for nodes that are enrolled from now on."""
     try:
         with _authority(folder) as authority:
             before = KeyRing.parse(authority.gossip_keys.decode("ascii"))
@@ -197,11 +200,10 @@ def keep_gossip_key(folder: Path, order: KeyOrder) -> None:
 def sign_grant(
     folder: Path, prefix: str, key: Ed25519PrivateKey, validity: float, may: Rights = None
 ) -> tuple[Grant, AuthorityCertificate]:
-    """Let the holder of `key` admit nodes whose names begin with `prefix`, for so many seconds from now.
+    """Let the holder of `key` admit nodes whose names start with `prefix`, for `validity` seconds.
 
-    `may` is what they may publish; None: everything.
-    Returns the grant and the authority.
-    Raises `CredentialsError`.
+    `may` is what those nodes may publish (None: everything). Returns the grant and the authority's
+    certificate. Raises `CredentialsError`.
     """
     token = TOKEN_NAMES + base64.b32encode(secrets.token_bytes(5)).decode().lower()
     try:
@@ -223,10 +225,10 @@ class _Authority:
     generations: dict[str, int]
 
     def next_generation(self, node: str) -> int:
-        """Note in the ledger, on disk, that `node` is given out once more."""
+        """Increment the generation of `node`, write the ledger to disk and return the new generation."""
         alike = next((name for name in self.generations if name.lower() == node.lower()), node)
         if alike != node:
-            # Origins are folder names, and some disks do not tell them apart.
+            # Origin names are used as folder names, and some filesystems are case-insensitive.
             raise CredentialsError(f"{node} differs from enrolled node {alike} only in case: choose another")
         generation = self.generations.get(node, 0) + 1
         if generation > MAX_GENERATION:
@@ -238,7 +240,7 @@ class _Authority:
     def sign_node(
         self, key: Ed25519PrivateKey, node: str, generation: int, start: float, end: float, may: Rights
     ) -> bytes:
-        """Return the certificate, in DER, that makes the owner of `key` a member."""
+        """Return a DER node certificate for `key`."""
         if end <= start:
             raise CredentialsError("a certificate must end after it starts")
         der = self._signed(self._subject(node, generation), key, start, end, may)
@@ -249,20 +251,20 @@ class _Authority:
         return der
 
     def sign_retirement(self, node: str, generation: int, start: float, end: float) -> bytes:
-        """Return the order, in DER; its key is our own, so that nobody else can use it as a certificate."""
+        """Return the order in DER. It holds the authority's key, so no node can authenticate with it."""
         unit = x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, RETIRED)
         return self._signed([*self._subject(node, generation), unit], self.key, start, end)
 
     def sign_grant(
         self, token: str, prefix: str, key: Ed25519PrivateKey, start: float, end: float, may: Rights
     ) -> bytes:
-        """Return the grant, in DER. It names no node, so no version takes it for the certificate of one."""
+        """Return the grant in DER. It has no node name, so no release mistakes it for a node certificate."""
         subject = x509.Name([x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, token)])
         issuer = _authority_name(self.certificate.cluster)
         builder = certificate_builder(subject, issuer, key, start, end)
         builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        said = x509.UnrecognizedExtension(EXTENSION, msgpack.packb([prefix]))
-        builder = builder.add_extension(said, critical=False)
+        extension = x509.UnrecognizedExtension(EXTENSION, msgpack.packb([prefix]))
+        builder = builder.add_extension(extension, critical=False)
         if may is not None:
             builder = _with_rights(builder, may)
         return builder.sign(self.key, None).public_bytes(Encoding.DER)
@@ -291,7 +293,7 @@ class _Authority:
 
 @contextmanager
 def _authority(folder: Path) -> Iterator[_Authority]:
-    """Open the authority's folder for one change; a second program waits for its turn."""
+    """Open the authority's folder for one change, under an exclusive lock."""
     remedy = f"{folder} must be a folder made by `ringgossip init`"
     damaged = "is damaged: restore it from a backup"
     if not (folder / AUTHORITY_KEY).is_file():
@@ -316,7 +318,7 @@ def _authority(folder: Path) -> Iterator[_Authority]:
 
 
 def _refuse_foreign(target: Path, folder: Path, authority: AuthorityCertificate, node: str) -> None:
-    """Raise unless `target` is absent, empty, or holds this very node's credentials."""
+    """Raise unless `target` is absent, holds no credentials, or holds the credentials of `node`."""
     if not target.exists():
         return
     if not target.is_dir():
@@ -352,7 +354,7 @@ def _authority_der(key: Ed25519PrivateKey, cluster: str) -> bytes:
 def certificate_builder(
     subject: x509.Name, issuer: x509.Name, key: Ed25519PrivateKey, start: float, end: float
 ) -> x509.CertificateBuilder:
-    """Return what all our certificates begin with: `key` is its owner's, times are Unix seconds."""
+    """Return a builder with the fields that all our certificates share. Times are Unix seconds."""
     return (
         x509.CertificateBuilder()
         .subject_name(subject)

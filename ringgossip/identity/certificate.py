@@ -1,26 +1,25 @@
-"""Parse and verify the certificate of a node, and that of the authority that signed it.
+"""Parse and verify node and authority certificates.
 
-X.509 with Ed25519 keys, and nothing that is not needed (about 270 bytes),
-because certificates are replicated to every member: subject `O` is the
-cluster, `CN` the node, `serialNumber` the generation, which `enroll` raises
-when a name is given out again. A node's certificate has no extensions, so
-it serves both ends of TLS and cannot sign others.
+Certificates are minimal X.509 with Ed25519 keys (about 270 bytes), because they are replicated to every
+member. In the subject, `O` is the cluster, `CN` the node, and `serialNumber` the generation, which `enroll`
+increments when a name is issued again. A node certificate has no standard extensions, so it works for both
+TLS client and server and cannot sign other certificates.
 
-An order that retires a name has the same form, `OU` "retired" and the
-authority's own key: the records of that name that certificates of this or an
-earlier generation signed are listed no more. Nobody can open a link with it.
+A retirement order has the same form, with `OU` set to "retired" and the authority's own public key. It
+unlists the records that the named node signed with this generation or an earlier one. It cannot be used to
+open a link.
 
-A node that joined by a token made its certificate itself. That holds, in an
-extension, the grant: a certificate of the authority for the token's key, which says
-what the names of such nodes begin with and until when they are members. Such a node's
-name ends in a hash of its own key, so nobody can take another's.
+A token node issues its own certificate, with the token's grant in an extension. The grant is the authority's
+certificate for the token's key, and states the name prefix and expiry of the nodes that it admits. A token
+node's name ends in a hash of its key, so no node can take another node's name.
 
-What a node may publish stands in a second extension, of its certificate or of its
-grant; without it, everything (`identity/certificate.py`). Who knows no extension ignores it.
-Source: RFC 5280; RFC 8410 (Ed25519 in X.509).
+A second extension, in the certificate or the grant, lists what a node may publish. Without it, the node may
+publish everything. Releases that do not know an extension ignore it.
 
-Everything here is a pure function of bytes. In particular `verify` asks no
-clock: members whose clocks differ must admit the same records.
+Everything here is a pure function of bytes. In particular, `verify` does not read the clock: members must
+accept the same records even if their clocks differ.
+
+Sources: RFC 5280; RFC 8410 (Ed25519 in X.509).
 """
 
 import base64
@@ -44,21 +43,21 @@ from ringgossip.identity import PEER_ID_BYTES, PeerId, check_cluster_name, check
 from ringgossip.kinds import KINDS, is_kind_name
 
 # --- rights -----------------------------------------------------------------------------------
+# Rights say which kinds, and which names within a kind, a node may publish. As text: `games,npz` or
+# `models:draft-*`, where `*` matches any characters.
 #
-# The rights in a certificate: which kinds, and which names of a kind, a node may publish.
-#
-# As text: `games,npz` or `models:draft-*`, where an asterisk stands for any characters. Rights decide what is
-# listed, never what a catalog takes in: members that know of no rights hold the same records.
+# Rights decide which records are listed, never which records a catalog stores. Members on a release without
+# rights therefore hold the same records.
 
-Rights = tuple[str, ...] | None  # None: everything, as it was before there were rights
+Rights = tuple[str, ...] | None  # None allows everything, as for certificates that predate rights.
 
 NOTHING: Rights = ()
-_MOST = 16
-_MOST_CHARACTERS = 100
+_MAX_RIGHTS = 16
+_MAX_RIGHT_LENGTH = 100
 
 
 def read_rights(texts: Iterable[str]) -> Rights:
-    """Return the rights that a person wrote, None for nothing; raise `UsageError` for what is no right."""
+    """Parse user-supplied rights; return None if there are none. Raises `UsageError` for an invalid one."""
     rights = [part.strip() for text in texts for part in text.split(",") if part.strip()]
     for right in rights:
         kind, colon, pattern = right.partition(":")
@@ -68,23 +67,23 @@ def read_rights(texts: Iterable[str]) -> Rights:
             raise UsageError(f"{right!r} is no right to publish: there is no kind {kind!r}{hint}")
         if colon and not pattern:
             raise UsageError(f"{right!r} allows no name: write {kind}, or {kind}:draft-* for some names")
-        if len(right) > _MOST_CHARACTERS:
+        if len(right) > _MAX_RIGHT_LENGTH:
             raise UsageError(
-                f"{right[:20]!r}... is too long: a right has at most {_MOST_CHARACTERS} characters"
+                f"{right[:20]!r}... is too long: a right has at most {_MAX_RIGHT_LENGTH} characters"
             )
-    if len(rights) > _MOST:
-        raise UsageError(f"{len(rights)} rights are too many for a certificate: at most {_MOST}")
+    if len(rights) > _MAX_RIGHTS:
+        raise UsageError(f"{len(rights)} rights are too many for a certificate: at most {_MAX_RIGHTS}")
     return tuple(dict.fromkeys(rights)) or None
 
 
 def pack_rights(rights: Sequence[str]) -> bytes:
-    """Return what a certificate holds; later versions may append to the outer array."""
+    """Encode rights for a certificate extension. Later versions may append to the outer array."""
     packed: bytes = msgpack.packb([list(rights)])
     return packed
 
 
 def unpack_rights(packed: bytes | None) -> Rights:
-    """Read what a certificate holds. What is not known here allows nothing, and is no reason to refuse."""
+    """Decode the rights extension. An unknown format allows nothing, but the certificate stays valid."""
     if packed is None:
         return None
     try:
@@ -97,21 +96,21 @@ def unpack_rights(packed: bytes | None) -> Rights:
 
 
 def allows(rights: Rights, kind: str, name: str) -> bool:
-    """Tell whether who has these rights may publish an artifact of this kind under this name.
+    """Return whether `rights` allow publishing an artifact with this kind and name.
 
-    A right to a name is one to a folder of that name too.
+    The right to a name also covers a folder of that name.
     """
     if rights is None:
         return True
     name = name.removesuffix("/")
     for right in rights:
         its_kind, colon, pattern = right.partition(":")
-        if its_kind == kind and (not colon or _fits(name, pattern)):
+        if its_kind == kind and (not colon or _matches(name, pattern)):
             return True
     return False
 
 
-def _fits(name: str, pattern: str) -> bool:
+def _matches(name: str, pattern: str) -> bool:
     first, *others = pattern.split("*")
     if not others:
         return name == first
@@ -132,12 +131,13 @@ MAX_CERTIFICATE_BYTES = 1024
 MAX_GENERATION = 2**32 - 1
 SIGNATURE_BYTES = 64
 RETIRED = "retired"
-TOKEN_NAMES = "token-"  # what the names of tokens begin with
+TOKEN_NAMES = "token-"  # prefix of token names
 # A UUID as an object identifier (ITU-T X.667), which needs no registration.
 EXTENSION = ObjectIdentifier("2.25.65873065694340335073402252310159224479")
 RIGHTS = ObjectIdentifier(f"{EXTENSION.dotted_string}.1")
-NAME_HASH_CHARACTERS = 12  # 60 bits: too many keys to try for whoever wants a certain name
-_REMEMBERED = 128  # certificates, about 2 KB each: one comes on a link, with a card and with records
+NAME_HASH_CHARACTERS = 12  # 60 bits, which makes it infeasible to brute-force a key for a given name
+# Cached certificates, about 2 KB each. The same one arrives with links, node metadata and records.
+_CACHE_SIZE = 128
 
 # AlgorithmIdentifier for Ed25519, and a BIT STRING of 64 bytes with no unused bits.
 _AFTER_BODY = bytes.fromhex("300506032b6570") + bytes.fromhex("034100")
@@ -145,28 +145,28 @@ _AFTER_BODY = bytes.fromhex("300506032b6570") + bytes.fromhex("034100")
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """What an authority allows to whoever holds a token's key: to let in nodes, until a day."""
+    """The authority's permission for the holder of a token's key to admit nodes until an expiry date."""
 
     der: bytes
-    token: str  # what the authority calls it; no secret
+    token: str  # the token's name in the ledger; not a secret
     prefix: str
     public_key_bytes: bytes
     subject_der: bytes
     not_before: int
     not_after: int
-    may: Rights = None  # what such nodes may publish
+    may: Rights = None  # what the admitted nodes may publish
 
     @classmethod
     def parse(cls, der: bytes) -> "Grant":
-        """Read a grant; nothing is trusted yet. Raises `PeerMisbehaved` with the reason."""
+        """Parse a grant without verifying it. Raises `PeerMisbehaved` if it is malformed."""
         parts = _parts(der)
-        said = _unpacked(parts.extension)
-        if not parts.may_sign or len(said) < 1 or type(said[0]) is not str:
+        items = _unpacked(parts.extension)
+        if not parts.may_sign or len(items) < 1 or type(items[0]) is not str:
             raise PeerMisbehaved("certificate holds something that is no grant of a token")
         return cls(
             der=der,
             token=parts.only(NameOID.ORGANIZATIONAL_UNIT_NAME, "token"),
-            prefix=said[0],
+            prefix=items[0],
             public_key_bytes=parts.public_key,
             subject_der=parts.subject_der,
             not_before=parts.not_before,
@@ -175,16 +175,16 @@ class Grant:
         )
 
     def name_of(self, public_key: bytes) -> str:
-        """Return what the node with this key is called when it joins by this token."""
+        """Return the name that a node with this key gets when it joins with this token."""
         digest = hashlib.sha256(_NAME_DOMAIN + public_key).digest()
         return self.prefix + base64.b32encode(digest).decode().lower()[:NAME_HASH_CHARACTERS]
 
     def joining_words(self, generation: int) -> bytes:
-        """Return what a node signs with its own key: else others with the token could replace it."""
+        """Return the bytes that a joining node signs, so that other token holders cannot replace it."""
         return _JOIN_DOMAIN + generation.to_bytes(4) + self.der
 
     def fault_of(self, certificate: "NodeCertificate", consent: bytes) -> str | None:
-        """Return why this certificate, signed with the token's key, is not as granted; None: it is."""
+        """Return how a certificate signed with the token's key violates this grant, or None."""
         if certificate.name != self.name_of(certificate.public_key_bytes):
             return "its name is not the one that belongs to its key"
         if (certificate.not_before, certificate.not_after) != (self.not_before, self.not_after):
@@ -200,7 +200,7 @@ _JOIN_DOMAIN = b"ringgossip join 1\0"
 
 @dataclass(frozen=True, slots=True)
 class NodeCertificate:
-    """What an authority says of one node. `parse` it; trust it only after `verify`."""
+    """A node's certificate. Create it with `parse`; trust it only after `AuthorityCertificate.verify`."""
 
     der: bytes
     peer_id: PeerId
@@ -210,21 +210,20 @@ class NodeCertificate:
     public_key_bytes: bytes
     not_before: int
     not_after: int
-    retires: bool = False  # no node's certificate: an order by which its name ends
-    grant: Grant | None = None  # it joined by a token; None: it was enrolled
-    may: Rights = None  # what it may publish
+    retires: bool = False  # True for a retirement order, which is not a node's certificate
+    grant: Grant | None = None  # set for a token node, None for an enrolled node
+    may: Rights = None  # what the node may publish
 
     @classmethod
     def parse(cls, der: bytes) -> "NodeCertificate":
-        """Read a certificate of at most 1024 bytes; nothing is trusted yet.
+        """Parse an untrusted certificate of at most 1024 bytes, without verifying it.
 
-        Times are Unix seconds. Raises `PeerMisbehaved` with the reason: the
-        bytes may be anybody's.
+        Times are Unix seconds. Raises `PeerMisbehaved` if it is malformed.
         """
         parts = _parts(der)
         name = parts.only(NameOID.COMMON_NAME, "name")
         generation = parts.only(NameOID.SERIAL_NUMBER, "generation")
-        # One spelling for one number, because a fingerprint covers the spelling.
+        # Accept only the canonical decimal form, because the fingerprint depends on the spelling.
         if not (generation.isascii() and generation.isdecimal() and len(generation) <= 10):
             raise PeerMisbehaved(f"certificate has no generation: {generation!r:.40}")
         number = int(generation)
@@ -247,17 +246,17 @@ class NodeCertificate:
 
     @property
     def renewal(self) -> str:
-        """What to do with this node when its certificate has ended."""
+        """Advice for the user on how to renew this certificate after it expires."""
         return "enroll it again" if self.grant is None else "start it again with a new token"
 
     def verify_signature(self, signature: bytes, data: bytes) -> bool:
-        """Say whether this node's key signed exactly `data`. About 150 us."""
+        """Return whether this node's key signed `data`. Takes about 150 us."""
         return _signed_by(self.public_key_bytes, signature, data)
 
 
 @dataclass(frozen=True, slots=True)
 class AuthorityCertificate:
-    """The one certificate that all members of a cluster trust."""
+    """The root certificate that all members of a cluster trust."""
 
     der: bytes
     cluster: str
@@ -266,20 +265,21 @@ class AuthorityCertificate:
 
     @classmethod
     def known_by(cls, public_key: bytes, grant: bytes) -> "AuthorityCertificate":
-        """Return the authority that signed a grant, of which no more than the public key is known."""
+        """Reconstruct the authority's certificate from its public key and a grant that it signed."""
         return cls.parse(_anchor(x509.load_der_x509_certificate(grant).issuer, public_key))
 
     @property
     def anchor(self) -> bytes:
-        """What TLS is to trust, in DER: our name and key, also for the holders of tokens.
+        """The TLS trust anchor in DER: the authority's name and key, with a path length of 1.
 
-        The first authorities' certificates say that whom they let in lets in nobody.
+        The authority's own certificate has a path length of 0, so TLS would reject token nodes, whose grant
+        is an intermediate certificate.
         """
         return _anchor(x509.load_der_x509_certificate(self.der).subject, self.public_key_bytes)
 
     @classmethod
     def parse(cls, der: bytes) -> "AuthorityCertificate":
-        """Read an authority's certificate; raises `PeerMisbehaved` if it is none."""
+        """Parse an authority's certificate. Raises `PeerMisbehaved` for anything else."""
         parts = _parts(der)
         if not parts.may_sign:
             raise PeerMisbehaved("certificate is not an authority's")
@@ -291,14 +291,14 @@ class AuthorityCertificate:
         )
 
     def verify_signature(self, signature: bytes, data: bytes) -> bool:
-        """Say whether the authority's key signed exactly `data`."""
+        """Return whether the authority's key signed `data`."""
         return _signed_by(self.public_key_bytes, signature, data)
 
     def verify(self, certificate: NodeCertificate) -> str | None:
-        """Return why `certificate` is not a member's of this cluster; None: it is.
+        """Return why `certificate` is not valid for this cluster, or None if it is. Takes about 150 us.
 
-        Time is left out: expiry binds links and membership (`expired`), but a
-        record stays valid when its author's certificate ends. About 150 us.
+        Expiry is not checked. It applies to links and membership (`expired`), but a record stays valid after
+        its author's certificate expires.
         """
         parts = _parts(certificate.der)
         if certificate.cluster != self.cluster:
@@ -324,9 +324,9 @@ class AuthorityCertificate:
 
 
 def _anchor(name: x509.Name, public_key: bytes) -> bytes:
-    """Return a certificate with this name and key that any key signed.
+    """Return a trust anchor with this name and key, signed with a dummy key.
 
-    Nobody looks at the signature of what is trusted already: see X509_V_FLAG_CHECK_SS_SIGNATURE of OpenSSL.
+    OpenSSL does not check the signature of a trust anchor by default (see X509_V_FLAG_CHECK_SS_SIGNATURE).
     """
     builder = (
         x509.CertificateBuilder()
@@ -335,14 +335,15 @@ def _anchor(name: x509.Name, public_key: bytes) -> bytes:
         .public_key(Ed25519PublicKey.from_public_bytes(public_key))
         .serial_number(1)
         .not_valid_before(dt.datetime(1970, 1, 1, tzinfo=dt.UTC))
-        .not_valid_after(dt.datetime(9999, 12, 31, 23, 59, 59, tzinfo=dt.UTC))  # none: RFC 5280, 4.1.2.5
+        # means "no expiry" (RFC 5280, 4.1.2.5)
+        .not_valid_after(dt.datetime(9999, 12, 31, 23, 59, 59, tzinfo=dt.UTC))
         .add_extension(x509.BasicConstraints(ca=True, path_length=1), critical=True)
     )
     return builder.sign(Ed25519PrivateKey.from_private_bytes(bytes(32)), None).public_bytes(Encoding.DER)
 
 
 def expired(certificate: NodeCertificate, wall_now: float) -> bool:
-    """Say whether `wall_now`, in Unix seconds, lies outside the certificate's time, at either end."""
+    """Return whether the certificate has expired or is not valid yet at `wall_now` (Unix seconds)."""
     return not certificate.not_before <= wall_now <= certificate.not_after
 
 
@@ -377,16 +378,16 @@ class _Parts:
         return values[0]
 
 
-@lru_cache(_REMEMBERED)
+@lru_cache(_CACHE_SIZE)
 def _parts(der: bytes) -> _Parts:
-    """Take a certificate apart, here and completely: the parser is lazy, and raises late."""
+    """Extract every field now: the X.509 parser is lazy and would otherwise raise at a later access."""
     if len(der) > MAX_CERTIFICATE_BYTES:
         raise PeerMisbehaved(f"certificate of {len(der)} bytes, at most {MAX_CERTIFICATE_BYTES} are allowed")
     try:
         parsed = x509.load_der_x509_certificate(der)
-        # Whoever relays a certificate must not be able to make a second one of it
-        # (another fingerprint, hence another peer) by changing what no signature covers.
-        # Today's parser refuses that too, but does not promise to.
+        # Reject changes to the unsigned bytes. A peer that forwards a certificate could otherwise give it a
+        # new fingerprint, and so a new peer id. The current parser rejects such changes too, but does not
+        # guarantee it.
         content = parsed.tbs_certificate_bytes + _AFTER_BODY + parsed.signature
         if len(parsed.signature) != SIGNATURE_BYTES or not der.endswith(content):
             raise ValueError("it is not in the one form that the authority writes")
@@ -409,33 +410,33 @@ def _parts(der: bytes) -> _Parts:
             signed=parsed.tbs_certificate_bytes,
             signature=parsed.signature,
         )
-    except Exception as error:  # whatever a third-party parser makes of foreign bytes
+    except Exception as error:  # a third-party parser may raise anything on untrusted input
         reason = " ".join(str(error).split()) or type(error).__name__
         raise PeerMisbehaved(f"certificate is damaged: {reason:.100}") from error
 
 
 def _unpacked(extension: bytes | None) -> tuple[Any, ...]:
-    """Return the array that our extension holds; later versions may append to it."""
+    """Return the array in our extension, or () if malformed. Later versions may append to the array."""
     try:
-        said = msgpack.unpackb(extension or b"", use_list=False)
+        items = msgpack.unpackb(extension or b"", use_list=False)
     except (ValueError, msgpack.UnpackException):
-        said = ()
-    return said if type(said) is tuple else ()
+        items = ()
+    return items if type(items) is tuple else ()
 
 
 def _joined(extension: bytes | None) -> tuple[bytes, bytes]:
-    """Return what the extension of a node that joined by a token holds: its own signature, and the grant."""
-    said = _unpacked(extension)
-    if len(said) < 2 or type(said[0]) is not bytes or type(said[1]) is not bytes:
+    """Return (the node's own signature, the grant) from a token node's extension."""
+    items = _unpacked(extension)
+    if len(items) < 2 or type(items[0]) is not bytes or type(items[1]) is not bytes:
         raise PeerMisbehaved("certificate has an extension that is not known here")
-    return said[0], said[1]
+    return items[0], items[1]
 
 
 def _issued(issuer: bytes, parts: _Parts) -> bool:
     return _verified(issuer, parts.signature, parts.signed)
 
 
-@lru_cache(_REMEMBERED)
+@lru_cache(_CACHE_SIZE)
 def _verified(issuer: bytes, signature: bytes, body: bytes) -> bool:
     return _signed_by(issuer, signature, body)
 

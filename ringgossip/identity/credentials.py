@@ -1,8 +1,8 @@
-"""The credentials of this node: it proves with them that it is a member, and verifies others.
+"""This node's credentials, used to authenticate itself and to verify other members.
 
-Loads what `enroll` or a token wrote, once and completely, and says of everything that is
-wrong what to run. A link is TLS 1.3 with certificates on both sides; who the
-other one is stands in its certificate, so host names are not looked at.
+`Credentials.load` reads and checks everything that `enroll` or a token wrote, and its errors say which
+command fixes the problem. Links use mutual TLS 1.3. The certificate identifies the peer, so host names are
+not checked.
 """
 
 import base64
@@ -29,35 +29,34 @@ from ringgossip.identity.files import first_pem, private_key_from_pem, read_file
 from ringgossip.identity.keyring import KeyRing
 
 # --- the server name --------------------------------------------------------------------------
+# The dialing peer uses the TLS server name (SNI) to prove that it knows the cluster.
 #
-# The server name (SNI) of a TLS handshake: whoever dials a member shows by it that it knows the cluster.
+# In TLS 1.3 the server sends its certificate first, which reveals the node and cluster names. To hide them
+# from unauthenticated peers, the client sends as server name an HMAC keyed with the authority's public key,
+# and the server aborts the handshake if it is wrong. Enrolled nodes and token nodes both have that key,
+# gossip key rotation does not change it, and it is never sent in the clear. A former member still has the
+# key, but it only gets to see the certificate.
 #
-# TLS 1.3 shows the certificate of the side that was dialled first, and with it the names of node and cluster.
-# So that strangers learn none, the dialler sends a hash as server name that is keyed with the public key of
-# the cluster's authority, and without the right one the handshake ends. All members have that key, however
-# they became one, and a change of gossip keys shuts nobody out; on the way it is never seen. Whoever was a
-# member once still has it, and gets no further than this.
-#
-# A name holds for a month, the one before it and the one after it, since clocks may differ by weeks. Whoever
-# records the beginning of a connection can repeat it for so long, and see the certificate of the member that
-# he asks; he gets no further. Source: RFC 6066 section 3, RFC 5869.
+# A server name is valid for its month and the two adjacent months, because clocks may differ by weeks. During
+# that time an eavesdropper can replay a recorded name to see a member's certificate, but nothing more.
+# Sources: RFC 6066 section 3, RFC 5869.
 
 _MONTH = 30 * 86400
-_HASH_BYTES = 15  # 24 letters
+_HASH_BYTES = 15  # 24 base32 characters
 
 
 def name_key(authority: bytes) -> bytes:
-    """Return the key by which those show themselves who know this authority's public key."""
+    """Derive the HMAC key for server names from the authority's public key."""
     return HKDF(algorithm=SHA256(), length=32, salt=None, info=b"ringgossip server name 2").derive(authority)
 
 
 def server_name(key: bytes, wall: float) -> str:
-    """Return what to send at this time, in Unix seconds."""
+    """Return the server name to send at time `wall` (Unix seconds)."""
     return _label(key, int(wall) // _MONTH)
 
 
 def is_known(name: str | None, key: bytes, wall: float) -> bool:
-    """Tell whether whoever sent this name has the key."""
+    """Return whether `name` was derived from `key` for the previous, current or next month."""
     month = int(wall) // _MONTH
     return name is not None and name.lower() in [_label(key, each) for each in (month - 1, month, month + 1)]
 
@@ -77,11 +76,11 @@ _T = TypeVar("_T")
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """One node's proof of membership. `load` it."""
+    """A node's certificate, keys and TLS contexts. Create it with `load`."""
 
     certificate: NodeCertificate
     authority: AuthorityCertificate
-    gossip_keys: KeyRing  # who joined by a token has none of the cluster's, but one that nobody shares
+    gossip_keys: KeyRing  # A token node has none of the cluster's keys, only a random key of its own.
     name_key: bytes = field(repr=False)  # see `server_name`
     _key: Ed25519PrivateKey = field(repr=False)
     _client: ssl.SSLContext = field(repr=False)
@@ -101,9 +100,9 @@ class Credentials:
 
     @classmethod
     def load(cls, folder: Path, wall: Callable[[], float] = time.time) -> "Credentials":
-        """Read a folder that `enroll` wrote.
+        """Load a folder written by `enroll` or by joining with a token.
 
-        Raises `CredentialsError` with one line that says what to run.
+        Raises `CredentialsError` with a one-line message that says how to fix the problem.
         """
         again = f"write new credentials with `ringgossip enroll DIR --node NAME -o {folder}`"
         try:
@@ -140,7 +139,7 @@ class Credentials:
         except (UsageError, UnicodeDecodeError):
             raise CredentialsError(f"{folder / GOSSIP_KEYS} is damaged: {again}") from None
         try:
-            # Both now and not at the first link: a file may be gone by then.
+            # Create both contexts now: the files may be gone by the time of the first link.
             client, server = (_context(folder, authority, side) for side in (False, True))
         except (ssl.SSLError, OSError) as error:
             raise CredentialsError(f"{folder}: TLS refuses these credentials ({error}): {again}") from error
@@ -148,29 +147,30 @@ class Credentials:
         return cls(certificate, authority, gossip_keys, shown, key, client, server)
 
     def sign(self, data: bytes) -> bytes:
-        """Return this node's signature, 64 bytes. About 30 us."""
+        """Return this node's 64-byte signature of `data`. Takes about 30 us."""
         return self._key.sign(data)
 
     def keys_with(self, other: NodeCertificate) -> KeyRing:
         """Return the gossip keys that we share with this member.
 
-        Whoever joined by a token shares no secret with others: there the certificates must do.
+        A token node shares no secret with other nodes. If either side is one, the key is derived from the
+        authority's public key, and only the certificates authenticate the link.
         """
         if self.certificate.grant is None and other.grant is None:
             return self.gossip_keys
         return KeyRing([hashlib.sha256(_NO_SECRET + self.authority.public_key_bytes).digest()])
 
     def ssl_context(self, server: bool) -> ssl.SSLContext:
-        """Return the context for links that we accept (`server`) or dial; one for all links."""
+        """Return the shared TLS context for inbound (`server`) or outbound links."""
         return self._server if server else self._client
 
     def peer_certificate(
         self, tls: ssl.SSLSocket | ssl.SSLObject, wall_now: float | None = None
     ) -> NodeCertificate:
-        """Return who is at the other end of an established link.
+        """Return the verified certificate of the peer on an established link.
 
-        Does not rely on TLS having checked: authority, cluster, name, time and
-        protocol are looked at again. Raises `PeerMisbehaved` with the reason.
+        Checks authority, cluster, name, validity period and ALPN protocol again instead of relying on TLS.
+        Raises `PeerMisbehaved` with the reason.
         """
         der = tls.getpeercert(binary_form=True)
         if not der:
@@ -180,7 +180,7 @@ class Credentials:
         return self.member_certificate(der, wall_now)
 
     def member_certificate(self, der: bytes, wall_now: float | None = None) -> NodeCertificate:
-        """Return whose certificate this is; raises `PeerMisbehaved` if it is no member's at this time."""
+        """Parse and verify a certificate. Raises `PeerMisbehaved` unless it is a current member's."""
         certificate = NodeCertificate.parse(der)
         reason = self.authority.verify(certificate)
         if reason is not None:
@@ -193,9 +193,9 @@ class Credentials:
 
 
 def why_refused(error: Exception, joined: bool = False) -> str:
-    """Return in plain words why a TLS handshake failed, for one line in a log.
+    """Return a one-line explanation of a failed TLS handshake, for the log.
 
-    `joined`: our own certificate is that of a node that joined by a token.
+    `joined` is true if this node is a token node.
     """
     if isinstance(error, ssl.SSLCertVerificationError):
         foreign = f"its certificate is not of this cluster ({error.verify_message})"
@@ -214,7 +214,7 @@ def why_refused(error: Exception, joined: bool = False) -> str:
 
 
 def knows_us_not(error: Exception) -> bool:
-    """Tell whether the other side did not see that we know its cluster, and so showed no certificate."""
+    """Return whether the server rejected our server name, and therefore sent no certificate."""
     return "UNRECOGNIZED_NAME" in str(getattr(error, "reason", "")).upper().replace(" ", "_")
 
 
@@ -233,8 +233,8 @@ _TLS_REASONS = {
     "NO_APPLICATION_PROTOCOL": f"it does not speak {ALPN}",
 }
 
-# By their names in TLS itself: OpenSSL puts another word before them in each major release, SSLV3_ALERT_...
-# or TLS_ALERT_..., and Python hands over only its text where it does not know that word.
+# Match alerts by their TLS names. OpenSSL changes the prefix between major releases (SSLV3_ALERT_...,
+# TLS_ALERT_...), and for a prefix that it does not know, Python reports only OpenSSL's message text.
 _ALERT = re.compile(r"ALERT[ _]([A-Z]+(?:[ _][A-Z]+)*)")
 _TLS_ALERTS = {
     "CERTIFICATE_REQUIRED": "it wants a certificate and saw none",
@@ -257,15 +257,16 @@ def _certificate(parse: Callable[[bytes], _T], path: Path, remedy: str) -> _T:
 
 def _context(folder: Path, authority: AuthorityCertificate, server: bool) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False  # identity is the key in the certificate, never an address
+    context.check_hostname = False  # a peer is identified by its certificate, not its address
     context.verify_mode = ssl.CERT_REQUIRED
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.maximum_version = ssl.TLSVersion.TLSv1_3
     context.options |= ssl.OP_NO_TICKET
     if server:
-        context.num_tickets = 0  # links live long: a ticket would only outlive the certificate's check
+        # Links are long-lived, and a resumed session would skip the certificate check.
+        context.num_tickets = 0
     context.load_verify_locations(cadata=authority.anchor)
-    # A key with a password must fail here, not ask on a terminal that nobody reads.
+    # A password-protected key must fail here instead of prompting on an unattended terminal.
     context.load_cert_chain(folder / NODE_CERTIFICATE, folder / NODE_KEY, password=lambda: b"")
     context.set_alpn_protocols([ALPN])
     return context

@@ -1,4 +1,4 @@
-"""Keys and certificates in files: PEM, written whole or not at all, secrets for their owner only."""
+"""Read and write PEM keys and certificates. Writes are atomic, and only the owner can read secrets."""
 
 import base64
 import os
@@ -25,27 +25,27 @@ MAX_FILE_BYTES = 1 << 20
 
 
 def write_whole(path: Path, content: bytes, mode: int) -> None:
-    """Put `content` at `path` with exactly `mode`, replacing what is there.
+    """Atomically replace `path` with `content` and set its permissions to `mode`.
 
-    After a crash there is the old file or the new one. Raises `OSError`.
+    A crash leaves either the old file or the new one. Raises `OSError`.
     """
-    beside = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
-    descriptor = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, PRIVATE)
+    temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, PRIVATE)
     try:
         with os.fdopen(descriptor, "wb") as file:
             os.fchmod(descriptor, mode)
             file.write(content)
             file.flush()
             os.fsync(descriptor)
-        beside.rename(path)
+        temporary.rename(path)
     except BaseException:
-        beside.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
         raise
     sync_folder(path.parent)
 
 
 def sync_folder(folder: Path) -> None:
-    """Make renames in `folder` last. Raises `OSError`."""
+    """Fsync `folder` so that renames in it are durable. Raises `OSError`."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
@@ -56,8 +56,8 @@ def sync_folder(folder: Path) -> None:
 def read_file(path: Path, *, secret: bool, remedy: str) -> bytes:
     """Return the bytes of a small file.
 
-    Raises `CredentialsError` ending in `remedy` if it is missing, unreadable or
-    too big, and, for a `secret`, if every user of the machine can read or change it.
+    Raises `CredentialsError` if the file is missing, unreadable or too large (the message ends in `remedy`),
+    or if it is a `secret` that all users of the machine can access.
     """
     try:
         with path.open("rb") as file:
@@ -75,8 +75,7 @@ def read_file(path: Path, *, secret: bool, remedy: str) -> bytes:
 
 
 # --- PEM --------------------------------------------------------------------------------------
-#
-# One thing a file; only who joined by a token has behind its certificate the grant that let it sign that.
+# Each file holds one PEM block, except that a token node's certificate is followed by its grant.
 
 _BEGIN, _END = "-----BEGIN CERTIFICATE-----", "-----END CERTIFICATE-----"
 
@@ -95,13 +94,13 @@ def single_pem(content: bytes) -> bytes:
 
 
 def first_pem(content: bytes) -> bytes:
-    """Return the DER bytes of the first certificate, which others may follow; raises `ValueError`."""
+    """Return the DER bytes of the first certificate in `content`; raises `ValueError`."""
     end = content.find(_END.encode()) + len(_END)
     return single_pem(content[:end])
 
 
 def private_pem(key: Ed25519PrivateKey) -> bytes:
-    """Return a private key's PEM text, unencrypted: the file's mode guards it."""
+    """Return a private key as unencrypted PEM. Only the file permissions protect it."""
     return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
 

@@ -1,13 +1,13 @@
-"""The gossip keys that we know, and the one that we encrypt with.
+"""The gossip keys that this node accepts, and the one that it encrypts with.
 
-A cluster changes its gossip key in three steps, each done everywhere before
-the next: `add` the new key, `use` it, `end_others`. A key that was ended opens no
-packet; links accept it still, where a certificate has proven who comes, so that who
-was away during the change comes back. As a file: one key a line in hexadecimal, the
-one in use first, and a minus before those that were ended.
+Key rotation has three steps, each completed on all nodes before the next: `add` the new key, `use` it, and
+`end_others`. An ended key no longer decrypts packets. Links still accept it, because certificates
+authenticate them, so a node that was offline during the rotation can rejoin.
 
-A token holds none of these keys, so a lost one gives none away, and none that changes ends a token.
-Source: the keyring of memberlist and Serf.
+File format: one hexadecimal key per line, the key in use first, ended keys prefixed with a minus sign.
+
+Tokens contain no gossip key, so a leaked token reveals none and rotation does not invalidate tokens. Source:
+the keyring of memberlist and Serf.
 """
 
 import hashlib
@@ -27,19 +27,19 @@ MAX_KEYS = 8
 
 
 def key_id(key: bytes) -> bytes:
-    """Return the 2 bytes by which packets name `key`; they tell nothing of it."""
+    """Return the 2-byte id that identifies `key` in packets. It is a hash and does not reveal the key."""
     return hashlib.sha256(b"ringgossip key id\0" + key).digest()[:KEY_ID_BYTES]
 
 
 class KeyRing:
-    """At most 8 keys of 32 bytes, of which one is in use. Sealers and openers see changes at once."""
+    """Up to 8 keys of 32 bytes, one of them in use. Changes apply at once to packets sent and received."""
 
     __slots__ = ("_ended", "_keys", "_used")
 
     def __init__(self, keys: Iterable[bytes]) -> None:
-        """Take one or more keys; the first one is in use. Raises `UsageError`."""
+        """Create a ring from one or more keys and use the first. Raises `UsageError`."""
         self._keys: dict[bytes, bytes] = {}
-        self._ended: dict[bytes, None] = {}  # of these, in the order in which they ended
+        self._ended: dict[bytes, None] = {}  # ids of the ended keys, oldest first
         self._used = b""
         for key in keys:
             self.add(key)
@@ -53,7 +53,7 @@ class KeyRing:
 
     @classmethod
     def parse(cls, text: str) -> "KeyRing":
-        """Read the form that `text` writes; raises `UsageError` without showing a key."""
+        """Parse the output of `text()`. Raises `UsageError`, whose message never contains a key."""
         lines = text.split()
         try:
             ring = cls(bytes.fromhex(line.removeprefix("-")) for line in lines)
@@ -73,7 +73,7 @@ class KeyRing:
 
     @property
     def used(self) -> bytes:
-        """The id of the key that new packets are sealed with."""
+        """The id of the key that encrypts new packets."""
         return self._used
 
     def get(self, name: bytes) -> bytes | None:
@@ -85,11 +85,11 @@ class KeyRing:
         return list(self._keys)
 
     def opens(self, name: bytes) -> bool:
-        """Tell whether packets may be sealed with the key of this id."""
+        """Return whether packets encrypted with this key id are accepted."""
         return name in self._keys and name not in self._ended
 
     def add(self, key: bytes) -> bytes:
-        """Open packets sealed with `key` too; returns its id. Adding a key twice changes nothing."""
+        """Accept packets encrypted with `key`, and return its id. Idempotent."""
         if len(key) != KEY_BYTES:
             raise UsageError(f"a gossip key has {KEY_BYTES} bytes, not {len(key)}")
         name = key_id(key)
@@ -103,9 +103,9 @@ class KeyRing:
         return name
 
     def make_room(self, key: bytes) -> None:
-        """Forget what keeps `key` out: another with its id, and the oldest if the ring is full.
+        """Make room for `key`: remove a key with the same id, and the oldest key if the ring is full.
 
-        The key in use stays.
+        The key in use is never removed.
         """
         name = key_id(key)
         if self._keys.get(name, key) != key and name != self._used:
@@ -114,28 +114,29 @@ class KeyRing:
             self.remove(next(each for each in (*self._ended, *self._keys) if each != self._used))
 
     def use(self, name: bytes) -> None:
-        """Seal with the key of this id from now on."""
+        """Encrypt with the key that has this id from now on."""
         if name not in self._keys:
             raise UsageError(f"no gossip key has the id {name.hex()}: add it first")
         self._used = name
 
     def remove(self, name: bytes) -> None:
-        """Open nothing sealed with this key any more. The key in use cannot be removed."""
+        """Remove the key with this id. The key in use cannot be removed."""
         if name == self._used:
             raise UsageError(f"gossip key {name.hex()} is in use: use another one first")
         self._keys.pop(name, None)
         self._ended.pop(name, None)
 
     def end_others(self) -> None:
-        """Open packets sealed with the key in use, and with no other."""
+        """Stop accepting packets encrypted with any key except the one in use."""
         for name in self._keys:
             if name != self._used:
                 self._ended.setdefault(name)
 
     def take_over(self, kept: "KeyRing") -> None:
-        """Be as `kept` is; a key of ours that it lacks still opens packets.
+        """Adopt the state of `kept`, and keep accepting our keys that it lacks.
 
-        Unless `kept` is full: then it has forgotten the key, and other members tell of newer ones.
+        If `kept` is full, those keys are dropped: `kept` has evicted them, and other members send us any
+        newer key.
         """
         ours, self._keys = self._keys, dict(kept._keys)
         self._ended, self._used = dict(kept._ended), kept._used
@@ -145,11 +146,10 @@ class KeyRing:
 
 
 # --- orders for a new key ---------------------------------------------------------------------
+# A key order is the authority's instruction to encrypt with a new gossip key.
 #
-# An order of the authority: seal with this gossip key from now on.
-#
-# It holds the key itself, so it travels on links between members only, and is neither printed nor replicated.
-# Of two orders the one with the higher number holds.
+# It contains the key itself, so it is sent only over links between members and is never printed or stored in
+# the catalog. The order with the higher number wins.
 #
 #     msgpack [number, key, signature]      the signature covers a domain tag, the cluster, number and key
 
@@ -159,7 +159,7 @@ _DOMAIN = b"ringgossip gossip key 1\0"
 
 @dataclass(frozen=True, slots=True)
 class KeyOrder:
-    """The order as it travels (`packed`), and what it says."""
+    """A signed key order: its fields and its wire encoding (`packed`)."""
 
     number: int
     key: bytes = field(repr=False)
@@ -167,15 +167,15 @@ class KeyOrder:
 
     @classmethod
     def sign(cls, cluster: str, number: int, key: bytes, sign: Callable[[bytes], bytes]) -> "KeyOrder":
-        """Make an order; `sign` is the authority's."""
+        """Create an order, signed with the authority's `sign` function."""
         signature = sign(_signed_bytes(cluster, number, key))
         return cls(number, key, msgpack.packb([number, key, signature]))
 
     @classmethod
     def read(cls, packed: bytes, cluster: str, verify: Callable[[bytes, bytes], bool]) -> "KeyOrder":
-        """Read an order; raises `PeerMisbehaved`.
+        """Decode and verify an order. Raises `PeerMisbehaved`.
 
-        `verify(signature, data)` tells whether the authority signed.
+        `verify(signature, data)` returns whether the authority signed `data`.
         """
         try:
             number, key, signature = msgpack.unpackb(packed, use_list=False)

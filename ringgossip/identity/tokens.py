@@ -1,4 +1,4 @@
-"""Tokens: one line that makes a machine a member, and how a machine joins by it."""
+"""Join tokens: create and parse the one-line token, and use it to join a cluster."""
 
 import base64
 import binascii
@@ -53,10 +53,9 @@ from ringgossip.identity.files import (
 )
 
 # --- the token --------------------------------------------------------------------------------
-#
-# A token holds a grant of the authority with its key (see `certificate.Grant`), the authority's public key,
-# and whom to ask first, but no gossip key. So whoever has it can let in nodes until the grant ends, and asks
-# no server for it. As text:
+# A token contains a grant (`certificate.Grant`), the grant's private key, the authority's public key and the
+# seed addresses, but no gossip key. Its holder can admit nodes until the grant expires, without contacting a
+# server. Text format:
 #
 #     ringgossip1_  base64url( length 2 | checksum 4 | msgpack [grant, its key, authority's
 #                              public key, seeds, ephemeral, ...] )
@@ -65,19 +64,19 @@ from ringgossip.identity.files import (
 
 DEFAULT_NAMES = "node-*"
 DEFAULT_RIGHTS: Rights = ("games", "npz")
-DEFAULT_VALIDITY = 7 * DAY  # an autoscaler's image outlives a week: then say so
+DEFAULT_VALIDITY = 7 * DAY  # Pass a longer validity for an autoscaler image that is used for longer.
 LONGEST_VALIDITY = 90 * DAY
 
-_BEGINNING = "ringgossip1_"
-_ANY_BEGINNING = re.compile(r"ringgossip\d+_")
+_PREFIX = "ringgossip1_"
+_ANY_VERSION_PREFIX = re.compile(r"ringgossip\d+_")
 _HEAD_BYTES = 6
-_MOST_RIGHTS_BYTES = 110  # the certificate of a node holds the whole grant, and has 1024 bytes
+_MAX_RIGHTS_BYTES = 110  # A node certificate embeds the whole grant and is limited to 1024 bytes.
 _AGAIN = "copy the whole line that `ringgossip token` printed"
 
 
 @dataclass(frozen=True, slots=True)
 class Token:
-    """What a token says; its secrets do not show when it is printed."""
+    """A parsed join token. Its repr omits the private key."""
 
     grant: Grant
     authority: AuthorityCertificate
@@ -87,11 +86,11 @@ class Token:
 
     @property
     def names(self) -> str:
-        """What the names of nodes look like that join by it."""
+        """The name pattern of nodes that join with this token, such as `node-*`."""
         return f"{self.grant.prefix}*"
 
     def text(self) -> str:
-        """Return the one line."""
+        """Encode the token as one line of text."""
         body = msgpack.packb(
             [
                 self.grant.der,
@@ -102,7 +101,7 @@ class Token:
             ]
         )
         head = len(body).to_bytes(2) + _checksum(body)
-        return _BEGINNING + _encoded(head + body)
+        return _PREFIX + _encoded(head + body)
 
 
 def make_token(
@@ -114,11 +113,11 @@ def make_token(
     ephemeral: bool = False,
     may: Rights = DEFAULT_RIGHTS,
 ) -> Token:
-    """Make a token with the authority in `folder`, valid for so many seconds from now.
+    """Create a token with the authority in `folder`, valid for `validity` seconds from now.
 
-    `may` is what those who join by it may publish; None: everything.
+    `may` is what nodes that join with it may publish (None: everything).
 
-    Raises `UsageError` for what may not be granted, `CredentialsError` for a folder that is no authority's.
+    Raises `UsageError` for invalid arguments, and `CredentialsError` if `folder` holds no authority.
     """
     prefix = _prefix_of(names)
     if not 0 < validity <= LONGEST_VALIDITY:
@@ -131,7 +130,7 @@ def make_token(
         )
     for seed in seeds:
         Address.parse(seed)
-    if may is not None and len(pack_rights(may)) > _MOST_RIGHTS_BYTES:
+    if may is not None and len(pack_rights(may)) > _MAX_RIGHTS_BYTES:
         raise UsageError("these rights are too long for a token: give fewer, or names with an asterisk")
     key = Ed25519PrivateKey.generate()
     grant, authority = sign_grant(folder, prefix, key, validity, may)
@@ -139,34 +138,34 @@ def make_token(
 
 
 def is_token(text: str) -> bool:
-    """Tell whether this is meant as a token, whole or not."""
-    return _ANY_BEGINNING.match(text) is not None
+    """Return whether `text` starts like a token of any version. It may still be invalid."""
+    return _ANY_VERSION_PREFIX.match(text) is not None
 
 
 def read_token(text: str) -> Token:
-    """Read a token; raises `UsageError` with what is wrong, without showing any of it."""
+    """Parse a token. Raises `UsageError`, whose message never quotes the token."""
     text = "".join(text.split())
     if not text:
         raise UsageError(f"there is no token: {_AGAIN}")
-    if not text.startswith(_BEGINNING):
+    if not text.startswith(_PREFIX):
         if is_token(text):
             raise UsageError("this token was made by a later version of ringgossip: update this machine's")
-        raise UsageError(f"this is no token, which begins with {_BEGINNING}: {_AGAIN}")
-    said = text.removeprefix(_BEGINNING)
-    data = _decoded(said)
+        raise UsageError(f"this is no token, which begins with {_PREFIX}: {_AGAIN}")
+    payload = text.removeprefix(_PREFIX)
+    data = _decoded(payload)
     body = data[_HEAD_BYTES:]
     characters = _characters(_HEAD_BYTES + int.from_bytes(data[:2]))
-    if len(data) < _HEAD_BYTES or len(said) < characters:
+    if len(data) < _HEAD_BYTES or len(payload) < characters:
         raise UsageError(f"the end of this token is missing: {_AGAIN}")
-    if len(said) > characters:
+    if len(payload) > characters:
         raise UsageError(f"something is appended to this token: {_AGAIN}")
-    # The last character may have bits that belong to no byte, and so to no checksum.
-    if _checksum(body) != data[2:_HEAD_BYTES] or _encoded(data) != said:
+    # Re-encode too: the checksum does not cover the padding bits of the last base64 character.
+    if _checksum(body) != data[2:_HEAD_BYTES] or _encoded(data) != payload:
         raise UsageError(f"this token was changed since it was made: {_AGAIN}")
     try:
         return _token(*msgpack.unpackb(body, use_list=False)[:5])
     except (ValueError, TypeError, PeerMisbehaved, msgpack.UnpackException):
-        # From None: what these say may quote the token.
+        # `from None`, because the original exception may quote the token.
         raise UsageError(
             "this token holds what no token can hold: make a new one with `ringgossip token`"
         ) from None
@@ -186,7 +185,7 @@ def _token(grant: Any, key: Any, authority: Any, seeds: Any, ephemeral: Any) -> 
 
 
 def _characters(count: int) -> int:
-    """Return how many characters so many bytes take."""
+    """Return the length of `count` bytes in unpadded base64."""
     return -(-count * 4 // 3)
 
 
@@ -195,7 +194,7 @@ def _encoded(data: bytes) -> str:
 
 
 def _decoded(text: str) -> bytes:
-    # No number of bytes takes so many characters: the token was cut, or something is appended.
+    # Base64 never has this length: the token was truncated or has trailing characters.
     if len(text) % 4 == 1:
         text = text[:-1]
     try:
@@ -220,21 +219,21 @@ def _prefix_of(names: str) -> str:
 
 
 # --- joining ----------------------------------------------------------------------------------
+# A machine joins by generating its own key and certificate, without contacting a server.
 #
-# Make this machine a member by a token: with a key of its own, and no server that is asked.
+# The credentials are stored in the node's data folder. They differ from those of `enroll` in two ways: the
+# node signs its certificate with the token's key, and there are no gossip keys. The node keeps its key, and
+# so its name, as long as the folder exists.
 #
-# The credentials lie in a folder of the node's data, and are what `enroll` writes but for two things: the
-# node signed its certificate itself, with the token's key, and there are no gossip keys. The node's key stays
-# for as long as the folder does, and with it the name. Of two tokens the one that was made later counts, so
-# that one in the environment of an old image does not undo a newer one. What else a token says, and is no
-# secret, stays there too: so the machine needs the token only once.
+# The newer of two tokens wins, so a stale token in the environment of an old image does not undo a renewal.
+# The token's non-secret settings are stored too, so the machine needs the token only once.
 
 _TERMS = "token.json"
 
 
 @dataclass(frozen=True, slots=True)
 class Joined:
-    """What a folder of credentials tells that was made by a token."""
+    """The identity and settings stored in a token node's credentials folder."""
 
     cluster: str
     name: str
@@ -244,17 +243,17 @@ class Joined:
 
 @dataclass(frozen=True, slots=True)
 class _Held:
-    """What an earlier start left."""
+    """The node's key, and its certificate from an earlier start if there is one."""
 
     key: Ed25519PrivateKey
     certificate: NodeCertificate | None
 
 
 def join(token: Token, folder: Path, wall: float | None = None) -> NodeCertificate:
-    """Make `folder` hold credentials by this token, or leave newer ones as they are.
+    """Write credentials for this token to `folder`, unless it has some from the same or a newer token.
 
-    `wall` is the time in Unix seconds, this machine's if not given. Raises
-    `CredentialsError` with one line that says what is wrong and what to do.
+    `wall` is the time in Unix seconds (default: now). Raises `CredentialsError` with a one-line message that
+    says what is wrong and what to do.
     """
     wall = time.time() if wall is None else wall
     try:
@@ -264,18 +263,18 @@ def join(token: Token, folder: Path, wall: float | None = None) -> NodeCertifica
         if last is not None:
             _refuse_foreign(last, token, held.key, folder)
             if last.grant is not None and last.grant.not_before >= token.grant.not_before:
-                _refuse_other_time(last.grant, wall)
+                _check_validity(last.grant, wall)
                 if not (folder / _TERMS).exists():
                     _write_terms(token, folder)
                 return last
-        _refuse_other_time(token.grant, wall)
-        # Later than the one before it also where a clock was put back.
+        _check_validity(token.grant, wall)
+        # The generation must increase even if the clock was set back.
         generation = max(int(wall), 0 if last is None else last.generation + 1)
         der = _certificate(token, held.key, min(generation, MAX_GENERATION))
         write_whole(folder / NODE_KEY, private_pem(held.key), PRIVATE)
         write_whole(folder / AUTHORITY_CERTIFICATE, pem_of(token.authority.der), PUBLIC)
         _write_terms(token, folder)
-        # Last: without it, or with an older one, the next start does all this again.
+        # Write the certificate last: while it is missing or old, the next start repeats these steps.
         write_whole(folder / NODE_CERTIFICATE, pem_of(der) + pem_of(token.grant.der), PUBLIC)
     except OSError as error:
         where = error.filename or folder
@@ -286,21 +285,21 @@ def join(token: Token, folder: Path, wall: float | None = None) -> NodeCertifica
 
 
 def joined_before(folder: Path) -> Joined | None:
-    """Return who joined with this folder; None if no token made it, or it is damaged."""
+    """Return the token node stored in `folder`, or None if the folder has none or is damaged."""
     with contextlib.suppress(OSError, ValueError, TypeError, KeyError, PeerMisbehaved):
         certificate = NodeCertificate.parse(first_pem((folder / NODE_CERTIFICATE).read_bytes()))
-        said = json.loads((folder / _TERMS).read_bytes())
-        seeds = tuple(str(Address.parse(seed)) for seed in said["seeds"])
+        payload = json.loads((folder / _TERMS).read_bytes())
+        seeds = tuple(str(Address.parse(seed)) for seed in payload["seeds"])
         if certificate.grant is not None:
-            return Joined(certificate.cluster, certificate.name, seeds, bool(said["ephemeral"]))
+            return Joined(certificate.cluster, certificate.name, seeds, bool(payload["ephemeral"]))
     return None
 
 
 @contextlib.contextmanager
 def alone(folder: Path) -> Iterator[None]:
-    """Let programs that join on the same folder at once do so one after the other."""
+    """Lock `folder`, to serialise processes that join with it at the same time."""
     with contextlib.ExitStack() as stack:
-        with contextlib.suppress(OSError):  # whatever is wrong with the folder, `join` says in better words
+        with contextlib.suppress(OSError):  # `join` reports folder errors with a better message
             folder.mkdir(parents=True, exist_ok=True, mode=0o700)
             descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             stack.callback(os.close, descriptor)
@@ -309,8 +308,8 @@ def alone(folder: Path) -> Iterator[None]:
 
 
 def _write_terms(token: Token, folder: Path) -> None:
-    said = json.dumps({"seeds": token.seeds, "ephemeral": token.ephemeral})
-    write_whole(folder / _TERMS, said.encode(), PUBLIC)
+    payload = json.dumps({"seeds": token.seeds, "ephemeral": token.ephemeral})
+    write_whole(folder / _TERMS, payload.encode(), PUBLIC)
 
 
 def _held(folder: Path) -> _Held:
@@ -322,7 +321,7 @@ def _held(folder: Path) -> _Held:
     try:
         certificate = NodeCertificate.parse(first_pem((folder / NODE_CERTIFICATE).read_bytes()))
     except (FileNotFoundError, PeerMisbehaved, ValueError):
-        return _Held(key, None)  # the key is what the name comes from
+        return _Held(key, None)  # keep the key: the name is derived from it
     return _Held(key, certificate)
 
 
@@ -340,8 +339,8 @@ def _refuse_foreign(last: NodeCertificate, token: Token, key: Ed25519PrivateKey,
         )
 
 
-def _refuse_other_time(grant: Grant, wall: float) -> None:
-    """Refuse a grant that is not valid now by this machine's clock."""
+def _check_validity(grant: Grant, wall: float) -> None:
+    """Raise `CredentialsError` unless the grant is valid at time `wall`."""
     now = f"this machine's clock says {_day(wall)}"
     if wall > grant.not_after:
         raise CredentialsError(
@@ -359,7 +358,7 @@ def _day(seconds: float) -> str:
 
 
 def _certificate(token: Token, key: Ed25519PrivateKey, generation: int) -> bytes:
-    """Return our certificate, in DER: signed with the token's key, with our own consent."""
+    """Return this node's DER certificate, signed with the token's key and countersigned with `key`."""
     grant = token.grant
     name = grant.name_of(key.public_key().public_bytes_raw())
     subject = [
@@ -369,6 +368,6 @@ def _certificate(token: Token, key: Ed25519PrivateKey, generation: int) -> bytes
     ]
     issuer = x509.load_der_x509_certificate(grant.der).subject
     builder = certificate_builder(x509.Name(subject), issuer, key, grant.not_before, grant.not_after)
-    said = msgpack.packb([key.sign(grant.joining_words(generation)), grant.der])
-    builder = builder.add_extension(x509.UnrecognizedExtension(EXTENSION, said), critical=False)
+    payload = msgpack.packb([key.sign(grant.joining_words(generation)), grant.der])
+    builder = builder.add_extension(x509.UnrecognizedExtension(EXTENSION, payload), critical=False)
     return builder.sign(token.key, None).public_bytes(Encoding.DER)

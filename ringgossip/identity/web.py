@@ -1,8 +1,9 @@
-"""The certificate that the HTTPS port shows to browsers and curl, and the token that they show to it.
+"""The server certificate and access token that the HTTPS port uses with browsers and curl.
 
-Browsers do not take certificates like ours, and strangers shall not see them. So the port has one of its
-own for them, which they are told to trust, and a token that lets them read. Both are files in
-`https/` of the data folder. Who has a certificate of a public authority puts it there instead.
+Browsers do not accept our Ed25519 node certificates, which must also stay hidden from unauthenticated
+clients. The port therefore has a separate self-signed certificate, which users configure their clients to
+trust, and a token that grants read access. Both are stored in `https/` in the data folder. You can replace
+the certificate there with one from a public CA.
 """
 
 import datetime as dt
@@ -33,23 +34,22 @@ FOLDER = "https"
 CERTIFICATE, KEY, TOKEN = "certificate.pem", "key.pem", "token"
 SHORTEST_TOKEN = 16  # characters
 _OURS = "ringgossip"
-_VALID = dt.timedelta(days=820)  # what Apple's systems take at most: https://support.apple.com/103769
+_VALID = dt.timedelta(days=820)  # within Apple's limit: https://support.apple.com/103769
 _RENEW = dt.timedelta(days=60)
 
 
 @dataclass(frozen=True, slots=True)
 class WebIdentity:
-    """The certificate that browsers see, and the token that they may show."""
+    """The TLS context for browsers, and the access token that they authenticate with."""
 
     context: ssl.SSLContext = field(repr=False)
-    token: str = field(repr=False)  # empty: only certificates of the cluster let in
+    token: str = field(repr=False)  # if empty, only cluster certificates are accepted
 
 
 def load_web_identity(data: Path, authority: AuthorityCertificate, names: Sequence[str]) -> WebIdentity:
-    """Read both from the data folder, and make what is missing; blocks.
+    """Load the certificate and token from the data folder, creating them if missing. Blocks.
 
-    `names` are the host names and addresses by which others call this machine.
-    Raises `CredentialsError` with one line.
+    `names` are the host names and addresses that clients use for this machine. Raises `CredentialsError`.
     """
     folder = data / FOLDER
     again = f"remove {folder}, and a new certificate and token are made at the next start"
@@ -69,7 +69,7 @@ def load_web_identity(data: Path, authority: AuthorityCertificate, names: Sequen
     read_file(folder / KEY, secret=True, remedy=again)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.verify_mode = ssl.CERT_OPTIONAL  # members may show theirs
+    context.verify_mode = ssl.CERT_OPTIONAL  # members may authenticate with their certificates
     context.options |= ssl.OP_NO_TICKET
     context.num_tickets = 0
     context.load_verify_locations(cadata=authority.anchor)
@@ -85,29 +85,29 @@ def load_web_identity(data: Path, authority: AuthorityCertificate, names: Sequen
 
 
 def _is_due(folder: Path, names: Iterable[str]) -> bool:
-    """Tell whether a certificate must be made; one that is not ours is left alone."""
+    """Return whether to generate a new certificate. A user-supplied certificate is never replaced."""
     try:
         found = x509.load_pem_x509_certificate((folder / CERTIFICATE).read_bytes())
     except FileNotFoundError:
         return True
     except ValueError:
-        return False  # Whoever put it there reads why it is of no use.
+        return False  # Loading it will fail with an error that the user sees.
     ours = [attribute.value for attribute in found.subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)]
     if ours != [_OURS] or found.issuer != found.subject:
         return False
     if found.not_valid_after_utc - dt.datetime.now(dt.UTC) < _RENEW:
         return True
-    said = found.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    return not set(_alternatives(names)) <= set(said)
+    covered = found.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    return not set(_alternatives(names)) <= set(covered)
 
 
 def _make(folder: Path, names: Iterable[str]) -> None:
-    """Write a certificate that nobody else signed; the key stays, so that who pinned it need do nothing."""
+    """Write a self-signed certificate. An existing key is reused, so clients that pin it keep working."""
     key = None
     with suppress(FileNotFoundError, ValueError, TypeError):
         key = load_pem_private_key((folder / KEY).read_bytes(), None)
     if not isinstance(key, ec.EllipticCurvePrivateKey):
-        key = ec.generate_private_key(ec.SECP256R1())  # Browsers take no Ed25519.
+        key = ec.generate_private_key(ec.SECP256R1())  # Browsers do not accept Ed25519.
         pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
         write_whole(folder / KEY, pem, PRIVATE)
     subject = x509.Name([x509.NameAttribute(NameOID.ORGANIZATION_NAME, _OURS)])
@@ -134,6 +134,6 @@ def _alternatives(names: Iterable[str]) -> list[x509.GeneralName]:
         try:
             found.append(x509.IPAddress(ipaddress.ip_address(name)))
         except ValueError:
-            with suppress(ValueError):  # A name that no certificate can hold.
+            with suppress(ValueError):  # Skip a name that is not a valid DNS name.
                 found.append(x509.DNSName(name.encode("idna").decode()))
     return found

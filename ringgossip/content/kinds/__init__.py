@@ -1,13 +1,11 @@
-"""Run the checks of a kind: of a source before it is published, and of a file that arrived.
+"""Run a kind's checks on a source before publication, and on a file after download.
 
-What kinds there are says `ringgossip/kinds.py`. The module that a row names in
-`checks` has two functions, `inspect_source(path)` and `check_arrival(path)`; those of
-the built-in kinds are in this folder.
+Kinds are defined in `ringgossip/kinds.py`. The module named by a kind's `checks` provides
+`inspect_source(path)` and `check_arrival(path)`. The modules for the built-in kinds are in this package.
 
-A source is inspected once, where it is published, as thoroughly as its kind
-allows; what arrives was proven chunk by chunk against the signed root, so only
-its structure is looked at. No check unpickles, and none needs memory that grows
-with the file.
+A source is inspected once, on the publishing node, as thoroughly as its kind allows. A download was already
+verified chunk by chunk against the signed root, so only its structure is checked. No check unpickles anything
+or uses memory that grows with the file.
 """
 
 import os
@@ -25,19 +23,18 @@ from ringgossip.errors import ArtifactRefused
 from ringgossip.kinds import KINDS
 
 # --- reading a source -------------------------------------------------------------------------
+# Another program may still be writing the source.
 #
-# Read a file that somebody may still be writing, and refuse it if it changes meanwhile.
-#
-# A file is opened without waiting (a FIFO in a shared folder must not hang us), must be a regular one, and is
-# compared with itself afterwards: whoever changed while being read is refused, since nothing said about it
-# would be true. Source: field notes, section 2, incident 14.
+# The file is opened non-blocking, so that a FIFO in a shared folder cannot hang us, and must be a regular
+# file. Its size and timestamps are compared before and after reading. A file that changed is refused, because
+# the results of the checks would not apply to it.
 
-_BUFFER_BYTES = 8192  # Left open, Python asks the kernel whether the file is a terminal.
+_BUFFER_BYTES = 8192  # With default buffering, Python makes an extra system call to check for a terminal.
 
 
 @dataclass(frozen=True, slots=True)
 class Inspection:
-    """What was found in a source: facts to add to its metadata, and what its author should know."""
+    """The result of inspecting a source: `facts` to add to its metadata, and warnings for its author."""
 
     facts: Mapping[str, Value] = field(default_factory=dict)
     warnings: tuple[str, ...] = ()
@@ -45,10 +42,9 @@ class Inspection:
 
 @contextmanager
 def open_steady(path: Path) -> Iterator[tuple[BinaryIO, int]]:
-    """Open `path` for reading and give the file and its size in bytes.
+    """Open `path` for reading and yield the file and its size in bytes.
 
-    Raises `ArtifactRefused` when it cannot be read or is not a regular file, and
-    at the end when it changed meanwhile.
+    Raises `ArtifactRefused` if it is unreadable or not a regular file, and on exit if it has changed.
     """
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC | getattr(os, "O_NOCTTY", 0))
@@ -64,7 +60,7 @@ def open_steady(path: Path) -> Iterator[tuple[BinaryIO, int]]:
         except OSError as problem:
             raise ArtifactRefused(f"{path} cannot be read: {problem.strerror}") from None
         except ArtifactRefused:
-            # A file that grows looks torn; say what is the matter, not what it looks like.
+            # A growing file looks truncated: report that it is still being written instead.
             _refuse_if_changed(path, before, os.fstat(descriptor))
             raise
         _refuse_if_changed(path, before, os.fstat(descriptor))
@@ -87,13 +83,13 @@ _checks = cache(import_module)
 
 
 def inspect_source(kind: str, path: Path) -> Inspection:
-    """Check a file that nobody writes any more, whole; raises `ArtifactRefused`."""
+    """Fully check a file that is no longer being written. Raises `ArtifactRefused`."""
     found = _run(kind, "inspect_source", path)
     return Inspection() if found is None else found
 
 
 def check_arrival(kind: str, path: Path) -> str | None:
-    """Return the reason why a file that has arrived must not become visible, or None."""
+    """Return why a downloaded file must not become visible, or None."""
     reason: str | None = _run(kind, "check_arrival", path)
     return reason
 
@@ -109,7 +105,7 @@ def _run(kind: str, check: str, path: Path) -> Any:
     except Exception as problem:
         if module.startswith(f"{__name__}."):
             raise
-        # Somebody else's code: its faults refuse a file, and never end a peer.
+        # A bug in a third-party check refuses the file, but must not crash the peer.
         raise ArtifactRefused(
             f"{path} cannot be checked: {check} of {module} raised {type(problem).__name__}: {problem}"
         ) from problem

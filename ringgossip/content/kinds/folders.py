@@ -1,7 +1,7 @@
-"""Check a folder: each file by the checks of its kind, and that no index names a missing shard.
+"""Check a folder: run its kind's checks on each file, and make sure that no shard is missing.
 
-A zip archive is checked whatever its name. Other files, such as settings and vocabularies, are
-taken as they are. Checks that older publishers do not make are not made on arrival either.
+Zip archives are checked whatever their names. Other files, such as configs and vocabularies, are accepted
+unchecked. Checks that older releases skip on publication are also skipped after download.
 """
 
 import json
@@ -16,17 +16,17 @@ from ringgossip.content.metadata import Value
 from ringgossip.errors import ArtifactRefused
 from ringgossip.kinds import KINDS
 
-# Of other kinds every file is looked at.
+# File suffixes that are checked, by kind. For other kinds, every file is checked.
 _CHECKED: Final = {"models": (".safetensors", ".pth", ".pt", ".ckpt", ".bin"), "npz": (".npz",)}
-_INDEXES: Final = (".safetensors.index.json", ".bin.index.json")  # of Hugging Face
-_MOST_INDEX_BYTES: Final = 64 * 2**20
-_MOST_WARNINGS: Final = 5
+_INDEXES: Final = (".safetensors.index.json", ".bin.index.json")  # Hugging Face shard indexes
+_MAX_INDEX_BYTES: Final = 64 * 2**20
+_MAX_WARNINGS: Final = 5
 
 
 def inspect_folder(kind: str, top: Path, listing: Listing, unchanged: Collection[str] = ()) -> Inspection:
-    """Check what is about to be published, but for files that are `unchanged` since they were checked.
+    """Check a folder before publication, skipping the files that are `unchanged` since their last check.
 
-    Raises `ArtifactRefused` with the name of what is not whole.
+    Raises `ArtifactRefused` with the name of the incomplete file.
     """
     if (reason := _missing(top, listing)) is not None:
         raise ArtifactRefused(f"{top} is not a complete checkpoint: {reason}")
@@ -43,17 +43,17 @@ def inspect_folder(kind: str, top: Path, listing: Listing, unchanged: Collection
             facts = found.facts
     skipped = {*checked, *unchanged}
     for path, size in sizes.items():
-        # A .distcp shard begins like a zip, but is many of them joined.
+        # A .distcp shard starts like a zip, but is a concatenation of many zips.
         if size is not None and path not in skipped and not path.endswith(".distcp"):
             warnings += inspect_if_zip(top / path)
-    if len(warnings) > _MOST_WARNINGS:
-        more = len(warnings) - _MOST_WARNINGS
-        warnings = [*warnings[:_MOST_WARNINGS], f"{more} more of its files have such notes"]
+    if len(warnings) > _MAX_WARNINGS:
+        more = len(warnings) - _MAX_WARNINGS
+        warnings = [*warnings[:_MAX_WARNINGS], f"{more} more of its files have such notes"]
     return Inspection(facts, tuple(warnings))
 
 
 def check_arrived_folder(kind: str, top: Path, listing: Listing) -> str | None:
-    """Return why a folder that has arrived must not become visible, or None."""
+    """Return why a downloaded folder must not become visible, or None."""
     if KINDS[kind].live:
         return f"{kind} come one by one, not as a folder"
     if (reason := _missing(top, listing)) is not None:
@@ -70,7 +70,7 @@ def _checked(kind: str, listing: Listing) -> list[str]:
 
 
 def _missing(top: Path, listing: Listing) -> str | None:
-    """Return which file another one says there is, and there is not; or None."""
+    """Return a message if a shard named by an index, or a shard's metadata, is missing; else None."""
     names = {entry.path for entry in listing.entries if not entry.is_folder}
     for path in sorted(names):
         if path.endswith(_INDEXES):
@@ -83,10 +83,10 @@ def _missing(top: Path, listing: Listing) -> str | None:
 
 
 def _shards(index: Path) -> list[str]:
-    """Return the files in which an index finds its tensors. Raises `ArtifactRefused` for a torn one."""
+    """Return the shard names in an index file. Raises `ArtifactRefused` if it is truncated."""
     try:
         with index.open("rb") as file:
-            found = json.loads(file.read(_MOST_INDEX_BYTES))
+            found = json.loads(file.read(_MAX_INDEX_BYTES))
     except OSError as problem:
         raise ArtifactRefused(f"{index} cannot be read: {problem.strerror}") from None
     except (ValueError, RecursionError):

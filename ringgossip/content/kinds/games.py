@@ -1,14 +1,12 @@
-"""Check a game database: whether it is whole and may be copied, and how many games it has.
+"""Check a game database: whether it is intact and safe to copy, and how many games it has.
 
-Databases are opened through SQLite and read-only: the file, its sidecars and its
-journal mode stay as they are. A file with a `-wal` or `-journal` beside it is
-never read without them. One at rest is opened with `immutable=1`, because
-SQLite would otherwise make sidecars beside every database that was in WAL mode.
+Databases are opened read-only through SQLite, which leaves the file, its sidecars (`-wal`, `-shm`,
+`-journal`) and its journal mode unchanged. A database is never read without its `-wal` or `-journal`. An idle
+WAL-mode database is opened with `immutable=1`, because SQLite would otherwise create sidecars.
 
-Trap: closing any descriptor of a file drops the POSIX locks its process holds on
-it. SQLite itself knows, so a database that this process has open is only opened
-through SQLite here. Where a program brings a second SQLite library of its own,
-call the checks in another process, as peers do for every live database
+Caution: closing any descriptor of a file drops all POSIX locks that the process holds on it. SQLite works
+around this, so a database that this process has open is accessed only through SQLite here. If a program links
+a second copy of SQLite, run these checks in another process, as peers do for every live database
 (`storage/snapshots/process.py`).
 """
 
@@ -28,9 +26,9 @@ COMPLETED = ("completed", "finished")
 HEADER_BYTES = 100
 # Another program's commit may hold the lock for a moment.
 BUSY_TIMEOUT = 5.0
-# Without readonly_shm even a reader writes its marks into the -shm.
+# Without readonly_shm, even a reader writes its read marks to the -shm file.
 LIVE_READING = "readonly_shm=1"
-# The mark older writers leave beside a database they fill; ignored once stale.
+# Older writers create a `.writing` marker file next to a database. It is ignored after this age.
 WRITING_MARK_SECONDS = 300.0
 # How SQLite reports a schema that it cannot parse. The error code is that of a damaged file.
 _UNKNOWN_SYNTAX = re.compile(
@@ -42,7 +40,7 @@ _UNKNOWN_SYNTAX = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """Yes or no with its reason, and usable as a bool."""
+    """The result of a check, with its reason. Truthy if the check passed."""
 
     passed: bool
     reason: str
@@ -53,7 +51,7 @@ class Verdict:
 
 @dataclass(frozen=True, slots=True)
 class GameCounts:
-    """How many games a database holds; None where its schema does not tell, and then `note` says so."""
+    """The number of games in a database. A count is None if the schema lacks it; `note` then says why."""
 
     total: int | None
     completed: int | None
@@ -62,7 +60,7 @@ class GameCounts:
 
 @dataclass(frozen=True, slots=True)
 class CountVerdict:
-    """Whether the number of games is the expected one, and usable as a bool."""
+    """The result of comparing a game count with the expected one. Truthy if they match."""
 
     passed: bool
     counts: GameCounts
@@ -73,7 +71,7 @@ class CountVerdict:
 
 
 def check_sqlite_integrity(path: str | os.PathLike[str]) -> Verdict:
-    """Run SQLite's whole `integrity_check` on the database at `path`; reads all of it."""
+    """Run SQLite's full `integrity_check` on the database at `path`. Reads the entire file."""
     try:
         database = open_reading(Path(path))
         try:
@@ -88,10 +86,10 @@ def check_sqlite_integrity(path: str | os.PathLike[str]) -> Verdict:
 
 
 def is_database_safe_to_sync(path: str | os.PathLike[str]) -> Verdict:
-    """Say whether the bare file at `path` may be copied as it is: nobody writes it, nothing lies beside it.
+    """Return whether the file at `path` is safe to copy by itself: no writer and no sidecar with data.
 
-    No is not "cannot be published": `publish` takes a snapshot of a live
-    database. A `<db>.writing` mark younger than 300 s counts as a writer.
+    An unsafe database can still be published, because `publish` takes a snapshot. A `<db>.writing` marker
+    file younger than 300 s counts as a writer.
     """
     path = Path(path).resolve()
     try:
@@ -115,7 +113,7 @@ def is_database_safe_to_sync(path: str | os.PathLike[str]) -> Verdict:
 
 
 def verify_game_count(path: str | os.PathLike[str], expected: int) -> CountVerdict:
-    """Say whether the database at `path` holds `expected` games, unfinished ones included."""
+    """Return whether the database at `path` holds `expected` games, including unfinished ones."""
     try:
         database = open_reading(Path(path))
         try:
@@ -130,7 +128,7 @@ def verify_game_count(path: str | os.PathLike[str], expected: int) -> CountVerdi
 
 
 def count_games(database: sqlite3.Connection) -> GameCounts:
-    """Count the games of an open database, completed ones apart. Raises `sqlite3.Error` if it is damaged."""
+    """Count all games and completed games. Raises `sqlite3.Error` if the database is damaged."""
     kind = database.execute("SELECT type FROM sqlite_master WHERE name = 'games'").fetchone()
     if kind is None or kind[0] not in ("table", "view"):
         return GameCounts(None, None, "it has no table 'games', so its games are not counted")
@@ -154,7 +152,7 @@ def schema_too_new(error: Exception) -> str:
 
 
 def inspection_of(counts: GameCounts) -> Inspection:
-    """Return the facts that a snapshot adds to its record's metadata, and what could not be counted."""
+    """Convert game counts to record metadata, with a warning if some could not be counted."""
     facts: dict[str, Value] = {}
     if counts.total is not None:
         facts["games_total"] = counts.total
@@ -164,9 +162,9 @@ def inspection_of(counts: GameCounts) -> Inspection:
 
 
 def check_arrival(path: Path) -> str | None:
-    """Return why an arrived replica is not a complete database, or None; reads only its first 100 bytes.
+    """Return why a downloaded replica is not a complete database, or None. Reads only 100 bytes.
 
-    Reads them raw: nobody else can have a file open that has just arrived.
+    Bypassing SQLite is safe here, because nothing else has the new file open.
     """
     try:
         with open_steady(path) as (file, size):
@@ -187,7 +185,7 @@ def check_header(header: bytes, size: int) -> str | None:
     if page < 512 or page & (page - 1):
         return f"its page size {page} is impossible"
     pages = int.from_bytes(header[28:32], "big")
-    # It may be longer: SQLite can let files grow in steps.
+    # The file may be longer, because SQLite can preallocate space.
     if size < pages * page:
         return f"it has {size} bytes where {pages} pages of {page} are stated"
     if header[18:20] != b"\x01\x01":
@@ -196,9 +194,9 @@ def check_header(header: bytes, size: int) -> str | None:
 
 
 def open_reading(path: Path, timeout: float = BUSY_TIMEOUT) -> sqlite3.Connection:
-    """Open the database at `path` so that nothing on disk changes, waiting up to `timeout` seconds for locks.
+    """Open a database without changing anything on disk, waiting up to `timeout` seconds for locks.
 
-    Raises `ArtifactRefused` if it cannot be read without making or changing a sidecar.
+    Raises `ArtifactRefused` if reading it would create or change a sidecar.
     """
     try:
         return sqlite3.connect(_reading_uri(path), uri=True, timeout=timeout, isolation_level=None)
@@ -207,10 +205,10 @@ def open_reading(path: Path, timeout: float = BUSY_TIMEOUT) -> sqlite3.Connectio
 
 
 def _reading_uri(path: Path) -> str:
-    """Return the URI with which SQLite reads the database at `path` now; raises as `open_reading` does."""
+    """Return the read-only URI that suits the database's current state. Raises like `open_reading`."""
     if not path.is_file():
         raise ArtifactRefused("no such file")
-    path = path.resolve()  # the sidecars lie beside the file, not beside a link to it
+    path = path.resolve()  # sidecars are next to the real file, not next to a symlink
     shared = Path(f"{path}-shm").exists()
     if _size(path, "-wal") and not shared:
         raise ArtifactRefused("its -wal has lost its -shm: publish it, a snapshot recovers a copy")
@@ -221,7 +219,7 @@ def _reading_uri(path: Path) -> str:
 
 def uri_of(path: Path) -> str:
     """Return the start of an SQLite URI for `path`, to which options may be added."""
-    # With an empty authority: a path may begin with two slashes.
+    # Include the empty authority, because a path may start with two slashes.
     return "file://" + urllib.parse.quote(os.fsencode(path.absolute()))
 
 
@@ -231,7 +229,7 @@ def _is_wal_mode(path: Path) -> bool:
 
 
 def _open_in_this_process(path: Path) -> bool:
-    """Whether a descriptor of this process is open on `path`: reading it raw would then drop its locks."""
+    """Return whether this process has `path` open, in which case a raw read would drop its locks."""
     wanted = path.stat()
     for descriptor in Path("/dev/fd").iterdir():
         try:
@@ -245,12 +243,12 @@ def _open_in_this_process(path: Path) -> bool:
 
 def size_with_wal(path: Path) -> int:
     """Return how many bytes a copy of a live database may need."""
-    path = path.resolve()  # its WAL lies beside the file, not beside a link to it
+    path = path.resolve()  # the WAL is next to the real file, not next to a symlink
     return path.stat().st_size + _size(path, "-wal")
 
 
 def _size(path: Path, suffix: str) -> int:
-    # One look: a sidecar may go at any moment.
+    # No separate existence check: a sidecar may disappear at any moment.
     try:
         return Path(f"{path}{suffix}").stat().st_size
     except OSError:
@@ -262,5 +260,5 @@ def _marked_as_written(path: Path) -> bool:
         marked = path.with_name(path.name + ".writing").stat().st_mtime
     except OSError:
         return False
-    # A file's time is the wall clock's, so its age can only be told by that clock.
+    # An mtime is wall-clock time, so the monotonic clock cannot be used here.
     return datetime.now(UTC).timestamp() - marked < WRITING_MARK_SECONDS

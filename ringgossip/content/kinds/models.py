@@ -1,8 +1,8 @@
-"""Check that a checkpoint is whole. What `torch.save` writes is a zip: its directory and CRCs tell.
+"""Check that a checkpoint is complete.
 
-A `.safetensors` file must have the size that its header states. Other files,
-such as the `.pth` and `.pt` of old torch versions, are accepted unchecked, and
-that is said. Nothing is ever unpickled.
+`torch.save` writes a zip, whose directory and CRCs are checked. A `.safetensors` file must have the size that
+its header states. Other files, such as the `.pth` and `.pt` of old torch versions, are accepted unchecked
+with a warning. Nothing is ever unpickled.
 """
 
 import re
@@ -50,7 +50,7 @@ def inspect_if_zip(path: Path) -> tuple[str, ...]:
 
 
 def check_arrival(path: Path) -> str | None:
-    """Return why an arrived file is not a complete model, or None. Structure only: its chunks were proven."""
+    """Return why a downloaded model is incomplete, or None. Checks only the structure, not the CRCs."""
     try:
         with open_steady(path) as (file, size):
             if size == 0:
@@ -91,7 +91,7 @@ _END_OF_TENSOR = re.compile(rb'"data_offsets"\s*:\s*\[\s*[0-9]{1,20}\s*,\s*([0-9
 
 
 def looks_like_safetensors(head: bytes) -> bool:
-    """Tell whether a file that begins with these 9 bytes or more is in this format."""
+    """Return whether `head`, the first 9 or more bytes of a file, looks like safetensors."""
     return int.from_bytes(head[:8], "little") <= MAX_HEADER_BYTES and head[8:9] == b"{"
 
 

@@ -1,8 +1,7 @@
-"""Check that an npz is a whole zip whose members are whole numpy arrays.
+"""Check that an npz file is a complete zip of complete numpy arrays.
 
-Headers are read by hand with `ast.literal_eval` on at most 10,000 bytes, which
-is also numpy's default; numpy is not needed and nothing is unpickled.
-Source: numpy.lib.format, versions 1.0 to 3.0.
+Array headers of up to 10,000 bytes (numpy's default limit) are parsed with `ast.literal_eval`, so numpy is
+not needed and nothing is unpickled. Source: numpy.lib.format, versions 1.0 to 3.0.
 """
 
 import ast
@@ -19,7 +18,7 @@ from ringgossip.errors import ArtifactRefused
 MAX_HEADER_BYTES = 10_000
 MAX_DIMENSIONS = 64
 MAX_DEPTH = 8
-# After arrival every chunk is proven already: look at a few members, not at 100,000.
+# Array headers checked after a download. A few are enough, because every chunk is already verified.
 ARRIVAL_HEADERS = 64
 
 _TYPE = re.compile(r"[<>|=]?([?bBhHiIlLqQefdgFDGSaUVOmMcu])([0-9]{0,9})(\[[^\]]{0,16}\])?\Z", re.ASCII)
@@ -31,9 +30,9 @@ _BYTES_OF_LETTER = {
 
 
 def inspect_source(path: Path) -> Inspection:
-    """Check `path` wholly, CRCs included; memory stays the same however long it is.
+    """Check all of `path`, including CRCs, in memory that does not grow with the arrays' size.
 
-    Raises `ArtifactRefused` with the reason when it is torn, damaged or no npz.
+    Raises `ArtifactRefused` if the file is truncated, damaged or not an npz.
     """
     with open_steady(path) as (file, size):
         try:
@@ -45,7 +44,7 @@ def inspect_source(path: Path) -> Inspection:
 
 
 def check_arrival(path: Path) -> str | None:
-    """Return why an arrived file is no npz, or None. Structure only: its chunks were proven."""
+    """Return why a downloaded file is not a valid npz, or None. Checks the structure, not the CRCs."""
     try:
         with open_steady(path) as (file, size):
             _check_arrays(file, read_directory(file, size), limit=ARRIVAL_HEADERS)
@@ -55,10 +54,10 @@ def check_arrival(path: Path) -> str | None:
 
 
 def needed_bytes(head: bytes) -> tuple[int, str]:
-    """Return how long an array must be whose first bytes are `head`.
+    """Return (expected size in bytes, note) for the `.npy` array that starts with `head`.
 
-    The text that follows is empty, or tells why it may be longer. `head` may
-    hold more than the header. Raises `ArtifactRefused`.
+    If the note is not empty, the size is only a lower bound and the note says why. `head` may extend past the
+    header. Raises `ArtifactRefused`.
     """
     if head[:6] != b"\x93NUMPY" or len(head) < 10:
         raise ArtifactRefused("it does not begin like a numpy array")
@@ -68,7 +67,7 @@ def needed_bytes(head: bytes) -> tuple[int, str]:
     prefix = 10 if version == 1 else 12
     length = int.from_bytes(head[8:prefix], "little")
     if length > MAX_HEADER_BYTES:
-        # A table with hundreds of columns. Parsing takes hundreds of times the text's memory.
+        # A table with hundreds of columns. Parsing would take hundreds of times the header's size.
         return prefix + length, f"has a header of {length} bytes: not read, size unchecked"
     text = head[prefix : prefix + length]
     if len(text) < length:
@@ -79,24 +78,24 @@ def needed_bytes(head: bytes) -> tuple[int, str]:
     return prefix + length + data, ""
 
 
-@lru_cache(maxsize=64)  # thousands of arrays in one file mostly have a few headers
+@lru_cache(maxsize=64)  # the arrays in one file usually share a few distinct headers
 def _data_bytes(header: str) -> int | None:
     """Return how many bytes follow `header`, None if they are pickled objects."""
     try:
-        said = _literal(header)
+        fields = _literal(header)
     except (ValueError, SyntaxError, TypeError, MemoryError, RecursionError):
         raise ArtifactRefused("its header cannot be read") from None
-    if not isinstance(said, dict) or set(said) != {"descr", "fortran_order", "shape"}:
+    if not isinstance(fields, dict) or set(fields) != {"descr", "fortran_order", "shape"}:
         raise ArtifactRefused("its header does not say descr, fortran_order and shape")
-    shape = said["shape"]
-    if not isinstance(said["fortran_order"], bool) or not _is_shape(shape):
+    shape = fields["shape"]
+    if not isinstance(fields["fortran_order"], bool) or not _is_shape(shape):
         raise ArtifactRefused("its header has no possible shape")
-    item_bytes = _item_bytes(said["descr"], MAX_DEPTH)
+    item_bytes = _item_bytes(fields["descr"], MAX_DEPTH)
     return None if item_bytes is None else item_bytes * math.prod(shape)
 
 
 def _literal(text: str) -> object:
-    """Return the value that `text` spells. Python 2 wrote long integers as `2L`; numpy reads those too."""
+    """Evaluate a Python literal. Like numpy, accept Python 2 long integers such as `2L`."""
     try:
         return ast.literal_eval(text)
     except SyntaxError:
@@ -112,19 +111,19 @@ def _check_arrays(file: BinaryIO, members: list[Member], limit: int) -> list[str
         raise ArtifactRefused("two of its arrays have one name")
     for member in members[:limit]:
         if not member.readable:
-            continue  # numpy reads bzip2 and LZMA too; `check_members` tells that it was not checked
+            continue  # numpy also reads bzip2 and LZMA; `check_members` warns that these are unchecked
         if not member.name.endswith(".npy"):
             warnings.append(f"member {member.name[:80]!r} is no array")
             continue
         try:
-            needed, doubt = needed_bytes(read_head(file, member, MAX_HEADER_BYTES + 12))
-            if member.size < needed or (member.size > needed and not doubt):
+            needed, note = needed_bytes(read_head(file, member, MAX_HEADER_BYTES + 12))
+            if member.size < needed or (member.size > needed and not note):
                 raise ArtifactRefused(f"it has {member.size} bytes, its header needs {needed}")
         except ArtifactRefused as refusal:
             raise ArtifactRefused(f"array {member.name[:80]!r}: {refusal}") from None
-        if doubt:
-            warnings.append(f"array {member.name[:80]!r} {doubt}")
-    # One line per kind of finding would flood a log: a hostile or odd file may have 100,000.
+        if note:
+            warnings.append(f"array {member.name[:80]!r} {note}")
+    # Limit the warnings: an unusual or malicious file could flood the log with 100,000.
     return warnings if len(warnings) <= 3 else [*warnings[:3], f"and {len(warnings) - 3} more like these"]
 
 

@@ -1,12 +1,11 @@
-"""Check that a zip archive is whole: its directory, its members' places and their checksums.
+"""Check that a zip archive is intact: its central directory, member offsets and CRCs.
 
-npz files and what torch.save writes are zips. Nothing is unpickled, nothing is
-unpacked to disk, and every number an archive states is compared with a limit
-before memory is taken for it. The standard `zipfile` reads directories of any
-length and opens archives with bytes missing in front, so this is read by hand.
+npz files and `torch.save` checkpoints are zips. Nothing is unpickled or extracted to disk, and every size in
+the archive is checked against a limit before memory is allocated. The standard `zipfile` is not used, because
+it reads directories of any length and accepts archives whose first bytes are missing.
 
-Limits: 32 MiB of directory (about 400,000 members), 16 GiB inflated (deflated members
-beyond that are named as unchecked; stored ones cannot be larger than the file).
+Limits: a directory of 32 MiB (about 400,000 members) and 16 GiB of inflated data. Deflated members beyond
+that are reported as unchecked. Stored members need no limit, since they cannot exceed the file's size.
 Source: PKWARE APPNOTE 6.3.9, sections 4.3 to 4.5.
 """
 
@@ -33,7 +32,7 @@ _LOCAL = struct.Struct("<4s5H3L2H")
 
 @dataclass(slots=True)
 class Member:
-    """One file of an archive: where it lies and what it must be. Sizes in bytes."""
+    """One file in an archive: its offset, sizes in bytes and expected CRC."""
 
     name: str
     method: int
@@ -45,14 +44,14 @@ class Member:
 
     @property
     def readable(self) -> bool:
-        """Whether we know how to read its bytes back."""
+        """Whether the member is unencrypted and uses a compression method that we support."""
         return not self.encrypted and self.method in (STORED, DEFLATED)
 
 
 def read_directory(file: BinaryIO, size: int) -> list[Member]:
-    """Return the members of the zip in `file`, which has `size` bytes, in the order of their places.
+    """Return the members of the zip in `file`, which has `size` bytes, sorted by offset.
 
-    Raises `ArtifactRefused` with what is missing, overlapping or beyond a limit.
+    Raises `ArtifactRefused` if parts are missing, overlap or exceed a limit.
     """
     count, length, start = _find_directory(file, size)
     if length > MAX_DIRECTORY_BYTES:
@@ -69,12 +68,12 @@ def read_directory(file: BinaryIO, size: int) -> list[Member]:
     if len(entries) != count:
         raise ArtifactRefused(f"the zip's directory lists {len(entries)} members or more and states {count}")
     entries.sort(key=lambda entry: entry.data_offset)
-    _place(file, entries, start)
+    _resolve_offsets(file, entries, start)
     return entries
 
 
 def read_head(file: BinaryIO, member: Member, length: int) -> bytes:
-    """Return at most the first `length` bytes of what `member` holds."""
+    """Return up to `length` bytes from the start of the member's uncompressed data."""
     file.seek(member.data_offset)
     stored = file.read(min(length, member.stored_size))
     if member.method == STORED:
@@ -86,7 +85,7 @@ def read_head(file: BinaryIO, member: Member, length: int) -> bytes:
 
 
 def check_crc(file: BinaryIO, member: Member) -> None:
-    """Read `member` wholly, in steps of 1 MiB; raise `ArtifactRefused` unless size and CRC are as stated."""
+    """Read `member` in steps of 1 MiB; raise `ArtifactRefused` unless its size and CRC match."""
     file.seek(member.data_offset)
     inflate = zlib.decompressobj(-zlib.MAX_WBITS) if member.method == DEFLATED else None
     left, produced, crc = member.stored_size, 0, 0
@@ -106,7 +105,7 @@ def check_crc(file: BinaryIO, member: Member) -> None:
         except zlib.error as problem:
             raise ArtifactRefused(f"member {member.name!r} is damaged: {problem}") from None
     while inflate is not None and not inflate.eof and produced <= member.size:
-        # The last bytes may wait inside zlib after its input is used up.
+        # zlib may still hold buffered output after it has consumed all input.
         plain = inflate.decompress(b"", STEP_BYTES)
         if not plain:
             raise ArtifactRefused(f"member {member.name!r} is cut short")
@@ -140,15 +139,15 @@ def check_members(file: BinaryIO, members: list[Member]) -> tuple[str, ...]:
 
 
 def _find_directory(file: BinaryIO, size: int) -> tuple[int, int, int]:
-    """Return how many members the archive states, and its directory's length and offset."""
+    """Return the declared member count, and the central directory's length and offset."""
     tail_start = max(0, size - _END.size - 65535)
     file.seek(tail_start)
     tail = file.read(size - tail_start)
     at = len(tail) - _END.size
     while at >= 0:
         at = tail.rfind(b"PK\x05\x06", 0, at + 4)
-        # Only the comment follows, and zeros where a pipe or disk filled the last block.
-        # A signature inside a comment does not fit.
+        # Only the archive comment may follow the end record, plus zero padding from a pipe or disk. This
+        # rules out a signature inside the comment.
         if at >= 0 and len(tail.rstrip(b"\0")) <= at + _END.size + _END.unpack_from(tail, at)[7] <= len(tail):
             break
         at -= 1
@@ -167,10 +166,10 @@ def _find_directory(file: BinaryIO, size: int) -> tuple[int, int, int]:
 
 
 def _read_end64(file: BinaryIO, end: int) -> tuple[int, int, int, int, int, int, int] | None:
-    """Return where the 64-bit end record begins and what it says; None if no locator stands before `end`.
+    """Return the offset and fields of the ZIP64 end record, or None if no locator precedes `end`.
 
-    It counts whenever it is there: torch writes it into every checkpoint, also
-    where all numbers fit the ordinary end record.
+    The record is used whenever it exists: torch writes one in every checkpoint, even if all values fit in the
+    ordinary end record.
     """
     file.seek(max(0, end - _LOCATOR.size))
     locator = file.read(_LOCATOR.size)
@@ -187,7 +186,10 @@ def _read_end64(file: BinaryIO, end: int) -> tuple[int, int, int, int, int, int,
 
 
 def _read_entry(directory: bytes, at: int) -> tuple[Member, int]:
-    """Return the entry at `at`, with its local header's place for its data's, and where the next begins."""
+    """Parse the entry at `at`; return it and the offset of the next entry.
+
+    Its `data_offset` points at the local header until `_resolve_offsets` corrects it.
+    """
     broken = "the zip's directory is damaged"
     if at + _ENTRY.size > len(directory):
         raise ArtifactRefused(broken)
@@ -226,8 +228,8 @@ def _wide_fields(extra: bytes) -> list[int]:
     return []
 
 
-def _place(file: BinaryIO, entries: list[Member], directory_start: int) -> None:
-    """Put into each entry its data's place, read from its local header; none may overlap."""
+def _resolve_offsets(file: BinaryIO, entries: list[Member], directory_start: int) -> None:
+    """Set each entry's `data_offset` from its local header, and check that no members overlap."""
     free_from = 0
     for entry in entries:
         offset = entry.data_offset
