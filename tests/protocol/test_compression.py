@@ -274,3 +274,16 @@ def test_the_partial_file_is_told_which_version_patches_refer_to() -> None:
     puller.transfer.want(RECORD, 0.0)
     [begin] = puller.transfer.reserved(RECORD.root, NEW, 0.0, OLD)
     assert begin == BeginPartial(RECORD, NEW, OLD.root)
+
+
+def test_after_a_failed_try_only_one_chunk_at_a_time_is_tried() -> None:
+    compression, receiver = Compression(), bytes(16)
+
+    def tried(index: int) -> bool:
+        return compression.grant((receiver, 1, index), bytes(32), 1000, True, True, 0.0)[0]
+
+    assert tried(0)
+    compression.left((receiver, 1, 0), 1000)
+    assert [index for index in range(1, 10) if tried(index)] == [2]
+    compression.left((receiver, 1, 2), 10)
+    assert tried(10) and tried(11)

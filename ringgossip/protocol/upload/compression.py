@@ -46,6 +46,7 @@ class _Gain:
     share: float = 1.0  # of its length that a chunk travels as
     resting: int = 0  # chunks to send before the next try
     rest: int = 0  # how many that were the last time; it doubles while nothing shrinks
+    trial: _Key | None = None  # the one chunk that is being tried after a rest
 
 
 @dataclass(slots=True)
@@ -129,7 +130,9 @@ class Compression:
             gain = self._gains[content] = _Gain(_FIRST_REST_OF_PATCHES if has_base else _FIRST_REST)
             if len(self._gains) > _MOST_CONTENTS:
                 self._gains.popitem(last=False)
-        tried = gain.resting == 0 and rate < FASTER_THAN_US
+        tried = gain.resting == 0 and gain.trial not in self._granted and rate < FASTER_THAN_US
+        if tried and gain.rest:
+            gain.trial = key
         gain.resting = max(0, gain.resting - 1)
         expected = max(1, int(length * gain.share)) if tried else length
         self._granted[key] = _Granted(content, length, expected, tried)
