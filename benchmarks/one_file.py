@@ -48,6 +48,11 @@ def children_cpu() -> float:
     return used.ru_utime + used.ru_stime
 
 
+def forget_cache(path: Path) -> None:
+    with path.open("rb") as file:
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
 def copy_and_sync(source: Path, target: Path) -> Sample:
     start, cpu = time.monotonic(), children_cpu()
     subprocess.run(["cp", "--reflink=never", source, target], check=True)
@@ -84,8 +89,7 @@ def ours(peers: list[RunningPeer], source: Path, number: int) -> Sample:
     wall = time.monotonic() - start
     cpu = sum(peer.cpu() for peer in peers) - cpu
     subprocess.run(["cmp", source, copy], check=True)
-    with copy.open("rb") as file:
-        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    forget_cache(copy)
     return wall, cpu, float(max(peer.peak() for peer in peers))
 
 
@@ -115,10 +119,14 @@ def main() -> int:
         try:
             for number in range(rounds):
                 if not options.no_compare:
-                    run("cp + fsync", lambda: copy_and_sync(source, target), target)
+                    run("cp + fsync", partial(copy_and_sync, source, target), target)
                 if daemon is not None:
-                    run("rsync + fsync", lambda: rsync_and_sync(daemon, url, source, target), target)
+                    run("rsync + fsync", partial(rsync_and_sync, daemon, url, source, target), target)
                 # A content is pulled once; new bytes at the front make it a new one.
+                # In a copy: a peer repairs a published file that is overwritten, which would be measured too.
+                shutil.copyfile(source, target)
+                forget_cache(source)
+                source = target.rename(folder / f"source-{number}.pth")
                 with source.open("r+b") as file:
                     for place in range(0, size, 2**20):
                         os.pwrite(file.fileno(), os.urandom(16), place)
