@@ -1,4 +1,4 @@
-"""What must hold in a simulated cluster: after every step, now and then, and at the end."""
+"""Invariants of a simulated cluster, checked after every step, periodically, and at the end."""
 
 from ringgossip.simulation.checks.invariants import PromiseBroken
 

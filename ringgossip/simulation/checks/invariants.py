@@ -1,4 +1,4 @@
-"""Check the promises of the design: safety after every step, and convergence once faults have stopped."""
+"""Check the protocol's promises: safety after every step, and convergence once faults have stopped."""
 
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Protocol
@@ -43,16 +43,14 @@ from ringgossip.simulation.specs import PeerSpec, Publication
 from ringgossip.wire.messages import GetChunks
 
 # --- after every step -------------------------------------------------------------------------
-#
-# Only what a step touched is looked at. Checks see the whole cluster, the disks of all peers too, which no
-# peer does; that is why they can judge. `tests/simulation/test_checks.py` gives them histories in which
-# promises are broken.
+# Only the state that a step touched is checked. Unlike any peer, the checks see the whole cluster, including
+# every disk. `tests/simulation/test_checks.py` feeds them histories that break the promises.
 
 Look = Callable[[Node, Any], None]
 
 
 class PromiseBroken(AssertionError):
-    """A promise of section 8 does not hold; `promise` is its name."""
+    """A promise, such as S1 or L2, was violated. `promise` is its name."""
 
     def __init__(self, promise: str, when: float, text: str) -> None:
         super().__init__(f"{promise} is broken at {when:.6f} s: {text}")
@@ -70,9 +68,9 @@ class Checks:
         self._bodies: dict[tuple[ArtifactKey, int], bytes] = {}
         self._announced: dict[tuple[int, int, str], int] = {}
         self._user_files: dict[int, dict[str, bytes]] = {}
-        # Origins that may sign two records with one sequence: liars, and those whose disk was emptied.
+        # Origins that may sign two records with one sequence: Byzantine ones, and those that lost data.
         self.forgetful: dict[str, None] = {}
-        # Members that lie: what they say of themselves proves nothing.
+        # Byzantine members, whose claims about their own copies are not checked.
         self.liars: dict[str, None] = {}
         self.steps = 0
         self._looks: dict[type, list[Look]] = {}
@@ -87,14 +85,14 @@ class Checks:
         self.watch_event(ArtifactWithdrawn, self._announced_here)
 
     def watch(self, kind: type, look: Look) -> None:
-        """Let `look(node, effect)` see every effect of this kind, after the step that made it.
+        """Call `look(node, effect)` for every effect of this type, after the step that produced it.
 
-        Of what is sent, `kind` is that of the message; `look` is given the `Send`.
+        To watch sent messages, pass the message type; `look` then receives the `Send`.
         """
         self._looks.setdefault(kind, []).append(look)
 
     def watch_event(self, kind: type, look: Look) -> None:
-        """Let `look(node, event)` see every event of this kind that is told."""
+        """Call `look(node, event)` for every emitted event of this type."""
         if Tell not in self._looks:
             self.watch(Tell, self._told)
         # No event is also an effect, so one table serves both.
@@ -117,7 +115,7 @@ class Checks:
     # --- after a step ----------------------------------------------------------------------
 
     def after_step(self, node: Node, effects: Iterable[Effect]) -> None:
-        """Check what one input made a peer do."""
+        """Check the effects of one input."""
         self.steps += 1
         looks = self._looks
         for effect in effects:
@@ -134,7 +132,7 @@ class Checks:
             self._chunks_asked(node, effect.to, effect.message)
 
     def _persists(self, node: Node, effect: Persist) -> None:
-        # A record of its own is admitted once it is on disk, which `Published` tells.
+        # A peer's own record counts as admitted only once it is on disk, which `Published` signals.
         if effect.record.signer != node.certificate.peer_id:
             self._record_admitted(node, effect.record)
 
@@ -143,14 +141,14 @@ class Checks:
         self._asked[key] = (message.root, dict.fromkeys(message.indices))
 
     def _chunk_given(self, node: Node, effect: SendChunk) -> None:
-        """S4: nobody is sent what it did not ask for."""
+        """Check S4: a peer is sent only chunks that it requested."""
         root, indices = self._asked.get((effect.peer, node.certificate.peer_id, effect.request), (b"", {}))
         if root != effect.root or effect.index not in indices:
             self.fail("S4", node, f"gives chunk {effect.index} that request {effect.request} did not ask for")
         del indices[effect.index]
 
     def _receives(self, node: Node, record: Record) -> None:
-        """S4: nobody receives what eligibility refuses, judged by the settings alone."""
+        """Check S4: a peer receives only what its settings make it eligible for."""
         core = node.core
         if core is None:
             return
@@ -167,14 +165,14 @@ class Checks:
             self.fail("S4", node, f"receives {record.key.text}, though it is {settings.state}")
 
     def _record_admitted(self, node: Node, record: Record) -> None:
-        """S3: what one peer admits every peer admits."""
+        """Check S3: all peers admit the same record for a given artifact and sequence."""
         version = (record.key, record.sequence)
         known = self._bodies.setdefault(version, record.hash)
         if known != record.hash and record.origin not in self.forgetful:
             self.fail("S3", node, f"admits {record.key.text} {record.sequence}, not the one others did")
 
     def _announced_here(self, node: Node, event: ArtifactAnnounced | ArtifactWithdrawn) -> None:
-        """S3: at one peer the sequence of an artifact never goes back."""
+        """Check S3: an artifact's announced sequence only increases at each peer."""
         key = (node.index, node.kernel.boot(node.index), event.artifact)
         before = self._announced.get(key, 0)
         origin = event.artifact.split("/")[1]
@@ -183,19 +181,19 @@ class Checks:
         self._announced[key] = event.sequence
 
     def _visible_here(self, node: Node, event: ArtifactCompleted) -> None:
-        """S3: nor does the sequence of what is visible."""
+        """Check S3: the visible version of an artifact never goes back."""
         key = ArtifactKey.parse(event.artifact)
         newest = node.disk.newest(key)
         if newest > event.sequence:
             self.fail("S3", node, f"shows {key.text} {event.sequence}, though it has {newest}")
 
     def _copy_confirmed(self, node: Node, event: CopyConfirmed) -> None:
-        """S6: a confirmed copy is verified, synced and visible at its holder."""
+        """Check S6: a confirmed copy is verified, synced and visible at its holder."""
         holder = self.node_named(event.holder)
         key, disk = ArtifactKey.parse(event.artifact), holder.disk
-        # The holder did not lie if a fault has taken the copy from its disk since.
-        lies = event.holder in self.liars or (key, event.sequence) in disk.lost
-        if lies:
+        # Skip Byzantine holders, and copies that a fault has destroyed since they were confirmed.
+        exempt = event.holder in self.liars or (key, event.sequence) in disk.lost
+        if exempt:
             return
         if not disk.holds(key, event.sequence):
             self.fail("S6", node, f"counts a copy of {event.artifact} at {event.holder}, which has none")
@@ -205,12 +203,12 @@ class Checks:
     # --- before the disk acts -----------------------------------------------------------------
 
     def before(self, node: Node, effect: Finalise | Drop | Evict) -> None:
-        """Check what is about to happen to the copies of a node."""
+        """Check an effect that is about to add or remove a copy."""
         look = {Finalise: self.before_visible, Drop: self.before_drop, Evict: self.before_evict}[type(effect)]
         look(node, effect.record)
 
     def before_visible(self, node: Node, record: Record) -> None:
-        """S1: what becomes visible is whole and what its origin signed."""
+        """Check S1: a file becomes visible only if it is complete and matches its signed record."""
         partial = node.disk.partials.get(record.root)
         if partial is not None:
             manifest = partial.manifest
@@ -225,7 +223,7 @@ class Checks:
             self.fail("S1", node, f"{record.key.text} becomes visible without any content")
 
     def before_drop(self, node: Node, record: Record) -> None:
-        """S2: only superseded versions of ours go, never a pinned one, never the newest."""
+        """Check S2: only superseded versions are dropped, never a pinned one or the newest."""
         holding = node.disk.holdings.get((record.key, record.sequence))
         if holding is None:
             return
@@ -235,20 +233,20 @@ class Checks:
             self.fail("S2", node, f"drops {holding.path}, the newest it has")
 
     def before_evict(self, node: Node, record: Record) -> None:
-        """S2: what a user made stays, and a copy goes only while another peer has one."""
+        """Check S2: a user's files are never evicted, and other copies only while another peer has one."""
         holding = node.disk.holdings.get((record.key, record.sequence))
         if holding is None:
             return
         catalog = None if node.core is None else node.core.catalog
         if catalog is not None and catalog.unlisted(catalog.get(record.key) or record) == "expired":
-            return  # On its author too: a user's file only stops being served.
+            return  # Also on the origin, where the user's file merely stops being served.
         if holding.of_user or record.origin == node.name:
             self.fail("S2", node, f"evicts {holding.path}, which is not its own to evict")
         others = [other for other in self._nodes if other is not node]
-        # Nobody needs copies of what was withdrawn, or whose node was retired.
+        # No copies are needed of withdrawn artifacts, or of those from a retired node.
         if node.core is not None and node.core.catalog.is_over(record.key):
             return
-        # A later version does not stand for one that is pinned: it does not follow from it.
+        # A later version cannot replace a pinned one, because it does not descend from it.
         if not any(
             (record.key, record.sequence) in other.disk.holdings
             if holding.pinned
@@ -258,33 +256,32 @@ class Checks:
             self.fail("S2", node, f"evicts {holding.path}, the last copy there is")
 
     def user_wrote(self, node: Node, path: str, root: bytes) -> None:
-        """Note what a user wrote: nobody else may change that file."""
+        """Record a file that the user wrote, which the peer must never change."""
         self._user_files.setdefault(node.index, {})[path] = root
 
     def user_files_untouched(self) -> None:
-        """S2: nothing a user made is changed, moved or deleted."""
+        """Check S2: no user file was changed, moved or deleted."""
         for node in self._nodes:
             if node.disk.user_files != self._user_files.get(node.index, {}):
                 self.fail("S2", node, "files of its user are not as the user left them")
 
 
 # --- at the end -------------------------------------------------------------------------------
+# Convergence checks (L1, L2, L3 and `quiet`), which apply once faults have stopped.
 #
-# Check whether a cluster has converged: promises L1, L2 and L3, and quiet, once faults have stopped.
-#
-# All running members must hold the same catalog, each must hold what it wants, everybody's view of the
-# members must be the set of those that run, whoever published something must know of its copies, and no
-# breaker may stay open where the way is free.
+# All running members must have the same catalog and hold what they want. Each member's view must equal the
+# set of running members. Each origin must know of its artifacts' copies, and no circuit breaker may stay open
+# on a working route.
 
-# Datagrams that an idle peer sends in a second: one probe, and one answer to a probe.
+# Datagrams per second from an idle peer: one probe and one ack.
 IDLE_PACKETS = 2.0
 QUIET_PACKETS = 3 * IDLE_PACKETS
-# Bytes of messages that an idle peer may send on its links in a second, for comparisons of catalogs.
+# Max bytes per second that an idle peer sends on its links, to compare catalogs.
 QUIET_LINK_BYTES = 400.0
 
 
 class Cluster(Protocol):
-    """The parts of a `World` that are looked at here."""
+    """The parts of a `World` that the convergence checks use."""
 
     nodes: list[Node]
     specs: list[PeerSpec]
@@ -298,7 +295,7 @@ class Cluster(Protocol):
     def counter(self, name: str) -> int: ...
 
 
-# What makes promises come true, apart from a message more in a catalog.
+# The events that can make each promise true. A new catalog record can also make L1 true.
 MAKES_TRUE: dict[type[Event], tuple[str, ...]] = {
     ArtifactCompleted: ("L1", "L3", "target"),
     ArtifactShown: ("L1",),
@@ -310,10 +307,10 @@ MAKES_TRUE: dict[type[Event], tuple[str, ...]] = {
 
 
 class Changes:
-    """Notes when something last changed that a promise is about.
+    """Records the time of the last change that is relevant to each promise.
 
-    Looking at everything is dear, so it is done now and then. A promise came true with
-    the last change before that look, and not when somebody looked.
+    Full scans are expensive, so they run only periodically. These times date a promise to the last change
+    before the scan, not to the scan itself.
     """
 
     def __init__(self, checks: Checks, kernel: Kernel) -> None:
@@ -330,32 +327,32 @@ class Changes:
             self._last[promise] = self._kernel.now
 
     def came_true(self, promise: str, looked_at: float, anything: bool = False) -> float:
-        """Return when a promise came true that holds now, and did not at the last look.
+        """Return when a promise became true that holds now but did not at the check at `looked_at`.
 
-        `anything`: it is a user's, and we do not know which changes it is about.
+        With `anything`, any change counts. That is for user-defined promises, whose inputs are unknown.
         """
         last = max(self._last.values(), default=0.0) if anything else self._last.get(promise, 0.0)
         return last if last > looked_at else self._kernel.now
 
 
 def running(world: Cluster) -> list[Node]:
-    """Return the members that run; strangers are none, nor is who was retired."""
+    """Return the running members, excluding unauthenticated and retired nodes."""
     return [n for n in world.nodes if n.core is not None and not n.stranger and not n.retired]
 
 
 def problems(world: Cluster) -> list[str]:
-    """Return one line for everything that L1 and L2 do not allow; empty when all is well."""
+    """Return one line per violation of L1 or L2."""
     return [*data_problems(world), *view_problems(world)]
 
 
 def data_problems(world: Cluster) -> list[str]:
-    """Return what promise L1 does not allow."""
+    """Return the violations of L1."""
     nodes = running(world)
     return [*_publications(world), *_catalogs(nodes), *_copies(nodes), *_shown(world, nodes)]
 
 
 def _publications(world: Cluster) -> list[str]:
-    """What was asked to be published is, or was refused; unless its peer died first."""
+    """Check that every publish request was answered, unless its peer died first."""
     return [
         f"L1: {node.name} has not published {publication.key.text}"
         for publication in world.publications.values()
@@ -366,14 +363,14 @@ def _publications(world: Cluster) -> list[str]:
 
 
 def _catalogs(nodes: list[Node]) -> list[str]:
-    """The same catalog everywhere."""
+    """Check that all peers have the same catalog."""
     sets: dict[str, dict[bytes, list[Node]]] = {}
     for node in nodes:
         assert node.core is not None
         catalog = node.core.catalog
         sets.setdefault("", {}).setdefault(catalog.root, []).append(node)
         folders = [folders_of(kind) for kind in catalog.kinds] if node.notary.knows_tokens else []
-        for kind in (*catalog.kinds[len(FIRST_KINDS) :], *folders):  # those who know it agree about it
+        for kind in (*catalog.kinds[len(FIRST_KINDS) :], *folders):  # compared among peers that know the kind
             sets.setdefault(kind, {}).setdefault(catalog.added_root(kind), []).append(node)
         for set_ in JOINED.values() if node.notary.knows_tokens else ():
             sets.setdefault(set_, {}).setdefault(catalog.added_root(set_), []).append(node)
@@ -382,7 +379,7 @@ def _catalogs(nodes: list[Node]) -> list[str]:
 
 
 def _missing(alike: list[list[Node]]) -> str:
-    """Say what one of the smallest group lacks that one of the largest knows, or else who agrees."""
+    """Name a record on which the smallest and the largest group differ, or else list the groups."""
     few, many = min(alike, key=len)[0], max(reversed(alike), key=len)[0]
     for one, other in ((few, many), (many, few)):
         assert one.core is not None and other.core is not None
@@ -394,7 +391,7 @@ def _missing(alike: list[list[Node]]) -> str:
 
 
 def _copies(nodes: list[Node]) -> list[str]:
-    """Everybody holds what it wants, if anybody who runs has it."""
+    """Check that every peer holds what it wants, if any running peer has it."""
     found = []
     held: dict[tuple[ArtifactKey, int], bool] = {}
     for node in nodes:
@@ -412,7 +409,7 @@ def _copies(nodes: list[Node]) -> list[str]:
 
 
 def _shown(world: Cluster, nodes: list[Node]) -> list[str]:
-    """Peers that share a disk show the files that another of them has there."""
+    """Check that peers on shared storage expose the files that others in their group hold."""
     found = []
     accepts = world.network.accepts
     for node in nodes:
@@ -435,7 +432,7 @@ def _shown(world: Cluster, nodes: list[Node]) -> list[str]:
 
 
 def place_problems(world: Cluster) -> list[str]:
-    """Everything is where the rules say, and nowhere else; in stories in which nobody goes or changes."""
+    """Check that each artifact is exactly where the rules place it. Only for clusters that do not change."""
     nodes = running(world)
     found = [line for line in data_problems(world) if "lacks" in line]
     for node in nodes:
@@ -449,7 +446,7 @@ def place_problems(world: Cluster) -> list[str]:
 
 
 def view_problems(world: Cluster) -> list[str]:
-    """Promise L2: the members somebody sees are those that run, as far as its version knows of them."""
+    """Check L2: each peer sees exactly the running members (older versions do not see token nodes)."""
     nodes = running(world)
     everybody = sorted(node.name for node in nodes)
     enrolled = sorted(node.name for node in nodes if node.certificate.grant is None)
@@ -457,7 +454,7 @@ def view_problems(world: Cluster) -> list[str]:
     judged: dict[bytes, bool] = {}
     for node in nodes:
         assert node.core is not None
-        # Equal digests of who is alive or suspect are equal views but for suspects: one look for all.
+        # Equal digests mean equal views, apart from suspicions, so check each digest only once.
         digest = node.core.membership.state_digest
         if judged.get(digest):
             continue
@@ -472,7 +469,7 @@ def view_problems(world: Cluster) -> list[str]:
 
 
 def copy_problems(world: Cluster) -> list[str]:
-    """Promise L3: everything has its copies, or all that can be had, and its origin knows of them."""
+    """Check L3: each artifact has its target number of copies, or all possible, and its origin knows."""
     nodes = running(world)
     found = []
     for node in nodes:
@@ -497,7 +494,7 @@ def copy_problems(world: Cluster) -> list[str]:
 
 
 def breaker_problems(world: Cluster) -> list[str]:
-    """The rest of promise L3: breakers close, except between two peers that both accept no connections."""
+    """Check the rest of L3: breakers close, except between two peers that both accept no connections."""
     nodes = running(world)
     accepts = world.network.accepts
     by_peer = {node.certificate.peer_id: node for node in nodes}
@@ -512,7 +509,7 @@ def breaker_problems(world: Cluster) -> list[str]:
 
 
 class Quiet:
-    """Tells whether traffic is back to idle, by what was sent between two looks."""
+    """Checks that traffic has returned to idle levels between two calls."""
 
     def __init__(self, world: Cluster) -> None:
         self._world = world
@@ -525,7 +522,7 @@ class Quiet:
         return world.now, sum(network.packets_sent), world.counter("chunk_bytes_sent"), on_links
 
     def problems(self) -> list[str]:
-        """Return where there was too much traffic since the last look."""
+        """Return the kinds of traffic that exceeded idle levels since the last call."""
         before, self._before = self._before, self._now()
         seconds = self._before[0] - before[0]
         peers = len(running(self._world))

@@ -1,6 +1,6 @@
-"""Promises that are checked now and then: who is there, tables and rates, and what rules allow.
+"""Promises that are checked periodically: membership, table sizes, rates, and the receive rules.
 
-What a step touched is checked after every step, in `invariants`; a look at everything is too dear there.
+Full scans are too expensive to run after every step; `invariants` checks only what each step touched.
 """
 
 from collections import deque
@@ -30,15 +30,14 @@ from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 from ringgossip.wire.messages import GetChunks
 
-# --- every table of a peer ------------------------------------------------------------------------
-#
-# Found by inspection, so that a new one cannot be forgotten: every dict, list, deque or set that can be
-# reached from the core by attributes. Tables in the entries of a table, or in the objects that are its
-# entries, have the path of that table with `[]` behind it.
+# --- finding a peer's tables ----------------------------------------------------------------------
+# Tables are found by introspection, so that a new one cannot be overlooked: every dict, list, deque or set
+# reachable from the core through attributes. A table nested in another table's entries has the outer table's
+# path followed by `[]`.
 
 _CONTAINERS = (dict, list, deque, set)
-_DEEPEST = 4
-_NOT_OURS = ("_notary",)  # belongs to the simulation: it holds every certificate of a cluster
+_MAX_DEPTH = 4
+_NOT_OURS = ("_notary",)  # the simulated signer holds every certificate of the cluster
 
 
 @cache
@@ -51,18 +50,18 @@ def _slots_of(kind: type) -> tuple[str, ...]:
 
 
 def names_of(thing: object) -> Sequence[str]:
-    """Return the attributes of an object, in one order everywhere."""
+    """Return an object's attribute names in a deterministic order."""
     slots = _slots_of(type(thing))  # type: ignore[arg-type]  # a type has a hash
     others = getattr(thing, "__dict__", None)
     return sorted({**others, **dict.fromkeys(slots)}) if others else slots
 
 
 def find_tables(core: object) -> list[str]:
-    """Return where the tables of a core are: `serving._askers`, one path for each, the shortest there is."""
+    """Return the shortest attribute path, such as `serving._askers`, to each table of a core."""
     found: list[str] = []
     seen: dict[int, None] = {id(core): None}
     level: list[tuple[str, object]] = [("", core)]
-    for _ in range(_DEEPEST + 1):  # machines know each other: what is nearest to the core comes first
+    for _ in range(_MAX_DEPTH + 1):  # breadth first, because the state machines refer to each other
         inside: list[tuple[str, object]] = []
         for path, thing in level:
             for name in names_of(thing):
@@ -79,12 +78,12 @@ def find_tables(core: object) -> list[str]:
     return found
 
 
-_ENTRIES = 100  # of one table that are looked into: bugs do not choose theirs
+_ENTRIES = 100  # entries sampled per table; a leak is assumed to affect all entries alike
 _inner_names: dict[type, tuple[str, ...] | None] = dict.fromkeys(_CONTAINERS)  # see `_names_inside`
 
 
 def _names_inside(kind: type) -> tuple[str, ...] | None:
-    """Return the attributes in which an entry may have tables, none of what is frozen; None: it is one."""
+    """Return the attributes of a type that may hold tables (none if frozen); None if it is a table."""
     if issubclass(kind, _CONTAINERS):
         return None
     ours = kind.__module__.startswith("ringgossip.") and not issubclass(kind, tuple)
@@ -95,7 +94,7 @@ def _names_inside(kind: type) -> tuple[str, ...] | None:
 
 
 def _largest_inside(table: Any, path: str, found: dict[str, int]) -> None:
-    """Note the largest tables in the entries of a table, by path."""
+    """Record in `found`, by path, the largest size of the tables nested in a table's entries."""
     known = _inner_names
     entries: Iterable[Any] = table.values() if isinstance(table, dict) else table
     for entry in islice(entries, _ENTRIES):
@@ -117,7 +116,7 @@ def _largest_inside(table: Any, path: str, found: dict[str, int]) -> None:
 
 
 class Tables:
-    """Looks at all tables of many cores; where they are is found once for each core."""
+    """Measures the tables of many cores, caching each core's table paths."""
 
     def __init__(self) -> None:
         self._known: dict[int, tuple[object, list[str], Callable[[], list[int]]]] = {}
@@ -128,9 +127,9 @@ class Tables:
             try:
                 return known[1], known[2]()
             except (AttributeError, TypeError):
-                pass  # What held a table is gone, a walk that has ended: look for all of them again.
+                pass  # A table's owner is gone (for example a finished digest walk), so search again.
         paths = find_tables(core)
-        get = attrgetter(*paths)  # all of them in one call
+        get = attrgetter(*paths)  # fetches all tables in one call
 
         def sizes() -> list[int]:
             return list(map(len, get(core)))
@@ -143,7 +142,7 @@ class Tables:
         return list(zip(*self._found(owner, core), strict=True))
 
     def inside(self, owner: int, core: object) -> dict[str, int]:
-        """Return the size of the largest table of each kind that lies in the entries of another."""
+        """Return the largest size of each kind of nested table, by path."""
         found: dict[str, int] = {}
         for path, size in zip(*self._found(owner, core), strict=True):
             if size:
@@ -151,19 +150,18 @@ class Tables:
         return found
 
     def largest(self, owner: int, core: object) -> int:
-        """Return the size of the largest of them."""
+        """Return the size of a core's largest table."""
         return max(self._found(owner, core)[1])
 
 
 # --- memory and rates stay within their limits (S5) -----------------------------------------------
-#
-# Grants and requests are checked in every step that makes one; tables and rates from time to time. Tables
-# that may hold more entries than there are peers and versions are listed here with their limit; no other may.
+# Grants and requests are checked in every step that makes one; tables and rates periodically. A table may
+# grow beyond the number of peers and versions only if it is listed here with its own limit.
 
 _LARGEST_CHUNK = 16 * 2**20
 
-# Datagrams of one peer in a second. An idle peer sends 2. A busy one sends news to three others at most
-# every 20 ms, and answers every probe.
+# Max datagrams per peer and second. An idle peer sends 2. A busy one gossips to three others at most every 20
+# ms, and answers every probe.
 MOST_PACKETS = 60
 PACKETS_EACH_MEMBER = 25
 
@@ -175,7 +173,7 @@ def _links(core: PeerCore) -> float:
     return core.dialing._settings.most_links
 
 
-# What is bounded, how to read it, and how large it may be.
+# Bounded tables: description, attribute path, limit.
 _TABLES: tuple[tuple[str, str, Limit], ...] = (
     ("members", "membership._table", lambda core: core._settings.membership.most_members),
     ("links", "dialing._links", lambda core: 2 * _links(core)),
@@ -191,7 +189,7 @@ _TABLES: tuple[tuple[str, str, Limit], ...] = (
     ("hosts of strangers", "_strangers._hosts", lambda core: 1000),
     ("comparisons", "anti_entropy._linked", lambda core: 2 * _links(core)),
 )
-# The same, of what must be counted.
+# The same for sizes that must be computed.
 _COUNTED: tuple[tuple[str, Size, Limit], ...] = (
     ("records awaiting a certificate", lambda core: core.admission._awaiting_count, lambda core: 4096),
     (
@@ -212,14 +210,14 @@ def _sizes_of(core: Any) -> list[int]:
     return [*map(len, _tables_of(core)), *[size(core) for _, size, _ in _COUNTED]]
 
 
-# Tables that what others say may fill, and how far. Paths as above.
+# Limits of the tables that remote peers can fill, by path.
 MOST = {
     "offers._early": 10_000, "offers._offerers": 10_000, "offers._listed": 4096, "_asked_certificates": 4096,
     "_troubles._told": 256, "limits_hit._hits": 256,
     "_strangers._hosts": 1000, "admission._checked": 20_000, "transfer._hopeless": 10_000,
     "transfer.scheduler._strikes": 4096, "retention._pledges": 100_000,
 }  # fmt: skip
-# The same of tables in the entries of others: chunks that are asked for or waited for, by number.
+# Limits of nested tables, which hold requested or queued chunks.
 MOST_INSIDE = {
     "transfer._pulls[].asked": 4096, "transfer._keys[].asked": 4096,
     "transfer.scheduler.sources[].asks": 1024, "transfer.scheduler.sources[].cancelled": 64,
@@ -228,14 +226,14 @@ MOST_INSIDE = {
     "transfer.scheduler.engaged[].asks": 1024, "transfer.scheduler.engaged[].cancelled": 64,
     "serving._referrals._spreads[].given": 4096,
 }  # fmt: skip
-# What follows from who is there and what exists: so much for each, and a few besides.
-_FOR_EACH = 4
-_BESIDES = 64
-_SELDOM = 16  # looks between two at everything
+# The default limit: a constant, plus a few entries per peer and per published version.
+_ENTRIES_PER_ITEM = 4
+_BASE_ENTRIES = 64
+_FULL_SCAN_EVERY = 16  # periodic checks per full scan
 
 
 class BoundChecks:
-    """Checks everything that must stay within limits."""
+    """Checks that table sizes and rates stay within their limits (S5)."""
 
     def __init__(self, world: World, checks: Checks) -> None:
         self._world = world
@@ -244,13 +242,13 @@ class BoundChecks:
         self._looked_at = 0.0
         self._looks = 0
         self._tables = Tables()
-        # A core and its limits: settings stay while a peer runs.
+        # Cached limits of each core; settings do not change while a peer runs.
         self._limits: dict[int, tuple[PeerCore, list[float]]] = {}
         checks.watch(SendChunk, self.granted)
         checks.watch(GetChunks, self._asked)
 
     def granted(self, node: Node, effect: SendChunk) -> None:
-        """At most two chunks, or what the settings allow ahead, wait at a link."""
+        """Check that the chunks queued on one link stay within the upload settings."""
         core = node.core
         if core is None:
             return
@@ -264,16 +262,16 @@ class BoundChecks:
             self.in_flight(node, node.core.transfer.scheduler.outstanding())
 
     def in_flight(self, node: Node, outstanding: int) -> None:
-        """What is asked for and not yet stored stays within its budget."""
+        """Check that the bytes requested but not yet stored stay within the in-flight budget."""
         assert node.core is not None
         most = node.core._settings.download.in_flight + _LARGEST_CHUNK
         if outstanding > most:
             self._checks.fail("S5", node, f"has {outstanding} bytes in flight, at most {most} are allowed")
 
     def look_at_everything(self) -> None:
-        """Look at every table there is."""
+        """Check the size of every table of every peer."""
         world = self._world
-        usual = _BESIDES + _FOR_EACH * (len(world.nodes) + len(world.publications))
+        usual = _BASE_ENTRIES + _ENTRIES_PER_ITEM * (len(world.nodes) + len(world.publications))
         for node in world.nodes:
             if node.core is None:
                 continue
@@ -284,13 +282,13 @@ class BoundChecks:
                     most = max(usual, MOST.get(path, 0))
                     self._checks.fail("S5", node, f"has {size} entries in {path}, at most {most} are allowed")
 
-        # This is slow, so one peer at a time.
-        node = world.nodes[self._looks // _SELDOM % len(world.nodes)]
+        # Nested tables are slow to scan, so check only one peer each time.
+        node = world.nodes[self._looks // _FULL_SCAN_EVERY % len(world.nodes)]
         if node.core is not None:
             self.look_inside(node, node.core, usual)
 
     def look_inside(self, node: Node, core: PeerCore, usual: int) -> None:
-        """Look at the tables that lie in the entries of others."""
+        """Check the sizes of a core's nested tables."""
         for path, size in self._tables.inside(node.index, core).items():
             most = max(usual, MOST_INSIDE.get(path, 0))
             if size > most:
@@ -304,9 +302,9 @@ class BoundChecks:
         return known[1]
 
     def look(self) -> None:
-        """Look at the tables, and at the rates since the last look."""
+        """Check table sizes, and the packet rates since the last call."""
         self._looks += 1
-        if self._looks % _SELDOM == 0:
+        if self._looks % _FULL_SCAN_EVERY == 0:
             self.look_at_everything()
         network, now = self._world.network, self._world.now
         seconds = now - self._looked_at
@@ -329,30 +327,31 @@ class BoundChecks:
         self._looked_at = now
 
 
-# --- what members believe of each other -----------------------------------------------------------
-#
-# Nobody is revived, set back, invented or wrongly declared dead. A belief is checked when an event says that
-# it changed, and all of them from time to time. `tests/simulation/test_checks_members.py` has wrong ones.
+# --- membership views -----------------------------------------------------------------------------
+# No member may be resurrected, regress to an older incarnation, be invented, or be wrongly declared dead. A
+# view is checked when an event reports a change, and all views periodically.
+# `tests/simulation/test_checks_members.py` has examples of violations.
 
-# Words about strangers that a peer may say: two, and one for each member whose certificate has ended.
-_TOLD_A_MINUTE = 100
+# Max `StrangerRefused` events per peer and minute. Expected: two, plus one per member whose certificate has
+# ended.
+_MAX_REFUSALS_PER_MINUTE = 100
 
 
 class MemberChecks:
-    """Checks what peers believe of each other."""
+    """Checks each peer's view of the other members."""
 
     def __init__(self, world: World, checks: Checks, *, no_false_death: bool = False) -> None:
         self._world = world
         self._checks = checks
         self._no_false_death = no_false_death
-        # (observer, its boot, member) -> the life and incarnation in which it was when it fell
+        # (observer, its boot, member) -> the member's (boot, incarnation) when it was declared dead or left
         self._fallen: dict[tuple[int, int, str], tuple[int, int]] = {}
-        # (observer, its boot) -> what it believes of each: a million beliefs, of a thousand members.
+        # (observer, its boot) -> each member's (boot, incarnation); a million entries for 1,000 members.
         self._seen: dict[tuple[int, int], dict[str, tuple[int, int]]] = {}
-        self._beliefs: dict[tuple[int, int], tuple[int, int]] = {}  # each pair of numbers once
+        self._beliefs: dict[tuple[int, int], tuple[int, int]] = {}  # interns the pairs, to save memory
         self._looked_at: dict[int, tuple[Member, ...]] = {}
-        self._complaints: dict[tuple[int, int], int] = {}  # (observer, minute) -> words about strangers
-        # Suspicions that began while a wall stood between the two: what becomes of them is the wall's doing.
+        self._complaints: dict[tuple[int, int], int] = {}  # (observer, minute) -> `StrangerRefused` events
+        # Suspicions that began during a partition between the two; a resulting death is not a false one.
         self._behind_walls: dict[tuple[int, int, str], None] = {}
         self.suspicions = self.false_suspicions = self.false_deaths = self.deaths_across_walls = 0
         self.false_alarms: dict[tuple[float, int, str], None] = {}  # when, observer, member
@@ -373,17 +372,17 @@ class MemberChecks:
     def _key(self, node: Node, name: str) -> tuple[int, int, str]:
         return (node.index, node.kernel.boot(node.index), name)
 
-    # --- falling and rising -----------------------------------------------------------------
+    # --- members going down and coming back -------------------------------------------------------
 
     def fell(self, node: Node, event: Any) -> None:
-        """This peer believes that a member is gone."""
+        """Handle a peer's report that a member died or left, and count false deaths."""
         belief = self._belief(node, event.name)
         if belief is not None:
             self._fallen[self._key(node, event.name)] = belief
         walled = self._behind_walls.pop(self._key(node, event.name), self) is None
         if not isinstance(event, PeerLost) or not self._runs(event.name):
             return
-        if walled or not self._lives_near(node, event.name):
+        if walled or not self._is_reachable(node, event.name):
             self.deaths_across_walls += 1
         else:
             self.false_deaths += 1
@@ -392,7 +391,7 @@ class MemberChecks:
                 self._checks.fail("no_false_death", node, f"declares {event.name} dead, which runs")
 
     def rose(self, node: Node, event: Any) -> None:
-        """This peer believes that a member is back: it must have restarted, or refuted its death."""
+        """Check that a member that is reported back has restarted or refuted its death."""
         subject = self._checks.node_named(event.name)
         if subject.stranger != node.stranger:
             self._checks.fail("S7", node, f"counts the stranger {event.name} among its members")
@@ -404,9 +403,9 @@ class MemberChecks:
             self._checks.fail("no_resurrection", node, text)
 
     def suspected(self, node: Node, event: PeerSuspected) -> None:
-        """This peer suspects a member."""
+        """Count a suspicion, and whether it is false."""
         self.suspicions += 1
-        if self._lives_near(node, event.name):
+        if self._is_reachable(node, event.name):
             self.false_suspicions += 1
             self.false_alarms[node.kernel.now, node.index, event.name] = None
         elif self._runs(event.name):
@@ -416,30 +415,30 @@ class MemberChecks:
         other = self._checks.node_named(name)
         return other.running and not other.paused
 
-    def _lives_near(self, node: Node, name: str) -> bool:
-        """Tell whether a question and its answer pass between the two."""
+    def _is_reachable(self, node: Node, name: str) -> bool:
+        """Return whether the member is running and reachable from `node` in both directions."""
         other = self._checks.node_named(name).index
         return node.shared.network.reachable(node.index, other) and self._runs(name)
 
-    # --- strangers ------------------------------------------------------------------------------
+    # --- unauthenticated peers --------------------------------------------------------------------
 
     def announced(self, node: Node, event: ArtifactAnnounced) -> None:
-        """S7: strangers hear no name of ours, and we hear none of theirs."""
+        """Check S7: artifact names never pass between members and unauthenticated peers."""
         origin = event.artifact.split("/")[1]
         if self._checks.node_named(origin).stranger != node.stranger:
             self._checks.fail("S7", node, f"has heard of {event.artifact}")
 
     def complained(self, node: Node, event: StrangerRefused) -> None:
-        """S7: strangers cannot make a peer report them without limit."""
+        """Check S7: events about unauthenticated peers are rate-limited."""
         key = (node.index, int(node.kernel.now // 60))
         self._complaints[key] = self._complaints.get(key, 0) + 1
-        if self._complaints[key] > _TOLD_A_MINUTE:
+        if self._complaints[key] > _MAX_REFUSALS_PER_MINUTE:
             self._checks.fail("S7", node, f"told of strangers {self._complaints[key]} times in a minute")
 
-    # --- once in a while --------------------------------------------------------------------------
+    # --- periodic scan ----------------------------------------------------------------------------
 
     def look(self) -> None:
-        """Look at every belief of everybody who runs."""
+        """Check the full membership view of every running peer."""
         for node in self._world.nodes:
             if node.core is None:
                 continue
@@ -453,7 +452,7 @@ class MemberChecks:
                     self._checks.fail("S7", node, f"counts the stranger {member.name} among its members")
 
     def believes(self, node: Node, boot: int, name: str, belief: tuple[int, int]) -> None:
-        """What is believed of a member never goes back while its observer runs."""
+        """Check that a member's (boot, incarnation) never decreases while its observer runs."""
         seen = self._seen.setdefault((node.index, boot), {})
         before = seen.get(name)
         if before is not None and belief < before:
@@ -463,22 +462,21 @@ class MemberChecks:
             seen[name] = self._beliefs.setdefault(belief, belief)
 
 
-# --- who receives what (S4) -----------------------------------------------------------------------
-#
-# The rules are written down here a second time, from the reference and the field notes, without a line of
-# `strategy`. This catches a peer that sets space aside for something that a rule refuses it, and one that
-# sends or receives more than its configuration allows.
+# --- receive rules (S4) ---------------------------------------------------------------------------
+# The rules are deliberately reimplemented here, sharing no code with production. This catches a peer that
+# reserves space for an artifact that a rule forbids, or that sends or receives more than its configuration
+# allows.
 
-WINDOW = 10.0  # seconds over which a rate is looked at
+WINDOW = 10.0  # seconds over which a rate is measured
 _LEEWAY = 1.05
-# A debt is allowed: what was granted at once before the bucket was empty.
+# The token bucket may go into debt by what was granted just before it emptied.
 _BURST = 3 * 2**20
-# A peer may be busy when its user changes something.
-_NOTICED = 2.0
+# Seconds of grace after a settings change, because the peer may be busy.
+_GRACE_SECONDS = 2.0
 
 
 def refusal_of(spec: PeerSpec, kind: str) -> str:
-    """Return which rule, the disk aside, forbids a peer to receive this kind; empty: none does."""
+    """Return the rule (other than disk space) that forbids a peer to receive this kind, or ""."""
     rules = spec.rules
     if spec.role == "coordinator" and kind not in (rules.receive or rules.want or ()):
         return "it is a coordinator"
@@ -490,7 +488,10 @@ def refusal_of(spec: PeerSpec, kind: str) -> str:
 
 
 def target_problems(world: World) -> list[str]:
-    """Everything has its copies, at so many places as may hold one at all. Full disks count as roomy."""
+    """Return the artifacts with fewer copies than their target, counting one per failure domain.
+
+    The target is capped by the number of eligible failure domains. Disk space is ignored.
+    """
     specs, found = world.specs, []
 
     def place(index: int) -> object:
@@ -514,13 +515,13 @@ def target_problems(world: World) -> list[str]:
 
 
 class RuleChecks:
-    """Looks at what a peer is about to receive, and at how much it sends and receives."""
+    """Checks what a peer is about to receive, and its send and receive rates."""
 
     def __init__(self, world: World, checks: Checks) -> None:
         self._world = world
         self._checks = checks
-        self._stopped: dict[int, bool] = {}  # peers that take no games and npz; a restart changes nothing
-        self._seen: dict[int, tuple[Any, float]] = {}  # what was last seen of a peer's rules, and since when
+        self._stopped: dict[int, bool] = {}  # peers too full for games and npz; survives restarts
+        self._seen: dict[int, tuple[Any, float]] = {}  # each peer's current rules, and since when
         self._moved: dict[tuple[int, str], deque[tuple[float, int]]] = {}
         self._sent: dict[tuple[int, int], int] = {}  # peer and day -> bytes
         checks.watch(Reserve, self._reserves)
@@ -528,7 +529,7 @@ class RuleChecks:
         checks.watch(AcceptBody, self._accepts)
 
     def refusal(self, index: int, kind: str) -> str:
-        """Return which rule forbids a peer to receive this kind; empty: none does."""
+        """Return the rule that forbids a peer to receive this kind, or ""."""
         return refusal_of(self._world.specs[index], kind) or self._disk_refusal(index, kind)
 
     def _disk_refusal(self, index: int, kind: str) -> str:
@@ -545,7 +546,7 @@ class RuleChecks:
         return ""
 
     def look(self) -> None:
-        """Note which rules hold for everybody, and since when."""
+        """Record each peer's current rules and when they changed."""
         for index, spec in enumerate(self._world.specs):
             said = (spec.role, spec.rules, self._world.disk_uses.get(index))
             if index not in self._seen or self._seen[index][0] != said:
@@ -556,11 +557,11 @@ class RuleChecks:
 
     def _is_settled(self, node: Node) -> bool:
         self.look()
-        return self._world.now >= self._seen[node.index][1] + _NOTICED or not self._seen[node.index][1]
+        return self._world.now >= self._seen[node.index][1] + _GRACE_SECONDS or not self._seen[node.index][1]
 
     def _reserves(self, node: Node, effect: Reserve) -> None:
         why = self.refusal(node.index, effect.record.kind)
-        # A paused process cannot know better; what it decided before still comes out of it.
+        # Skip slowed peers: they may still be acting on decisions made under the old rules.
         if why and self._is_settled(node) and not node.service:
             self._checks.fail("S4", node, f"is about to receive {effect.record.key.text}, though {why}")
 

@@ -1,4 +1,4 @@
-"""Faults: what one is, and the schedule that begins and ends each at its time.
+"""The `Fault` base class, and the schedule that starts and ends faults.
 
 The faults themselves are in `builtin` and `byzantine`.
 """
@@ -12,21 +12,21 @@ from ringgossip.simulation.kernel import FAULT, NOBODY, Kernel
 
 End = Callable[[], None] | None
 _T = TypeVar("_T")
-_JUST = 5.0  # seconds: what a fault has done may be seen a little later
+_LAG = 5.0  # seconds after its end during which a fault may still explain a failure
 
 FAULTS: dict[str, type["Fault"]] = {}
-"""Every class of faults, by the word that stories use for it. Defining a class adds it."""
+"""All fault classes, by the name that stories use. Defining a subclass of `Fault` registers it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """The base class of all faults: plain data, so that a plan can be read, shortened and saved.
+    """The base class of all faults. Faults are plain data, so a plan can be read, shrunk and saved.
 
-    A fault begins at `at` (seconds of the run). If it has a field `seconds`, it ends after so
-    long by itself, or earlier when all faults are stopped. Peers are named by their number.
+    A fault begins at `at` (seconds into the run). If it has a `seconds` field, it ends after that long, or
+    earlier when all faults are stopped. Peers are identified by index.
 
-    A class of yours is used as the built-in ones are: `PowerCut` is `power_cut` in stories,
-    unless `word` says otherwise.
+    Your own subclasses work like the built-in ones. Stories refer to a class by its snake_case name
+    (`PowerCut` is `power_cut`), unless the class sets `word`.
     """
 
     word: ClassVar[str] = ""
@@ -35,35 +35,35 @@ class Fault:
     def __init_subclass__(cls) -> None:
         cls.word = cls.__dict__.get("word") or re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "_", cls.__name__).lower()
         known = FAULTS.setdefault(cls.word, cls)
-        # Defined again: by `dataclass(slots=True)`, or in a notebook.
+        # Allow the same class to be redefined, as by `dataclass(slots=True)` or in a notebook.
         if (known.__module__, known.__qualname__) != (cls.__module__, cls.__qualname__):
             raise TypeError(f"there is a fault {cls.word!r} already: give {cls.__qualname__} another name")
         FAULTS[cls.word] = cls
 
     def begin(self, world: Any) -> End:
-        """Let it happen to this `World`; return what ends it, or None if it is over at once.
+        """Apply the fault to a `World`. Return a function that ends it, or None if it is instantaneous.
 
-        Where two may concern one thing at a time, return `world.faults.overlap(...)`: the end of
-        one leaves the other. `SlowDisk` in `builtin` is an example.
+        If two faults may affect the same thing at once, return `world.faults.overlap(...)`, so that ending
+        one leaves the other in effect. `SlowDisk` in `builtin` is an example.
         """
         raise NotImplementedError
 
     @property
     def duration(self) -> float | None:
-        """How long it lasts; None: it is over at once, or lasts until all faults are stopped."""
+        """Duration in seconds; None if it is instantaneous or lasts until all faults are stopped."""
         return getattr(self, "seconds", None)
 
 
 ONE_PEER = ("peer", "one", "other")
 SOME_PEERS = ("group", "others", "peers")
-"""Fields of faults that hold the number of a peer, or several."""
+"""Fault fields that hold one peer index, or several."""
 
-_MOST_NAMED = 4
+_MAX_NAMED = 4
 
 
 def fault_text(fault: Fault, names: Sequence[str]) -> str:
-    """Return a fault without its times: its word, and whom and what it concerns."""
-    said = []
+    """Describe a fault by its name and non-default fields, without its times."""
+    parts = []
     for field in fields(fault):
         value = getattr(fault, field.name)
         if field.name in ("at", "seconds") or (field.default is not MISSING and value == field.default):
@@ -71,22 +71,22 @@ def fault_text(fault: Fault, names: Sequence[str]) -> str:
         if field.name in ONE_PEER:
             value = names[value]
         elif field.name in SOME_PEERS:
-            more = f" and {len(value) - _MOST_NAMED} more" if len(value) > _MOST_NAMED else ""
-            value = ", ".join(names[index] for index in value[:_MOST_NAMED]) + more
-        said.append(field.name if value is True else f"{field.name} {value}")
-    return f"{fault.word}: {', '.join(said)}" if said else fault.word
+            more = f" and {len(value) - _MAX_NAMED} more" if len(value) > _MAX_NAMED else ""
+            value = ", ".join(names[index] for index in value[:_MAX_NAMED]) + more
+        parts.append(field.name if value is True else f"{field.name} {value}")
+    return f"{fault.word}: {', '.join(parts)}" if parts else fault.word
 
 
 @dataclass(slots=True)
 class FaultSpan:
-    """A fault of the plan and when it was; `end` is None while it lasts."""
+    """A fault and its time span. `end` is None while it is active."""
 
     fault: Fault
     begin: float
     end: float | None
 
     def text(self, names: Sequence[str]) -> str:
-        """Say what it is, and when it was."""
+        """Describe the fault and its time span."""
         when = f"since {self.begin:g} s" if self.end is None else f"{self.begin:g} to {self.end:g} s"
         return (
             f"{fault_text(self.fault, names)} ({when if self.end != self.begin else f'at {self.begin:g} s'})"
@@ -97,7 +97,7 @@ class FaultSchedule:
     """The faults of one world."""
 
     def __init__(self, kernel: Kernel, world: object, new_number: Callable[[], int]) -> None:
-        """`world` is what faults happen to; `new_number` returns a number that nothing has yet."""
+        """Faults are applied to `world`. `new_number` returns a unique number."""
         self.log: list[FaultSpan] = []
         self._kernel = kernel
         self._world = world
@@ -106,7 +106,7 @@ class FaultSchedule:
         self._overlaps: dict[tuple[str, int], list[list[Any]]] = {}
 
     def plan(self, faults: Iterable[Fault]) -> None:
-        """Let these faults happen, each at its time of the run."""
+        """Schedule faults, each at its own time in the run."""
         for number, fault in enumerate(faults):
             self._kernel.at(fault.at, NOBODY, -1, self._begin, number, fault)
 
@@ -132,34 +132,34 @@ class FaultSchedule:
             end()
 
     def around(self, when: float) -> list[FaultSpan]:
-        """Return the faults that were under way at a time, or ended just before."""
+        """Return the faults that were active at `when`, or ended shortly before."""
         return [
-            span for span in self.log if span.begin <= when and (span.end is None or span.end >= when - _JUST)
+            span for span in self.log if span.begin <= when and (span.end is None or span.end >= when - _LAG)
         ]
 
     def stop(self) -> None:
-        """End every fault under way."""
+        """End all active faults."""
         for key in list(self._ending):
             self._end(key)
 
     def overlap(
         self, what: str, peer: int, value: _T, apply: Callable[[list[_T]], object]
     ) -> Callable[[], None]:
-        """Let `value` count from now until the returned function is called.
+        """Put `value` into effect until the returned function is called.
 
-        `apply` is given the values of all faults that concern the same thing at one time, the oldest
-        first, whenever they change: when one of two that overlap ends, the other goes on.
+        Whenever the active values for `what` and `peer` change, `apply` is called with all of them, oldest
+        first. Ending one of two overlapping faults therefore leaves the other in effect.
         """
         values = self._overlaps.setdefault((what, peer), [])
-        mine = [value]  # in a list of its own, since equal values must be told apart
+        mine = [value]  # boxed, so that equal values can be distinguished by identity
         values.append(mine)
 
-        def tell() -> None:
+        def reapply() -> None:
             apply([each for [each] in values])
 
         def end() -> None:
             values[:] = [other for other in values if other is not mine]
-            tell()
+            reapply()
 
-        tell()
+        reapply()
         return end

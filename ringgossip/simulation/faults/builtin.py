@@ -1,7 +1,7 @@
-"""The faults of processes, clocks, disks and the network. Members that lie are in `byzantine`.
+"""Process, clock, disk and network faults. Byzantine members are in `byzantine`.
 
-What is random draws from a generator of its own, named by its time in the plan, so that
-the others stay as they are when one is removed.
+Each random fault has its own generator, keyed by its start time, so that removing one fault from a plan does
+not change the others.
 """
 
 from collections.abc import Callable
@@ -16,7 +16,7 @@ from ringgossip.simulation.world import World
 
 
 def below(generator: Random, bound: int) -> int:
-    """Return a whole number from 0 to bound - 1; only `random()` is alike on every Python."""
+    """Return an integer in [0, bound), using only `random()`, which is stable across Python versions."""
     return int(generator.random() * bound)
 
 
@@ -25,11 +25,11 @@ def below(generator: Random, bound: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Churn(Fault):
-    """Peers come and go: one goes about every `every` seconds, and comes back after about `away`."""
+    """Peers come and go: one stops about every `every` seconds and returns after about `away` seconds."""
 
     every: float = 5.0
     away: float = 10.0
-    share_leaving: float = 0.5  # Others die without a word.
+    share_leaving: float = 0.5  # The fraction that leave gracefully; the rest crash.
     seconds: float | None = 60.0
 
     def begin(self, world: World) -> End:
@@ -41,7 +41,7 @@ class Churn(Fault):
             if over:
                 return
             running = [node.index for node in world.nodes if node.running and not node.stranger]
-            # The last two stay, so that a cluster is left.
+            # Keep at least two peers running, so that there is still a cluster.
             if len(running) > 2:
                 index = running[below(generator, len(running))]
                 if generator.random() < self.share_leaving:
@@ -73,17 +73,17 @@ class PowerCut(Fault):
 
     peers: tuple[int, ...] = ()  # Empty: all.
     seconds: float | None = 10.0
-    within: float = 1.0  # They start again within so many seconds of each other.
+    within: float = 1.0  # They restart within this many seconds of each other.
 
     def begin(self, world: World) -> End:
         generator = world.kernel.generator("power", self.at)
         named = self.peers or tuple(node.index for node in world.nodes if not node.stranger)
-        dark = [index for index in named if world.nodes[index].running]
-        for index in dark:
+        powered_off = [index for index in named if world.nodes[index].running]
+        for index in powered_off:
             world.crash(index, machine=True)
 
         def end() -> None:
-            for index in dark:
+            for index in powered_off:
                 world.kernel.after(self.within * generator.random(), world.restart, index)
 
         return end
@@ -91,11 +91,11 @@ class PowerCut(Fault):
 
 @dataclass(frozen=True, slots=True)
 class Crash(Fault):
-    """A process dies without a word, or the whole machine; it is started again after `seconds`."""
+    """A process or its whole machine crashes, and restarts after `seconds`."""
 
     peer: int
     seconds: float | None = 5.0
-    machine: bool = False  # Nothing resets its links, and what was not synced may be lost.
+    machine: bool = False  # No TCP resets are sent, and unsynced writes may be lost.
     wipe: bool = False  # The disk is empty afterwards.
 
     def begin(self, world: World) -> End:
@@ -109,7 +109,7 @@ class Crash(Fault):
 
 @dataclass(frozen=True, slots=True)
 class Pause(Fault):
-    """A process stands still, as under a debugger, a swapping host, or a greedy GIL."""
+    """A process stalls, as under a debugger, on a swapping host, or while another thread holds the GIL."""
 
     peer: int
     seconds: float | None = 5.0
@@ -123,7 +123,7 @@ class Pause(Fault):
 
 @dataclass(frozen=True, slots=True)
 class Slow(Fault):
-    """Every input takes `service` seconds."""
+    """A slow CPU: each input takes `service` seconds to process."""
 
     peer: int
     service: float = 0.01
@@ -140,7 +140,7 @@ class Slow(Fault):
 
 @dataclass(frozen=True, slots=True)
 class Leave(Fault):
-    """A peer says goodbye and stops; started again after `seconds`."""
+    """A peer leaves gracefully, and restarts after `seconds`."""
 
     peer: int
     seconds: float | None = 10.0
@@ -157,7 +157,7 @@ class Leave(Fault):
 
 @dataclass(frozen=True, slots=True)
 class ClockDrift(Fault):
-    """A clock runs too fast by a share (negative: too slow); what it gained stays."""
+    """A clock runs fast by the fraction `share` (slow if negative). The accumulated offset remains."""
 
     peer: int
     share: float = 0.05
@@ -175,7 +175,7 @@ class ClockDrift(Fault):
 
 @dataclass(frozen=True, slots=True)
 class WallClockStep(Fault):
-    """The wall clock is set `by` seconds forward or back; only the next boot looks at it."""
+    """The wall clock steps forward or back by `by` seconds. The monotonic clock is unaffected."""
 
     word = "wall_clock"
     peer: int
@@ -188,7 +188,7 @@ class WallClockStep(Fault):
 
 @dataclass(frozen=True, slots=True)
 class ClockJump(Fault):
-    """A clock is put forward; it stays so."""
+    """A peer's monotonic and wall clocks jump forward permanently."""
 
     peer: int
     by: float = 3600.0
@@ -205,7 +205,7 @@ class ClockJump(Fault):
 
 @dataclass(frozen=True, slots=True)
 class DiskTrouble(Fault):
-    """Every write fails, as on a full or broken disk; with `reads` nothing can be read either."""
+    """Every write fails, as on a full or broken disk. With `reads`, every read fails too."""
 
     peer: int
     reason: str = "no space left on the disk"
@@ -224,7 +224,7 @@ class DiskTrouble(Fault):
 
 @dataclass(frozen=True, slots=True)
 class BitRot(Fault):
-    """One stored chunk of one copy is no longer what it was; `chance` (0 to 1) says which."""
+    """One stored chunk is silently corrupted. `chance` (0 to 1) selects the chunk."""
 
     peer: int
     chance: float = 0.0
@@ -240,9 +240,9 @@ class BitRot(Fault):
 
 @dataclass(frozen=True, slots=True)
 class TornWrites(Fault):
-    """The power goes while chunks are being written: some are there in part, and the index counts them.
+    """Power fails while chunks are being written: some are torn, but the index lists them as present.
 
-    What is found after a crash must be hashed again before it counts.
+    The peer must rehash its partial downloads after the crash before it trusts them.
     """
 
     peer: int
@@ -259,20 +259,20 @@ class TornWrites(Fault):
 
 @dataclass(frozen=True, slots=True)
 class LostWrites(Fault):
-    """A disk says that everything is synced and keeps it in its own memory; then the power goes.
+    """A disk acknowledges syncs but keeps the data in its volatile cache, and then loses power.
 
-    No software can see this coming: numbers may be given out twice, and copies
-    that were confirmed are gone. Everybody must agree all the same.
+    Software cannot detect this: sequences may be reused, and confirmed copies are lost. The cluster must
+    still converge.
     """
 
     peer: int
-    lying: float = 10.0  # seconds before the power goes
+    lying: float = 10.0  # seconds until the power fails
     seconds: float | None = 20.0  # Until the machine starts again.
 
     def begin(self, world: World) -> End:
         node = world.nodes[self.peer]
         node.disk.lying = True
-        # Such an origin may sign two records with one sequence and not know it.
+        # This origin may now unknowingly sign two records with the same sequence.
         world.checks.forgetful[node.name] = None
 
         def cut() -> None:
@@ -290,7 +290,7 @@ class LostWrites(Fault):
 
 @dataclass(frozen=True, slots=True)
 class SlowDisk(Fault):
-    """Every sync takes `sync` seconds, as on a disk that is worn or shared."""
+    """Every sync takes `sync` seconds, as on a worn or shared disk."""
 
     peer: int
     sync: float = 0.5
@@ -311,13 +311,13 @@ class SlowDisk(Fault):
 
 @dataclass(frozen=True, slots=True)
 class Partition(Fault):
-    """Nothing passes between two groups; with `one_way` only from the first to the second."""
+    """Blocks traffic between two groups; with `one_way`, only traffic from `group` to `others`."""
 
     group: tuple[int, ...]
-    others: tuple[int, ...] = ()  # Empty: everybody else.
+    others: tuple[int, ...] = ()  # Empty: all other peers.
     seconds: float | None = 20.0
     one_way: bool = False
-    hold: bool = False  # Kept and delivered afterwards, rather than lost.
+    hold: bool = False  # Delay packets until the partition heals, instead of dropping them.
 
     def begin(self, world: World) -> End:
         name = world.new_name("partition")
@@ -331,7 +331,7 @@ class Partition(Fault):
 
 @dataclass(frozen=True, slots=True)
 class Flap(Fault):
-    """A peer's network comes and goes, `up` and `down` seconds long."""
+    """A peer's network alternates between being up for `up` seconds and down for `down` seconds."""
 
     peer: int
     up: float = 1.0
@@ -366,7 +366,7 @@ class Flap(Fault):
 
 @dataclass(frozen=True, slots=True)
 class ResetLinks(Fault):
-    """A box between two peers forgets their connections."""
+    """A middlebox between two peers resets their connections."""
 
     one: int
     other: int
@@ -379,7 +379,7 @@ class ResetLinks(Fault):
 
 @dataclass(frozen=True, slots=True)
 class BadWeather(Fault):
-    """The whole network gets worse for a while."""
+    """Packet loss, duplication, reordering or corruption increases across the whole network."""
 
     loss: float = 0.0
     duplication: float = 0.0
@@ -420,9 +420,9 @@ class BlockUdp(Fault):
 
 @dataclass(frozen=True, slots=True)
 class Move(Fault):
-    """A peer's machine gets another address; its process is started again there, or goes on and is not told.
+    """A node gets a new address. Its process restarts, or keeps running without being notified.
 
-    Who goes on loses its links; their other ends do not know that until they say something.
+    A process that keeps running loses its links, and the remote ends notice only when they next send.
     """
 
     peer: int
@@ -447,7 +447,7 @@ def _others(world: World, index: int) -> frozenset[int]:
 
 @dataclass(frozen=True, slots=True)
 class Clog(Fault):
-    """What one peer sends to another is held, and arrives when the clog is over."""
+    """Traffic from `one` to `other` is held back, and delivered when the fault ends."""
 
     one: int
     other: int
@@ -466,7 +466,7 @@ class Swizzle(Fault):
     Source: FoundationDB's swizzle-clogging (Wilson, Strange Loop 2014).
     """
 
-    peers: tuple[int, ...] = ()  # Empty: about half of all, drawn.
+    peers: tuple[int, ...] = ()  # Empty: a random half of the peers.
     step: float = 1.0
     seconds: float | None = 20.0
 
@@ -506,10 +506,10 @@ class Swizzle(Fault):
 
 @dataclass(frozen=True, slots=True)
 class HalfOpen(Fault):
-    """One end of the links between two peers is gone, and the other end does not know."""
+    """The links between two peers become half-open: one end is gone, and the other does not know."""
 
     one: int  # Loses its ends.
-    other: int  # Believes that they are open, until it says something.
+    other: int  # Considers the links open until it next sends.
 
     def begin(self, world: World) -> End:
         for end in ends_of(world.links, self.one, self.other):
@@ -519,9 +519,9 @@ class HalfOpen(Fault):
 
 @dataclass(frozen=True, slots=True)
 class RingCut(Fault):
-    """Everybody reaches only so many neighbours on either side in a ring, as if routes were missing.
+    """Peers form a ring, and each reaches only `reach` neighbours on either side.
 
-    With `one_way` everybody reaches only those before it, and is reached by those behind it.
+    With `one_way`, each peer reaches only the `reach` peers that follow it.
     """
 
     reach: int = 2
@@ -541,7 +541,7 @@ class RingCut(Fault):
 
 @dataclass(frozen=True, slots=True)
 class Bridge(Fault):
-    """Two halves reach each other only through one peer; `one_way`: only the first cannot reach the other."""
+    """Two halves reach each other only through `peer`. With `one_way`, only first to second is blocked."""
 
     peer: int
     seconds: float | None = 20.0
@@ -560,7 +560,7 @@ class Bridge(Fault):
 
 @dataclass(frozen=True, slots=True)
 class ThinLine(Fault):
-    """A peer's line gets slow, in bytes a second; needs the carrier `pieces`."""
+    """Sets a peer's bandwidth to `up` and `down` bytes per second. Requires the `pieces` carrier."""
 
     peer: int
     up: float = 125_000.0
@@ -579,7 +579,7 @@ class ThinLine(Fault):
 
 @dataclass(frozen=True, slots=True)
 class CloseDoor(Fault):
-    """Nobody can open a connection to a peer for a while; those that are open stay."""
+    """A peer accepts no inbound connections for a while. Existing connections stay open."""
 
     peer: int
     seconds: float | None = 30.0
@@ -591,19 +591,18 @@ class CloseDoor(Fault):
         )
 
 
-# --- other ways between peers: by HTTPS, by ssh, through a third member ---------------------------
-#
-# A partition closes the plain way; a detour leads streams around it while it lasts, more slowly, and no
-# datagrams. So a story can cut one way after the other, as `net/routes/` meets them.
+# --- alternative routes: HTTPS, ssh, or a relay through a third member ----------------------------
+# A partition blocks the direct route. A detour carries streams (but not datagrams) around it, with extra
+# delay. A story can thus cut one route after another, as `net/routes/` would experience it.
 
 
 @dataclass(frozen=True, slots=True)
 class Detour(Fault):
-    """Links between two groups, whatever stops them, have a way around for a while."""
+    """Links between two groups get an alternative route that bypasses partitions and NAT."""
 
     group: tuple[int, ...]
-    others: tuple[int, ...] = ()  # Empty: everybody else.
-    delay: float = 0.02  # More than on the plain way, in each direction.
+    others: tuple[int, ...] = ()  # Empty: all other peers.
+    delay: float = 0.02  # Extra one-way delay compared with the direct route.
     seconds: float | None = 30.0
 
     def begin(self, world: World) -> End:

@@ -1,8 +1,8 @@
-"""Members that lie: wrong chunks, repeated messages, oversized digests, forged records, false deaths.
+"""Byzantine members: wrong chunks, replayed messages, oversized digests, forged records, false deaths.
 
-A liar has a good certificate and the gossip key, so everybody talks to it. It
-cannot sign in another's name. The peer on its machine works honestly beside
-the lies. All others must still agree, hold only correct data, and lose little time.
+A Byzantine member (`Liar`) has a valid certificate and the gossip key, so all peers talk to it, but it cannot
+sign in another node's name. Its core keeps running the honest protocol alongside the injected messages. The
+other peers must still converge, hold only correct data, and lose little time.
 """
 
 from collections.abc import Callable
@@ -38,7 +38,7 @@ LIES = ("chunks", "replay", "digests", "records", "slander")
 
 @dataclass(frozen=True, slots=True)
 class Liar(Fault):
-    """A member lies, in the ways named, about `rate` times a second; empty: in all ways."""
+    """A member misbehaves about `rate` times per second, in the given `ways` (empty: all of `LIES`)."""
 
     peer: int
     ways: tuple[str, ...] = ()
@@ -51,7 +51,7 @@ class Liar(Fault):
         ways = self.ways or LIES
         speaking = [SPEAKING[way] for way in ways if way in SPEAKING]
         node.shared.lies = True
-        # It may also claim copies that it does not have, so receipts that rely on it prove nothing.
+        # It may also claim copies that it does not have, so the checks ignore its confirmations.
         world.checks.liars[node.name] = None
         over = False
 
@@ -76,7 +76,7 @@ class Liar(Fault):
         return end
 
 
-# --- ways of lying --------------------------------------------------------------------------------
+# --- kinds of misbehaviour ------------------------------------------------------------------------
 
 
 def _victim(world: World, node: Node, generator: Random) -> Node:
@@ -85,7 +85,7 @@ def _victim(world: World, node: Node, generator: Random) -> Node:
 
 
 def _on_link(node: Node, victim: Node, message: Message | bytes) -> None:
-    """Say something on the link to `victim`, if there is one; bytes are said as they are."""
+    """Send a message or raw bytes on the link to `victim`, if there is one."""
     end = node.link_to(victim.certificate.peer_id)
     if end is not None:
         packed = message if isinstance(message, bytes) else encode(message)
@@ -95,19 +95,19 @@ def _on_link(node: Node, victim: Node, message: Message | bytes) -> None:
 def _by_datagram(
     world: World, node: Node, victim: Node, name: PeerId, message: Message | bytes, tag: int
 ) -> None:
-    """Say something in a datagram, in anybody's name: whoever has the gossip key can."""
+    """Send a datagram with any sender ID, as any holder of the gossip key can."""
     packed = message if isinstance(message, bytes) else encode(message)
     address = world.network.addresses[victim.index]
     world.network.send(node.index, address, node.sealed(packed, tag, name), len(packed) + 100)
 
 
 def _replay(world: World, node: Node, generator: Random) -> None:
-    """Repeat old messages of others."""
+    """Replay a message captured from another peer."""
     caught = node.caught
     if caught:
         sender, _, carried, tag = caught[below(generator, len(caught))]
         victim = _victim(world, node, generator)
-        # Production refuses an old packet by its number, so the old message goes into a new packet.
+        # Production rejects a replayed packet by its number, so wrap the old message in a new packet.
         packet = node.sealed(carried, tag, sender)
         world.network.send(node.index, world.network.addresses[victim.index], packet, 400)
 
@@ -134,7 +134,7 @@ def _digests(world: World, node: Node, generator: Random) -> None:
 
 
 def _records(world: World, node: Node, generator: Random) -> None:
-    """Forge: another's record with a higher sequence or other content, and holdings nobody has."""
+    """Send another origin's record with a forged higher sequence, and claim nonexistent holdings."""
     core = node.core
     assert core is not None
     known = [record for record in core.catalog.records() if record.origin != node.name]
@@ -181,10 +181,11 @@ SPEAKING: dict[str, Way] = {"replay": _replay, "digests": _digests, "records": _
 
 @dataclass(frozen=True, slots=True)
 class FalseAuthor(Fault):
-    """A member publishes what is not its own to publish, once for each name that it knows.
+    """A member publishes records that it has no right to publish, one for each name that it knows.
 
-    With `other` it has a copy of the credentials that this peer has when the fault begins, and
-    signs the last version that there can be; else it uses those names under its own.
+    The records have the highest possible sequence. With `other`, it signs them as that peer, with a copy of
+    the credentials that the peer had when the fault began. Otherwise it publishes other origins' names under
+    its own.
     """
 
     peer: int
@@ -199,7 +200,7 @@ class FalseAuthor(Fault):
         certificate = notary.certificate
         world.checks.liars[certificate.name] = world.checks.forgetful[certificate.name] = None
         generator = world.kernel.generator("false author", self.peer, self.at)
-        told: dict[str, bytes] = {}
+        forged_records: dict[str, bytes] = {}
         over = False
 
         def publish() -> None:
@@ -207,11 +208,11 @@ class FalseAuthor(Fault):
                 return
             for record in () if node.core is None else tuple(node.core.catalog.listed(self.kind)):
                 true = record.origin != node.name if self.other is None else record.origin == certificate.name
-                if true and record.name not in told:
-                    told[record.name] = _usurped(record, notary, generator).packed
+                if true and record.name not in forged_records:
+                    forged_records[record.name] = _usurped(record, notary, generator).packed
             for victim in world.nodes:
-                if told and victim is not node and not victim.stranger:
-                    _on_link(node, victim, Records(tuple(told.values())))
+                if forged_records and victim is not node and not victim.stranger:
+                    _on_link(node, victim, Records(tuple(forged_records.values())))
             world.kernel.after(2.0, publish)
 
         def end() -> None:
@@ -223,7 +224,7 @@ class FalseAuthor(Fault):
 
 
 def _usurped(record: Record, notary: FakeNotary, generator: Random) -> Record:
-    """Return what claims to be the latest version of this name, with content that nobody has."""
+    """Return a record that claims to be the last possible version, with content that does not exist."""
     certificate = notary.certificate
     return make_record(
         kind=record.kind, origin=certificate.name, name=record.name, sequence=MAX_SEQUENCE, stamp=MAX_STAMP,
@@ -235,9 +236,9 @@ def _usurped(record: Record, notary: FakeNotary, generator: Random) -> Record:
 
 @dataclass(frozen=True, slots=True)
 class Knocking(Fault):
-    """Packets from outside: without the gossip key, or cut short and garbled, about `rate` a second."""
+    """A peer receives about `rate` invalid packets per second: garbled, and without the gossip key."""
 
-    peer: int  # who is knocked at
+    peer: int  # the target
     rate: float = 20.0
     seconds: float | None = 10.0
 

@@ -1,7 +1,7 @@
-"""Plans of faults: read from a story and written as one, drawn from a seed, or drawn by hypothesis.
+"""Fault plans: parse them from a story, write them back, or generate them from a seed or with Hypothesis.
 
-The keys of each fault are the fields of its class, so a plan can name a new fault as soon as it has
-a class. Seeds draw those that have a line in `MAKERS`. Peers are named by number or by name.
+A fault's keys are the fields of its class, so stories can use a new fault as soon as its class exists. Seeds
+generate only the faults listed in `MAKERS`. Peers are given by index or by name.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 
 
 class PlanError(ValueError):
-    """A fault says something wrong; `key` is where, empty for the fault itself."""
+    """An invalid fault specification. `key` is the offending key, or empty for the fault as a whole."""
 
     def __init__(self, key: str, text: str) -> None:
         super().__init__(text)
@@ -59,7 +59,7 @@ class PlanError(ValueError):
 
 
 def peer_number(value: Any, names: Sequence[str]) -> int:
-    """Return the number of the peer that `value`, a number or a name, means; raises `ValueError`."""
+    """Return the index of a peer given by index or name. Raises `ValueError`."""
     if isinstance(value, str):
         if value in names:
             return names.index(value)
@@ -72,7 +72,7 @@ def peer_number(value: Any, names: Sequence[str]) -> int:
 
 
 def build(word: str, given: Mapping[str, Any], names: Sequence[str]) -> Fault:
-    """Return the fault that a story means; raises `PlanError` with the key that is wrong."""
+    """Build a fault from its entry in a story. Raises `PlanError` with the offending key."""
     known = {field.name: field for field in fields(FAULTS[word])}
     types = get_type_hints(FAULTS[word])
     made: dict[str, Any] = {}
@@ -120,7 +120,7 @@ def _value(key: str, kind: Any, value: Any, names: Sequence[str]) -> Any:
 
 
 def as_data(fault: Fault) -> dict[str, dict[str, Any]]:
-    """Return a fault as a story says it: `{word: {key: value}}`, defaults left out."""
+    """Return a fault in story form, `{word: {key: value}}`, omitting defaults."""
     said: dict[str, Any] = {}
     for field in fields(fault):
         value = getattr(fault, field.name)
@@ -130,7 +130,7 @@ def as_data(fault: Fault) -> dict[str, dict[str, Any]]:
 
 
 def as_text(fault: Fault) -> str:
-    """Return a fault on one line, as a story says it."""
+    """Return a fault as one line of story YAML."""
     [(word, said)] = as_data(fault).items()
     inner = ", ".join(f"{key}: {_yaml(value)}" for key, value in said.items())
     return f"{word}: {{{inner}}}"
@@ -152,22 +152,21 @@ def _yaml(value: Any) -> str:
     return f'"{value}"' if isinstance(value, str) else repr(value)
 
 
-# --- drawn from a seed ----------------------------------------------------------------------------
-#
-# First which kinds occur at all, then how often, then each one: if every kind always occurred, all runs
-# would look alike, and some bugs need the absence of a fault. The same goes for their rates: sometimes a
-# peer crashes once, sometimes again and again. Source: swarm testing (Groce et al. 2012).
+# --- generating plans from a seed -----------------------------------------------------------------
+# Each seed first picks which kinds of fault occur at all, then their rates, then the individual faults. If
+# every kind always occurred, all runs would look alike, and some bugs appear only in the absence of a fault.
+# Rates vary for the same reason. Source: swarm testing (Groce et al. 2012).
 
-Maker = Callable[[Random, float, int], Fault]  # generator, when, how many peers
+Maker = Callable[[Random, float, int], Fault]  # generator, start time, number of peers
 
 
 def whole(generator: Random, below: int) -> int:
-    """Return a whole number from 0 to below - 1."""
+    """Return a random integer in [0, below)."""
     return int(generator.random() * below)
 
 
 def between(generator: Random, low: float, high: float) -> float:
-    """Return a number between two bounds, rounded so that a plan can be read."""
+    """Return a random number between two bounds, rounded to keep plans readable."""
     return round(low + (high - low) * generator.random(), 3)
 
 
@@ -193,7 +192,7 @@ def _bad_weather(generator: Random, at: float, peers: int) -> Fault:
     )
 
 
-# What seeds may draw, by the words of the faults. `power` and `wipe` are crashes too.
+# The faults that seeds can generate, by name. `power` and `wipe` are variants of `crash`.
 MAKERS: dict[str, Maker] = {
     "crash": lambda g, at, n: Crash(at, whole(g, n), between(g, 0.5, 20.0)),
     "power": lambda g, at, n: Crash(at, whole(g, n), between(g, 0.5, 40.0), machine=True),
@@ -215,7 +214,7 @@ MAKERS: dict[str, Maker] = {
         at, whole(g, n), "input/output error", between(g, 1.0, 30.0)
     ),
     "bit_rot": lambda g, at, n: BitRot(at, whole(g, n), g.random()),
-    # Seeds keep their addresses: that is what makes them seeds. They are the first two.
+    # Skip the first two peers: they are the seed nodes, whose addresses must stay fixed.
     "move": lambda g, at, n: Move(at, min(2, n - 1) + whole(g, max(1, n - 2)), g.random() < 0.5),
     "churn": lambda g, at, n: Churn(
         at, between(g, 1.0, 8.0), between(g, 2.0, 10.0), seconds=between(g, 5.0, 30.0)
@@ -242,7 +241,7 @@ SHORT_WORDS = {
     "clock": "clock_jump", "reset": "reset_links", "weather": "bad_weather", "udp": "block_udp",
     "disk": "disk_trouble", "rot": "bit_rot",
 }  # fmt: skip
-"""Other words that `kinds` may use."""
+"""Aliases that `kinds` accepts."""
 
 
 def _maker(kind: str) -> Maker:
@@ -266,7 +265,7 @@ def draw_plan(
     kinds: Sequence[str] = tuple(MAKERS),
     most: int = 20,
 ) -> list[Fault]:
-    """Return the faults of one seed, in the order of their times, between `start` and `end`."""
+    """Return one seed's faults, starting between `start` and `end` and sorted by time."""
     existing = [kind for kind in kinds if generator.random() < 0.4]
     if not existing:
         return []
@@ -278,10 +277,9 @@ def draw_plan(
     return sorted(plan, key=lambda fault: fault.at)
 
 
-# --- drawn by hypothesis, for users' own tests ----------------------------------------------------
-#
-# The length is drawn first, then the list: lists drawn at once come out short. Only tests need hypothesis:
-# `pip install 'ringgossip[test]'`.
+# --- generating plans with Hypothesis, for users' own tests ---------------------------------------
+# The length is drawn before the list, because Hypothesis otherwise favours short lists. The `hypothesis`
+# package is an optional dependency.
 
 
 def fault_plans(
@@ -292,7 +290,7 @@ def fault_plans(
     most: int = 20,
     kinds: Sequence[str] = tuple(MAKERS),
 ) -> "SearchStrategy[list[Fault]]":
-    """Return a strategy of plans of 1 to `most` faults, in the order of their times."""
+    """Return a Hypothesis strategy for plans of 1 to `most` faults, sorted by time."""
     from hypothesis import strategies as st
 
     times = st.integers(0, 1000).map(lambda part: round(start + (end - start) * part / 1000, 3))
