@@ -32,8 +32,7 @@ from ringgossip.log import log
 from ringgossip.net.body_cipher import TAG_BYTES
 from ringgossip.net.bulk_connection import BulkConnection
 from ringgossip.net.chunk_bodies import Body, BufferPool, Inbox, Outbox, Verdict
-from ringgossip.net.segments import Head, OpenBody, Reassembly, Segment, SendLedger
-from ringgossip.net.sockets import wait_for_bytes
+from ringgossip.net.segments import MAX_OPEN_BYTES, Head, OpenBody, Reassembly, Segment, SendLedger
 from ringgossip.net.thread_pools import TurnLock
 from ringgossip.protocol.core import SendChunk
 
@@ -47,7 +46,7 @@ _LARGE_BODY = 256 * 1024
 _WHOLE_WITHIN = 1.0  # seconds for which a body may gather in the kernel
 _AT_ONCE = contextlib.nullcontext()
 _TICK = 0.02  # seconds between checks for late segments and new connections
-_LAZY_ACKS = 16  # whole bodies that are acknowledged together
+_LAZY_ACKS = 16  # whole bodies that are acknowledged together, unless the sender would have to wait
 _ABANDONED = 120.0  # seconds without a segment, long after which the sender has given up its bodies
 
 
@@ -477,7 +476,7 @@ class BulkChannel:
 
     def _acknowledge(self, head: Head) -> None:
         self._acks.append(head.number)
-        if not head.whole or head.number % _LAZY_ACKS == 0:
+        if not head.whole or head.number % _LAZY_ACKS == 0 or 2 * _LAZY_ACKS * head.total > MAX_OPEN_BYTES:
             self._acks_due = self._acked_at + self.ack_interval
 
     def _post_acks(self) -> float:
@@ -489,9 +488,7 @@ class BulkChannel:
         return self._acks_due - now
 
     def _receive_whole(self, connection: BulkConnection, head: Head, began: float) -> None:
-        in_turn = self._shared.takes_turns(head.total) and wait_for_bytes(
-            connection.socket, head.total + TAG_BYTES, _WHOLE_WITHIN
-        )
+        in_turn = self._shared.takes_turns(head.total) and connection.wait_for_payload(_WHOLE_WITHIN)
         waited = self._now() - began
         with self._shared.receiving.turn() if in_turn else _AT_ONCE:
             buffer = self._inbox.borrow(head.total, lambda: self._closed)

@@ -166,3 +166,15 @@ async def test_bbr_is_chosen_only_for_links_that_are_not_local(monkeypatch, sett
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")
         StreamBudget(Streams(congestion=setting), lambda: False).choose_congestion_control(sock)
         assert congestion_control(sock) == ("bbr" if setting == "bbr" and not local else "reno")
+
+
+async def test_the_largest_chunks_on_a_local_link_do_not_wait_for_late_acknowledgements(nodes, monkeypatch):
+    monkeypatch.setattr(links_module, "_WATCH_INTERVAL", 1e6)
+    monkeypatch.setattr(RoundTripTime, "begin_probe", lambda *_: False)
+    async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
+        await alice.link(bob)
+        alice.links.all()[0].expect_bodies()
+        await until_async(lambda: connections(alice))
+        body = bytes(16 * MEGABYTE)
+        alice.perform([alice.give(bob, 1, index, body) for index in range(6)])
+        await bob.core.until("chunk_stored", 6)
