@@ -1,5 +1,5 @@
 story: anything
-about: Five peers and whatever the seed brings, of every kind of fault there is. The story for thousands of seeds.
+about: Five peers and random faults of every kind, chosen by the seed. Meant to be run with thousands of seeds.
 peers:
   - {count: 5, role: selfplay, want: all, name: peer, up: 20 MB/s, down: 40 MB/s}
 network: {carrier: pieces, latency: {uniform: [0.0005, 0.02]}, loss: 0.01}

@@ -1,7 +1,8 @@
 story: blocked_ways
 about: >-
-  Two nodes lose the way to each other, then one way around it after the other: by HTTPS, by ssh, through a third node
-  that takes nothing itself. Each time data goes on by the next; after a time without any, within a minute of the first.
+  Two nodes lose their direct route, then each fallback in turn (HTTPS, ssh, and a relay through a third node
+  that stores nothing). Transfers continue on the next route, and resume within a minute of the direct route's
+  return.
 peers:
   - {role: selfplay, name: giver, udp_blocked: true}
   - {role: selfplay, name: taker, udp_blocked: true}

@@ -1,7 +1,7 @@
 story: breakers
 about: >-
-  Two pairs cannot reach each other for a minute and a half, though everybody else reaches all four. Breakers open,
-  and close as soon as the way is back, not when their time is over.
+  Two pairs of nodes cannot reach each other for about 90 seconds, though all others reach all four. Circuit
+  breakers open, and close as soon as the route is back, without waiting for their cooldown.
 peers: 6
 quick: 5
 workload:

@@ -1,5 +1,5 @@
 story: broadcast
-about: A model of 200 MB goes from one peer to all the others, and every uplink is the same.
+about: One peer distributes a 200 MB model to all others. All uplinks have the same bandwidth.
 peers:
   - {count: 50, role: selfplay, up: 50 MB/s, down: 100 MB/s}
 quick: 8

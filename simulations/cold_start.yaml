@@ -1,5 +1,7 @@
 story: cold_start
-about: Forty nodes boot within half a minute; three files are there from the start, and everybody gets what it wants.
+about: >-
+  Forty nodes boot within 30 seconds. Three files are published at the start, and every node gets those that
+  it wants.
 peers: 40
 quick: 6
 starting: 30

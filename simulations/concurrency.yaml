@@ -1,5 +1,5 @@
 story: concurrency
-about: A dozen nodes publish at once, and nobody pulls more than three artifacts at a time.
+about: Twelve nodes publish at once, and no node downloads more than three artifacts at a time.
 peers:
   - {count: 12, role: training, up: 5 MB/s, down: 20 MB/s, max_concurrent: 3}
 quick: 8

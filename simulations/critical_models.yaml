@@ -1,7 +1,7 @@
 story: critical_models
 about: >-
-  Six nodes pull large games from one with an uplink of 8 Mbit/s when it publishes a checkpoint. It arrives as if
-  nobody else were there: no chunk of it is late by more than a chunk takes.
+  Six nodes are downloading a large games database from a node with an 8 Mbit/s uplink when it publishes a
+  checkpoint. The checkpoint has priority, so each of its chunks waits for at most one other chunk.
 peers:
   - {count: 1, role: training, up: 1 MB/s, down: 20 MB/s, name: holder}
   - {count: 6, role: selfplay, want: [games], up: 100 KB/s, down: 20 MB/s, name: reader}

@@ -1,8 +1,8 @@
 story: drain_urgency
 about: >-
-  Eight nodes publish at once to one whose line is thin; half of them may vanish. What those have comes here sooner,
-  twice the weight, twice the share; nobody waits for ever.
-# No write-through, and nobody else takes games: what is told here is the reader's choice alone.
+  Eight nodes publish at once to a receiver with little bandwidth. Artifacts of the four ephemeral nodes get
+  twice the weight and arrive sooner, but no download starves.
+# No write-through and no other receiver of games, so only the reader's scheduling is measured.
 peers:
   - {count: 1, role: training, name: reader, receive_limit: 1 MB/s}
   - {count: 4, role: selfplay, name: spot, ephemeral: true, strategy: hybrid, up: 10 MB/s, down: 20 MB/s}

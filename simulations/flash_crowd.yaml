@@ -1,9 +1,9 @@
 story: flash_crowd
-about: One checkpoint of 40 MB, a thousand peers want it at once, and no uplink is faster than the others.
+about: A thousand peers want one 40 MB checkpoint at the same time. All uplinks have the same bandwidth.
 peers:
   - {count: 1000, role: selfplay, up: 50 MB/s, down: 100 MB/s}
 quick: 8
-acquainted: true  # who meets whom is for cold_start: here a thousand have known each other for long
+acquainted: true  # skip the join phase, which cold_start covers
 network: {carrier: fluid, latency: {uniform: [0.0005, 0.002]}}
 workload:
   - publish: {by: 0, kind: models, name: best.pth, size: 40 MB, at: 6}

@@ -1,5 +1,7 @@
 story: full_disks
-about: Two disks are too small for what is published, a third fails for a while; all others are not held up.
+about: >-
+  One disk is too small for the published data, two fail for a while, and two lose writes in a power failure.
+  The other nodes are not held up.
 peers:
   - {count: 5, role: selfplay, want: all, name: roomy}
   - {count: 1, role: coordinator, disk_capacity: 6 MB, name: small}

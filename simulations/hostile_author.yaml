@@ -1,5 +1,7 @@
 story: hostile_author
-about: Self-play nodes may publish games alone. One of them publishes every model under its own name too; nobody lists or wants that, and the trainer's models go on.
+about: >-
+  Self-play nodes may publish only games, but one republishes every model under its own name. No peer lists or
+  downloads those, and the trainer's models keep replicating.
 peers:
   - {count: 4, role: training, up: 20 MB/s, down: 40 MB/s}
   - {count: 3, role: selfplay, may: [games], up: 10 MB/s, down: 20 MB/s}

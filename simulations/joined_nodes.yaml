@@ -1,5 +1,5 @@
 story: joined_nodes
-about: Spot machines that joined by a token come and go, in a cluster that is being upgraded.
+about: Spot machines that joined with a token come and go during a rolling upgrade.
 peers:
   - {count: 3, name: gpu, role: training}
   - {count: 2, name: old, role: training, version: older}

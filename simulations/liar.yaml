@@ -1,5 +1,7 @@
 story: liar
-about: A member with good credentials lies in every way it can, and strangers knock; all others agree on what is true.
+about: >-
+  A member with valid credentials misbehaves in every supported way, and unauthenticated peers send invalid
+  packets. All other members still converge on the correct data.
 peers:
   - {count: 7, role: selfplay, want: all, name: peer}
   - {count: 1, stranger: true}
@@ -10,7 +12,7 @@ faults:
   - liar: {at: 3, peer: 2, rate: 8, seconds: 50}
   - knocking: {at: 10, peer: 0, rate: 40, seconds: 20}
 safety: 45
-# Whoever has sent many wrong chunks is not believed for 300 s: nobody has its own files earlier.
+# A peer that sent many bad chunks is distrusted for 300 s, so its own files cannot replicate sooner.
 liveness: {within: 360}
 promises:
   eventually: {L1: 330, L2: 90, L3: 340}

@@ -1,5 +1,7 @@
 story: lossy_network
-about: A fifth of all packets is lost, some come twice, late or damaged; then for a while it gets worse, in bursts.
+about: >-
+  20 % of packets are lost, and some are duplicated, reordered or corrupted. For a while, loss is higher still
+  and comes in bursts.
 peers: 16
 quick: 5
 network:

@@ -1,5 +1,5 @@
 story: mass_rejoin
-about: The power goes everywhere but at two nodes, and comes back; all boot within a second, and nobody is trampled.
+about: Six nodes lose power and reboot within a second of each other, without overloading the rest.
 peers:
   - {count: 24, role: selfplay, up: 10 MB/s, down: 20 MB/s}
 quick: 8

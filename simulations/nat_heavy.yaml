@@ -1,5 +1,7 @@
 story: nat_heavy
-about: Of 42 nodes 26 cannot accept a connection, and some have no UDP; all get everything that they want.
+about: >-
+  Of 42 nodes, 26 cannot accept connections and some have no UDP. Every node still gets everything that it
+  wants.
 peers:
   - {count: 16, role: selfplay, name: open}
   - {count: 22, role: selfplay, accepts: false, name: closed}
@@ -15,4 +17,4 @@ liveness: {within: 120}
 promises:
   eventually: {L1: 60, L2: 60, L3: 90}
   sometimes: [ArtifactCompleted]
-  limits: {false_suspicions: 120, false_deaths: 0}  # one accusation is told by all: up to 41 of 42
+  limits: {false_suspicions: 120, false_deaths: 0}  # one false suspicion is reported by up to 41 of the 42 nodes

@@ -1,5 +1,7 @@
 story: news_under_loss
-about: Fifty nodes hear of a new checkpoint while one packet in ten is lost. Sweep network.loss, settings.rumors and settings.gossip.
+about: >-
+  Fifty nodes learn of a new checkpoint under 10 % packet loss. Sweep network.loss, settings.rumors and
+  settings.gossip.
 acquainted: true
 peers: 50
 quick: 8

@@ -1,5 +1,7 @@
 story: node_recovered
-about: A disk refuses everything for a minute, so that its node tries ever more rarely; told that it has recovered, it catches up at once.
+about: >-
+  A disk fails all writes for a minute, so its node backs off. After a NODE_RECOVERED signal, the node catches
+  up at once.
 peers: 5
 workload:
   - publish: {by: [0, 1], kind: models, name: best.pth, size: 2 MB, at: 9, every: 20, until: 40, changed: 0.5}

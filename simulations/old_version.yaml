@@ -1,5 +1,7 @@
 story: old_version
-about: Some peers lack messages that we have, some know more than we do; all share all the same.
+about: >-
+  Older peers lack some message types and newer ones send extra fields. All of them still replicate with each
+  other.
 peers:
   - {count: 4, role: selfplay, want: all, name: current}
   - {count: 2, role: selfplay, want: all, version: older, name: older}

@@ -1,5 +1,7 @@
 story: orphan_games
-about: Games that nobody takes by itself lie on a rented node. Told of the orphans, another node pulls them before the machine goes dark.
+about: >-
+  A rented node holds games that no peer wants by default. After an ORPHAN_GAMES_DETECTED signal, another node
+  downloads them before the machine is terminated.
 peers:
   - {count: 3, role: selfplay, want: [], up: 5 MB/s, down: 20 MB/s}
   - {count: 1, role: selfplay, want: [], provider: vast, name: vast, up: 2 MB/s, down: 20 MB/s}

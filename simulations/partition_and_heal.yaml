@@ -1,5 +1,5 @@
 story: partition_and_heal
-about: Two halves that cannot see each other go on by themselves for a minute, publish, and meet again.
+about: The cluster is partitioned and both sides keep publishing. After the partition heals, they converge.
 peers: 12
 quick: 6
 workload:

@@ -1,7 +1,7 @@
 story: priorities
 about: >-
-  Six nodes pull old games at low priority from one that may send 1 MB/s; what is asked for as critical comes
-  through at once.
+  Six nodes download old games at low priority from a node limited to 1 MB/s. A request with critical priority
+  is served at once.
 peers:
   - {count: 1, role: training, send_limit: 1 MB/s, name: holder}
   - {count: 6, role: selfplay, send_limit: 50 KB/s, want: [], name: reader}

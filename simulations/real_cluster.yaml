@@ -1,5 +1,7 @@
 story: real_cluster
-about: The 42 hosts of a real cluster, read from its own file. Sixteen cannot accept a connection; a day of self-play in minutes.
+about: >-
+  The 42 hosts of a real cluster, read from its cluster file; 16 cannot accept connections. A day of
+  self-play, compressed into minutes.
 peers: {cluster_file: real_cluster/distributed_hosts.yaml}
 quick: 10
 seeds: [hetzner-cpu1, hetzner-cpu2, hetzner-cpu3]

@@ -1,7 +1,7 @@
 story: retries
 about: >-
-  What users asked for outlives everybody's restarts: for a node that is away, from a holder that is away, and onto a
-  disk that is full for a while.
+  Sync requests survive restarts, and complete even though a target is down, a holder is down, or a disk is
+  full for a while.
 peers:
   - {count: 5, role: selfplay, want: []}
 copies: 0

@@ -1,5 +1,7 @@
 story: revoked_node
-about: The credentials of a rented machine leaked. One side of a partition gets the order that ends them; when it heals, everybody shuts that node out, and nobody lists what it published.
+about: >-
+  A rented machine's credentials leak. The revocation reaches one side of a partition. After it heals, all
+  peers reject that node and unlist what it published.
 peers:
   - {count: 6, role: training, up: 20 MB/s, down: 40 MB/s}
   - {count: 2, role: selfplay, up: 10 MB/s, down: 20 MB/s}

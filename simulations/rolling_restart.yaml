@@ -1,5 +1,5 @@
 story: rolling_restart
-about: An upgrade. One peer after the other leaves, and is back three seconds later; transfers go on meanwhile.
+about: A rolling upgrade. One peer after another leaves and returns three seconds later, while transfers continue.
 peers:
   - {count: 8, role: selfplay, up: 5 MB/s, down: 10 MB/s}
 quick: 6

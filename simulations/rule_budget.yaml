@@ -1,5 +1,7 @@
 story: rule_budget
-about: A node that pays for what it sends may send 6 MB a day. Others serve what it gave, the rest waits for the next day.
+about: >-
+  A node with metered egress may send 6 MB per day. Other peers serve what it has already uploaded, and the
+  rest waits for the next day.
 peers:
   - {name: paying, role: selfplay, day_budget: 6 MB, up: 20 MB/s, down: 40 MB/s}
   - {count: 4, role: training, up: 20 MB/s, down: 40 MB/s}

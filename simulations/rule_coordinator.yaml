@@ -1,5 +1,7 @@
 story: rule_coordinator
-about: A coordinator receives nothing, one with an external disk what its `receive:` names, whoever publishes what.
+about: >-
+  A coordinator receives nothing by default. One with an external disk receives only the kinds in its
+  `receive:` list.
 peers:
   - {name: head, role: coordinator}
   - {name: archive, role: coordinator, receive: [games, npz]}

@@ -1,5 +1,7 @@
 story: rule_copies
-about: Three copies are wanted. Holders vanish one after the other, and each time others make up for it; the alarm comes and goes.
+about: >-
+  The target is three copies. Holders vanish one after another, and other nodes restore the count each time.
+  The under-replication warning is raised and cleared.
 peers:
   - {count: 2, role: training}
   - {count: 7, role: selfplay}

@@ -1,5 +1,7 @@
 story: rule_disk
-about: A disk fills beyond 70 % with little free, and takes no games or npz until it is below 60 % again; models go on. Another falls below its floor and takes nothing at all.
+about: >-
+  A disk fills beyond 70 % with little free space, and its node accepts no games or npz until usage is below
+  60 %; models continue. Another disk falls below its free-space floor and accepts nothing.
 peers:
   - {count: 4, role: training}
   - {count: 3, role: selfplay}

@@ -1,5 +1,7 @@
 story: rule_excluded
-about: One node is excluded from everything, another from games only. Holders are chosen among the others, and copies do not fall short.
+about: >-
+  One node is excluded from all kinds, another from games only. Holders are chosen among the other nodes, and
+  the copy target is still met.
 peers:
   - {name: out, role: training}
   - {name: half, role: training}

@@ -1,5 +1,7 @@
 story: rule_limits
-about: One node sends at most 1 MB/s, another receives at most 500 KB/s, whatever their lines could carry; the first limit is lowered while it runs. Nobody is suspected for it.
+about: >-
+  One node may send 1 MB/s and another may receive 500 KB/s, well below their bandwidth. The send limit
+  changes at run time. Throttling causes no suspicions.
 peers:
   - {name: careful, role: training, send_limit: 1 MB/s, up: 20 MB/s, down: 40 MB/s}
   - {name: slow, role: training, receive_limit: 500 KB/s, up: 20 MB/s, down: 40 MB/s}

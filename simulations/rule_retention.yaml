@@ -1,5 +1,7 @@
 story: rule_retention
-about: Some nodes keep only the newest two of each kind. They let go what enough others pledged to keep, never the last copy, and do not pull it again.
+about: >-
+  Some nodes keep only the two newest artifacts of each kind. They evict what enough other nodes have pledged
+  to keep, never the last copy, and do not download it again.
 peers:
   - {count: 3, role: training, keep_newest: 2}
   - {count: 4, role: training, name: archive}

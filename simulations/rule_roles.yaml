@@ -1,5 +1,7 @@
 story: rule_roles
-about: A self-play node becomes a trainer and catches up with all kinds, a trainer becomes a self-play node, a third an ephemeral one whose plan is write-through from then on. A trainer's run makes it weigh more.
+about: >-
+  A self-play node becomes a trainer and catches up on all kinds, a trainer becomes a self-play node, and a
+  third node becomes ephemeral and switches to write-through. A node gets more weight while it trains.
 peers:
   - {count: 3, role: training, up: 20 MB/s, down: 40 MB/s}
   - {count: 4, role: selfplay, up: 20 MB/s, down: 40 MB/s}

@@ -1,5 +1,7 @@
 story: rule_status
-about: A node is suspended while it runs, and ready again later. Meanwhile it receives nothing, others hold its part, and afterwards it catches up.
+about: >-
+  A running node is suspended and later set to ready again. Meanwhile it receives nothing and other nodes hold
+  its share; afterwards it catches up.
 peers:
   - {count: 3, role: training}
   - {count: 3, role: selfplay}

@@ -1,5 +1,7 @@
 story: rule_subscriptions
-about: Nodes want what their `want:` names, whatever their role, and may be given no more than their `receive:`.
+about: >-
+  Nodes download the kinds in their `want:` list, whatever their role, and are never sent kinds outside their
+  `receive:` list.
 peers:
   - {name: all, role: selfplay, want: all}
   - {name: none, role: training, want: []}

@@ -1,5 +1,5 @@
 story: slow_nodes
-about: Nodes that are busy, paused, swapping, or whose clocks run wrong are slow, and not dead.
+about: Nodes that are busy, paused or swapping, or whose clocks drift, should count as slow and not as dead.
 peers: 10
 quick: 6
 network: {latency: {uniform: [0.001, 0.02]}}

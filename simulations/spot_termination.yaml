@@ -1,5 +1,7 @@
 story: spot_termination
-about: Rented machines go, half of them with two seconds' notice, half without; what was confirmed elsewhere stays.
+about: >-
+  Two rented machines are terminated, one with two seconds' notice and one without. Data that was confirmed
+  elsewhere survives.
 peers:
   - {count: 6, role: selfplay, ephemeral: true, provider: vast, name: vast}
   - {count: 4, role: selfplay, provider: lambda, name: lambda}

@@ -1,5 +1,7 @@
 story: steady_selfplay
-about: Ordinary days. Everybody publishes its games twice a minute, a trainer publishes checkpoints, nothing breaks.
+about: >-
+  Normal operation without faults. Every self-play node publishes its games twice a minute, and a trainer
+  publishes checkpoints.
 peers:
   - {count: 40, role: selfplay, up: 20 MB/s, down: 50 MB/s}
   - {count: 2, role: training, up: 100 MB/s, down: 100 MB/s}

@@ -1,5 +1,7 @@
 story: stolen_credentials
-about: A member has a copy of a trainer's credentials and takes the last version number of its model. The trainer is enrolled again, the copy is revoked, and the next version of that model reaches everybody.
+about: >-
+  A member uses a trainer's stolen credentials to publish its model with the highest possible sequence. The
+  trainer is enrolled again, the old credentials are revoked, and the model's next version reaches every peer.
 peers:
   - {count: 5, role: training, up: 20 MB/s, down: 40 MB/s}
   - {count: 3, role: selfplay, up: 10 MB/s, down: 20 MB/s}

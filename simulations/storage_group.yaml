@@ -1,5 +1,7 @@
 story: storage_group
-about: Three nodes share a disk. One of them pulls what all want, the others show its file; when that one dies, another takes over. Copies count where they lie.
+about: >-
+  Three nodes share a disk. One downloads each artifact and the others expose its file; when it dies, another
+  takes over. The shared disk counts as one copy.
 peers:
   - {name: nfs-0, role: training, storage_group: nfs, up: 20 MB/s, down: 40 MB/s}
   - {name: nfs-1, role: training, storage_group: nfs, up: 20 MB/s, down: 40 MB/s}

@@ -1,5 +1,7 @@
 story: thin_downlink
-about: A node with a downlink of 1 Mbit/s pulls a file that seven others have. What comes late is not asked for in vain.
+about: >-
+  A node with a 1 Mbit/s downlink downloads a file that all others have. Slow chunks must not cause many
+  duplicate requests.
 peers:
   - {count: 1, role: selfplay, up: 100 KB/s, down: 125 KB/s, name: thin}
   - {count: 8, role: selfplay, up: 5 MB/s, down: 20 MB/s}

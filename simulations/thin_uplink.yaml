@@ -1,5 +1,7 @@
 story: thin_uplink
-about: A node with an uplink of 2 Mbit/s gives a large file. Bulk must not starve the probes that say who lives.
+about: >-
+  A node with a 2 Mbit/s uplink uploads a large file. Bulk traffic must not starve the failure detector's
+  probes.
 peers:
   - {count: 2, role: selfplay, up: 2 Mbit/s, down: 10 Mbit/s, name: thin}
   - {count: 6, role: selfplay, up: 10 MB/s, down: 20 MB/s}

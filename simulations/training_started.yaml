@@ -1,7 +1,9 @@
 story: training_started
-about: While a node trains, what is published reaches it before the others; when the run ends it is one of many again.
-# Readers that give little on: where all can give as fast as the origin, what one has the others have a moment
-# later, and all are done within a fifth more than the least time. A weight decides where an uplink is thin.
+about: >-
+  While a node trains, new artifacts reach it before the other nodes. When training ends, it loses that
+  priority.
+# The readers have low send limits, because weights matter only when the origin's uplink is the bottleneck. If
+# readers could forward as fast as the origin, all would finish within 20 % of the minimum time.
 peers:
   - {count: 1, role: training, send_limit: 1 MB/s, name: origin}
   - {count: 11, role: selfplay, send_limit: 5 KB/s, want: [npz]}

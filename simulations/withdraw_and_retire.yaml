@@ -1,5 +1,7 @@
 story: withdraw_and_retire
-about: A checkpoint is withdrawn during a partition and published again; a rented machine goes for good, and its name is retired. Nobody lists what ended, and no file goes.
+about: >-
+  A checkpoint is withdrawn during a partition and published again. A rented machine is terminated and its
+  name is retired. No peer lists the withdrawn or retired artifacts, and no file is deleted.
 peers:
   - {count: 7, role: training, up: 20 MB/s, down: 40 MB/s}
   - {count: 3, role: selfplay, up: 10 MB/s, down: 20 MB/s}

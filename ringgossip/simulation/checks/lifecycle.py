@@ -1,7 +1,7 @@
-"""Promises about the life cycle of data: what reached a lasting node stays available until it expires.
+"""Data life-cycle promises: what reached a lasting (non-ephemeral) node stays available until it expires.
 
-The checks keep their own account of what has expired, from the authors' `retention:` rules and the world's
-clock. They do not ask a catalog, so a peer that expires something too early cannot excuse itself.
+The checks track expiry themselves, from the authors' `retention:` rules and the world's clock. They do not
+consult any catalog, so they also catch a peer that expires something too early.
 """
 
 from fnmatch import fnmatchcase
@@ -18,7 +18,7 @@ from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 
 FETCH_TIMEOUT = 60.0  # seconds in which a node must get a version that a reachable lasting node holds
-MAX_GROWTH = 1.25  # of mean disk use from the second third of a run to the last; steady growth gives 1.67
+MAX_GROWTH = 1.25  # max ratio of mean disk use, last third of a run to second; linear growth gives 1.67
 _ROUNDING = 2.0  # seconds: records and wall clocks count whole seconds
 
 
@@ -34,7 +34,7 @@ def _takes_all(spec: PeerSpec, kind: str) -> bool:
 
 
 class LifecycleChecks:
-    """Checks `obtainable` and `last_copy` at every look, and samples disk use for `level`."""
+    """Periodically checks `obtainable` and `last_copy`, and samples disk use for `level`."""
 
     def __init__(self, world: World, promises: tuple[str, ...], until: float) -> None:
         """`until` ends the period in which disk use must level off."""
@@ -44,9 +44,10 @@ class LifecycleChecks:
         self._published: dict[tuple[ArtifactKey, int], float] = {}  # when each version was signed
         self._names: dict[tuple[str, str], dict[ArtifactKey, None]] = {}  # by kind and author, oldest first
         self._receivers: dict[ArtifactKey, dict[int, None]] = {}
-        # The newest version that reached a lasting node other than its author, of unexpired artifacts.
+        # For each unexpired artifact, the newest version that reached a lasting node other than its author.
         self._reached: dict[ArtifactKey, int] = {}
-        self._behind: dict[tuple[int, ArtifactKey, int], float] = {}  # (peer, artifact, what it has): since
+        # (peer, artifact, held sequence) -> behind since
+        self._behind: dict[tuple[int, ArtifactKey, int], float] = {}
         self._disk_use: list[tuple[float, int]] = []
         world.checks.watch(Published, self._signed)
         world.checks.watch_event(ArtifactCompleted, self._completed)
@@ -126,7 +127,7 @@ class LifecycleChecks:
         self._behind = behind
 
     def level_problems(self, world: World) -> list[str]:
-        """Promise `level`: the fullest lasting disk does not keep growing."""
+        """Check `level`: disk use on the fullest lasting node does not keep growing."""
         third = self._until / 3
         middle = fmean([used for at, used in self._disk_use if third < at <= 2 * third] or [0])
         last = fmean([used for at, used in self._disk_use if at > 2 * third] or [0])
@@ -146,7 +147,7 @@ def _stored_bytes(node: Node) -> int:
 
 
 def health_problems(world: World) -> list[str]:
-    """Promise `healthy`: no peer has any of the protocol's reasons for a degraded `status` or `top`."""
+    """Check `healthy`: no peer's protocol state would make `status` or `top` report a problem."""
     found = []
     for node in running(world):
         core, now = node.core, node.clock()

@@ -1,1 +1,1 @@
-"""Stories: a cluster, what happens in it and what must hold, read from YAML and run."""
+"""Stories: YAML scenarios that describe a cluster, its workload and faults, and the promises to check."""

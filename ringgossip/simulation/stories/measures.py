@@ -1,7 +1,7 @@
-"""Record a run, measure it, and say in names what is left at its end.
+"""Record a run, compute its measures, and summarise its final state.
 
-Recording changes nothing: it draws no random numbers and queues no events. What a
-report shows beside this is collected by `report.timeline`.
+Recording does not affect the run: it draws no random numbers and queues no events. The additional data for
+HTML reports is collected by `report.timeline`.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -22,12 +22,12 @@ from ringgossip.simulation.specs import Publication
 from ringgossip.simulation.stories.workload import Requests
 from ringgossip.simulation.world import World
 
-_LEAST_BOUND = 0.5  # seconds
+_MIN_BOUND = 0.5  # seconds
 
 
 @dataclass(frozen=True, slots=True)
 class Copy:
-    """A whole copy became visible, or a record known, at a peer; the origin's own is among them."""
+    """The time at which a peer (the origin included) got a complete copy, or learned of a record."""
 
     at: float
     peer: int
@@ -38,23 +38,23 @@ class Copy:
 
 @dataclass(slots=True)
 class History:
-    """What a run leaves behind. `flows` are chunk bytes from one peer to another, over the whole run."""
+    """The recorded history of a run. `flows` holds the total chunk bytes per (sender, receiver)."""
 
     copies: list[Copy] = field(default_factory=list)
-    records: list[Copy] = field(default_factory=list)  # who came to know a record, and when
+    records: list[Copy] = field(default_factory=list)  # when each peer learned of each record
     flows: dict[tuple[int, int], int] = field(default_factory=dict)
-    # What each peer (its number) received of a content (its root), every chunk once.
+    # (peer, content root) -> bytes received, counting each chunk once.
     parts: dict[tuple[int, bytes], int] = field(default_factory=dict)
-    seen: dict[str, int] = field(default_factory=dict)  # events, faults, and what `SEEN` names -> how often
+    seen: dict[str, int] = field(default_factory=dict)  # counts of events, faults and `SEEN` conditions
 
 
 class Recorder:
-    """Writes the history of a world."""
+    """Records the history of a world."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._index = {node.certificate.peer_id: node.index for node in world.nodes}
-        self._came: dict[tuple[int, bytes], int] = {}  # which chunks of a content came, as bits
+        self._received: dict[tuple[int, bytes], int] = {}  # (peer, root) -> bitmap of received chunks
         self.history = History()
         world.checks.watch(Persist, self._persists)
         world.checks.watch(Tell, self._told)
@@ -92,9 +92,9 @@ class Recorder:
         flows, flow = self.history.flows, (source, node.index)
         flows[flow] = flows.get(flow, 0) + effect.length
         part, bit = (node.index, effect.root), 1 << effect.index
-        came = self._came.get(part, 0)
+        came = self._received.get(part, 0)
         if not came & bit:
-            self._came[part] = came | bit
+            self._received[part] = came | bit
             self.history.parts[part] = self.history.parts.get(part, 0) + effect.length
         core = node.core
         pulled = core.inventory.available(effect.root) if core is not None else None
@@ -121,15 +121,15 @@ class Recorder:
         return self.history
 
 
-# --- times to copy, traffic, and the bound that no system can beat --------------------------------
+# --- copy times, traffic, and the theoretical lower bound -----------------------------------------
 
 
 def fluid_bound(
     size: float, source: float | None, ups: Sequence[float | None], downs: Sequence[float | None]
 ) -> float:
-    """Return the least time in which `size` bytes can reach all of some peers; infinite rates are None.
+    """Return the minimum time to distribute `size` bytes to all receivers. None is an unlimited rate.
 
-    `ups` are the uplinks of the receivers, `source` the uplink of who has the file.
+    `source` is the origin's uplink rate; `ups` and `downs` are the receivers' rates.
     Source: Kumar and Ross 2006, "Peer-assisted file distribution: the minimum distribution time".
     """
     if not downs:
@@ -145,20 +145,20 @@ def fluid_bound(
 
 
 def percentile(values: Sequence[float], share: float) -> float:
-    """Return the least of sorted `values` that a share of them does not exceed (the nearest rank)."""
+    """Return the `share` quantile of sorted `values` (nearest rank)."""
     return values[rank(len(values), share)]
 
 
 def rank(count: int, share: float) -> int:
-    """Return the place, from 0, of the value with which a share of `count` sorted values is complete."""
+    """Return the 0-based index of the `share` quantile among `count` sorted values."""
     return max(0, ceil(round(share * count, 9)) - 1)
 
 
 def copy_times(world: World, copies: Iterable[Copy]) -> dict[int, list[tuple[int, float]]]:
-    """Return for each publication (its ticket) who had a copy of it or a later one after how many seconds.
+    """Return, per publication ticket, (peer, seconds until it had this version or a later one).
 
-    Given `History.records` instead of `copies`, who knew its record. A machine that came later
-    counts from when it came.
+    Pass `History.records` as `copies` to time the record instead of the data. For a machine that arrived
+    after the publication, the time counts from its arrival.
     """
     found: dict[int, list[tuple[int, float]]] = {}
     by_artifact: dict[str, list[tuple[float, int, int]]] = {}
@@ -177,7 +177,7 @@ def copy_times(world: World, copies: Iterable[Copy]) -> dict[int, list[tuple[int
 
 
 def _record_seconds(world: World, history: History) -> dict[str, float]:
-    """Return when half, 99 % and all of the members knew a new record; what they never knew has no time."""
+    """Return the seconds until half, 99 % and all members knew a record; omit levels never reached."""
     there = {node.index for node in world.nodes if node.running and not node.stranger}
     known, wanted = [], 0
     for ticket, heard in copy_times(world, history.records).items():
@@ -192,7 +192,7 @@ def _record_seconds(world: World, history: History) -> dict[str, float]:
 def measure(
     world: World, history: History, members: MemberChecks, requests: Requests, took: dict[str, float]
 ) -> dict[str, float]:
-    """Return everything `story.MEASURES` names that this run has."""
+    """Return the measures in `story.MEASURES` that apply to this run."""
     times = copy_times(world, history.copies)
     seconds = sorted(taken for copies in times.values() for _, taken in copies)
     chunk_bytes = sum(history.flows.values())
@@ -221,7 +221,7 @@ def measure(
         found["settle_seconds"] = max(took["L1"], took["L2"])
     if useful:
         found["overhead"] = max(0.0, chunk_bytes / useful - 1.0)
-    # Copies that never came have no time: half of all may then be there, and 90 % not.
+    # Copies that never arrived count as infinitely slow, so the median may exist but not the 90th percentile.
     wanted = len(seconds) + _still_wanted(world, times) if seconds else 0
     for name, share in (("median", 0.5), ("90", 0.9), ("last", 1.0)):
         if wanted and (place := rank(wanted, share)) < len(seconds):
@@ -241,7 +241,7 @@ def _records(world: World) -> Iterator[Record]:
 
 
 def _still_wanted(world: World, times: Mapping[int, Sequence[tuple[int, float]]]) -> int:
-    """Return how many members want a copy of a publication, and have neither it nor a later version."""
+    """Return the number of wanted copies that never arrived, not even as a later version."""
     newest = {record.key: record for record in sorted(_records(world), key=lambda record: record.sequence)}
     lacking: dict[ArtifactKey, list[int]] = {}
     for key, record in newest.items():
@@ -265,7 +265,7 @@ def _ratio(world: World, publication: Publication, copies: list[tuple[int, float
     if not copies or any(
         each.key == publication.key or each.manifest.root == publication.manifest.root for each in earlier
     ):
-        return None  # of what is known already, less has to travel than the bound says
+        return None  # chunks can be reused, so the bound does not apply
     specs = world.specs
     bound = fluid_bound(
         publication.manifest.size,
@@ -273,12 +273,12 @@ def _ratio(world: World, publication: Publication, copies: list[tuple[int, float
         [specs[peer].up for peer, _ in copies],
         [specs[peer].down for peer, _ in copies],
     )
-    # Of small files it would say how long news takes.
-    return max(taken for _, taken in copies) / bound if bound >= _LEAST_BOUND else None
+    # For small files the ratio would only measure gossip latency.
+    return max(taken for _, taken in copies) / bound if bound >= _MIN_BOUND else None
 
 
 def _lost_with_machines(world: World) -> int:
-    """Return how many publications are gone with the machines that held them: newest versions only."""
+    """Return how many artifacts lost their newest version with the machines that held it."""
     newest: dict[str, int] = {}
     for publication in world.publications.values():
         if publication.record is not None:
@@ -293,30 +293,30 @@ def _lost_with_machines(world: World) -> int:
     )
 
 
-# --- who is gone, what is lost, and what has too few copies ---------------------------------------
-#
-# For whoever asks "what happens to my cluster if ...?": promises say that something broke, this says what.
+# --- final state: dead nodes, lost artifacts, missing copies --------------------------------------
+# This answers "what happens to my cluster if ...?". Promises report that something broke; the outcome names
+# the affected nodes and artifacts.
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What is left at the end. `lost` and `short` map an artifact to an explanation."""
+    """The final state of a run. `lost` and `short` map an artifact to an explanation."""
 
-    gone: tuple[str, ...]  # members that do not run
-    lost: dict[str, str]  # its newest version is nowhere among those that run
-    short: dict[str, str]  # fewer copies than are wanted
-    whole: int  # artifacts with all the copies that are wanted
-    full: tuple[str, ...] = ()  # members that take less than they would, because their disk is too full
+    gone: tuple[str, ...]  # members that are not running
+    lost: dict[str, str]  # no running member has the newest version
+    short: dict[str, str]  # fewer copies than the target
+    whole: int  # number of artifacts at their target
+    full: tuple[str, ...] = ()  # members that refuse artifacts because their disk is too full
     slowest: str = ""  # the copy that took longest
 
     def as_dict(self) -> dict[str, Any]:
-        """Return it as plain data."""
+        """Return the outcome as JSON-compatible data."""
         said: dict[str, Any] = {"gone": list(self.gone), "lost": self.lost, "short": self.short}
         return said | {"whole": self.whole, "full": list(self.full), "slowest": self.slowest}
 
 
 def outcome(world: World, history: History) -> Outcome:
-    """Look at everything that was published, newest versions only."""
+    """Return the final state of the newest version of every published artifact."""
     members = {node.name: node for node in world.nodes if not node.stranger}
     there = [node for node in members.values() if node.running]
     newest: dict[str, Record] = {}
@@ -393,7 +393,10 @@ def _lost(there: list[Node], record: Record) -> str:
 def _copies(
     world: World, there: list[Node], origin: Node, record: Record, holders: list[Node]
 ) -> tuple[int, int]:
-    """Return how many copies beside the origin's can be wanted, and are there; a shared disk has one."""
+    """Return the achievable target and the actual number of copies outside the origin's failure domain.
+
+    A storage group counts as one copy.
+    """
     specs = world.specs
 
     def place(node: Node) -> object:

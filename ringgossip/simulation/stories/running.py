@@ -3,10 +3,10 @@
     run = run_story(read_story(path), seed=7)
     run.passed, run.hash, run.promises, run.measures, run.history
 
-In the first phase everything happens that the story and the seed's random faults
-bring, and the promises that always hold are checked after every step. Then faults stop,
-a random part of the cluster is healed, and the promises that must come true eventually
-have a limited time. Source of the two phases: TigerBeetle's simulator (VOPR).
+The safety phase runs the workload, the story's faults and the seed's random faults, and checks the `always`
+promises after every step. In the liveness phase, faults stop, a random subset of the cluster is healed, and
+each `eventually` promise must become true by its deadline. Source of the two phases: TigerBeetle's simulator
+(VOPR).
 """
 
 from collections.abc import Sequence
@@ -38,17 +38,17 @@ if TYPE_CHECKING:
     from ringgossip.simulation.report.timeline import Timeline
 
 _PACKAGE = Path(__file__).parents[2]
-_LEAST_QUIET = 3.0  # seconds over which quiet is measured
-_SAMPLED = 0.5  # virtual seconds between two samples of what left the uplinks, for a report
-_MOST_FAULTS = 5  # named where a promise breaks
-_SHOWN = 0.1  # virtual seconds between two words of progress: a thousand busy peers take long for them
+_MIN_QUIET_SECONDS = 3.0  # minimum seconds over which `quiet` is measured
+_SAMPLE_INTERVAL = 0.5  # virtual seconds between traffic samples for a report
+_MAX_FAULTS = 5  # faults listed when a promise breaks
+_PROGRESS_INTERVAL = 0.1  # virtual seconds between progress reports; short, because large clusters run slowly
 
 
 @dataclass(frozen=True, slots=True)
 class Promise:
-    """What became of one promise. `seconds` until it held; `detail` says what broke it, or what was seen.
+    """The result for one promise: `seconds` until it held, and `detail` on what broke it or was observed.
 
-    `passed` is None where nobody could look: the run ended before, or there is nothing to measure.
+    `passed` is None if it could not be checked: the run ended early, or there was nothing to measure.
     """
 
     name: str
@@ -60,11 +60,11 @@ class Promise:
 
     @property
     def broken(self) -> bool:
-        """Whether it does not hold. A "sometimes" is judged over a batch of seeds, not in one run."""
+        """Whether the promise is violated. A `sometimes` is judged over a batch of seeds, not one run."""
         return self.passed is False and self.kind != "sometimes"
 
     def as_dict(self) -> dict[str, Any]:
-        """Return it as plain data."""
+        """Return the result as JSON-compatible data."""
         said: dict[str, Any] = {"name": self.name, "kind": self.kind, "passed": self.passed}
         said |= {"sentence": self.sentence, "detail": self.detail}
         return said if self.seconds is None else said | {"seconds": round(self.seconds, 3)}
@@ -82,10 +82,10 @@ class Run:
     measures: dict[str, float]
     plan: list[Fault]
     history: History
-    crash: str | None = None  # an exception of a machine, or a broken limit: our bug
-    crash_at: str = ""  # its kind, and the line that raised it
-    timeline: "Timeline | None" = None  # what a report draws, if it was asked for
-    outcome: Outcome | None = None  # what is left, in names
+    crash: str | None = None  # an exception in the protocol code, or a violated wire limit: a bug
+    crash_at: str = ""  # the exception type and the line that raised it
+    timeline: "Timeline | None" = None  # report data, if requested
+    outcome: Outcome | None = None  # the final state of nodes and artifacts
 
     @property
     def passed(self) -> bool:
@@ -113,7 +113,7 @@ class Run:
 
 
 def plan_of(story: Story, seed: int) -> list[Fault]:
-    """Return what goes wrong for a seed: the story's own faults, and those the swarm draws."""
+    """Return a seed's faults: those that the story lists, plus the random ones from `swarm`."""
     plan = story.plan()
     swarm = story.swarm
     if swarm is not None:
@@ -132,21 +132,21 @@ def run_story(
     progress: "Progress | None" = None,
     timeline: bool = False,
 ) -> Run:
-    """Run a story once. `plan` replaces the faults, as shrinking needs it; reports need a `timeline`."""
+    """Run a story once. `plan` replaces its faults (for shrinking); `timeline` collects report data."""
     faults = plan_of(story, seed) if plan is None else list(plan)
     with garbage_seldom_collected():
-        return _Telling(story, seed, faults, trace, progress, timeline).tell()
+        return _Runner(story, seed, faults, trace, progress, timeline).tell()
 
 
 class Progress:
-    """Hears how far a run is; the CLI shows it."""
+    """A callback for a run's progress, which the CLI displays."""
 
     def __call__(self, phase: str, now: float, end: float) -> None:
-        """Say that `now` of `end` virtual seconds of a phase are over."""
+        """Report that `now` of `end` virtual seconds of a phase have passed."""
 
 
-class _Telling:
-    """One run."""
+class _Runner:
+    """Executes one run of a story."""
 
     def __init__(
         self,
@@ -193,7 +193,7 @@ class _Telling:
             self._lifecycle = LifecycleChecks(self.world, story.promises.always, story.safety)
             self._problems["level"] = self._lifecycle.level_problems
         # In large clusters a check of everything takes longer than simulating a second.
-        self._look_every = 0.5 if len(story.specs) <= 64 else len(story.specs) / 128
+        self._check_interval = 0.5 if len(story.specs) <= 64 else len(story.specs) / 128
         self._took: dict[str, float] = {}
         self._left: dict[str, list[str]] = {}
 
@@ -209,7 +209,8 @@ class _Telling:
         except PromiseBroken as error:
             broken = error
         except Exception as error:
-            # An exception of the protocol is our bug; a sweep must name the seed, and go on.
+            # An exception in the protocol code is a bug. Record it, so that a sweep can report the seed and
+            # continue.
             name, place, said = type(error).__name__, _raised_at(error), " ".join(str(error).split())
             crash, crash_at = (
                 f"{name}: {said} (in {place}){self._during(self.world.now)}",
@@ -232,7 +233,7 @@ class _Telling:
 
         return collect(self.world, self._samples, self._faults_stop_at, self.members.false_alarms)
 
-    # --- first ------------------------------------------------------------------------------
+    # --- safety phase -----------------------------------------------------------------------------
 
     def _safety(self) -> None:
         story, world = self._story, self.world
@@ -241,7 +242,7 @@ class _Telling:
         generator = world.kernel.generator("starting")
         for index in range(len(world.nodes)):
             if index in world.gone:
-                continue  # it comes later
+                continue  # it arrives later
             delay = story.starting * generator.random() if story.starting else 0.0
             if delay:
                 world.kernel.after(delay, self._start, index)
@@ -257,18 +258,18 @@ class _Telling:
             self.world.start(index)
 
     def _pass(self, until: float, phase: str) -> None:
-        world, look_at, sample_at = self.world, self.world.now + self._look_every, self.world.now
+        world, next_check, sample_at = self.world, self.world.now + self._check_interval, self.world.now
         while world.now < until:
-            stop = min(look_at, until)
+            stop = min(next_check, until)
             if self._progress is not None or self._samples is not None:
-                stop = min(stop, world.now + _SHOWN)
+                stop = min(stop, world.now + _PROGRESS_INTERVAL)
             world.kernel.run(stop)
             if self._samples is not None and world.now >= sample_at:
                 self._samples.take(world)
-                sample_at = world.now + _SAMPLED
-            if world.now >= min(look_at, until):
+                sample_at = world.now + _SAMPLE_INTERVAL
+            if world.now >= min(next_check, until):
                 self._look()
-                look_at = world.now + self._look_every
+                next_check = world.now + self._check_interval
             if self._progress is not None:
                 self._progress(phase, world.now, until)
 
@@ -283,7 +284,7 @@ class _Telling:
             if found := problems(self.world):
                 raise PromiseBroken(name, self.world.now, found[0])
 
-    # --- then ---------------------------------------------------------------------------------
+    # --- liveness phase ---------------------------------------------------------------------------
 
     def _liveness(self) -> None:
         story, world = self._story, self.world
@@ -296,7 +297,7 @@ class _Telling:
         while asked:
             for name in list(asked):
                 if name == "quiet":
-                    if world.now - quiet_since < _LEAST_QUIET:
+                    if world.now - quiet_since < _MIN_QUIET_SECONDS:
                         continue
                     found, quiet_since = quiet.problems(), world.now
                 else:
@@ -309,9 +310,9 @@ class _Telling:
                     del asked[name]
             looked_at = world.now
             if asked:
-                # Checking again costs more than simulating the time in between, so check less and less often.
+                # Checking costs more than simulating the time between checks, so back off.
                 waited = world.now - began
-                world.run(max(self._look_every / 2, 0.0 if waited < 10 else 1.0 if waited < 40 else 4.0))
+                world.run(max(self._check_interval / 2, 0.0 if waited < 10 else 1.0 if waited < 40 else 4.0))
                 self._look()
                 if self._samples is not None:
                     self._samples.take(world)
@@ -319,13 +320,13 @@ class _Telling:
                     self._progress("liveness", world.now - began, max(asked.values()))
 
     def _heal(self, generator: Random) -> None:
-        """Stop all faults; only the machines of a random core run from now on."""
+        """Stop all faults, and keep only a random subset of the machines running."""
         story, world = self._story, self.world
         world.stop_faults()
         there = [node.index for node in world.nodes if not node.stranger and node.index not in world.gone]
         share = story.liveness.core + (1.0 - story.liveness.core) * generator.random()
         wanted = min(len(there), max(1, round(share * len(there))))
-        # The core always has one of the seeds, which newcomers can find.
+        # The subset always includes a seed node, so that peers can find each other.
         order = sorted(there, key=lambda index: (index not in story.seeds, 0))
         first = order[:1]
         rest = order[1:]
@@ -339,16 +340,16 @@ class _Telling:
             world.gone[index] = None
 
     def _during(self, when: float) -> str:
-        """Name the faults under way when something broke; what they did may be its cause."""
+        """Describe the faults that were active at `when`, as possible causes of a failure."""
         spans = self.world.faults.around(when)
         names = [node.name for node in self.world.nodes]
-        # Those that are not over yet, and the last ones, first.
+        # Active faults first, then the most recent.
         spans.sort(key=lambda span: (span.end is not None, -span.begin))
-        said = [span.text(names) for span in spans[:_MOST_FAULTS]]
-        said += [f"{len(spans) - _MOST_FAULTS} more"] if len(spans) > _MOST_FAULTS else []
+        said = [span.text(names) for span in spans[:_MAX_FAULTS]]
+        said += [f"{len(spans) - _MAX_FAULTS} more"] if len(spans) > _MAX_FAULTS else []
         return f"; faults then: {'; '.join(said)}" if said else ""
 
-    # --- at last --------------------------------------------------------------------------------
+    # --- verdict ----------------------------------------------------------------------------------
 
     def _verdict(self, broken: PromiseBroken | None, measures: dict[str, float]) -> list[Promise]:
         asked, hooks = self._story.promises, self._story.hooks

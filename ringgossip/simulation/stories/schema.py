@@ -1,10 +1,10 @@
-"""Read stories from YAML; every problem is one line with file, line and column.
+"""Read stories from YAML. Each problem is reported as one line with file, line and column.
 
-A user's own `distributed_hosts.yaml` is a story too: an ordinary day of its
-hosts. `suppose` adds a task or a fault to a story, to answer "what if ...?"
+A user's `distributed_hosts.yaml` is also accepted, and becomes a story of an ordinary day on its hosts.
+`suppose` adds a task or a fault to a story, to answer "what if ...?".
 
-Pydantic checks each block by itself. What depends on several values (a fault that
-names a missing peer, a promise that cannot be kept) is checked last.
+Pydantic validates each block on its own. Constraints across several values (a fault that names a missing
+peer, a promise that cannot be kept) are checked last.
 """
 
 import json
@@ -88,33 +88,33 @@ from ringgossip.simulation.stories.story import (
 )
 
 # --- arrivals from a CSV file -----------------------------------------------------------------
-#
-# Read when machines come and go from a table that people export from their provider or scheduler.
+# Read when machines start and stop from a table exported from a cloud provider or a scheduler.
 
-Span = tuple[float, float | None]  # seconds of the story; None: until its end
+Span = tuple[float, float | None]  # (start, end) in story seconds; None: until the story ends
 
-Spans = dict[str, list[tuple[float, float]]]  # from when until when, by machine
+Spans = dict[str, list[tuple[float, float]]]  # machine -> (start, end) intervals
 
 _STAYS, _EVENTS = ("start", "end"), ("time", "state")
 _COLUMNS = (_STAYS, _EVENTS)
-# What clouds say of instances; of `compute.instances.preempted` the last word counts.
+# Instance states that cloud providers report. Of a dotted name such as `compute.instances.preempted`, only
+# the last part is used.
 _COMES = ("running", "start", "started", "insert", "created")
 _GOES = (
     "stopping", "stopped", "stop", "shutting-down", "terminated", "preempted", "interrupted", "delete",
     "deleted",
 )  # fmt: skip
 _NEITHER = ("pending",)
-_STILL_THERE = ("", "unknown", "none", "null", "-")  # as schedulers and providers say it
-_MOMENT = 1.0  # seconds: who is away for less stays
-_UNIX = 1e8  # seconds: larger numbers are dates
+_NO_TIME = ("", "unknown", "none", "null", "-")  # how schedulers and providers write "no time"
+_MIN_ABSENCE = 1.0  # seconds; shorter absences are ignored
+_UNIX = 1e8  # larger numbers are Unix timestamps
 
 
 def read_arrivals(path: Path, until: float, speed: float = 1.0) -> dict[str, tuple[Span, ...]]:
-    """Return when each machine of a file is there before `until`; raises `ConfigError`.
+    """Return each machine's intervals of presence before `until`. Raises `ConfigError`.
 
-    There is a row for each stay, with the columns `start` and `end`, or one for each event, with `time`
-    and `state`. The first other column names the machine. Times are seconds, or dates, which count from
-    the first one of the file. `speed` seconds pass in one.
+    The file has one row per interval (columns `start` and `end`) or one per event (`time` and `state`). The
+    first other column names the machine. Times are seconds, or dates, which count from the earliest date in
+    the file. One story second stands for `speed` seconds in the file.
     """
     head, *rows = read_table(path)
     titles = [cell.lower() for cell in head.cells]
@@ -135,7 +135,7 @@ def read_arrivals(path: Path, until: float, speed: float = 1.0) -> dict[str, tup
 
 
 class _Clock:
-    """Reads times, and sees to it that one file has seconds or dates, not both."""
+    """Parses times, and rejects a file that mixes seconds and dates."""
 
     def __init__(self) -> None:
         self.dated: bool | None = None
@@ -158,7 +158,7 @@ def _name(row: Row, column: int) -> str:
 
 
 def _spans(rows: Sequence[Row], named: int, places: tuple[int, int], clock: _Clock) -> Spans:
-    """Return when each machine was there, of rows that say from when until when."""
+    """Return each machine's intervals from rows with a start and an end."""
     found: Spans = {}
     for row in rows:
         name = _name(row, named)
@@ -171,7 +171,7 @@ def _spans(rows: Sequence[Row], named: int, places: tuple[int, int], clock: _Clo
 
 
 def _lives(rows: Sequence[Row], named: int, places: tuple[int, int], clock: _Clock) -> Spans:
-    """Return the same of rows that say what happened to a machine; they may stand in any order."""
+    """Return each machine's intervals from event rows, which may be in any order."""
     events: dict[str, list[tuple[float, bool]]] = {}
     for row in rows:
         time = clock.read(row, places[0])
@@ -188,7 +188,7 @@ def _lives(rows: Sequence[Row], named: int, places: tuple[int, int], clock: _Clo
     found: Spans = {}
     for name, happened in events.items():
         happened.sort()
-        # Whose first event is its end was there from the beginning.
+        # A machine whose first event is a stop has been running from the beginning.
         since: float | None = None if happened[0][1] else -inf
         for time, comes in happened:
             if comes and since is None:
@@ -202,11 +202,11 @@ def _lives(rows: Sequence[Row], named: int, places: tuple[int, int], clock: _Clo
 
 
 def _stays(spans: list[tuple[float, float]], first: float, speed: float, until: float) -> tuple[Span, ...]:
-    """Return these times in seconds of the story; rows that overlap or touch are one stay."""
+    """Convert intervals to story seconds, merging those that overlap or touch."""
     stays: list[tuple[float, float]] = []
     for start, end in sorted(spans):
         start, end = max(0.0, (start - first) / speed), (end - first) / speed
-        if stays and start <= stays[-1][1] + _MOMENT:
+        if stays and start <= stays[-1][1] + _MIN_ABSENCE:
             stays[-1] = stays[-1][0], max(end, stays[-1][1])
         elif start < until and end > 0:
             stays.append((start, end))
@@ -216,7 +216,7 @@ def _stays(spans: list[tuple[float, float]], first: float, speed: float, until: 
 def _time(row: Row, column: int) -> tuple[float | None, bool]:
     """Return the time in a cell, and whether it is a date."""
     said = row.cell(column)
-    if said.lower() in _STILL_THERE:
+    if said.lower() in _NO_TIME:
         return None, False
     try:
         number = float(said)
@@ -231,13 +231,13 @@ def _time(row: Row, column: int) -> tuple[float | None, bool]:
     raise row.wrong(column, f"{said[:40]!r} is no time: write seconds, or a date like 2026-03-01T14:05:00Z")
 
 
-# --- the blocks of a story that are not parts of a `Story` as they stand ----------------------------
+# --- YAML blocks that are converted before they go into a `Story` ---------------------------------
 
 _Minute = Annotated[Number, Field(ge=0, le=60)]
 
 
 class PeerBlock(Block):
-    """A group of peers that are alike."""
+    """A group of identically configured peers."""
 
     name: Annotated[Text, AfterValidator(check_node_name)] | None = None
     arrivals: DataFile | None = None
@@ -283,7 +283,7 @@ class ClusterFileBlock(Block):
 
 
 class NetworkBlock(Block):
-    """How the network behaves: the fields of `Weather`, and what carries the bytes."""
+    """The `network` block: the fields of `Weather`, plus the bandwidth model and the wire encoding."""
 
     latency: LatencyModel | None = None
     loss: Share = 0.0
@@ -299,7 +299,7 @@ class NetworkBlock(Block):
 
 
 class StoryFile(Block):
-    """A whole story as it may be written."""
+    """The top-level keys of a story file."""
 
     story: Text | None = None
     about: Text = ""
@@ -330,25 +330,25 @@ TASKS: dict[str, type[Block]] = {
     "enroll": Enroll,
     "fill": Fill, "change": Change, "day": Day, "sync": Sync, "signal": Signal,
 }  # fmt: skip
-# The keys behind which tasks name peers; `peers` alone for all others.
+# The keys in which each task names peers; the default is `peers`.
 _NAMES: dict[type[Block], tuple[str, ...]] = {
     Publish: ("by",),
     Withdraw: ("by",),
     Sync: ("peers", "targets", "source"),
     Signal: ("peers", "node"),
 }
-# What a `Story` has as its file says it.
-_AS_SAID = (
+# Keys that are copied unchanged from the file into the `Story`.
+_COPIED_KEYS = (
     "about", "shuffle", "acquainted", "copies", "starting", "swarm", "safety", "liveness", "quick",
 )  # fmt: skip
-SUPPOSED = "--if"  # where `suppose` says that something is wrong
+SUPPOSED = "--if"  # the "file name" in errors from `suppose`
 
 
 def read_story(path: Path, changes: Mapping[str, Any] | None = None) -> Story:
-    """Read a story, or a cluster file; raises `ConfigError` with one line for each thing that is wrong.
+    """Read a story or a cluster file. Raises `ConfigError` with one line per problem.
 
-    `changes` says what shall stand there instead, by key: `{"network.loss": 0.1}`. In a list, an entry
-    has its number or its word: `workload.publish.size` is that of every file that is published.
+    `changes` overrides values by dotted key: `{"network.loss": 0.1}`. List entries are selected by index or
+    by name: `workload.publish.size` sets the size in every `publish` task.
     """
     document = read_document(path)
     if is_hosts_file(document.value):
@@ -367,7 +367,7 @@ def read_story(path: Path, changes: Mapping[str, Any] | None = None) -> Story:
 
 
 def read_varied(path: Path, changes: Mapping[str, Any]) -> Story:
-    """Read a story with other values, as `read_story` does; `peers` may be how many there are."""
+    """Like `read_story`, except that `changes["peers"]` may be a number, which scales the story."""
     peers = changes.get("peers")
     if type(peers) is not int:
         return read_story(path, changes)
@@ -375,7 +375,7 @@ def read_varied(path: Path, changes: Mapping[str, Any]) -> Story:
 
 
 def _put(block: Any, steps: Sequence[str], value: Any) -> int:
-    """Put a value behind a key, below blocks that are made if they are missing; return at how many places."""
+    """Set the value at a key path, creating missing blocks. Return how many values were set."""
     step, *rest = steps
     if isinstance(block, list) and not step.isdecimal():
         return sum(_put(each, steps, value) for each in block if isinstance(each, dict) and step in each)
@@ -396,7 +396,7 @@ def _put(block: Any, steps: Sequence[str], value: Any) -> int:
 
 
 def suppose(story: Story, text: str) -> Story:
-    """Return the story with one more task or fault, said as `crash: {peer: 3}`; raises `ConfigError`."""
+    """Return the story with one more task or fault, such as `crash: {peer: 3}`. Raises `ConfigError`."""
     given = read_text(text, SUPPOSED)
     block = "workload"
     if isinstance(given.value, dict) and len(given.value) == 1:
@@ -407,7 +407,7 @@ def suppose(story: Story, text: str) -> Story:
         block = "faults" if word in FAULTS else "workload"
         known = TASKS[word].model_fields if word in TASKS else [field.name for field in fields(FAULTS[word])]
         if isinstance(inner, dict) and "at" in known:
-            # When all is well, and some time is left.
+            # By default, late enough for the cluster to have settled, with time left afterwards.
             inner.setdefault("at", round(story.safety / 3))
     moved = Document(
         {block: [given.value]},
@@ -423,7 +423,7 @@ _B = TypeVar("_B", bound=Block)
 
 
 class _Reader:
-    """Goes through one document and collects what is wrong."""
+    """Validates one document and collects its problems."""
 
     def __init__(self, path: Path, document: Document) -> None:
         self._path = path
@@ -434,7 +434,7 @@ class _Reader:
         top = self._document.value
         if not isinstance(top, dict):
             raise ConfigError(f"{self._path}:1:1: must be keys and values, for example `story: my_story`")
-        # A block with nothing in it says nothing.
+        # An empty block means the defaults.
         given: dict[str, Any] = {
             key: {} if value is None and key in BLOCKS else value for key, value in top.items()
         }
@@ -453,7 +453,7 @@ class _Reader:
             promises = promises.model_copy(update={"eventually": usual})
         network, carrier = said.network, said.network.carrier
         if carrier is None:
-            # Lines that have a limit are queues, unless the story wants something cheaper.
+            # Rate limits need the `pieces` carrier, unless the story names a cheaper one.
             limited = any(group.spec.up or group.spec.down for group in groups)
             thin = any(each.word == "thin_line" for each in planned)
             carrier = "pieces" if limited or thin else "unlimited"
@@ -470,7 +470,7 @@ class _Reader:
             planned=planned,
             promises=promises,
             said=top,
-            **{key: getattr(said, key) for key in _AS_SAID},
+            **{key: getattr(said, key) for key in _COPIED_KEYS},
         )
         story = self._seeds(story, said.seeds)
         self._fits(story, tasks)
@@ -479,7 +479,7 @@ class _Reader:
         return story
 
     def more(self, story: Story) -> Story:
-        """Return the story with the tasks and faults of this document besides its own."""
+        """Return the story with this document's tasks and faults added."""
         tasks, planned = self._tasks(), self._faults()
         self._raise()
         if story.carrier == "unlimited" and any(each.word == "thin_line" for each in planned):
@@ -495,12 +495,12 @@ class _Reader:
     # --- blocks -----------------------------------------------------------------------------
 
     def _read(self, kind: type[_B], value: Any, path: KeyPath) -> _B | None:
-        """Return the block that stands at `path`; None if something is wrong in it."""
+        """Validate the block at `path`. If it is invalid, record its problems and return None."""
         try:
             return kind.model_validate(value, context={"folder": self._path.parent})
         except ValidationError as error:
             for each in error.errors():
-                # What is wrong with a key of a table has that key twice.
+                # Pydantic appends "[key]" to the location of an invalid mapping key.
                 inner: KeyPath = tuple(step for step in each["loc"] if step != "[key]")
                 block = BLOCKS.get(str(inner[0]), kind) if len(inner) > 1 and not path else kind
                 if kind is PeerBlock and len(inner) > 1:
@@ -538,7 +538,7 @@ class _Reader:
     # --- sections -----------------------------------------------------------------------------
 
     def _settings(self, value: Any) -> tuple[dict[str, Any], ProtocolSettings]:
-        """Return what a story says of the protocol, by the full names of settings, and all settings."""
+        """Return the story's overrides by dotted setting name, and the resulting protocol settings."""
         values: dict[str, Any] = {}
         paths: dict[str, KeyPath] = {}
 
@@ -621,7 +621,7 @@ class _Reader:
         return tuple(groups)
 
     def _arriving(self, block: PeerBlock, alike: Group, path: KeyPath, safety: float) -> list[Group]:
-        """Return the machines of a file that says when each comes and goes."""
+        """Return one group per machine in the `arrivals` file."""
         for key in ("name", "count", "stay"):
             if key in block.model_fields_set:
                 self._problem((*path, key), "the file of `arrivals` names these peers: leave this out")
@@ -663,7 +663,7 @@ class _Reader:
             self._problem(("seeds",), str(error))
         return story
 
-    # --- what fits together ---------------------------------------------------------------------
+    # --- cross-checks -----------------------------------------------------------------------------
 
     def _fits(self, story: Story, tasks: list[tuple[KeyPath, Task]]) -> None:
         late = f"after the safety phase of {story.safety:g} s"
@@ -697,7 +697,7 @@ class _Reader:
             self._problem(("network", "latency"), str(error))
 
     def _possible(self, story: Story) -> None:
-        """Look for promises that cannot be kept."""
+        """Report promises that cannot possibly be kept."""
         promises = story.promises
         for word, seconds in promises.eventually.items():
             if seconds > story.liveness.within:
@@ -724,7 +724,7 @@ class _Reader:
         if rates and story.carrier == "unlimited":
             self._problem(("peers",), "have limits: say `network: {carrier: pieces}`, or fluid")
 
-    # --- telling ------------------------------------------------------------------------------------
+    # --- reporting --------------------------------------------------------------------------------
 
     def _problem(self, path: KeyPath, text: str, *, at_key: bool = False) -> None:
         place = self._document.keys.get(path) if at_key else None
@@ -740,14 +740,14 @@ class _Reader:
 
 
 def _ready(line: str, path: Path) -> Problem:
-    """Take a finished line apart again, so that all lines come in the order of the file."""
+    """Parse a formatted error line back into a `Problem`, so that all problems sort in file order."""
     row, column, rest = line.removeprefix(f"{path}:").split(":", 2)
     key, _, text = rest.strip().partition(": ")
     return Problem(Place(int(row), int(column)), key, text)
 
 
 def files_of(said: Mapping[str, Any], path: Path) -> list[tuple[dict[str, Any], str, Path]]:
-    """Return what else is read for a story: the block that names each file, its key there, and the file."""
+    """Return the other files that a story refers to, as (block, key, path)."""
     found = []
     network, peers = said.get("network"), said.get("peers")
     latency = network.get("latency") if isinstance(network, dict) else None
@@ -762,13 +762,13 @@ def files_of(said: Mapping[str, Any], path: Path) -> list[tuple[dict[str, Any], 
 
 
 def group_of(said: PeerBlock, common: RuleSettings) -> Group:
-    """Return the group that a block means; what it does not say of its rules is as all have it."""
-    # Nothing behind `disk_rate:` is no limit; behind other keys it says nothing.
+    """Build a `Group` from its block. Rules that the block does not set come from `common`."""
+    # An empty `disk_rate:` means no limit; any other empty key means the default.
     asked = said.model_fields_set
     given = {key: value for key, value in said if key in asked and (value is not None or key == "disk_rate")}
 
     def some(keys: Mapping[str, str]) -> dict[str, Any]:
-        """Return what was said of some keys, under the names that these have elsewhere."""
+        """Return the values of those `keys` that were set, under the names that `keys` maps them to."""
         return {theirs: given[ours] for ours, theirs in keys.items() if ours in given}
 
     rules = some({key: key for key in ("want", "receive", "state", "strategy")})
@@ -791,7 +791,7 @@ def group_of(said: PeerBlock, common: RuleSettings) -> Group:
     return Group(said.count, spec, named="name" in given and "count" not in given, stay=said.stay)
 
 
-# What hosts of a cluster file do all day, if nobody says more: a story around the file.
+# The default story for a cluster file.
 _DAY = """
 story: ordinary_day
 about: An ordinary day of a cluster, in minutes. Assumes round trips of about 25 ms within a provider
@@ -825,7 +825,7 @@ def ordinary_day(path: Path, rules: ClusterRules) -> str:
 
 
 def cluster_groups(path: Path, alive: int | None = None) -> list[Group]:
-    """Return the ready hosts of a `distributed_hosts.yaml`, at most `alive`, each with what the file says.
+    """Return the ready hosts of a `distributed_hosts.yaml` with their settings, at most `alive` of them.
 
     Raises `ConfigError`.
     """
@@ -834,7 +834,7 @@ def cluster_groups(path: Path, alive: int | None = None) -> list[Group]:
     for host in read_hosts_file(path, document).hosts.values():
         if host.state != "ready":
             continue
-        # The very settings with which `peer --config` runs there.
+        # The same settings that `peer --config` uses on that host.
         config = host_config(path, document, host.name)
         spec = PeerSpec(
             host.name,

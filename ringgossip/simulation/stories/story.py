@@ -1,8 +1,7 @@
-"""A story as data: who is there, what the network is like, what happens, and what must hold.
+"""The data model of a story: peers, network conditions, workload, faults and promises.
 
-`schema` reads stories from YAML, and `running` runs them for one seed.
-`scaled` returns the same story with another number of peers; peers that the story
-names keep their names.
+`schema` reads stories from YAML, and `running` runs them for one seed. `Story.scaled` changes the number of
+peers; individually named peers keep their names.
 """
 
 import re
@@ -48,13 +47,12 @@ from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import Partners, World
 
 # --- promises ---------------------------------------------------------------------------------
+# A story can make four kinds of promise: always, eventually, sometimes, and limits.
 #
-# The promises that a story may make: always, eventually, sometimes, and limits.
-#
-# `always` is checked whatever a story says: after every step for what it touched, and every half second for
-# the rest. A story may add the optional ones. `eventually` counts from the moment when faults have stopped.
-# `sometimes` names what must happen at least once in a batch of seeds, so that a story that never reaches its
-# subject fails. `limits` bound what is measured.
+# The `ALWAYS` promises are checked in every story: after each step for the state that it touched, and every
+# half second for the rest. A story may add the `OPTIONAL` ones. `eventually` deadlines count from when faults
+# stop. `sometimes` lists what must happen at least once in a batch of seeds, so that a story that never
+# reaches its subject fails. `limits` are upper bounds on measures.
 
 ALWAYS = {
     "S1": "a replica is visible only whole",
@@ -85,7 +83,7 @@ EVENTUALLY = {
 }
 
 _TOO_FEW = "too few copies: want fewer (`replication_target`, `copies`), or let more nodes receive that kind"
-# What to do about a promise that broke. What is not named here no cluster may do, whatever happens to it.
+# Advice for a broken promise. Breaking a promise that is not listed here is always a bug.
 _ADVICE = {
     "L1": "some lack data that somebody has: is a line too thin or a disk full, or the time too short?",
     "L2": "some do not see each other: can they reach a seed, and can one of each two be dialled?",
@@ -110,7 +108,7 @@ def advice_on(name: str, kind: str) -> str:
     return _ADVICE.get(name, "a bug of ringgossip, whatever happened to the cluster: please report it")
 
 
-# Beside the names of events, what a counter of any peer, or the world, shows.
+# Conditions for `sometimes`, in addition to event and fault names.
 SEEN = {
     "chunk_refused": "a chunk with false bytes came and was refused",
     "resumed_transfer": "a transfer went on where an earlier one had stopped",
@@ -126,7 +124,7 @@ EVENT_NAMES = tuple(
 
 
 def sometimes() -> tuple[str, ...]:
-    """Return everything that may be seen: also the faults of a user."""
+    """Return all names that `sometimes` accepts, including user-defined faults."""
     return (*SEEN, *EVENT_NAMES, *FAULTS)
 
 
@@ -164,25 +162,23 @@ MEASURES = {
 
 
 # --- hooks ------------------------------------------------------------------------------------
-#
-# What a program adds to a story: whom peers tell news, promises of its own, and measures of its own.
+# Hooks let a program extend a story with its own choice of gossip targets, promises and measures:
 #
 #     story = read_story(Path("spread.yaml")).using(partners=neighbours, measures={"news": count_news})
 #     run_story(story, seed=1)
 #
-# Where stories run in other processes, these must be functions of a module. A fault of one's own is a class,
-# as `Fault` says.
+# To run in worker processes, hooks must be module-level functions. For custom faults, subclass `Fault`.
 
 Problems = Callable[[World], Sequence[str]]
-"""What keeps a promise from being kept now, a line each; nothing if it is."""
+"""Checks a promise: returns one line per current violation, or nothing if it holds."""
 
 Measure = Callable[[World], Callable[[], float]]
-"""Is given the world at its beginning, to watch it, and returns what computes the value at the end."""
+"""Called with the world before the run, to install watchers; returns a function for the final value."""
 
 
 @dataclass(frozen=True, slots=True)
 class Hooks:
-    """Everything that a program adds; `eventually` says too how many seconds after the faults it may take."""
+    """A program's extensions to a story. `eventually` values are (check, max seconds after faults stop)."""
 
     partners: Partners | None = None
     always: Mapping[str, Problems] = field(default_factory=dict)
@@ -196,20 +192,19 @@ class Hooks:
 
 
 def sentence_of(function: Callable[..., object]) -> str:
-    """Return the first line of what a function says of itself."""
+    """Return the first line of a function's docstring."""
     return (function.__doc__ or "").strip().partition("\n")[0].rstrip(".")
 
 
-# --- types of values --------------------------------------------------------------------------
-#
-# What single values of a story may be, as types for pydantic; each takes what people write.
+# --- value types ----------------------------------------------------------------------------------
+# Pydantic types for the values in a story. Each accepts the usual ways to write its value.
 
 _BITS = {"KBIT": 10**3, "MBIT": 10**6, "GBIT": 10**9}
 _AMOUNT = re.compile(r"([0-9.]+(?:e[0-9]+)?)\s*([A-Za-z]+)(?:/s)?\Z")
 
 
 def word_of(words: Iterable[str]) -> Callable[[Any], str]:
-    """Return a check for one of some words, written exactly so."""
+    """Return a validator that accepts exactly one of `words`."""
     known = tuple(words)
 
     def check(value: Any) -> str:
@@ -223,7 +218,7 @@ def word_of(words: Iterable[str]) -> Callable[[Any], str]:
 def several_of(
     words: Iterable[str], others: Mapping[str, str] | None = None
 ) -> Callable[[Any], tuple[str, ...]]:
-    """Return a check for a list of some words; `all` means all of them. `others` may be said for some."""
+    """Return a validator for a list of `words`, or `all`. `others` maps aliases to words."""
     known = tuple(words)
     single = word_of(known)
 
@@ -250,7 +245,7 @@ def _kind_or_all(value: Any) -> str:
 
 
 def _amount(value: Any) -> float:
-    """Read bytes, or bytes a second: a number, or one with a unit: `64 MiB`, `5 MB/s`, `10 Mbit/s`."""
+    """Parse bytes or bytes per second: a number, or text such as `64 MiB`, `5 MB/s` or `10 Mbit/s`."""
     value = unquoted(value)
     if isinstance(value, str):
         found = _AMOUNT.match(value.strip())
@@ -302,7 +297,7 @@ def _latency(value: Any, info: ValidationInfo) -> Latency:
 
 
 def _file(value: Any, info: ValidationInfo) -> Path:
-    """Return a file that a story names; a relative path begins at the folder of the story."""
+    """Resolve a file name relative to the story's folder."""
     if not isinstance(value, str) or not value:
         raise ValueError(f"must be a file, for example measured.csv, not {value!r}")
     folder: Path = (info.context or {}).get("folder", Path())
@@ -310,7 +305,7 @@ def _file(value: Any, info: ValidationInfo) -> Path:
 
 
 def _regions(value: Any) -> Regions:
-    """Read near, far, jitter and `between: [[eu, us, seconds]]`; who is where, groups say."""
+    """Parse near, far, jitter and `between: [[eu, us, seconds]]`. Each group sets its own region."""
     if not isinstance(value, dict):
         raise ValueError("regions needs keys, for example {near: 0.001, far: 0.08}")
     known = ("near", "far", "jitter", "between")
@@ -324,7 +319,7 @@ def _regions(value: Any) -> Regions:
 
 
 def _burst(value: Any) -> BurstLoss | None:
-    """Read true, or the shares `[enter, leave, loss]`."""
+    """Parse a boolean, or the probabilities `[enter, leave, loss]`."""
     if isinstance(value, bool):
         return BurstLoss() if value else None
     shares = [unquoted(each) for each in value] if isinstance(value, list) else []
@@ -340,21 +335,21 @@ def _share(value: Any) -> float:
     return float(value)
 
 
-# What peers may be told apart by, and what each may say.
-_ALIKE: dict[str, Callable[[Any], Any]] = {
+# The keys of a peer selector, and their validators.
+_SELECTORS: dict[str, Callable[[Any], Any]] = {
     "role": one_of(ROLES), "provider": text, "region": text, "storage_group": text, "ephemeral": truth,
     "accepts": truth, "share": _share,
 }  # fmt: skip
 
 
 def read_who(value: Any) -> Any:
-    """Check for peers: a number, a name, a list of these, `all`, or `{role: training}` and the like."""
+    """Validate a peer selector: an index, a name, a list of these, `all`, or e.g. `{role: training}`."""
     if isinstance(value, dict):
         for key, entry in value.items():
             try:
-                _ALIKE[word_of(_ALIKE)(key)](entry)
+                _SELECTORS[word_of(_SELECTORS)(key)](entry)
             except ValueError as error:
-                raise ValueError(f"{key}: {error}" if key in _ALIKE else str(error)) from None
+                raise ValueError(f"{key}: {error}" if key in _SELECTORS else str(error)) from None
         if not set(value) - {"share"}:
             raise ValueError("must say of whom, for example {role: training} or {accepts: false, share: 0.5}")
         return value
@@ -383,7 +378,7 @@ Burst = Annotated[BurstLoss | None, PlainValidator(_burst)]
 # --- the story --------------------------------------------------------------------------------
 
 
-def _is_like(spec: PeerSpec, who: Mapping[str, Any]) -> bool:
+def _matches(spec: PeerSpec, who: Mapping[str, Any]) -> bool:
     return all(getattr(spec, key) == value for key, value in who.items() if key != "share")
 
 
@@ -403,7 +398,7 @@ class Stay(Block):
         return self
 
     def of(self, number: int, count: int) -> tuple[float, float | None]:
-        """Return when one of `count` machines comes and goes."""
+        """Return the arrival and departure time of machine `number` out of `count`."""
         if self.each is None or self.until is None:
             return self.at, self.until
         start = self.at + (self.until - self.each - self.at) * number / count
@@ -413,7 +408,7 @@ class Stay(Block):
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """So many peers that are alike; one that has a name of its own is never more than one."""
+    """`count` identically configured peers. A `named` group is a single peer with exactly that name."""
 
     count: int
     spec: PeerSpec
@@ -421,28 +416,28 @@ class Group:
     stay: Stay | None = None
 
 
-# --- what happens ---------------------------------------------------------------------------------
+# --- workload tasks -------------------------------------------------------------------------------
 
 
 class Publish(Block):
-    """Files are published; `every` so many seconds until `until`, else once."""
+    """Peers publish a file once, or every `every` seconds until `until`."""
 
     by: Who
     kind: Kind = "models"
-    name: ArtifactName = "file"  # `{n}` in it counts the publications of this task.
+    name: ArtifactName = "file"  # `{n}` is replaced by a counter: 1, 2, ...
     size: Size = 1_000_000
     at: Time = 5.0
     every: Pause | None = None
     until: Time | None = None
-    changed: Share = 1.0  # The share of a next version's chunks that is new.
-    spread: Time = 0.0  # Each publisher begins up to so many seconds later, at random.
+    changed: Share = 1.0  # The fraction of chunks that differ from the previous version.
+    spread: Time = 0.0  # Max random delay of each publisher's start, in seconds.
     chunk_size: Size | None = None
-    same_as: ArtifactName | None = None  # A copy of this file, under another name.
+    same_as: ArtifactName | None = None  # Publish a copy of this other file.
     metadata: dict[str, Scalar] = Field(default_factory=dict)
 
 
 class Train(Block):
-    """Peers train for a while, and say so."""
+    """Peers advertise that they are training, for `seconds`."""
 
     peers: Who
     at: Time = 5.0
@@ -450,16 +445,16 @@ class Train(Block):
 
 
 class Terminate(Block):
-    """A machine goes and does not come back; with `notice` its peer says goodbye so many seconds later."""
+    """Machines are terminated permanently. With `notice`, each drains that long and then leaves."""
 
     peers: Who
     at: Time = 10.0
-    notice: Annotated[Number, Field(ge=0, le=3600)] | None = None  # None: the machine is dark at once.
+    notice: Annotated[Number, Field(ge=0, le=3600)] | None = None  # None: immediate power-off.
     spread: Time = 0.0
 
 
 class Withdraw(Block):
-    """Peers withdraw a file that they published; who has not, or does not run, does nothing."""
+    """Peers withdraw a file. Those that did not publish it, or are not running, do nothing."""
 
     by: Who
     kind: Kind = "models"
@@ -469,7 +464,7 @@ class Withdraw(Block):
 
 
 class Retire(Block):
-    """The authority retires peers; `by` is handed the order."""
+    """The authority retires peers, and submits the order to peer `by`."""
 
     peers: Who
     by: Who = 0
@@ -477,7 +472,7 @@ class Retire(Block):
 
 
 class Enroll(Block):
-    """Peers get new credentials for their name, as a machine does that takes the place of another."""
+    """Peers get new credentials for their names, as when a machine is replaced."""
 
     peers: Who
     at: Time = 10.0
@@ -497,7 +492,7 @@ class Sync(Block):
 
 
 class Signal(Block):
-    """A program tells these peers what happened at `node`."""
+    """A program sends these peers the signal `word` about `node`."""
 
     peers: Who
     word: SignalWord = "TRAINING_STARTED"
@@ -506,7 +501,7 @@ class Signal(Block):
 
 
 class Fill(Block):
-    """Peers see that this share of their disk is used, and so many bytes are free."""
+    """Peers see their disk as filled to the fraction `used`, with `free` bytes left."""
 
     peers: Who
     used: Annotated[Number, Field(ge=0, le=0.999)]
@@ -515,7 +510,7 @@ class Fill(Block):
 
 
 class Change(Block):
-    """Peers read their configuration again, in which these keys were changed."""
+    """Peers reload their configuration with these keys changed."""
 
     peers: Who
     at: Time = 10.0
@@ -526,7 +521,7 @@ class Change(Block):
 
 
 class Day(Block):
-    """A new day begins for everybody."""
+    """A new day begins on all peers, which resets their daily budgets."""
 
     peers: ClassVar[str] = "all"
     at: Time
@@ -537,7 +532,7 @@ Task = Publish | Train | Terminate | Withdraw | Retire | Enroll | Sync | Signal 
 
 @dataclass(frozen=True, slots=True)
 class Planned:
-    """A fault as the story says it, and where; peers are numbers or names still."""
+    """A fault as written in the story, with its position. Peer selectors are not resolved yet."""
 
     word: str
     said: Mapping[str, Any]
@@ -546,13 +541,13 @@ class Planned:
     place_of: Mapping[str, str] = field(default_factory=dict)
 
     def build(self, story: "Story") -> list[Fault]:
-        """Return the fault, or one for each peer that is meant; raises `ConfigError` if nobody is."""
+        """Return the fault, or one per selected peer. Raises `ConfigError` if a selector matches no peer."""
         names = story.names
         try:
             said, each = dict(self.said), [dict(self.said)]
             for key in (*SOME_PEERS, "peer"):
                 value = said.get(key)
-                # One number or name of a `peer`, and a list of others, are for `build`.
+                # `plans.build` itself resolves a single `peer`, and plain lists for the other keys.
                 alone = value is None or isinstance(value, int | str if key == "peer" else list)
                 if alone and value != "all":
                     continue
@@ -578,11 +573,11 @@ class Planned:
         return meant
 
 
-# --- what must hold -------------------------------------------------------------------------------
+# --- promises and phases --------------------------------------------------------------------------
 
 
 class SwarmRange(Block):
-    """Faults drawn for each seed: which kinds exist at all, then how many, then each one."""
+    """Random faults per seed (swarm testing): at most `most`, starting between `start` and `end`."""
 
     kinds: Annotated[tuple[str, ...], PlainValidator(several_of(MAKERS, SHORT_WORDS))] = tuple(MAKERS)
     most: Annotated[Whole, Field(ge=1, le=1000)] = 10
@@ -591,14 +586,14 @@ class SwarmRange(Block):
 
 
 class Liveness(Block):
-    """The second phase: faults stop, and only a random core, at least this share of the peers, runs."""
+    """The second phase: faults stop, and a random subset of the peers (at least `core`) keeps running."""
 
     within: Annotated[Number, Field(ge=0.5, le=86400)] = 120.0
     core: Annotated[Number, Field(ge=0.01, le=1)] = 1.0
 
 
 class Promises(Block):
-    """What must hold: `always` beside what is always checked, `eventually` within so many seconds."""
+    """A story's promises. `always` adds to the built-in ones; `eventually` maps to deadlines in seconds."""
 
     always: Annotated[tuple[str, ...], PlainValidator(several_of((*ALWAYS, *OPTIONAL)))] = ()
     eventually: dict[
@@ -607,7 +602,7 @@ class Promises(Block):
     sometimes: Annotated[tuple[str, ...], PlainValidator(lambda value: several_of(sometimes())(value))] = ()
     limits: dict[
         Annotated[str, PlainValidator(word_of(MEASURES))], Annotated[Number, Field(ge=0, le=1e15)]
-    ] = Field(default_factory=dict)  # measure -> the most it may be
+    ] = Field(default_factory=dict)  # measure -> upper bound
 
 
 @dataclass(frozen=True, slots=True)
@@ -618,28 +613,28 @@ class Story:
     about: str = ""
     file: str = ""
     groups: tuple[Group, ...] = (Group(5, PeerSpec("peer")),)
-    found_at: Who = (0, 1)  # Whom newcomers can find: the seeds.
+    found_at: Who = (0, 1)  # The seed nodes.
     weather: Weather = field(default_factory=Weather)
     carrier: str = "unlimited"
     wire: str = "sized"
     shuffle: bool = False
-    acquainted: bool = False  # all who run at the start know each other, as after a long time together
+    acquainted: bool = False  # peers that run from the start already know each other
     copies: int = 3
-    settings: ProtocolSettings = field(default_factory=ProtocolSettings)  # of all peers
-    starting: float = 0.0  # Peers start within so many seconds of each other.
+    settings: ProtocolSettings = field(default_factory=ProtocolSettings)  # common to all peers
+    starting: float = 0.0  # Peers start at random times within this many seconds.
     tasks: tuple[Task, ...] = ()
     planned: tuple[Planned, ...] = ()
     swarm: SwarmRange | None = None
     safety: float = 60.0
     liveness: Liveness = field(default_factory=Liveness)
     promises: Promises = field(default_factory=Promises)
-    quick: int | None = None  # How many peers it has in the quick suite.
-    said: Mapping[str, Any] = field(default_factory=dict, compare=False, repr=False)  # the words of its file
+    quick: int | None = None  # The number of peers in the quick suite.
+    said: Mapping[str, Any] = field(default_factory=dict, compare=False, repr=False)  # the parsed YAML
 
-    hooks: Hooks = field(default_factory=Hooks, compare=False)  # what a program adds
+    hooks: Hooks = field(default_factory=Hooks, compare=False)
 
     def using(self, **hooks: Any) -> "Story":
-        """Return the same story with what a program adds: the fields of `Hooks`."""
+        """Return the story with these fields of `Hooks` set."""
         return replace(self, hooks=replace(self.hooks, **hooks))
 
     @property
@@ -661,33 +656,33 @@ class Story:
 
     @property
     def seeds(self) -> tuple[int, ...]:
-        """The numbers of the peers that newcomers can find."""
+        """The indices of the seed nodes."""
         return tuple(self.peers_of(self.found_at))
 
     def weather_there(self) -> Weather:
-        """Return the weather of this cast: latency by regions must know where everybody stands.
+        """Return the network conditions, with the latency model bound to the peers' locations.
 
-        Raises `ConfigError` if a matrix of latencies lacks somebody.
+        Raises `ConfigError` if a latency matrix lacks a peer.
         """
         latency = self.weather.latency
         if isinstance(latency, Matrix):
             return replace(self.weather, latency=latency.among(self.specs))
         if not isinstance(latency, Regions):
             return self.weather
-        # A table of its own for each run: what was drawn for one must not be seen by another.
+        # Each run gets a fresh cache of base delays, so that runs do not affect each other.
         places = [spec.region or spec.provider for spec in self.specs]
         return replace(self.weather, latency=replace(latency, region=places, _base={}))
 
     def plan(self) -> list[Fault]:
-        """Return the faults that the story names itself."""
+        """Return the faults that the story lists explicitly."""
         return [fault for planned in self.planned for fault in planned.build(self)]
 
     def peers_of(self, who: Who) -> list[int]:
-        """Return the numbers of the peers that a task means; raises `ValueError`."""
+        """Return the indices of the peers that a selector matches. Raises `ValueError`."""
         specs = self.specs
         if isinstance(who, Mapping):
-            found = [i for i, spec in enumerate(specs) if not spec.stranger and _is_like(spec, who)]
-            # A share of them: not the first ones, but evenly from all of them.
+            found = [i for i, spec in enumerate(specs) if not spec.stranger and _matches(spec, who)]
+            # `share` picks evenly spaced peers, not the first ones.
             count = round(who.get("share", 1.0) * len(found))
             return [found[place * len(found) // count] for place in range(count)]
         if who == "all":
@@ -697,7 +692,7 @@ class Story:
         return [peer_number(each, names) for each in listed]
 
     def nobody(self, who: Who) -> str:
-        """Say why a task or fault means nobody, and what there is instead."""
+        """Explain why a selector matches no peer, and which values would match."""
         for key, value in who.items() if isinstance(who, Mapping) else ():
             known = dict.fromkeys(str(getattr(spec, key)) for spec in self.specs) if key != "share" else {}
             if known and str(value) not in known:
@@ -708,9 +703,9 @@ class Story:
         return "names nobody in this story"
 
     def scaled(self, peers: int) -> "Story":
-        """Return the story with so many peers: groups keep their shares, at least one each."""
+        """Return the story scaled to `peers` peers. Groups keep their proportions and at least one peer."""
         if all(group.named for group in self.groups):
-            # Hosts of a cluster file: the first of them.
+            # For a cluster file, keep the first hosts.
             return replace(self, groups=self.groups[:peers])
         fixed = sum(group.count for group in self.groups if group.named)
         free = [group for group in self.groups if not group.named]

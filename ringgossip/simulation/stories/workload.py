@@ -1,4 +1,4 @@
-"""What the users of a simulated cluster do: publish, train, sync, send signals, and lose machines."""
+"""The workload of a simulated cluster: publishing, training, sync calls, signals and machine loss."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -30,18 +30,18 @@ from ringgossip.simulation.stories.story import (
 )
 from ringgossip.simulation.world import World
 
-# --- what users ask, and what came of it ----------------------------------------------------------
+# --- user requests and their results --------------------------------------------------------------
 
 _URGENT = PRIORITIES[PRIORITIES.index("high") :]
-_FIRST_TICKET = 10_000_000  # other numbers are given to publications
+_FIRST_TICKET = 10_000_000  # publications use the lower numbers
 
 
 class Requests:
-    """What users asked in a world, and what was seen of it."""
+    """Issues a story's sync calls and signals, and measures their results."""
 
     def __init__(self, world: World) -> None:
-        self.syncs: list[tuple[int, int, SyncRequest, float]] = []  # peer, ticket, request, and when
-        self.most_pulls = 0  # under way at one peer at a time
+        self.syncs: list[tuple[int, int, SyncRequest, float]] = []  # peer, ticket, request, time
+        self.most_pulls = 0  # peak concurrent downloads at any one peer
         self._world = world
         world.checks.watch(Reserve, self._begins)
 
@@ -51,7 +51,7 @@ class Requests:
             self.most_pulls = max(self.most_pulls, moving)
 
     def schedule(self, story: Story, task: Sync | Signal) -> None:
-        """Let a task happen at its time."""
+        """Schedule a task at its time."""
         names, kernel = story.names, self._world.kernel
         for index in story.peers_of(task.peers):
             if isinstance(task, Signal):
@@ -82,7 +82,7 @@ class Requests:
             node.give(VERB, 0, node.core.signal, signal(word, {"node_id": about}))
 
     def measures(self, times: Mapping[int, list[tuple[int, float]]]) -> dict[str, float]:
-        """Return what is measured of all this; `times` are `measures.copy_times`."""
+        """Return the request-related measures. `times` comes from `measures.copy_times`."""
         world = self._world
         found: dict[str, float] = {"pulls_at_a_time": self.most_pulls}
         found["errands_left"] = sum(
@@ -91,7 +91,7 @@ class Requests:
         reports = [(asked, world.nodes[index].answers.get(ticket)) for index, ticket, asked, _ in self.syncs]
         if reports:
             found["asked_missing"] = len(_missing(world, self.syncs))
-            # A peer that was killed meanwhile has no answer, and nobody waits for it.
+            # Calls on a peer that was killed meanwhile have no report, and do not count.
             answered = [(asked, report) for asked, report in reports if isinstance(report, SyncReport)]
             found["syncs_failed"] = sum(not report.success for _, report in answered)
             urgent = [report.duration for asked, report in answered if asked.priority in _URGENT]
@@ -107,7 +107,7 @@ class Requests:
 
 
 def _missing(world: World, syncs: list[tuple[int, int, SyncRequest, float]]) -> list[tuple[str, str]]:
-    """Return what a sync asked for by name, and its target, which runs, does not hold."""
+    """Return (artifact, target) for everything that a sync requested and a running target lacks."""
     by_name = {node.name: node for node in world.nodes}
     found = []
     for index, _, asked, at in syncs:
@@ -129,10 +129,10 @@ def _missing(world: World, syncs: list[tuple[int, int, SyncRequest, float]]) -> 
 
 
 def _training_ratio(world: World, times: Mapping[int, list[tuple[int, float]]]) -> float | None:
-    """Return the time to a copy at peers that train, over that of the others, of the same publications."""
+    """Return the median copy time at training peers divided by that at other peers."""
     trains: dict[int, list[tuple[float, bool]]] = {}
     for node in world.nodes:
-        for at, event in node.told:
+        for at, event in node.notice_at:
             if isinstance(event, TrainingStarted | TrainingCompleted) and event.node_id == node.name:
                 trains.setdefault(node.index, []).append((at, isinstance(event, TrainingStarted)))
     here: list[float] = []
@@ -146,7 +146,7 @@ def _training_ratio(world: World, times: Mapping[int, list[tuple[int, float]]]) 
 
 
 def _drain_ratio(world: World, times: Mapping[int, list[tuple[int, float]]]) -> float | None:
-    """Return the time to a copy of what ephemeral nodes published, over that of what the others did."""
+    """Return the median copy time of ephemeral nodes' artifacts divided by that of other artifacts."""
     spot = {spec.name for spec in world.specs if spec.ephemeral}
     here: list[float] = []
     there: list[float] = []
@@ -165,7 +165,7 @@ def _ratio(here: list[float], there: list[float]) -> float | None:
 
 
 def schedule(story: Story, world: World, requests: Requests) -> None:
-    """Let every task of the story happen; `requests` keeps what users ask."""
+    """Schedule every task of the story. Sync calls and signals go through `requests`."""
     for number, task in enumerate(story.tasks):
         generator = world.kernel.generator("task", number)
         match task:
@@ -207,7 +207,7 @@ def _publish(world: World, task: Publish, index: int, when: float) -> None:
 
     def publish() -> None:
         node, number = world.nodes[index], next(numbers)
-        # A peer that is down when its file is ready publishes the next one.
+        # A peer that is down or paused skips this version.
         if node.running and not node.paused:
             world.publish(
                 index,
@@ -240,19 +240,19 @@ def _train(world: World, task: Train, index: int) -> None:
 def _terminate(world: World, task: Terminate, index: int, generator: Random) -> None:
     when = task.at + task.spread * generator.random()
     if task.notice is None:
-        world.kernel.after(when, _dark, world, index)
+        world.kernel.after(when, _power_off, world, index)
     else:
-        world.kernel.after(when, _noticed, world, index, task.notice)
+        world.kernel.after(when, _give_notice, world, index, task.notice)
         world.kernel.after(when + task.notice, _leaves, world, index)
 
 
-def _dark(world: World, index: int) -> None:
+def _power_off(world: World, index: int) -> None:
     world.gone[index] = None
     if world.nodes[index].running:
         world.crash(index, machine=True)
 
 
-def _noticed(world: World, index: int, seconds: float) -> None:
+def _give_notice(world: World, index: int, seconds: float) -> None:
     node = world.nodes[index]
     if node.core is not None and seconds > 0:
         node.give(VERB, 0, node.core.drain, 0, seconds)
@@ -265,7 +265,7 @@ def _leaves(world: World, index: int) -> None:
 
 
 def come_and_go(world: World) -> None:
-    """Let the machines that are not always there come and go as `PeerSpec.there` says."""
+    """Schedule the arrivals and departures in `PeerSpec.there`."""
 
     def comes(index: int) -> None:
         world.gone.pop(index, None)
@@ -278,15 +278,15 @@ def come_and_go(world: World) -> None:
             if start > 0:
                 world.kernel.after(start, comes, index)
             if end is not None and spec.notice is None:
-                world.kernel.after(end, _dark, world, index)
+                world.kernel.after(end, _power_off, world, index)
             elif end is not None and spec.notice is not None:
-                told = max(start, end - spec.notice)
-                world.kernel.after(told, _noticed, world, index, end - told)
+                notice_at = max(start, end - spec.notice)
+                world.kernel.after(notice_at, _give_notice, world, index, end - notice_at)
                 world.kernel.after(end, _leaves, world, index)
 
 
 def fill(world: World, index: int, share: float, free: int) -> None:
-    """Let a peer see that this share of its disk is used, and so many bytes are free."""
+    """Report to a peer that the fraction `share` of its disk is used, with `free` bytes left."""
     node = world.nodes[index]
     use = world.disk_uses[index] = DiskUse(round(free * share / (1 - share)), free)
     world.kernel.note(index, VERB, 0, "fill")
@@ -295,7 +295,7 @@ def fill(world: World, index: int, share: float, free: int) -> None:
 
 
 def change(world: World, index: int, task: Change) -> None:
-    """Let a peer read its configuration again, with the changes of this task."""
+    """Make a peer reload its configuration with this task's changes."""
     spec, node = world.specs[index], world.nodes[index]
     rules = spec.rules if task.state is None else replace(spec.rules, state=task.state)
     if task.send_limit is not None:
@@ -313,7 +313,7 @@ def change(world: World, index: int, task: Change) -> None:
 
 
 def new_day(world: World, day: int) -> None:
-    """Let everybody see another day: byte budgets begin anew."""
+    """Start a new day on all peers, which resets their daily byte budgets."""
     world.day = day
     for node in world.nodes:
         world.kernel.note(node.index, VERB, day, "day")
