@@ -132,7 +132,7 @@ def _training_ratio(world: World, times: Mapping[int, list[tuple[int, float]]]) 
     """Return the median copy time at training peers divided by that at other peers."""
     trains: dict[int, list[tuple[float, bool]]] = {}
     for node in world.nodes:
-        for at, event in node.notice_at:
+        for at, event in node.told:
             if isinstance(event, TrainingStarted | TrainingCompleted) and event.node_id == node.name:
                 trains.setdefault(node.index, []).append((at, isinstance(event, TrainingStarted)))
     here: list[float] = []
