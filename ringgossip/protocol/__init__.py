@@ -1,1 +1,1 @@
-"""The state machines of the protocol, without I/O. See `core` for their shape."""
+"""The protocol's state machines, without I/O. `core` describes their interface."""

@@ -1,18 +1,15 @@
-"""Circuit breakers: one for each (peer, route), so that a way that fails is left alone for a while.
+"""Circuit breakers, one per (peer, route), so that a failing route is not used for a while.
 
-A route that failed five times in a row opens its breaker: nobody uses it for a
-minute, then two, at most ten. After that, or as soon as there is evidence that
-the peer is reachable again, one trial may go out: a success closes the breaker,
-a failure opens it for longer. So a breaker always heals by itself.
+By default five consecutive failures open a breaker for one minute, doubling up to ten. After that time, or as
+soon as the peer is seen to be reachable again, one trial is allowed (half open). Success closes the breaker,
+and failure reopens it for longer, so a breaker never needs a manual reset.
 
-What holds for all of them:
-- Only failures at a member that is believed alive count: whoever is suspected
-  or dead is membership's matter, and tried as often as membership likes.
-- A breaker never touches membership, and what others say of a route opens none.
-- Without any failure a peer costs nothing here.
+- Only failures with a member that is considered alive count. Suspect and dead members are left to membership,
+  which retries them on its own schedule.
+- A breaker never affects membership, and other peers' reports never open one.
+- A peer without failures has no state here.
 
-Source: field notes, section 1 (circuit breaker) and incident 17; the pattern is
-Nygard's (Release It!, 2007).
+Source: Nygard, Release It! (2007).
 """
 
 from collections.abc import Callable
@@ -24,12 +21,12 @@ from ringgossip.protocol.core import BY_BULK, BY_DIALLING, NEVER, Draw, NeedLink
 from ringgossip.protocol.settings import BreakerSettings
 
 CLOSED, OPEN, HALF_OPEN = "closed", "open", "half_open"
-_MOST = 8192  # breakers; the oldest goes
+_MAX_BREAKERS = 8192  # beyond this the oldest is dropped
 
 
 @dataclass(frozen=True, slots=True)
 class BreakerView:
-    """One breaker that is not closed and at rest: `seconds` until it lets a trial through."""
+    """A snapshot of a breaker that has recorded failures. `seconds` is the time until its next trial."""
 
     peer: PeerId
     route: str
@@ -42,9 +39,9 @@ class BreakerView:
 @dataclass(slots=True)
 class _Breaker:
     failures: int = 0
-    times: int = 0  # how often it opened since it was closed
+    times: int = 0  # times opened since it was last closed
     until: float = -NEVER  # open until then
-    tried_at: float = -NEVER  # when the trial under way began
+    tried_at: float = -NEVER  # when the current trial began
     failed_at: float = -NEVER
     reason: str = ""
 
@@ -54,7 +51,7 @@ class _Breaker:
 
 
 class Breakers:
-    """The machine that keeps them."""
+    """The state machine that holds all circuit breakers."""
 
     def __init__(self, settings: BreakerSettings, rng: Draw, name_of: Callable[[PeerId], str]) -> None:
         self._settings = settings
@@ -62,14 +59,15 @@ class Breakers:
         self._name_of = name_of
         self._breakers: dict[tuple[PeerId, str], _Breaker] = {}
         self._wake_at = NEVER
-        self.opened = 0  # how often any breaker opened
+        self.opened = 0  # total number of times a breaker opened
 
-    # --- questions ---------------------------------------------------------------------------
+    # --- queries ----------------------------------------------------------------------------------
 
     def held_until(self, peer: PeerId, route: str, now: float, longest: float = NEVER) -> float:
-        """Return until when this route must not be used; a time that is over: it may be used.
+        """Return the time until which this route is blocked; a past time means that it is usable.
 
-        Who waits for it badly may try it so many seconds after the last failure, however long it is open.
+        An urgent caller passes `longest` to retry that many seconds after the last failure, even while the
+        breaker is open.
         """
         breaker = self._breakers.get((peer, route)) if self._breakers else None
         if breaker is None or not breaker.tripped:
@@ -79,7 +77,7 @@ class Breakers:
         return breaker.tried_at + self._settings.trial
 
     def troubled(self, peer: PeerId, route: str) -> bool:
-        """Tell whether this route failed lately: only then a success is news."""
+        """Return whether this route has recorded failures; only then must a success be reported."""
         return bool(self._breakers) and (peer, route) in self._breakers
 
     def views(self, now: float) -> tuple[BreakerView, ...]:
@@ -97,9 +95,9 @@ class Breakers:
         )
 
     def open_for(self, peer: PeerId, now: float) -> BreakerView | None:
-        """Return the breaker that keeps us from this peer longest; None if it may be dialled and asked.
+        """Return the open breaker that blocks this peer longest, or None.
 
-        Chunks need no bulk connection: without it they go over the link itself.
+        The bulk route is ignored, because chunks fall back to the link without it.
         """
         views = [
             view
@@ -108,26 +106,26 @@ class Breakers:
         ]
         return max(views, key=lambda view: view.seconds, default=None)
 
-    # --- what happens --------------------------------------------------------------------------
+    # --- outcomes ---------------------------------------------------------------------------------
 
     def tried(self, peer: PeerId, route: str, now: float) -> None:
-        """The route is being used: if its breaker is half open, this is the one trial."""
+        """Record that the route is being used; for a half-open breaker this is the trial."""
         breaker = self._breakers.get((peer, route)) if self._breakers else None
         if breaker is not None and breaker.tripped:
             breaker.tried_at = now
 
     def failed(self, peer: PeerId, route: str, reason: str, now: float, at_once: bool = False) -> Out:
-        """Using a route to a member that is alive came to nothing; `at_once` opens its breaker."""
+        """Record a failure on a route to a live member. `at_once` opens the breaker immediately."""
         key = (peer, route)
         breaker = self._breakers.get(key)
         if breaker is None:
-            if len(self._breakers) >= _MOST:
+            if len(self._breakers) >= _MAX_BREAKERS:
                 del self._breakers[next(iter(self._breakers))]
             breaker = self._breakers[key] = _Breaker()
         breaker.failures += 1
         breaker.reason, breaker.failed_at = reason, now
         if breaker.tripped and now < breaker.until:
-            return []  # begun before it opened, or answered late
+            return []  # a late result of an attempt that began before it opened
         if not (breaker.tripped or at_once) and breaker.failures < self._settings.failures:
             return []
         return self._open(key, breaker, now)
@@ -141,28 +139,25 @@ class Breakers:
         self.opened += 1
         self._wake_at = min(self._wake_at, breaker.until)
         if breaker.times > 1:
-            return []  # it was told when it opened first
+            return []  # only the first opening is reported
         peer, route = key
         return [Tell(BreakerOpened(self._name_of(peer), route, length, breaker.reason))]
 
     def undecided(self, peer: PeerId, route: str) -> None:
-        """Using it came to nothing, but the peer itself is in doubt: a trial is over, nothing is proven."""
+        """End a trial without a verdict: it failed, but the peer itself may be down."""
         breaker = self._breakers.get((peer, route))
         if breaker is not None:
             breaker.tried_at = -NEVER
 
     def worked(self, peer: PeerId, route: str) -> Out:
-        """A success closes the breaker, whatever it was."""
+        """Record a success, which closes the breaker from any state."""
         breaker = self._breakers.pop((peer, route), None) if self._breakers else None
         if breaker is None or not breaker.tripped:
             return []
         return [Tell(BreakerClosed(self._name_of(peer), route))]
 
     def reachable(self, peer: PeerId, now: float) -> bool:
-        """There is evidence that a peer is back: its breakers let a trial through at once.
-
-        Returns whether any was open.
-        """
+        """Allow an immediate trial on a peer that is reachable again; return whether a breaker was open."""
         found = False
         for (other, _), breaker in self._breakers.items():
             if other == peer and breaker.tripped and now < breaker.until:
@@ -172,18 +167,18 @@ class Breakers:
         return found
 
     def peers(self) -> list[PeerId]:
-        """Return those to whom some route failed and has not worked since."""
+        """Return the peers with a route that failed and has not worked since."""
         return list(dict.fromkeys(peer for peer, _ in self._breakers))
 
     def forget(self, peer: PeerId) -> None:
-        """It is dead or has left: from now on it is membership's matter."""
+        """Drop the breakers of a member that died or left."""
         for key in [key for key in self._breakers if key[0] == peer]:
             del self._breakers[key]
 
-    # --- time -------------------------------------------------------------------------------------
+    # --- timers -----------------------------------------------------------------------------------
 
     def wake(self, now: float) -> Out:
-        """Try a link where a breaker lets a trial through; forget what nobody used for long."""
+        """Request a trial link for half-open dial breakers, and drop breakers that were long unused."""
         if now < self._wake_at:
             return []
         self._wake_at = NEVER
@@ -192,7 +187,7 @@ class Breakers:
             if not breaker.tripped:
                 continue
             if now >= breaker.until + self._settings.longest_open:
-                del self._breakers[key]  # nobody wanted to use it: nothing speaks against it any more
+                del self._breakers[key]  # its failures are stale by now
             elif now >= breaker.until:
                 self._wake_at = min(self._wake_at, breaker.until + self._settings.longest_open)
                 if key[1] == BY_DIALLING and breaker.tried_at == -NEVER:

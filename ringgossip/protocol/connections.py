@@ -1,16 +1,15 @@
-"""Decide with whom we keep a link and when it is dialled, and keep what waits for one.
+"""Link management: which peers to keep links to, when to dial, and messages waiting for a link.
 
-Machines say `NeedLink(peer)` and forget about it. Addresses are tried in the
-order membership ranks them; when none answers, the peer is asked by datagram to
-dial us (it may sit behind NAT), and the next round waits longer each time, or
-until its breaker lets one through. When two peers dial each other at once, the
-link dialled by the smaller peer id survives; a link that arrives later than
-that replaces the old one, because a peer that dials has lost its side of it.
+Other state machines emit `NeedLink(peer)`, and `Dialing` handles the retries. It tries addresses in the order
+that membership ranks them. If none answers, it asks the peer by datagram to dial us, since the peer may be
+behind NAT. It then backs off exponentially, or until the circuit breaker allows a trial.
 
-News of holdings, progress and roots travels on links, so some are kept although
-nothing has to be moved (`Overlay`): a small cluster is fully meshed and a large
-one is a random graph of bounded degree, the same at both ends: a pair keeps a
-link if its hash is among the smallest of either.
+If two peers dial each other simultaneously, the link dialled by the smaller peer id survives. A link that
+arrives later replaces the old one, because a peer dials only when it has lost its end of the link.
+
+Holdings, progress and catalog roots are announced over links, so `Overlay` keeps some open even when there is
+nothing to transfer. A small cluster is a full mesh. A large one is a random graph of bounded degree that both
+ends compute alike: a pair keeps a link if its hash is among the smallest for either peer.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -39,16 +38,13 @@ from ringgossip.protocol.settings import LinkSettings
 from ringgossip.wire.messages import DialMe, Message
 
 # --- neighbours -------------------------------------------------------------------------------
-#
-# Choose the few peers that another one deals with most: always the same, and for both sides.
-#
-# Every pair has a distance that both compute and nobody can choose, so those nearest to each make a random
-# graph. In it what one says reaches all within a few steps.
+# Each pair of peers has a hash distance that both can compute and neither can choose. Linking every peer to
+# its nearest neighbours gives a stable random graph, in which a message reaches all peers within a few hops.
 
 
 @lru_cache(maxsize=4096)
 def distance(one: PeerId, other: PeerId) -> bytes:
-    """Return how far two peers are from each other, to be compared only."""
+    """Return the symmetric hash distance between two peers; only its order is meaningful."""
     return hash_bytes(min(one, other) + max(one, other))
 
 
@@ -59,37 +55,37 @@ def nearest(me: PeerId, others: Iterable[PeerId], count: int) -> list[PeerId]:
 
 # --- links ------------------------------------------------------------------------------------
 
-_MOST_HUNG_UP = 6  # times that double the pause before we dial again: to some 13 seconds
+_MAX_HUNG_UP = 6  # max doublings of the redial delay, to about 13 seconds
 
-_MOST_UNSENT = 64  # messages for one peer
+_MAX_UNSENT = 64  # queued messages per peer
 
-AT_ONCE = 1  # links asked for and not open yet: where all begin together, a handshake ends before the next
-PATIENCE = 1.0  # seconds; after that it is somebody who does not answer, and the next is asked for
-PACE = 0.2  # seconds until we look whether it is open,
-MANY = 16  # and more in proportion where so many links or more are missing
-AGAIN = 30.0  # seconds until the same is asked for again; a need is remembered longer, and tried again
-FEW = 4  # members that come together; when more do, links wait until no more come:
-QUIET = 1.0  # for so many seconds,
-LONGEST_HOLD = 6.0  # but not longer than that where somebody always comes, and then not for as long again
-BEFORE = 30  # whose boot number is so much smaller than ours (seconds, mostly) began before us
-AT_ONCE_OLD = 4  # links to such members that are asked for and not open yet
+AT_ONCE = 1  # pending overlay dials; in a mass start, one handshake finishes before the next begins
+PATIENCE = 1.0  # seconds after which a pending dial no longer holds up the next
+PACE = 0.2  # seconds between checks while links are missing
+MANY = 16  # above this many missing links, `PACE` grows proportionally
+AGAIN = 30.0  # seconds before a link is requested again; `Dialing` keeps retrying meanwhile
+FEW = 4  # if more members than this join together, dialling waits until the joins stop
+QUIET = 1.0  # seconds without a join that end the wait
+LONGEST_HOLD = 6.0  # max seconds of that wait; the next one starts no sooner than this after it
+BEFORE = 30  # a member whose boot number is this much lower than ours (usually seconds) is established
+AT_ONCE_OLD = 4  # pending overlay dials to established members
 
 
 @dataclass(slots=True)
-class _Line:
+class _LinkState:
     link: LinkId | None = None
     dialled: bool = False
     opened_at: float = -NEVER
-    trying: list[Address] | None = None  # addresses left in this round; None: no round under way
+    trying: list[Address] | None = None  # addresses left to try; None if no attempt is in progress
     failures: int = 0
-    greeted: bool = False  # the other said its hello on this link
-    hung_up: int = 0  # so often in a row a link ended without a hello
+    greeted: bool = False  # the peer has sent its hello on this link
+    hung_up: int = 0  # consecutive links that closed without a hello
     retry_at: float = -NEVER
     needed_until: float = -NEVER
 
 
 class Dialing:
-    """The machine that keeps links."""
+    """The state machine that dials peers and tracks the current link to each."""
 
     __slots__ = (
         "_addresses", "_held_until", "_lines", "_links", "_me", "_next", "_rng", "_settings", "_tried",
@@ -108,174 +104,174 @@ class Dialing:
         self._me = me
         self._rng = rng
         self._addresses = addresses
-        self._held_until = held_until  # its breaker; a time that is over: dial
+        self._held_until = held_until  # when the peer's circuit breaker next allows a dial
         self._tried = tried
-        self._lines: dict[PeerId, _Line] = {}
+        self._lines: dict[PeerId, _LinkState] = {}
         self._links: dict[LinkId, PeerId] = {}
-        self._next: float | None = NEVER  # the nearest deadline; None: look for it again
+        self._next: float | None = NEVER  # cached next deadline; None if it must be recomputed
 
-    # --- questions ----------------------------------------------------------------------
+    # --- queries ----------------------------------------------------------------------------------
 
     def linked(self, peer: PeerId) -> bool:
-        """Tell whether a link to this peer is open."""
-        line = self._lines.get(peer)
-        return line is not None and line.link is not None
+        """Return whether a link to this peer is open."""
+        state = self._lines.get(peer)
+        return state is not None and state.link is not None
 
     def peers(self) -> list[PeerId]:
         """Return the peers with an open link."""
         return list(self._links.values())
 
     def peer_of(self, link: LinkId) -> PeerId | None:
-        """Return whose link this is, or None if it is none of those in use."""
+        """Return the peer at the other end of a link, or None if the link is not in use."""
         return self._links.get(link)
 
     def retry_in(self, peer: PeerId, now: float) -> float:
-        """Return in how many seconds this peer is dialled again, if somebody needs it."""
-        line = self._lines.get(peer)
-        return 0.0 if line is None else max(0.0, line.retry_at - now)
+        """Return the seconds until this peer may be dialled again."""
+        state = self._lines.get(peer)
+        return 0.0 if state is None else max(0.0, state.retry_at - now)
 
     # --- dialling -----------------------------------------------------------------------
 
     def need(self, peer: PeerId, now: float) -> Out:
-        """Some machine wants to talk on a link."""
+        """Handle `NeedLink`: dial the peer unless it is linked, being dialled, or in backoff."""
         if peer == self._me:
             return []
-        line = self._lines.setdefault(peer, _Line())
-        if line.link is not None:
+        state = self._lines.setdefault(peer, _LinkState())
+        if state.link is not None:
             return []
-        line.needed_until = now + self._settings.wanted
+        state.needed_until = now + self._settings.wanted
         self._next = None
-        if line.trying is not None or now < line.retry_at:
+        if state.trying is not None or now < state.retry_at:
             return []
-        return self._begin(peer, line, now)
+        return self._begin(peer, state, now)
 
-    def _begin(self, peer: PeerId, line: _Line, now: float) -> Out:
+    def _begin(self, peer: PeerId, state: _LinkState, now: float) -> Out:
         until = self._held_until(peer, now)
         if now < until:
-            line.retry_at = until
+            state.retry_at = until
             return []
         self._tried(peer, now)
-        line.trying = list(self._addresses(peer))
-        return self._try_next(peer, line, "", now)
+        state.trying = list(self._addresses(peer))
+        return self._try_next(peer, state, "", now)
 
-    def _try_next(self, peer: PeerId, line: _Line, reason: str, now: float) -> Out:
+    def _try_next(self, peer: PeerId, state: _LinkState, reason: str, now: float) -> Out:
         """Dial the next address of this round; `reason` is why the one before it failed."""
-        if line.trying:
-            address = line.trying.pop(0)
-            return [Dial(address, peer, last_resort=line.failures > 0 and not line.trying)]
+        if state.trying:
+            address = state.trying.pop(0)
+            return [Dial(address, peer, last_resort=state.failures > 0 and not state.trying)]
         self._next = None
-        line.trying = None
-        delay = min(self._settings.longest_retry, self._settings.first_retry * 2**line.failures)
-        line.failures = min(line.failures + 1, 16)
-        line.retry_at = now + delay * (0.75 + 0.5 * self._rng.random())
+        state.trying = None
+        delay = min(self._settings.longest_retry, self._settings.first_retry * 2**state.failures)
+        state.failures = min(state.failures + 1, 16)
+        state.retry_at = now + delay * (0.75 + 0.5 * self._rng.random())
         out: Out = [Send(address, DialMe(), DATAGRAM) for address in self._addresses(peer)[:2]]
         return [*out, RouteFailed(peer, BY_DIALLING, reason)] if reason else out
 
     def dial_failed(self, address: Address, peer: PeerId | None, reason: str, now: float) -> Out:
-        """Nobody (or somebody else) answered there."""
-        line = self._lines.get(peer) if peer is not None else None
-        if peer is None or line is None or line.trying is None or line.link is not None:
+        """Try the next address after a dial got no answer or reached the wrong peer."""
+        state = self._lines.get(peer) if peer is not None else None
+        if peer is None or state is None or state.trying is None or state.link is not None:
             return []
-        return self._try_next(peer, line, reason or "failed", now)
+        return self._try_next(peer, state, reason or "failed", now)
 
     # --- links -----------------------------------------------------------------------------
 
     def link_opened(self, link: LinkId, peer: PeerId, dialled: bool, now: float) -> tuple[Out, bool]:
-        """A verified link; return effects and whether it is now the one in use.
+        """Handle a verified link; return effects, and whether it is now the peer's current link.
 
-        If it replaced another, the machines must forget what was said on that
-        one: the caller tells them that it broke first.
+        If it replaced another link, the caller must first report that one as broken to the other state
+        machines, so that they discard its state.
         """
         if peer == self._me:
             return [CloseLink(link, "this is ourselves")], False
         self._next = None
-        line = self._lines.setdefault(peer, _Line())
+        state = self._lines.setdefault(peer, _LinkState())
         out: Out = []
-        if line.link is not None:
-            at_once = now - line.opened_at < self._settings.simultaneous
+        if state.link is not None:
+            at_once = now - state.opened_at < self._settings.simultaneous
             ours_wins = self._me < peer
-            if at_once and line.dialled == ours_wins and dialled != ours_wins:
+            if at_once and state.dialled == ours_wins and dialled != ours_wins:
                 return [CloseLink(link, "another link was dialled at the same time")], False
-            out.append(CloseLink(line.link, "replaced by a newer link"))
-            del self._links[line.link]
+            out.append(CloseLink(state.link, "replaced by a newer link"))
+            del self._links[state.link]
         elif len(self._links) >= self._settings.most_links:
             self.no_room(peer, now)
             return [CloseLink(link, "too many links")], False
-        line.link, line.dialled, line.opened_at = link, dialled, now
-        line.trying, line.failures, line.retry_at, line.greeted = None, 0, -NEVER, False
+        state.link, state.dialled, state.opened_at = link, dialled, now
+        state.trying, state.failures, state.retry_at, state.greeted = None, 0, -NEVER, False
         self._links[link] = peer
         return out, True
 
     def no_room(self, peer: PeerId, now: float) -> None:
-        """There is no place for a link with this peer: later, perhaps."""
-        line = self._lines.get(peer)
-        if line is not None:
-            line.trying, line.retry_at = None, now + self._settings.longest_retry
+        """Back off from a peer because the link limit has been reached."""
+        state = self._lines.get(peer)
+        if state is not None:
+            state.trying, state.retry_at = None, now + self._settings.longest_retry
             self._next = None
 
     def greeted(self, peer: PeerId) -> None:
-        """It said its hello: it has room for our link."""
-        line = self._lines.get(peer)
-        if line is not None:
-            line.greeted = True
+        """Record the peer's hello, which shows that it accepted the link."""
+        state = self._lines.get(peer)
+        if state is not None:
+            state.greeted = True
 
     def link_broken(self, link: LinkId, now: float) -> PeerId | None:
-        """Return the peer whose link in use this was, or None."""
+        """Handle a closed link; return its peer, or None if the link was not in use."""
         peer = self._links.pop(link, None)
         if peer is None:
             return None
         self._next = None
-        line = self._lines[peer]
-        line.link = None
-        # Do not dial a peer that has just hung up in a tight loop: without a hello, it has no room for us.
-        line.hung_up = 0 if line.greeted else min(line.hung_up + 1, _MOST_HUNG_UP)
-        line.retry_at = now + (0.1 + 0.2 * self._rng.random()) * 2**line.hung_up
+        state = self._lines[peer]
+        state.link = None
+        # Back off if the peer hung up without a hello: that means it has no room for our link.
+        state.hung_up = 0 if state.greeted else min(state.hung_up + 1, _MAX_HUNG_UP)
+        state.retry_at = now + (0.1 + 0.2 * self._rng.random()) * 2**state.hung_up
         return peer
 
     def hang_up(self, peer: PeerId, reason: str) -> Out:
-        """End the link to a peer that is no member any more."""
-        line = self._lines.get(peer)
-        if line is None or line.link is None:
+        """Close the link to a peer that is no longer a member."""
+        state = self._lines.get(peer)
+        if state is None or state.link is None:
             return []
-        link, line.link, line.needed_until, self._next = line.link, None, -NEVER, None
+        link, state.link, state.needed_until, self._next = state.link, None, -NEVER, None
         del self._links[link]
         return [CloseLink(link, reason)]
 
     def forget(self, peer: PeerId) -> None:
-        """A member is gone: nobody needs a link to it any more."""
-        line = self._lines.get(peer)
-        if line is not None and line.link is None and line.trying is None:
+        """Drop the dial state of a departed member, unless a link or dial is still active."""
+        state = self._lines.get(peer)
+        if state is not None and state.link is None and state.trying is None:
             del self._lines[peer]
             self._next = None
 
     def member_up(self, peer: PeerId, now: float) -> None:
-        """It is back, perhaps elsewhere: earlier failures say nothing."""
-        line = self._lines.get(peer)
-        if line is not None and line.link is None:
-            line.failures, line.hung_up, line.retry_at = 0, 0, now
+        """Reset the backoff for a member that is back, possibly at a new address."""
+        state = self._lines.get(peer)
+        if state is not None and state.link is None:
+            state.failures, state.hung_up, state.retry_at = 0, 0, now
             self._next = None
 
     def wake(self, now: float) -> Out:
-        """Dial again whom somebody still needs."""
+        """Redial the peers that are still needed and whose backoff has ended."""
         out: Out = []
         self._next = None
-        for peer, line in list(self._lines.items()):
-            if self._due(line) <= now:
-                if now < line.needed_until:
-                    out += self._begin(peer, line, now)
+        for peer, state in list(self._lines.items()):
+            if self._due(state) <= now:
+                if now < state.needed_until:
+                    out += self._begin(peer, state, now)
                 else:
-                    line.retry_at = -NEVER
-                    line.needed_until = -NEVER
+                    state.retry_at = -NEVER
+                    state.needed_until = -NEVER
         return out
 
-    def _due(self, line: _Line) -> float:
-        waits = line.link is None and line.trying is None and line.needed_until > -NEVER
-        return line.retry_at if waits else NEVER
+    def _due(self, state: _LinkState) -> float:
+        waits = state.link is None and state.trying is None and state.needed_until > -NEVER
+        return state.retry_at if waits else NEVER
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
         if self._next is None:
-            self._next = min((self._due(line) for line in self._lines.values()), default=NEVER)
+            self._next = min((self._due(state) for state in self._lines.values()), default=NEVER)
         return self._next
 
 
@@ -291,23 +287,22 @@ class Unsent:
         if self._linked(peer):
             return [Send(peer, message, LINK)]
         waiting = self._waiting.setdefault(peer, [])
-        if len(waiting) < _MOST_UNSENT:
+        if len(waiting) < _MAX_UNSENT:
             waiting.append(message)
         return [NeedLink(peer)]
 
     def link_opened(self, peer: PeerId) -> Out:
-        """Send what waited for this link."""
+        """Send the messages that were queued for this peer."""
         return [Send(peer, message, LINK) for message in self._waiting.pop(peer, ())]
 
 
 class Overlay:
-    """The machine that asks for links to keep.
+    """The state machine that keeps the overlay's links open.
 
-    They are asked for one after the other, and not before a crowd that comes at once
-    has come. When fifty peers begin together, their twelve hundred handshakes would
-    otherwise keep each other from ever ending, and the fifty from seeing each other.
-    Whoever began long before us is of no crowd, however many of them we meet at once:
-    one who comes back to forty-nine opens forty-nine links, not twelve hundred.
+    Links are requested one at a time, and only after a burst of joins has ended. When fifty peers start
+    together, their 1,200 concurrent handshakes would otherwise starve each other, and the peers would never
+    discover one another. Members that started long before us do not count toward a burst: a node that rejoins
+    49 others causes only 49 handshakes.
     """
 
     def __init__(
@@ -329,16 +324,16 @@ class Overlay:
         self._next = now + settings.look_interval * rng.random()
         self._chosen: list[PeerId] = []
         self._chosen_of: Sequence[PeerId] | None = None
-        self._seen: dict[PeerId, float] = {}  # since when there is no link
-        self._asked: dict[PeerId, float] = {}  # when we asked for one last
-        self._old: dict[PeerId, None] = {}  # members that began before us
-        self._crowd: dict[PeerId, None] = {}  # others that came one soon after the other
-        self._crowd_began = self._crowd_grew = -NEVER
+        self._seen: dict[PeerId, float] = {}  # since when each link has been missing
+        self._asked: dict[PeerId, float] = {}  # when each link was last requested
+        self._old: dict[PeerId, None] = {}  # members that started well before us
+        self._burst: dict[PeerId, None] = {}  # members in the current burst of joins
+        self._burst_began = self._burst_grew = -NEVER
 
     def chosen(self) -> list[PeerId]:
-        """Return the members to which a link is kept from our side."""
+        """Return the members that this node keeps links to."""
         members = self._alive()
-        if members is not self._chosen_of:  # the very list of last time: a thousand hashes are spared
+        if members is not self._chosen_of:  # the identity check avoids rehashing an unchanged list
             alive = [peer for peer in members if peer != self._me]
             few = len(alive) < self._settings.full_mesh
             self._chosen = alive if few else nearest(self._me, alive, self._settings.degree)
@@ -346,31 +341,31 @@ class Overlay:
         return self._chosen
 
     def member_up(self, peer: PeerId, boot: int, now: float) -> None:
-        """Somebody came: link soon, but not everybody in the same instant."""
+        """Schedule a link to a new member, with jitter so that not all peers dial it at once."""
         self._asked.pop(peer, None)
         if boot < self._boot - BEFORE:
             self._old[peer] = None
             self._next = min(self._next, now + PACE * self._rng.random())
             return
         self._old.pop(peer, None)
-        # Who comes again and again is no crowd, and crowds that come again and again are one.
-        if now > self._crowd_grew + QUIET and now > self._crowd_began + 2 * LONGEST_HOLD:
-            self._crowd, self._crowd_began = {}, now
-        self._crowd[peer], self._crowd_grew = None, now
+        # A flapping member counts once, and bursts in quick succession count as one.
+        if now > self._burst_grew + QUIET and now > self._burst_began + 2 * LONGEST_HOLD:
+            self._burst, self._burst_began = {}, now
+        self._burst[peer], self._burst_grew = None, now
         self._next = min(self._next, now + 0.2 + 0.8 * self._rng.random())
-        if len(self._crowd) > FEW:
-            hold = min(now + QUIET, self._crowd_began + LONGEST_HOLD)
+        if len(self._burst) > FEW:
+            hold = min(now + QUIET, self._burst_began + LONGEST_HOLD)
             self._next = max(self._next, hold + QUIET * self._rng.random())
 
     def wake(self, now: float) -> list[Effect | Notice]:
-        """Ask for the links that are missing."""
+        """Request the overlay links that are missing."""
         if now < self._next:
             return []
         missing = [peer for peer in self.chosen() if not self._linked(peer)]
         self._seen = {peer: self._seen.get(peer, now) for peer in missing}
         self._asked = {peer: at for peer, at in self._asked.items() if peer in self._seen}
         self._old = {peer: None for peer in self._old if peer in self._seen}
-        # Of two that lack a link to each other the smaller dials; the other only if nothing came of it.
+        # The peer with the smaller id dials; the other dials only if the link is still missing later.
         due = [
             peer
             for peer in missing

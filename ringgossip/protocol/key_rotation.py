@@ -1,10 +1,9 @@
-"""Change the gossip key everywhere, and lose nobody who is away meanwhile.
+"""Rotate the gossip key across the cluster without losing members that are offline meanwhile.
 
-The authority's order goes from link to link, to members that were enrolled, and to
-who comes back. Each peer takes three steps: it opens packets sealed with the new key,
-soon seals with it, and at last opens none sealed with older keys. Links still accept
-those, for the certificate has proven who comes: so a member that was away hears of
-the new key. Nobody seals with it while a member is there that cannot hear of it.
+The authority's signed order is forwarded over links to enrolled members, including those that return later.
+Each peer takes three steps: accept datagrams encrypted with the new key, then encrypt with it, and finally
+reject older keys. Links still accept older keys, because the certificate authenticates the peer; that is how
+a returning member learns the new key. The rotation pauses while a live member cannot receive the order.
 """
 
 from collections.abc import Callable, Sequence
@@ -14,13 +13,13 @@ from ringgossip.identity.keyring import KeyOrder
 from ringgossip.protocol.core import LINK, NEVER, ChangeKeys, KeyStep, Notary, Out, Send
 from ringgossip.wire.messages import NewGossipKey
 
-USE_AFTER = 10.0  # seconds: an order reaches all that are linked in one or two
-END_AFTER = 60.0  # a packet that is on its way, or a partition that heals at once, loses nothing
-_LOOK = 10.0
+USE_AFTER = 10.0  # seconds; an order reaches all linked members in one or two
+END_AFTER = 60.0  # seconds; covers packets in flight and brief partitions
+_RECHECK = 10.0
 
 
 class KeyRotation:
-    """The machine that takes these steps in time."""
+    """The state machine that times the steps of a key rotation."""
 
     def __init__(
         self,
@@ -31,9 +30,9 @@ class KeyRotation:
         deaf: Callable[[], Sequence[str]],
         now: float,
     ) -> None:
-        """`kept`: the last order, if any, and the step taken before the peer was started.
+        """`kept` is the persisted last order (empty if none) and the step reached before this start.
 
-        `hears` says whether a member may be told of a key, `deaf` who is there and cannot be.
+        `hears` returns whether a member may be sent the key. `deaf` lists the members that cannot receive it.
         """
         self._notary = notary
         self._links = links
@@ -44,27 +43,27 @@ class KeyRotation:
         self._due = now + USE_AFTER if packed and self._step is not KeyStep.END else NEVER
 
     def ordered(self, packed: bytes, sender: PeerId | None, now: float) -> Out:
-        """Take an order, and pass it on; raises `PeerMisbehaved` for one that is not the authority's."""
+        """Apply and forward an order; raise `PeerMisbehaved` unless the authority signed it."""
         order = self._notary.read_key_order(packed)
         if self._order is not None and order.number <= self._order.number:
             return []
         self._order, self._step, self._due = order, KeyStep.OPEN, now + USE_AFTER
         others = [peer for peer in self._links() if peer != sender and self._hears(peer)]
-        return [ChangeKeys(packed, KeyStep.OPEN), *[self._told(peer, order) for peer in others]]
+        return [ChangeKeys(packed, KeyStep.OPEN), *[self._send_order(peer, order) for peer in others]]
 
     def greeted(self, peer: PeerId) -> Out:
-        """A member is linked, and its card is known: perhaps it was away."""
-        return [] if self._order is None or not self._hears(peer) else [self._told(peer, self._order)]
+        """Send the latest order to a newly linked member, which may have missed it."""
+        return [] if self._order is None or not self._hears(peer) else [self._send_order(peer, self._order)]
 
-    def _told(self, peer: PeerId, order: KeyOrder) -> Send:
+    def _send_order(self, peer: PeerId, order: KeyOrder) -> Send:
         return Send(peer, NewGossipKey(order.packed), LINK)
 
     def wake(self, now: float) -> Out:
-        """Take the next step, unless somebody would hear us no more."""
+        """Take the next step, unless that would cut off a member."""
         if now < self._due or self._order is None:
             return []
         if self._deaf():
-            self._due = now + _LOOK
+            self._due = now + _RECHECK
             return []
         self._step = KeyStep.USE if self._step is KeyStep.OPEN else KeyStep.END
         self._due = now + END_AFTER if self._step is KeyStep.USE else NEVER

@@ -1,29 +1,28 @@
-"""Deadlines, and how late this peer meets them."""
+"""Named deadlines, and measurement of event loop lag."""
 
 from heapq import heapify, heappop, heappush
 
 from ringgossip.protocol.core import NEVER
 
 # --- named deadlines --------------------------------------------------------------------------
-#
-# Setting a name again moves its deadline. What was moved or cancelled stays in the heap and is passed over
-# when its old time comes, so every operation is cheap.
+# Setting a name again moves its deadline. Moved and cancelled entries stay in the heap and are skipped when
+# popped (lazy deletion), which keeps every operation cheap.
 
 Name = tuple[str, bytes | int]
 
 
 class Deadlines:
-    """Names and the times at which they are due."""
+    """A priority queue of named deadlines."""
 
     __slots__ = ("_order", "_when", "heap")
 
     def __init__(self) -> None:
         self._when: dict[Name, tuple[float, int]] = {}
-        self.heap: list[tuple[float, int, Name]] = []  # empty: nothing is due, ever
+        self.heap: list[tuple[float, int, Name]] = []  # empty means that no deadline is set
         self._order = 0
 
     def set(self, name: Name, when: float) -> None:
-        """Make `name` due at `when`, and at no other time; `NEVER` is as good as `cancel`."""
+        """Set or move the deadline of `name`; `NEVER` cancels it."""
         if when == NEVER:
             self._when.pop(name, None)
             return
@@ -45,7 +44,7 @@ class Deadlines:
         return entry[0] if entry is not None else NEVER
 
     def names(self, group: str) -> list[Name]:
-        """Return the names of one group that are set. Takes a walk over all."""
+        """Return the names that are set in one group. O(n)."""
         return [name for name in self._when if name[0] == group]
 
     def pop_due(self, now: float) -> Name | None:
@@ -70,39 +69,38 @@ class Deadlines:
 
 
 # --- event loop lag ---------------------------------------------------------------------------
-#
-# Where lines are the limit, messages are cheap and save time. Where processors are, as on a host whose
-# workers use all cores, every message takes time from the chunks and from the workers. The lag tells the two
-# apart: a peer that lags says more in one message, and waits longer before it asks a second holder.
+# When the network is the bottleneck, extra messages are cheap and save time. When the CPU is, as on a host
+# whose workers use all cores, every message takes time from transfers and workers. Lag distinguishes the two:
+# a lagging peer batches more into each message, and waits longer before it hedges a request.
 
 _SAMPLES = 8
-_USUAL = 0.005  # seconds; so long a thread may have to wait for Python's interpreter on an idle machine
-_TURNS = 24  # of a lagging loop whose work is done together; chosen with `benchmarks/many_peers.py`
-_MOST_SLACK = 1.0  # seconds
+_NORMAL_LAG = 0.005  # seconds; the normal wait for the GIL on an idle machine
+_TURNS = 24  # turns of a lagging loop to batch together; tuned with `benchmarks/many_peers.py`
+_MAX_SLACK = 1.0  # seconds
 
 
 class Lag:
-    """The second largest of the last samples, so that one hiccup changes nothing."""
+    """Event loop lag: the second largest recent sample, so that one outlier has no effect."""
 
     __slots__ = ("_samples", "slack")
 
     def __init__(self) -> None:
         self._samples = [0.0] * _SAMPLES
-        self.slack = 0.0  # seconds for which it pays to wait, so that more is done in one turn
+        self.slack = 0.0  # seconds worth waiting in order to batch more work into one turn
 
     @property
     def seconds(self) -> float:
-        """The lag itself, as far as it counts."""
+        """The lag in seconds, without the normal GIL wait and capped."""
         return self.slack / _TURNS
 
     @property
     def patience(self) -> float:
-        """Seconds by which an answer may be late because we lag, and others that are like us."""
+        """Extra seconds to allow for a reply, given that this node lags and its peers may too."""
         return 4 * self.slack
 
     def woken(self, due: float, now: float) -> None:
-        """Something that was due then is done now."""
-        late = now - due - _USUAL
+        """Record a sample: a timer that was due at `due` ran at `now`."""
+        late = now - due - _NORMAL_LAG
         if late > 0.0 or any(self._samples):
             self._samples = [*self._samples[1:], max(0.0, late)]
-            self.slack = min(_MOST_SLACK, _TURNS * sorted(self._samples)[-2])
+            self.slack = min(_MAX_SLACK, _TURNS * sorted(self._samples)[-2])

@@ -90,8 +90,8 @@ def test_a_false_signature_keeps_nobody_from_the_true_one() -> None:
 
 
 def test_who_brings_rubbish_leaves_room_at_the_door(monkeypatch: MonkeyPatch) -> None:
-    monkeypatch.setattr("ringgossip.protocol.catalog.admission._MOST_CHECKING", 4)
-    monkeypatch.setattr("ringgossip.protocol.catalog.admission._MOST_OF_ONE", 2)
+    monkeypatch.setattr("ringgossip.protocol.catalog.admission._MAX_CHECKING", 4)
+    monkeypatch.setattr("ringgossip.protocol.catalog.admission._MAX_PER_SENDER", 2)
     admission, catalog = door(ALICE, BOB)
     false = [ALICE.record(manifest_of(1), f"f{n}", sign=BOB.notary.sign).packed for n in range(9)]
     hit, *checking = admission.offer(tuple(false), peer(8)).effects

@@ -78,7 +78,7 @@ def test_what_no_member_would_admit_is_refused_and_the_next_goes_on() -> None:
     bad = Draft(1, "models", "../x", 1, 65536, CONTENT.root, {})
     out = desk.author.publish(bad, 0.0)
     assert isinstance(out[0], PublishRefused)
-    assert desk.author._lines == {}
+    assert desk.author._queues == {}
 
 
 def test_an_origin_with_as_many_artifacts_as_it_may_have_hears_it_before_anything_is_displaced() -> None:

@@ -8,7 +8,7 @@ from ringgossip.protocol.requests.offers import PendingOffers
 
 
 def test_a_node_that_never_comes_back_keeps_out_nothing_that_is_for_others(monkeypatch: MonkeyPatch) -> None:
-    monkeypatch.setattr("ringgossip.protocol.requests.offers._MOST", 2)
+    monkeypatch.setattr("ringgossip.protocol.requests.offers._MAX_PENDING", 2)
     pending_offers = PendingOffers()
     records = [Origin().record(manifest_of(1), name) for name in ("a", "b", "c")]
     for record in records[:2]:

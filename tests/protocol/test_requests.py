@@ -231,7 +231,7 @@ def test_an_offer_that_would_slow_a_pull_to_nothing_does_not_and_the_next_questi
 
 
 def test_who_invents_offers_keeps_out_nobodys_true_ones(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ringgossip.protocol.requests.offers._MOST_EARLY", 3)
+    monkeypatch.setattr("ringgossip.protocol.requests.offers._MAX_EARLY", 3)
     world = world_of(*quiet(2))
     link = next(iter(core(world, 1).dialing._links))
     liar = core(world, 1).dialing.peer_of(link)
@@ -304,8 +304,8 @@ def test_what_was_asked_for_before_anybody_published_it_comes_after_a_restart_to
 def test_a_full_table_of_questions_forgets_the_oldest_and_not_the_new_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("ringgossip.protocol.policy.persisted_flags._MOST", 2)
-    monkeypatch.setattr("ringgossip.protocol.policy.rules._MOST_ASKED", 2)
+    monkeypatch.setattr("ringgossip.protocol.policy.persisted_flags._MAX_ENTRIES", 2)
+    monkeypatch.setattr("ringgossip.protocol.policy.rules._MAX_ASKED", 2)
     world = world_of(*quiet(2))
     for name in ("a", "b", "c"):
         world.publish(0, "games", name)

@@ -229,8 +229,8 @@ def test_a_pledge_of_somebody_who_was_not_asked_counts_for_nothing() -> None:
 
 
 def test_more_evictions_are_remembered_than_one_origin_may_have_artifacts(monkeypatch: MonkeyPatch) -> None:
-    monkeypatch.setattr("ringgossip.protocol.policy.persisted_flags._MOST", 2)
-    monkeypatch.setattr("ringgossip.protocol.policy.persisted_flags._MOST_EVICTED", 3)
+    monkeypatch.setattr("ringgossip.protocol.policy.persisted_flags._MAX_ENTRIES", 2)
+    monkeypatch.setattr("ringgossip.protocol.policy.persisted_flags._MAX_EVICTED", 3)
     flags, origin = PersistedFlags(), Origin()
     gone = [origin.record(manifest_of(1), f"{number}.db") for number in range(4)]
     for record in gone[:3]:

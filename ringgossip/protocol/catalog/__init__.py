@@ -1,1 +1,1 @@
-"""What exists: which records enter, how they spread, how catalogs are compared, how we publish."""
+"""The catalog protocol: admitting, gossiping, comparing and publishing records."""

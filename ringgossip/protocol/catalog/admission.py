@@ -1,9 +1,8 @@
-"""Admit records to the catalog: those that their origin signed, whoever brings them.
+"""Admit records to the catalog if their origin signed them, whichever peer delivers them.
 
-Records arrive by rumor and by comparison, from anybody. What is known is set
-aside at once; the rest waits, bounded, until the signer's certificate is here
-and a worker has checked the signature, and is then offered to the catalog,
-whose decision depends on nothing but the record.
+Records arrive from any peer, by rumor or anti-entropy. Known records are skipped immediately. The others wait
+in bounded queues until the signer's certificate is available and a worker has verified the signature. The
+catalog then accepts or refuses each one, based only on the record itself.
 """
 
 from collections.abc import Callable
@@ -21,25 +20,25 @@ if TYPE_CHECKING:
     from ringgossip.identity.certificate import NodeCertificate
 
 
-_MOST_AWAITING = 4_096  # records whose certificate is awaited: at most 4 MB
-_MOST_CHECKING = 20_000  # records in the hands of workers
-_MOST_OF_ONE = 10_000  # of these brought by one member: it may bring rubbish as fast as it likes
-_BATCH = 200  # signatures checked by one worker at a time
+_MAX_AWAITING = 4_096  # records waiting for a certificate; at most 4 MB
+_MAX_CHECKING = 20_000  # records being verified by workers
+_MAX_PER_SENDER = 10_000  # one sender's share of those, so that a flood of junk cannot fill the queue
+_BATCH = 200  # signatures per worker job
 
 
 @dataclass(slots=True)
 class Offered:
-    """What became of an offer."""
+    """The result of `Admission.offer`."""
 
     effects: Out
-    known: list[bytes]  # prefixes (8 bytes) of the hashes of records that were known already
-    problem: str | None = None  # the first broken rule
+    known: list[bytes]  # 8-byte hash prefixes of the records that were already known
+    problem: str | None = None  # the first protocol violation
     skipped: int = 0  # records of kinds that are not known here
 
 
 @dataclass(slots=True)
 class Admitted:
-    """What became of a batch: `records` are new here, with who brought each and what they replaced."""
+    """The result of a verified batch. `records` lists the new ones as (record, sender, replaced)."""
 
     records: list[tuple[Record, PeerId, Record | None]]
     refused: list[tuple[PeerId, str]]
@@ -48,26 +47,26 @@ class Admitted:
 
 
 class Admission:
-    """The machine at the catalog's door."""
+    """The state machine that verifies records before they enter the catalog."""
 
     def __init__(self, catalog: Catalog, is_awaited: Callable[[Record], bool] = lambda _: False) -> None:
         """`is_awaited`: whether to verify a record although the catalog has a later one."""
         self._catalog = catalog
         self._is_awaited = is_awaited
-        # By hash and signature: who brings a record with a false one must not keep out the true one.
+        # Keyed by hash and signature, so that a copy with a forged signature cannot block the real one.
         self._awaiting: dict[PeerId, dict[bytes, tuple[Record, PeerId]]] = {}  # by signer
         self._checking: dict[int, tuple[tuple[Record, PeerId], ...]] = {}
-        self._checked: dict[bytes, None] = {}  # the records in the table above
-        self._brought: dict[PeerId, int] = {}  # how many of them each member brought
+        self._checked: dict[bytes, None] = {}  # index of the records in `_checking`
+        self._brought: dict[PeerId, int] = {}  # how many of those each member sent
         self._awaiting_count = 0
         self._batch = 0
 
     def offer(self, packed: tuple[bytes, ...], sender: PeerId) -> Offered:
-        """Take records from a peer; one that breaks a rule is left out, the others are kept."""
+        """Queue a peer's records for verification; a malformed record does not affect the others."""
         offered = Offered([], [])
         fresh: dict[bytes, tuple[Record, PeerId]] = {}
-        share = _MOST_OF_ONE - self._brought.get(sender, 0)
-        room = min(_MOST_CHECKING - len(self._checked), share)
+        share = _MAX_PER_SENDER - self._brought.get(sender, 0)
+        room = min(_MAX_CHECKING - len(self._checked), share)
         left_out = False
         for data in packed:
             try:
@@ -105,15 +104,15 @@ class Admission:
         proof = self._catalog.proof(record.key)
         return proof is not None and proof.hash == hash_
 
-    def _await(self, record: Record, place: bytes, sender: PeerId) -> None:
+    def _await(self, record: Record, slot: bytes, sender: PeerId) -> None:
         waiting = self._awaiting.setdefault(record.signer, {})
-        if place in waiting:
+        if slot in waiting:
             return
-        waiting[place] = (record, sender)
+        waiting[slot] = (record, sender)
         self._awaiting_count += 1
-        if self._awaiting_count > _MOST_AWAITING:
-            # The oldest goes: whoever invents signers must not keep out what comes later,
-            # and what was true is brought again by the next comparison.
+        if self._awaiting_count > _MAX_AWAITING:
+            # Drop the oldest, so that records with made-up signers cannot block later ones. Anti-entropy
+            # delivers a dropped valid record again.
             signer, oldest = next(iter(self._awaiting.items()))
             del oldest[next(iter(oldest))]
             self._awaiting_count -= 1
@@ -137,13 +136,13 @@ class Admission:
         return out
 
     def certificate_arrived(self, certificate: "NodeCertificate") -> Out:
-        """Records that waited for this signer can be checked now."""
+        """Start verifying the records that were waiting for this certificate."""
         waiting = self._awaiting.pop(certificate.peer_id, {})
         self._awaiting_count -= len(waiting)
         return self._verify(list(waiting.values()))
 
     def records_verified(self, batch: int, reasons: tuple[str | None, ...]) -> Admitted:
-        """A worker has checked a batch."""
+        """Admit the valid records of a batch that a worker has verified."""
         admitted = Admitted([], [], [])
         for (record, sender), reason in zip(self._checking.pop(batch, ()), reasons, strict=False):
             self._checked.pop(record.hash + record.signature, None)
@@ -156,7 +155,7 @@ class Admission:
             before = self._catalog.get(record.key)
             outcome, why, crowded = self._admit(record)
             if crowded:
-                # Its origin's doing, and none of whoever brought it.
+                # Blame the origin, not the peer that forwarded the record.
                 admitted.effects.append(LimitHit(record.signer, "artifacts that it publishes"))
             if outcome is Outcome.OLDER:
                 admitted.older.append(record)

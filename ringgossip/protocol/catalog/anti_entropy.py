@@ -1,16 +1,14 @@
-"""Find out, with one partner at a time, where our catalogs differ.
+"""Anti-entropy: find the records that differ between our catalog and one peer's at a time.
 
-Roots of the whole catalog ride on every probe. When a partner's differs from
-ours for longer than rumors need, a link to it is used to walk both Merkle trees
-from the root down, set by set; certificates first, since records are judged by
-them. Both sides end up knowing which entries the other has that they lack, and
-ask for those. Peers that agree say nothing more than the root on the probe.
+Every probe carries the catalog's root hash. If a peer's root differs from ours for longer than rumors take to
+spread, both sides walk their Merkle trees over a link, set by set. Certificates go first, because records are
+verified against them. Each side then requests the entries that it lacks. Peers that agree exchange nothing
+beyond the root.
 
-Kinds that not every version knows are no part of that root, nor is what nodes say that
-joined by a token. Two members that share such sets tell each other their roots when
-they meet, and now and then.
+That root excludes the optional sets: kinds that not every release knows, and the records of token nodes. Two
+members that share optional sets exchange those roots when they connect, and periodically afterwards.
 
-Source: Demers et al. 1987, sections 1.3 and 1.5; Merkle walk as Dynamo, 4.7.
+Source: Demers et al. 1987, sections 1.3 and 1.5; Merkle walk as in Dynamo, section 4.7.
 """
 
 from collections.abc import Callable, Sequence
@@ -42,7 +40,7 @@ class _Walking:
     partner: PeerId
     number: int
     sets: list[str]
-    ends: float  # whatever is said until then: one partner must not keep us from the others
+    ends: float  # hard deadline, so that one slow partner cannot block walks with the others
     current: str = ""
     walk: Walk | None = None
     open_steps: dict[int, None] = field(default_factory=dict)
@@ -51,7 +49,7 @@ class _Walking:
 
 
 class AntiEntropy:
-    """The machine that compares catalogs; records it learns of are asked for and come back as `Records`."""
+    """The state machine that compares catalogs. Missing records arrive as `Records` messages."""
 
     def __init__(
         self,
@@ -61,14 +59,14 @@ class AntiEntropy:
         now: float,
         shared: Callable[[PeerId], Sequence[str]] = lambda peer: (),
     ) -> None:
-        """`shared` says which sets that not every version knows a member shares with us."""
+        """`shared` returns the optional sets that both a member and this node support."""
         self._settings = settings
         self._shared = shared
         self._catalog = catalog
         self._rng = rng
         self._linked: dict[PeerId, None] = {}
         self._differs: dict[PeerId, tuple[float, bytes]] = {}  # since when, and the partner's root
-        self._apart: dict[PeerId, float] = {}  # neighbours that differ in a set beyond `SETS`, since when
+        self._apart: dict[PeerId, float] = {}  # linked peer -> since when an optional set differs
         self._agreed: dict[PeerId, float] = {}
         self._walking: _Walking | None = None
         self._wanted: PeerId | None = None
@@ -79,12 +77,15 @@ class AntiEntropy:
         self._credit_at = NEVER
         self._quota = PeerQuota(settings.units_each_second, settings.units_at_once)
         self.walks = 0
-        self.exchanges = 0  # comparisons that came to their end, agreement at sight included
+        self.exchanges = 0  # completed comparisons, including those where the roots matched
 
-    # --- who differs -----------------------------------------------------------------------
+    # --- detecting differences --------------------------------------------------------------------
 
     def agrees(self, peer: PeerId, root: bytes, now: float) -> bool:
-        """Note that a member whose root was ours has the same still. Moves no deadline."""
+        """Record a matching root from a peer that already agreed; return whether that is the case.
+
+        This changes no deadline.
+        """
         if root != self._catalog.root or peer in self._differs:
             return False
         self._agreed[peer] = now
@@ -92,27 +93,27 @@ class AntiEntropy:
         return True
 
     def is_settled(self) -> bool:
-        """Return whether a comparison has ended, and none is under way or due for the added sets."""
+        """Return whether a comparison has ended, and none is running or due for the optional sets."""
         return self.exchanges > 0 and self._walking is None and not self._apart and self._credit_at == NEVER
 
     def heard_root(self, peer: PeerId, root: bytes, now: float) -> Out:
-        """A probe, an answer or a word on a link carried the root of a peer's catalog."""
+        """Handle a peer's catalog root, from a ping, an ack or a `CatalogRoot` message."""
         if root == self._catalog.root:
             self._differs.pop(peer, None)
             self.agrees(peer, root, now)
             return []
         since = self._differs.get(peer)
-        # A root that changes shows news on the way; wait until it stands still.
+        # Store the latest root, but keep the time at which the roots first differed.
         if since is None or since[1] != root:
             self._differs[peer] = (since[0] if since is not None else now, root)
         return self.wake(now)
 
     def greeted(self, peer: PeerId) -> Out:
-        """Its card is known now: tell where we stand with the sets that only some members know."""
+        """Send the roots of the optional sets to a peer whose abilities are now known."""
         shared = self._shared(peer) if peer in self._linked else ()
-        # Where nobody joined by a token, or published a folder, nobody speaks of it; who knows of one does.
-        said = [set_ for set_ in shared if len(self._catalog.digest(set_)) or set_ in self._catalog.kinds]
-        roots = tuple((set_, self._catalog.added_root(set_)) for set_ in said)
+        # Omit empty token-node and folder sets: a peer that has such records announces them itself.
+        listed = [set_ for set_ in shared if len(self._catalog.digest(set_)) or set_ in self._catalog.kinds]
+        roots = tuple((set_, self._catalog.added_root(set_)) for set_ in listed)
         return [Send(peer, SetRoots(roots), LINK)] if roots else []
 
     def _heard_set_roots(self, message: SetRoots, peer: PeerId, now: float) -> Out:
@@ -124,12 +125,12 @@ class AntiEntropy:
         return self.wake(now)
 
     def link_opened(self, peer: PeerId, now: float) -> Out:
-        """Say where we stand."""
+        """Send our catalog root over the new link."""
         self._linked[peer] = None
         return [Send(peer, CatalogRoot(self._catalog.root), LINK), *self.wake(now)]
 
     def link_broken(self, peer: PeerId, now: float) -> Out:
-        """A walk over this link is over."""
+        """Abort any walk with this peer."""
         self._linked.pop(peer, None)
         self._apart.pop(peer, None)
         if self._walking is not None and self._walking.partner == peer:
@@ -137,12 +138,12 @@ class AntiEntropy:
         return []
 
     def member_down(self, peer: PeerId) -> None:
-        """It is not worth comparing with."""
+        """Forget a member that is down."""
         self._differs.pop(peer, None)
         self._agreed.pop(peer, None)
 
     def wake(self, now: float) -> Out:
-        """Start a walk with whoever has differed long enough; give up one that does not answer."""
+        """Time out a stalled walk, and start one with a peer whose root has differed for long enough."""
         out: Out = []
         if now >= self._credit_at:
             self._credit_at = NEVER
@@ -170,12 +171,12 @@ class AntiEntropy:
         return out
 
     def hurry(self, now: float) -> Out:
-        """Tell all neighbours now where we stand: whoever differs compares with us."""
+        """Send our root to all linked peers now, so that those that differ start a comparison."""
         self._pause_until = now
         return [Send(peer, CatalogRoot(self._catalog.root), LINK) for peer in self._linked]
 
     def _ask_roots(self, now: float) -> Out:
-        """Where probes do not reach (UDP blocked, many members), tell one neighbour where we stand."""
+        """Send our root to one linked peer that probes have not covered (UDP blocked, large cluster)."""
         out: Out = []
         sharing = [peer for peer in self._linked if self._shared(peer)]
         if sharing:
@@ -204,12 +205,12 @@ class AntiEntropy:
         for peer, (since, _) in self._differs.items():
             ready = max(since + self._settings.settle, self._pause_until)
             if peer in self._linked:
-                # They stand in the order in which they began to differ: nobody after it is ready sooner.
+                # Entries are ordered by when they began to differ, so no later one is ready sooner.
                 return min(due, ready)
             due = min(due, max(ready, self._wanted_until))
         return due
 
-    # --- walking -------------------------------------------------------------------------------
+    # --- Merkle walk ------------------------------------------------------------------------------
 
     def _start(self, peer: PeerId, now: float) -> Out:
         self.walks += 1
@@ -243,19 +244,20 @@ class AntiEntropy:
         self._differs.pop(walking.partner, None)
         self._apart.pop(walking.partner, None)
         self._pause_until = now + self._settings.again * (0.5 + 0.5 * self._rng.random())
-        # What the walk found is still on its way; where news never stops, roots may never agree.
+        # Count the exchange after a delay, since its records are still in flight. Do not wait for equal
+        # roots: under constant publishing they may never match.
         self._credit_at = min(self._credit_at, now + 2.0)
         return [Send(walking.partner, CatalogRoot(self._catalog.root), LINK), *self.greeted(walking.partner)]
 
     def receive(self, message: Message, sender: PeerId, source: Address | LinkId, now: float) -> Out:
-        """Handle the words of a comparison; may raise `PeerMisbehaved`, which `PeerCore` handles."""
+        """Handle an anti-entropy message. May raise `PeerMisbehaved`, which `PeerCore` handles."""
         match message:
             case CatalogRoot():
                 differed = message.root != self._catalog.root
-                told = self._agreed.get(sender) == now or sender in self._differs
+                aware = self._agreed.get(sender) == now or sender in self._differs
                 out = self.heard_root(sender, message.root, now)
-                if differed and not told and sender in self._linked:
-                    # It may not know that we differ: two peers that agree stay silent.
+                if differed and not aware and sender in self._linked:
+                    # Reply with our root, since the peer may not know that we differ.
                     out.append(Send(sender, CatalogRoot(self._catalog.root), LINK))
                 return out
             case SetRoots():
@@ -272,8 +274,8 @@ class AntiEntropy:
 
     def _answer(self, message: DigestStep, sender: PeerId, now: float) -> Out:
         step = Step()
-        # Beyond its share a member hears that there is nothing more: it ends its walk, and walks again.
-        # So it does of a set that there is not here.
+        # A member over its quota gets an empty reply, so it ends the walk and retries later. An unknown set
+        # gets the same reply.
         if self._catalog.has_set(message.set) and self._quota.has(sender, now):
             asked = _payload(message)
             step = answer(self._catalog.digest(message.set), asked)
@@ -357,7 +359,7 @@ class AntiEntropy:
 
 
 def _units(payload: Payload) -> float:
-    """Return what it costs to look at a payload, or to make it; see `PeerQuota`."""
+    """Return the cost of reading or building a payload, in `PeerQuota` units."""
     return 1 + len(payload.body) / (4 if payload.stage == HASHES else 64)
 
 

@@ -1,18 +1,17 @@
-"""Publish our own artifacts: which sequence, which stamp, and when it is safe.
+"""Publish our own artifacts: assign the sequence and stamp, sign, and persist.
 
-A sequence is on disk before anybody hears of it, so a crash cannot give one
-number to two contents. A fresh store may have lost history: it first completes
-one exchange (or finds itself alone for ten seconds), then starts above every
-own record it has seen; should an older, higher one turn up later, what this
-store published is published again above it.
+A sequence is persisted before it is announced, so a crash cannot give one sequence to two contents. A fresh
+store may have lost its history. It therefore first completes one catalog exchange (or is alone for ten
+seconds), then continues above every record of its own that it has seen. If an old record with a higher
+sequence turns up later, this store republishes its version above it.
 
-A withdrawal is numbered and signed like a publication, and a publication after
-it is one more. So is an amendment, which changes the retention terms of a version but keeps its stamp,
-so that it never changes which version counts. What the authority retired publishes nothing any more.
+A withdrawal is numbered and signed like a publication, and a later publication takes the next sequence. So
+does an amendment, which changes a version's retention terms but keeps its stamp, so that it never changes
+which author's version is current. A retired node cannot publish.
 
-A leftover is a file that the first scan of a shared folder found, and that is older than another
-author's version that counts. It gets stamp 0, so it displaces nothing, also at older peers. Telling
-one needs a current catalog: after any start, such files wait for the first exchange.
+A leftover is a file that the first scan of a shared folder found, and that is older than another author's
+current version. It gets stamp 0, so it displaces nothing, even on older peers. Detecting one needs an
+up-to-date catalog, so after every start such files wait for the first exchange.
 """
 
 from collections import deque
@@ -37,21 +36,21 @@ from ringgossip.protocol.core import (
 from ringgossip.protocol.replicas.inventory import Inventory
 
 ALONE = 10.0  # seconds without any other member after which a fresh store may publish
-UNHEARD = 60.0  # the same while members are there but no exchange comes to an end
+UNHEARD = 60.0  # the same limit when there are members but no exchange completes
 LEFTOVER_STAMP = 0  # below that of any other publication
-REPUBLICATION = 0  # the ticket of what we publish again by ourselves
+REPUBLICATION = 0  # the ticket of publications that no user is waiting for
 
 
 @dataclass(slots=True)
-class _Line:
-    """Publications of one artifact, one at a time."""
+class _PublishQueue:
+    """The publication queue of one artifact; one record is written at a time."""
 
     writing: tuple[int, Record] | None = None
     waiting: deque[Draft] = field(default_factory=deque)
 
 
 class Authorship:
-    """The machine that numbers and signs what we publish."""
+    """The state machine that numbers and signs our publications."""
 
     def __init__(
         self,
@@ -78,15 +77,15 @@ class Authorship:
         self._started = now
         self._alone_since = now
         self._held_back: deque[Draft] = deque()
-        self._lines: dict[ArtifactKey, _Line] = {}
+        self._queues: dict[ArtifactKey, _PublishQueue] = {}
 
     @property
     def ready(self) -> bool:
-        """Tell whether publications go out; a fresh store waits for one exchange."""
+        """Whether publishing is allowed; a fresh store first waits for one catalog exchange."""
         return self.informed or not self._fresh
 
     def publish(self, draft: Draft, now: float) -> Out:
-        """Number, sign and write down a publication."""
+        """Number, sign and persist a publication."""
         if not self.informed and (self._fresh or (draft.life.preexisting and not draft.amends)):
             if len(self._held_back) >= 100_000:
                 reason = "too many publications wait for the first exchange"
@@ -96,9 +95,9 @@ class Authorship:
         if not draft.life.published_at:
             draft = replace(draft, life=draft.life._replace(published_at=int(1000 * self._wall(now))))
         key = ArtifactKey(draft.kind, self._notary.certificate.name, draft.name)
-        line = self._lines.setdefault(key, _Line())
-        line.waiting.append(draft)
-        return self._write_next(key, line)
+        queue = self._queues.setdefault(key, _PublishQueue())
+        queue.waiting.append(draft)
+        return self._write_next(key, queue)
 
     def amend(self, ticket: int, record: Record, life: Life, now: float) -> Out:
         """Give our newest version of an artifact the `versions`, `lifetime` and `pinned` of `life`."""
@@ -106,12 +105,12 @@ class Authorship:
 
     def is_busy(self, key: ArtifactKey) -> bool:
         """Return whether a record of this artifact is being written."""
-        return key in self._lines
+        return key in self._queues
 
     def withdraw(self, ticket: int, key: ArtifactKey, now: float, expired: bool = False) -> Out:
-        """End an artifact of ours: its last record says so, and a later publication begins anew.
+        """Publish a withdrawal of one of our artifacts. A later publication starts a new history.
 
-        `expired`: holders also remove their replicas.
+        With `expired`, holders also remove their replicas.
         """
         known = self._catalog.get(key)
         if key.origin != self._notary.certificate.name:
@@ -125,10 +124,10 @@ class Authorship:
         )  # fmt: skip
         return self.publish(draft, now)
 
-    def _write_next(self, key: ArtifactKey, line: _Line) -> Out:
+    def _write_next(self, key: ArtifactKey, queue: _PublishQueue) -> Out:
         out: Out = []
-        while line.waiting and line.writing is None:
-            draft = line.waiting.popleft()
+        while queue.waiting and queue.writing is None:
+            draft = queue.waiting.popleft()
             known = self._catalog.get(key)
             if known is not None:
                 draft = _following(known, draft, self._catalog.unlisted(known))
@@ -157,14 +156,14 @@ class Authorship:
             elif self._is_leftover(key, draft.life):
                 stamp = LEFTOVER_STAMP
             if not self._catalog.would_follow(key, stamp, self._notary.certificate.generation):
-                # Somebody had our key, and meant it.
+                # The counters are exhausted, which only deliberate misuse of our key can cause.
                 remedy = f"`ringgossip revoke` {key.origin}, and enroll it again"
                 reason = f"{key.text} has had its last number: {remedy}"
                 out.append(PublishRefused(draft.ticket, reason))
                 continue
             try:
                 sequence = self._catalog.sequence_after(key)
-                # Version 0.1.0 knows no order among records with the last sequence but that of hashes.
+                # At the maximum sequence, release 0.1.0 orders records by hash alone.
                 last = known is not None and known.sequence == sequence
                 record = make_record(
                     kind=draft.kind,
@@ -187,10 +186,10 @@ class Authorship:
             except UsageError as error:
                 out.append(PublishRefused(draft.ticket, str(error)))
                 continue
-            line.writing = (draft.ticket, record)
+            queue.writing = (draft.ticket, record)
             out.append(Persist(record))
-        if not line.waiting and line.writing is None:
-            self._lines.pop(key, None)
+        if not queue.waiting and queue.writing is None:
+            self._queues.pop(key, None)
         return out
 
     def _is_leftover(self, key: ArtifactKey, life: Life) -> bool:
@@ -198,9 +197,9 @@ class Authorship:
         if current is None or current.origin == key.origin or KINDS[key.kind].live:
             return False
         theirs = current.life
-        if theirs.preexisting:  # Two nodes started with a file each: the order of their starts means nothing.
+        if theirs.preexisting:  # Both files predate their nodes' starts, so compare mtimes, not start order.
             return life.modified_ns <= theirs.modified_ns
-        # Older peers state no time. Keeping their version is the smaller harm: our next save counts anyway.
+        # Older peers send no time. Keeping their version does less harm: our next save wins anyway.
         return not theirs.published_at or life.modified_ns // 10**6 < theirs.published_at
 
     def _same(self, known: Record, draft: Draft) -> bool:
@@ -219,43 +218,43 @@ class Authorship:
         if draft.revive and (terms.versions, terms.lifetime) != (draft.life.versions, draft.life.lifetime):
             return False
         if self._catalog.unlisted(known):
-            return False  # signed with credentials that were ended: with those of today it is listed again
+            return False  # signed with revoked credentials; signing it again relists it
         return equal and known.store == self._store and self._inventory.holds(known)
 
     def record_persisted(self, record: Record) -> int | None:
-        """It is on disk; return the ticket. `next_after` goes on once it is in the catalog."""
-        line = self._lines.get(record.key)
-        if line is None or line.writing is None or line.writing[1] != record:
+        """Mark a record as persisted and return its ticket. Call `next_after` once it is in the catalog."""
+        queue = self._queues.get(record.key)
+        if queue is None or queue.writing is None or queue.writing[1] != record:
             return None
-        ticket = line.writing[0]
-        line.writing = None
+        ticket = queue.writing[0]
+        queue.writing = None
         return ticket
 
     def again(self, ticket: int, record: Record) -> Out:
-        """While it was written down a version of another store (our lost disk) came in: go above that."""
+        """Renumber a record that was overtaken, while being persisted, by one from our previous store."""
         draft = _draft_of(ticket, record)
-        line = self._lines.setdefault(record.key, _Line())
-        line.waiting.appendleft(draft)
-        return self._write_next(record.key, line)
+        queue = self._queues.setdefault(record.key, _PublishQueue())
+        queue.waiting.appendleft(draft)
+        return self._write_next(record.key, queue)
 
     def next_after(self, key: ArtifactKey) -> Out:
-        """Write the next publication of this artifact, if one waits."""
-        line = self._lines.get(key)
-        return [] if line is None else self._write_next(key, line)
+        """Write the next queued publication of this artifact, if any."""
+        queue = self._queues.get(key)
+        return [] if queue is None else self._write_next(key, queue)
 
     def persist_failed(self, record: Record, reason: str) -> Out:
-        """Our disk did not take the record: nobody will hear of it."""
+        """Refuse a publication whose record could not be persisted. The record is never announced."""
         ticket = self.record_persisted(record)
         if ticket is None:
             return []
         return [PublishRefused(ticket, reason, again=True), *self.next_after(record.key)]
 
     def met(self, record: Record, ours: Record | None, now: float) -> Out:
-        """The catalog took a record of our own name that another store (our lost disk) made.
+        """Republish our version above an admitted record that our previous store (a lost disk) made.
 
-        `ours` is what this store had published of that artifact: it goes out again, above. So it
-        does if it is signed with today's credentials, and the record with older ones: whoever has
-        a copy of our disk has those, and the number of our store.
+        `ours` is this store's last publication of the artifact. It is also republished if it has our current
+        credentials and `record` has older ones: anyone with a copy of our disk has both the old credentials
+        and our store id.
         """
         me = self._notary.certificate.peer_id
         copied = ours is not None and ours.signer == me != record.signer
@@ -264,7 +263,7 @@ class Authorship:
         return self.publish(_draft_of(REPUBLICATION, ours), now)
 
     def exchange_completed(self, now: float) -> Out:
-        """A comparison with another peer came to its end: we have seen our own history."""
+        """Release held publications: after one catalog exchange we have seen our own history."""
         return self._release(now)
 
     def _release(self, now: float) -> Out:
@@ -278,7 +277,7 @@ class Authorship:
         return not self.ready or bool(self._held_back)
 
     def wake(self, now: float) -> Out:
-        """A fresh store that is alone need not wait for ever."""
+        """Release held publications if the wait for the first exchange has timed out."""
         if not self._is_waiting():
             return []
         if not self._alone():
@@ -316,7 +315,7 @@ def _following(known: Record, draft: Draft, unlisted: str) -> Draft:
 
 
 def _draft_of(ticket: int, record: Record) -> Draft:
-    """Return what says once more what this record says."""
+    """Return a draft that republishes this record."""
     return Draft(
         ticket, record.kind, record.name, record.size, record.chunk_size, record.root, record.metadata,
         record.withdrawn, life=record.life,

@@ -18,7 +18,7 @@ from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.placement import Placement
 
 _DELAY: Final = 1.0  # One pass serves all publications and receipts in this time.
-_RETRY: Final = 30.0  # while a record that we asked for may not have reached the disk
+_RETRY: Final = 30.0  # recheck delay, in case a record that we signed fails to persist
 _BATCH: Final = 200  # records signed per pass
 
 
@@ -91,7 +91,7 @@ class RetentionRules:
                 continue
             self._due = min(self._due, now + _RETRY)
             if self._authorship.is_busy(record.key):
-                continue  # A newer version is on its way to the disk, and it is judged by itself.
+                continue  # A newer version is being persisted, and is evaluated separately.
             if record.key in expiring:
                 out += self._authorship.withdraw(REPUBLICATION, record.key, now, expired=True)
             else:

@@ -9,12 +9,12 @@ from ringgossip.content.record import ArtifactKey, Life, Record
 from ringgossip.protocol.core import Draft
 
 ROLLBACK_OF = "rollback_of"  # in metadata: the version that has this content, as `origin@sequence`
-ROLLBACK_OVER = "rollback_over"  # in metadata: the start of the root of the author's own file
+ROLLBACK_OVER = "rollback_over"  # in metadata: root prefix of the author's own file
 _MARKER = ROLLBACK_OF.encode()
 
 
 def rollback_draft(ticket: int, target: Record, current: Record, own: Record | None, wall: float) -> Draft:
-    """Return the draft that makes the content of `target` count again in place of `current`.
+    """Return the draft that makes the content of `target` current again, replacing `current`.
 
     `own` is our newest record of that name; `wall` is the time in Unix seconds.
     """

@@ -1,15 +1,16 @@
-"""Tell what is new, until it is no longer news.
+"""Rumor mongering: push each new record to other peers for a few rounds.
 
-A record that is published here is told to all at once where these are not many;
-one that others bring is forwarded to a few partners. An interval later it is told
-to a few more, drawn at random; whoever told us, or was told on a link, knows it.
-Nobody answers (blind): six calls of each reach all but one in four hundred, as many
-as counting four answers takes, and answers would be as many messages again. Where more
-members are than hear it from its author, each makes ln N + 3 calls: in one case of twenty
-somebody is left out. What no rumor brought is found by anti-entropy, a second or two later.
-The published variants are settings, and `simulate --truth` runs them.
+In a small cluster the author sends a new record to every member at once. Otherwise each receiver forwards it
+to a few partners. Every interval it then goes to a few more random partners, skipping peers that sent it to
+us or already got it over a link.
 
-Here news is pushed; whoever is asked for it (`give`) answers, which is the paper's pull.
+By default there is no feedback (the "blind" variant). Six sends per peer reach all but one peer in 400, the
+same as a counter of four feedback replies, and replies would double the message count. If the cluster is
+larger than the author's initial broadcast, each peer sends ln N + 3 times, and one rumor in twenty misses a
+peer. Anti-entropy repairs any miss a second or two later.
+
+The paper's variants are available as settings, and `simulate --truth` runs them. `give` implements its pull
+variant.
 
 Source: Demers et al. 1987, "Epidemic algorithms for replicated database
 maintenance", section 1.4: push or pull, feedback or blind, counter or coin.
@@ -26,24 +27,24 @@ from ringgossip.protocol.core import DATAGRAM, LINK, NEVER, Draw, LinkId, Out, S
 from ringgossip.protocol.settings import RumorSettings
 from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT, Message, News, NewsKnown
 
-_SURE = 3.0  # calls of each beyond ln N: e^-3 members on average do not hear of a rumor
+_MARGIN = 3.0  # sends per peer beyond ln N; on average e^-3 members miss a rumor
 
 
 @dataclass(slots=True, eq=False)
 class _Rumor:
     record: Record
     key: ArtifactKey
-    set: str  # of the catalog
+    set: str  # catalog set
     useless: int = 0
     rounds: int = 0
-    told: int = 0  # times, in this round
-    known: int = 0  # answers that it was known there, in this round
-    knows: dict[PeerId, None] = field(default_factory=dict)  # who told us, or was told where nothing is lost
-    untold: bool = False  # it was published here, and is to be told widely
+    told: int = 0  # sends in this round
+    known: int = 0  # "already known" replies in this round
+    knows: dict[PeerId, None] = field(default_factory=dict)  # sent it to us, or got it over a link
+    untold: bool = False  # published here, and its initial broadcast is pending
 
 
-class _Words:
-    """Some records in messages, put into words once for all who are told."""
+class _Batch:
+    """A batch of rumors, packed into messages once and reused for every recipient."""
 
     __slots__ = ("_datagrams", "_links", "_packed", "added", "rumors")
 
@@ -77,11 +78,11 @@ class _Words:
 
 
 class Rumors:
-    """The machine that tells news.
+    """The state machine that spreads new records.
 
-    `partners(count)` draws whom to tell; `route(peer)` is True for a link, an
-    address for datagrams, None if there is no way now; `set_of` names the set of the
-    catalog in which a record stands, `knows` tells whether a member knows that set.
+    `partners(count)` draws the recipients. `route(peer)` returns True for a link, an address for datagrams,
+    or None if there is no route now. `set_of` returns a record's catalog set, and `knows` whether a member
+    supports that set.
     """
 
     def __init__(
@@ -107,7 +108,7 @@ class Rumors:
         self._window_ends = -NEVER
 
     def tell(self, record: Record, now: float, but: PeerId | None = None) -> Out:
-        """Something is new here: forward it now, and keep telling it. `but` told us."""
+        """Start spreading a new record. `but` is the peer that sent it, or None if it is ours."""
         key = record.key
         for old in [old for old, rumor in self._hot.items() if rumor.key == key]:
             del self._hot[old]
@@ -127,52 +128,55 @@ class Rumors:
             if self._forwarded:
                 return []
             self._forwarded += 1
-            return self._tell_widely()
+            return self._broadcast_own()
         if but == record.signer and self._members() <= wide:
-            return []  # its author tells all: an interval later is soon enough for those whom that missed
+            return []  # The author broadcasts to all, and the next round covers any peer it missed.
         if self._forwarded >= self._settings.burst:
             return []
         self._forwarded += 1
         rumor.rounds += 1
         partners = [peer for peer in self._partners(self._settings.fanout + 1) if peer != but]
         out: Out = []
-        words = _Words([rumor])
+        packed_rumors = _Batch([rumor])
         for peer in partners[: self._settings.fanout]:
-            out += self._send(peer, words)
+            out += self._send(peer, packed_rumors)
         return out
 
-    def _tell_widely(self) -> Out:
-        """Tell to many what was published here."""
+    def _broadcast_own(self) -> Out:
+        """Send the initial broadcast of our own new records."""
         fresh = [rumor for rumor in self._hot.values() if rumor.untold]
         if not fresh:
             return []
-        words = _Words(fresh)
+        packed_rumors = _Batch(fresh)
         out: Out = []
         for peer in self._partners(self._settings.wide):
-            out += self._send(peer, words)
+            out += self._send(peer, packed_rumors)
         for rumor in fresh:
             rumor.untold = False
             rumor.rounds += 1
         return out
 
-    def _send(self, peer: PeerId, words: "_Words") -> Out:
+    def _send(self, peer: PeerId, packed_rumors: _Batch) -> Out:
         route = self._route(peer)
         if route is None:
             return []
-        if words.added:
-            rumors = [rumor for rumor in words.rumors if self._knows(peer, rumor.set)]
+        if packed_rumors.added:
+            rumors = [rumor for rumor in packed_rumors.rumors if self._knows(peer, rumor.set)]
             if not rumors:
                 return []
-            words = words if len(rumors) == len(words.rumors) else _Words(rumors)
+            packed_rumors = packed_rumors if len(rumors) == len(packed_rumors.rumors) else _Batch(rumors)
         if route is True:
-            for rumor in words.rumors:
+            for rumor in packed_rumors.rumors:
                 rumor.knows[peer] = None
-            return [Send(peer, news, LINK) for news in words.for_links()]
+            return [Send(peer, news, LINK) for news in packed_rumors.for_links()]
         assert isinstance(route, Address)
-        return [Send(route, news, DATAGRAM) for news in words.for_datagrams()]
+        return [Send(route, news, DATAGRAM) for news in packed_rumors.for_datagrams()]
 
     def heard(self, hashes: list[bytes], sender: PeerId, source: Address | LinkId) -> Out:
-        """Note news of which these (8-byte prefixes) were known here already; answer where answers count."""
+        """Note that `sender` has these already known records, and send feedback if that is enabled.
+
+        `hashes` are 8-byte prefixes of the record hashes.
+        """
         for prefix in hashes:
             rumor = self._hot.get(prefix)
             if rumor is not None:
@@ -199,15 +203,16 @@ class Rumors:
         return []
 
     def give(self, peer: PeerId, now: float) -> Out:
-        """Tell a peer that asks for it what is news here (pull)."""
+        """Send all hot rumors to a peer that asks for them (the pull variant)."""
         if not self._hot:
             return []
         for rumor in self._hot.values():
             rumor.told += 1
-        return self._send(peer, _Words(list(self._hot.values())))
+        return self._send(peer, _Batch(list(self._hot.values())))
 
     def _judge_round(self) -> None:
-        """A round in which somebody was served makes the rumor news again; one in which nobody was counts."""
+        """Reset the counter of each rumor that was new to a peer in this round; count the others as useless.
+        """
         for prefix, rumor in list(self._hot.items()):
             if rumor.known < rumor.told:
                 rumor.useless = 0
@@ -224,19 +229,19 @@ class Rumors:
                 del self._hot[prefix]
             return
         rumor.useless += 1
-        if rumor.useless >= self._patience():
+        if rumor.useless >= self._useless_limit():
             del self._hot[prefix]
 
-    def _patience(self) -> int:
-        """Return after how many useless rounds or answers a rumor is old."""
+    def _useless_limit(self) -> int:
+        """Return the number of useless rounds or replies after which a rumor is dropped."""
         settings, members = self._settings, self._members()
         if settings.feedback or members <= settings.wide:
             return settings.lose_interest
-        # After c calls of each, a share of e^-c has not heard of it (Demers, section 1.4).
-        return max(settings.lose_interest, math.ceil((math.log(members) + _SURE) / settings.fanout) - 1)
+        # After c sends per peer, a fraction e^-c of the peers has missed it (Demers, section 1.4).
+        return max(settings.lose_interest, math.ceil((math.log(members) + _MARGIN) / settings.fanout) - 1)
 
     def wake(self, now: float) -> Out:
-        """Tell every hot rumor to a few partners."""
+        """Run one round: send every hot rumor to a few partners."""
         if now < self._next_round:
             return []
         self._next_round = NEVER
@@ -245,15 +250,15 @@ class Rumors:
         if not self._hot:
             return []
         hot = [rumor for rumor in self._hot.values() if not rumor.untold]
-        out = self._tell_widely()
-        words = _Words(hot)
+        out = self._broadcast_own()
+        packed_rumors = _Batch(hot)
         for peer in self._partners(self._settings.fanout) if hot else ():
             news = hot if not self._settings.once else [rumor for rumor in hot if peer not in rumor.knows]
             if not news:
                 continue
-            if news != words.rumors:
-                words = _Words(news)
-            sends = self._send(peer, words)
+            if news != packed_rumors.rumors:
+                packed_rumors = _Batch(news)
+            sends = self._send(peer, packed_rumors)
             out += sends
             if sends:
                 for rumor in news:
@@ -269,9 +274,9 @@ class Rumors:
         return out
 
     def next_wakeup(self) -> float:
-        """Return when the next round is."""
+        """Return the time of the next round."""
         return self._next_round
 
     def hot(self) -> int:
-        """Return how many rumors are still told."""
+        """Return the number of rumors that are still being spread."""
         return len(self._hot)

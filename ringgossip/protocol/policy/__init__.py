@@ -1,1 +1,1 @@
-"""Who gets what, as this node's settings and the members' cards say."""
+"""Replication policy: which node gets what, based on local settings and members' metadata."""

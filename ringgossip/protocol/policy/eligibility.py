@@ -1,16 +1,14 @@
 """Decide whether a peer may receive a kind of data: yes, or no with a reason.
 
-What the rules know of a peer is one row, `Candidate`: from its signed card, or
-from our own settings. What a peer decided about itself (which kinds it refuses,
-and why) travels in its card and is believed; so all peers that hold the same
-cards decide alike.
+The rules see a peer as a `Candidate`, built from its signed node metadata (`Card`) or, for this node, from
+its settings. Each peer advertises which kinds it refuses and why, and the others trust that, so all peers
+with the same metadata reach the same decision.
 
-The receiver asks before it reserves, the sender before it pushes; the reason
-travels to the other side as its code. Reasons that stay come before those that
-pass, so that `explain` names what a person would have to change.
+The receiver checks before it reserves space, and the sender before it pushes. A refusal is sent to the other
+side as a reason code. Permanent reasons are checked before temporary ones, so that `explain` names what the
+operator would have to change.
 
-Eligible is not wanted: see `wanting`. Source: reference, "Node Eligibility";
-field notes, section 1 (disk, coordinator SKIP) and incident 7.
+An eligible peer does not necessarily want the data: see `wanting`.
 """
 
 from collections.abc import Iterable, Mapping
@@ -25,50 +23,50 @@ from ringgossip.text import bytes_text
 
 @frozen
 class DiskUse:
-    """A disk in bytes. `free` is what an ordinary user may still write, as `df` shows it."""
+    """Disk usage in bytes. `free` is the space available to an unprivileged user, as in `df`."""
 
     used: int
     free: int
 
     @property
     def share(self) -> float:
-        """The part that is used, 0 to 1."""
+        """The used fraction, from 0 to 1."""
         return self.used / (self.used + self.free) if self.used + self.free else 1.0
 
 
 @frozen
 class Candidate:
-    """A peer as giver, holder or receiver."""
+    """What the policy knows about a peer that may send, hold or receive data."""
 
     name: str
     peer: PeerId
     role: str = "selfplay"
     state: str = "ready"
     ephemeral: bool = False
-    training: bool = False  # a training run is under way there
-    priority: bool = False  # somebody wrote its name under `priority_nodes`
+    training: bool = False  # a training run is in progress
+    priority: bool = False  # listed in `priority_nodes`
     provider: str = ""
     storage_group: str | None = None
     disk: DiskUse | None = None
-    disk_stopped: bool = False  # hysteresis: what `eligibility.disk_stops` said last
-    receive: tuple[str, ...] | None = None  # kinds it may be given; None: as the rules say
-    want: tuple[str, ...] | None = None  # kinds it pulls; None: as its role's row says
-    excluded: tuple[str, ...] = ()  # kinds that somebody forbade it
-    # kind -> code, all that its card refuses; None: no card told, so the rules judge the rest of this row.
+    disk_stopped: bool = False  # hysteresis: the last result of `disk_stops`
+    receive: tuple[str, ...] | None = None  # kinds it may receive; None: the default rules apply
+    want: tuple[str, ...] | None = None  # kinds it pulls; None: its role's defaults
+    excluded: tuple[str, ...] = ()  # kinds it is excluded from by configuration
+    # Refusals from its metadata, kind -> code. None: derive them from the other fields.
     refuses: Mapping[str, str] | None = field(default=None, hash=False)
 
     @property
     def place(self) -> tuple[str, str | PeerId]:
-        """Where its copies lie: two candidates with one place share a disk."""
+        """The failure domain of its copies; equal for candidates that share a disk."""
         return ("peer", self.peer) if self.storage_group is None else ("group", self.storage_group)
 
     @property
     def trains(self) -> bool:
-        """Counted as a training node."""
+        """Whether it counts as a training node."""
         return "training" in self.role or self.priority
 
 
-# What a code means when nothing but the code is known: it came over the wire.
+# Descriptions of the reason codes, for refusals that arrive from a peer as a bare code.
 CODES = {
     "coordinator": "a coordinator receives nothing unless its `receive:` says so",
     "excluded": "it is excluded from this kind of data",
@@ -90,7 +88,7 @@ CODES = {
 
 @frozen
 class Yes:
-    """It may. True as a condition."""
+    """A positive verdict; truthy."""
 
     def __bool__(self) -> bool:
         return True
@@ -98,7 +96,7 @@ class Yes:
 
 @frozen
 class No:
-    """It may not. `code` is a word of `CODES` for scripts, `sentence` is for people. False as a condition."""
+    """A refusal; falsy. `code` is a key of `CODES` for scripts, and `sentence` is for people."""
 
     code: str
     sentence: str
@@ -109,16 +107,15 @@ class No:
 
 Verdict = Yes | No
 YES = Yes()
-_USUAL = DiskRules()
+_DEFAULT_RULES = DiskRules()
 
 
 def disk_stops(stopped: bool, disk: DiskUse | None, rules: DiskRules) -> bool:
-    """Return whether a disk that was (not) `stopped` stops all kinds but essential ones now.
+    """Return whether the disk blocks non-essential kinds; `stopped` is the previous result.
 
-    A full share stops only when little is free as well, and a floor stops by
-    itself. Once stopped it goes on at `resume_percent`, or when twice of what
-    `min_free_bytes` demands is free: else a large disk that was cleaned to 65 %
-    would wait for ever. An unknown disk never stops.
+    Receiving stops when usage exceeds `stop_percent` and less than `min_free_bytes` is free, or when free
+    space falls below either floor. It resumes at `resume_percent`, or when twice `min_free_bytes` is free:
+    otherwise a large disk that was cleaned to 65 % would wait forever. An unknown disk never blocks.
     """
     if disk is None:
         return False
@@ -133,17 +130,17 @@ def disk_stops(stopped: bool, disk: DiskUse | None, rules: DiskRules) -> bool:
 
 
 def taken(peer: Candidate) -> tuple[str, ...] | None:
-    """Return the kinds that its settings let a peer be given; None: they do not say.
+    """Return the kinds that a peer's settings allow it to receive, or None if unspecified.
 
-    A coordinator that wants a kind in so many words takes it too.
+    For a coordinator without `receive:`, an explicit `want:` serves as that list.
     """
     return peer.want if peer.role == "coordinator" and peer.receive is None else peer.receive
 
 
-def may_receive(peer: Candidate, kind: str, rules: DiskRules = _USUAL) -> Verdict:
-    """Judge a peer by itself. What its card refuses is believed, and so is what it does not refuse.
+def may_receive(peer: Candidate, kind: str, rules: DiskRules = _DEFAULT_RULES) -> Verdict:
+    """Decide whether a peer may receive a kind. Its advertised refusals, if known, are final.
 
-    `rules` are for ourselves: they stand in our settings, and only what follows from them is told.
+    `rules` apply only to this node: disk limits are local settings, and only their outcome is advertised.
     """
     if peer.refuses is not None:
         code = peer.refuses.get(kind)
@@ -182,7 +179,7 @@ def _disk_allows(peer: Candidate, kind: str, rules: DiskRules) -> Verdict:
 
 
 def may_push(sender: Candidate, receiver: Candidate, kind: str) -> Verdict:
-    """Judge whether `sender` should push this kind to `receiver`: what it may receive, from us."""
+    """Decide whether to push a kind: `receiver` must be eligible and not share the sender's disk."""
     verdict = may_receive(receiver, kind)
     if verdict and sender.storage_group is not None and sender.storage_group == receiver.storage_group:
         return No(
@@ -193,6 +190,6 @@ def may_push(sender: Candidate, receiver: Candidate, kind: str) -> Verdict:
 
 
 def refusals(me: Candidate, kinds: Iterable[str], rules: DiskRules) -> Mapping[str, str]:
-    """Return kind -> code of what we refuse, as our card tells it."""
+    """Return this node's refusals as kind -> code, to advertise in its metadata."""
     verdicts = ((kind, may_receive(me, kind, rules)) for kind in kinds)
     return {kind: verdict.code for kind, verdict in verdicts if isinstance(verdict, No)}

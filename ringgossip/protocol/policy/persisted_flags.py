@@ -1,9 +1,8 @@
-"""Remember what users decided about single artifacts, also over a restart: asked for, or evicted.
+"""Per-artifact flags that survive a restart: requested, expected, pinned and evicted.
 
-How urgently it was asked for, and how often our disk refused it, stand beside.
-What was asked for counts as wanted whatever the role says, for as long as it is
-listed. What was evicted is not pulled again in that version or an older one,
-unless copies fall short or somebody asks.
+The priority of a request and the number of failed disk writes are stored alongside. A requested artifact is
+wanted regardless of this node's role, for as long as it is listed. An evicted version, or an older one, is
+not pulled again unless it is under-replicated or requested.
 """
 
 from collections.abc import Iterable
@@ -14,20 +13,20 @@ from ringgossip.protocol.core import Effect, Notice, Remember
 
 ASKED = "asked"
 EVICTED = "evicted"
-EXPECTED = "expected"  # asked for before anybody published it; the origin may be empty: anybody's
-URGENCY = "priority"  # its place in `PRIORITIES`, plus one
+EXPECTED = "expected"  # requested before it was published; an empty origin matches any origin
+URGENCY = "priority"  # index in `PRIORITIES`, plus one
 PINNED = "pinned"  # exempt from expiry and `keep:` on this node; its number is always 1
-TRIES = "tries"  # how often our disk refused it; `transfer` writes it
+TRIES = "tries"  # number of failed disk writes; written by `transfer`
 
-# As many as one origin may have artifacts: a peer that offers more is not believed.
-_MOST = 200_000
-# Evictions are our own doing. One that is forgotten is pulled again, evicted, and pushes out the next one:
-# as many as replica_map know versions.
-_MOST_EVICTED = 2_000_000
+# Entries per flag. Equals the artifact limit per origin, and bounds what a peer's offers can store here.
+_MAX_ENTRIES = 200_000
+# Evictions are local decisions and get a higher limit, equal to that of versions in `replica_map`. A
+# forgotten eviction would be pulled and evicted again, and would push out the next one.
+_MAX_EVICTED = 2_000_000
 
 
 class PersistedFlags:
-    """A table for each flag, artifact -> number."""
+    """One table per flag, mapping an artifact to a number (usually a sequence)."""
 
     def __init__(self, restored: Iterable[tuple[ArtifactKey, str, int]] = ()) -> None:
         self._tables: dict[str, dict[ArtifactKey, int]] = {
@@ -38,11 +37,11 @@ class PersistedFlags:
                 self._tables[flag][key] = sequence
 
     def table(self, flag: str) -> list[tuple[ArtifactKey, int]]:
-        """Return everything with this flag."""
+        """Return every artifact that has this flag, with its number."""
         return list(self._tables[flag].items())
 
     def is_evicted(self, record: Record) -> bool:
-        """Tell whether this version, or a later one, left this store by its rules."""
+        """Return whether this version, or a later one, was evicted from this node."""
         return self._tables[EVICTED].get(record.key, 0) >= record.sequence
 
     def is_pinned(self, key: ArtifactKey) -> bool:
@@ -56,17 +55,17 @@ class PersistedFlags:
         return [*self._put(PINNED, key, 1), *self._forget(EVICTED, key)]
 
     def ask(self, record: Record, priority: str = "normal") -> list[Effect | Notice]:
-        """Somebody asks for this or a later version: an earlier eviction counts no more."""
-        place = PRIORITIES.index(priority) + 1
-        urgency = [] if priority == "normal" else self._put(URGENCY, record.key, place)
+        """Record a request for this version or a later one, and cancel any earlier eviction."""
+        level = PRIORITIES.index(priority) + 1
+        urgency = [] if priority == "normal" else self._put(URGENCY, record.key, level)
         return [*self._put(ASKED, record.key, record.sequence), *urgency, *self._forget(EVICTED, record.key)]
 
     def expect(self, key: ArtifactKey, sequence: int) -> list[Effect | Notice]:
-        """Somebody asks for what nobody has published in this version; an empty origin is anybody."""
+        """Record a request for a version that is not published yet; an empty origin matches any."""
         return self._put(EXPECTED, key, sequence)
 
     def met(self, record: Record) -> tuple[bool, list[Effect | Notice]]:
-        """It was published: tell whether it was expected, and expect it no more."""
+        """Clear the expectations that `record` satisfies; return whether there were any, and effects."""
         table = self._tables[EXPECTED]
         out: list[Effect | Notice] = []
         for key in (record.key, record.key._replace(origin="")) if table else ():
@@ -75,7 +74,7 @@ class PersistedFlags:
         return bool(out), out
 
     def asked(self) -> list[tuple[ArtifactKey, int, str]]:
-        """Return what was asked for: artifact, sequence, priority."""
+        """Return the requests as (artifact, sequence, priority)."""
         urgency, normal = self._tables[URGENCY], PRIORITIES.index("normal") + 1
         return [
             (key, sequence, PRIORITIES[(urgency.get(key, normal) - 1) % len(PRIORITIES)])
@@ -83,15 +82,15 @@ class PersistedFlags:
         ]
 
     def evict(self, record: Record) -> list[Effect | Notice]:
-        """It leaves: an earlier question was answered."""
+        """Record an eviction, and clear any earlier request for the artifact."""
         return [*self._put(EVICTED, record.key, record.sequence), *self._forget_asked(record.key)]
 
     def forget_eviction(self, key: ArtifactKey) -> list[Effect | Notice]:
-        """Copies fell short: it may come back."""
+        """Clear an eviction, so that an under-replicated artifact can be pulled again."""
         return self._forget(EVICTED, key)
 
     def forget(self, key: ArtifactKey) -> list[Effect | Notice]:
-        """The artifact is no longer listed, or its copies fell short."""
+        """Clear an artifact's request and eviction flags."""
         return [*self._forget_asked(key), *self._forget(EVICTED, key)]
 
     def _forget_asked(self, key: ArtifactKey) -> list[Effect | Notice]:
@@ -101,9 +100,9 @@ class PersistedFlags:
         table = self._tables[flag]
         if table.get(key, 0) >= sequence:
             return []
-        # The oldest, which was answered long ago, goes: a full table must not make every new flag vain.
-        most = _MOST_EVICTED if flag == EVICTED else _MOST
-        oldest = next(iter(table)) if key not in table and len(table) >= most else None
+        # When the table is full, drop the oldest entry, so that new flags still take effect.
+        limit = _MAX_EVICTED if flag == EVICTED else _MAX_ENTRIES
+        oldest = next(iter(table)) if key not in table and len(table) >= limit else None
         out = [] if oldest is None else self._forget(flag, oldest)
         table[key] = sequence
         return [*out, Remember(key, flag, sequence)]

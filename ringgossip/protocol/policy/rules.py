@@ -1,17 +1,15 @@
-"""Decide for this peer who gets what: what it wants, whom it pushes to, and what goes first.
+"""This node's replication policy: what it wants, which peers it pushes to, and in what order.
 
-All decisions are `strategy`'s; this machine keeps what they need: candidates
-made of cards, a census for each kind that lives until a card changes, what was
-asked for, and whether our disk has stopped. After the census changed, the
-catalog is gone through again, a few records at a time.
+The decisions are made by `eligibility`, `wanting` and `weights`. This state machine keeps their inputs:
+candidates built from node metadata (`Card`), one `Census` per kind (cached until any metadata changes), the
+requested artifacts, and whether our disk is too full. When membership changes, the catalog is rescanned in
+small batches.
 
-Rules of this room:
-- Ourselves we judge by our settings and disk, and tell the outcome in our card;
-  the census reads our card as it reads everybody's, so all come to one answer.
-- What our role takes is pulled at once. What we were chosen to hold waits until
-  the members have stood still for a moment: whoever starts sees nobody yet, and
-  would choose itself for everything.
-- The copies of a member that was lost count for a while: most come back.
+- This node evaluates its own settings and disk, and advertises the outcome in its metadata. The census reads
+  that metadata like any other member's, so all peers reach the same answer.
+- Kinds that our role wants are pulled immediately. Artifacts that we were chosen to hold wait until
+  membership is stable: a node that has just started sees no peers, and would choose itself for everything.
+- A lost member's copies still count during a grace period, because most lost members return.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -52,20 +50,21 @@ from ringgossip.protocol.settings import ReplicaSettings, RuleSettings
 from ringgossip.results import Member
 from ringgossip.strategies import Plan
 
-# Remembered beside what users decided about artifacts, under a key that none can have.
+# The key of the persisted disk flag; no real artifact can have it.
 OUR_DISK = ArtifactKey("", "", "")
-DISK_STOPPED = "stopped"  # the hysteresis of `disk_stops`
+DISK_STOPPED = "stopped"  # hysteresis state of `disk_stops`
 
-_DISK_STEP = 0.05  # a card that changed at every write would be news all day
-# A new card costs every member, and disks that take the same file all fill at once. Refusals never wait.
+_DISK_STEP = 0.05  # smallest usage change to advertise, so that writes do not cause constant gossip
+# A larger step while the event loop lags: each update costs every member CPU, and disks that receive the same
+# file all fill at once. Changed refusals are always advertised immediately.
 _LAGGING_DISK_STEP = 0.2
-_POOL = 64  # partners are drawn by weight among so many
-_MOST_CANDIDATES = 64
-_MOST_ASKED = 100_000
+_POOL = 64  # gossip partners are drawn by weight from at most this many members
+_MAX_CANDIDATES = 64
+_MAX_ASKED = 100_000
 
 
 class Rules:
-    """The machine that decides for this peer."""
+    """The state machine that applies the replication policy on this node."""
 
     def __init__(
         self,
@@ -85,7 +84,10 @@ class Rules:
         disk: DiskUse | None = None,
         disk_had_stopped: bool = False,
     ) -> None:
-        """`is_unreadable`: the disk that we share does not show it; whether a user asked decides how soon."""
+        """`is_unreadable(record, asked)` returns whether a version is unreadable on our shared disk.
+
+        `asked`, whether a user requested the version, determines how soon it counts as unreadable.
+        """
         self.settings = settings
         self._timing = timing
         self.me = me
@@ -99,35 +101,35 @@ class Rules:
         self._alive = alive
         self._held_sequence = held_sequence
         self._is_unreadable = is_unreadable
-        # Remembered, or a restart between both limits would let in what had been stopped.
+        # Persisted: otherwise a restart between the stop and resume limits would resume receiving.
         self._disk_had_stopped = disk_had_stopped
         self._disk_stopped = disk_stops(disk_had_stopped, disk, settings.disk)
-        self._myself: tuple[object, Candidate] | None = None  # and what it was made of
-        self._plans: dict[str, Plan] = {}  # by kind, while we stay the same
+        self._myself: tuple[object, Candidate] | None = None  # (inputs, cached result) of `myself`
+        self._plans: dict[str, Plan] = {}  # by kind; cleared when `myself` changes
         self._asked: dict[ArtifactKey, tuple[int, str]] = {}
-        self._gone: dict[PeerId, float] = {}  # lost members -> until when their copies count
-        self._candidates: dict[tuple[PeerId, str], tuple[Member, Candidate]] = {}  # those asked for lately
+        self._gone: dict[PeerId, float] = {}  # lost member -> end of its grace period
+        self._candidates: dict[tuple[PeerId, str], tuple[Member, Candidate]] = {}  # cache of recent lookups
         self._census: dict[str, Census] = {}
-        self._alone: dict[str, Census] = {}  # the same as if we shared our disk with nobody
+        self._alone: dict[str, Census] = {}  # as `_census`, but ignoring our storage group
         self.weights = Weighing(self.candidate)
         self._turns: Turns[PeerId] = Turns()
         self._partner_turns: Turns[PeerId] = Turns()
-        self.choose: Choose | None = None  # whom to gossip with, if a program decides that
-        # Whether a member that was chosen to hold a version need not get it; `placement` knows the copies.
+        self.choose: Choose | None = None  # optional callback that chooses gossip partners
+        # Whether a chosen holder can skip a version. Decided by `placement`, which knows the copies.
         self.is_spared: Callable[[PeerId, Record], bool] = lambda peer, record: False
         self.would_evict: Callable[[Record], bool] = lambda record: False  # see `keep_rules`
-        self._short: dict[ArtifactKey, int] = {}  # versions beyond `keep:` whose copies fall short
-        self._refused: dict[tuple[PeerId, str], str] = {}  # what was told of a push that was refused
+        self._short: dict[ArtifactKey, int] = {}  # under-replicated versions wanted despite `keep:`
+        self._refused: dict[tuple[PeerId, str], str] = {}  # last reported refusal code per (peer, kind)
         self._settled_at = now + timing.first_choice
         self._unsettled_since = now
         self._scan: Iterator[Record] | None = None
-        self._place = 0  # how many records were looked at since all were
+        self._scan_position = 0  # records scanned since the last complete scan
         self._scan_at = self._settled_at
 
-    # --- ourselves ----------------------------------------------------------------------
+    # --- this node --------------------------------------------------------------------------------
 
     def myself(self) -> Candidate:
-        """Return ourselves as our settings and disk say, with no card believed."""
+        """Return this node as a `Candidate`, built from its settings and disk rather than its metadata."""
         state = (self._facts, self.settings, self.disk, self._disk_stopped)
         if self._myself is None or self._myself[0] != state:
             self._myself = state, self._describe_myself()
@@ -155,11 +157,11 @@ class Rules:
 
     @property
     def storage_group(self) -> str | None:
-        """The name of the disk that we share with others, if we do."""
+        """The name of the disk that this node shares with others, or None."""
         return self._facts.storage_group
 
     def facts(self) -> MemberFacts:
-        """Return what our card must say, the outcome of the rules included."""
+        """Return the metadata to advertise, including the kinds that we refuse and want."""
         me = self.myself()
         kinds = kinds_of(self._facts.abilities)
         refuses = refusals(me, kinds, self.settings.disk)
@@ -171,34 +173,34 @@ class Rules:
         )
 
     def change_facts(self, facts: MemberFacts) -> None:
-        """Something about ourselves changed; `facts()` says what to tell."""
+        """Update this node's facts, except disk usage. Call `facts()` for the metadata to advertise."""
         self._facts = replace(facts, disk_used=self._facts.disk_used, disk_free=self._facts.disk_free)
 
     def change_settings(self, settings: RuleSettings, now: float) -> Out:
-        """The configuration was read again; plans, limits and rules hold from now on."""
+        """Apply a reloaded configuration."""
         before = self.facts()
         self.settings = settings
-        self._judge_disk()
+        self._update_disk_stopped()
         self.members_changed(now)
-        return self._told(before)
+        return self._report_changes(before)
 
     def disk_changed(self, disk: DiskUse | None, now: float, lagging: bool = False) -> Out:
-        """Our disk was looked at; events say what it stopped or freed."""
+        """Apply a new disk usage reading; return events for kinds that were blocked or unblocked."""
         before = self.facts()
         self.disk = disk
-        self._judge_disk()
-        share, said = None if disk is None else disk.share, self._facts.disk_used
-        moved = (share is None) != (said is None)
-        if share is not None and said is not None:
-            moved = abs(share - said) >= (_LAGGING_DISK_STEP if lagging else _DISK_STEP)
+        self._update_disk_stopped()
+        share, advertised = None if disk is None else disk.share, self._facts.disk_used
+        moved = (share is None) != (advertised is None)
+        if share is not None and advertised is not None:
+            moved = abs(share - advertised) >= (_LAGGING_DISK_STEP if lagging else _DISK_STEP)
         if moved or self.facts().refuses != before.refuses:
             self._facts = _with_disk(self._facts, disk)
-        return self._told(before)
+        return self._report_changes(before)
 
-    def _judge_disk(self) -> None:
+    def _update_disk_stopped(self) -> None:
         self._disk_stopped = disk_stops(self._disk_stopped, self.disk, self.settings.disk)
 
-    def _told(self, before: MemberFacts) -> Out:
+    def _report_changes(self, before: MemberFacts) -> Out:
         me, out = self.myself(), Out()
         if self._disk_stopped != self._disk_had_stopped:
             self._disk_had_stopped = self._disk_stopped
@@ -211,12 +213,12 @@ class Rules:
                 out.append(Tell(ReceivingChanged(kind, is_.get(kind, ""), reason)))
         return out
 
-    # --- others --------------------------------------------------------------------------
+    # --- other members ----------------------------------------------------------------------------
 
     def candidate(self, peer: PeerId, set_: str = "") -> Candidate | None:
-        """Return a member as its card says; what its card refuses is believed.
+        """Return a member as a `Candidate` built from its metadata, or None if it is unknown.
 
-        `set_`: the set of the catalog with the records that are to be judged, unless all know it.
+        `set_` is the catalog set of the records in question, if not every release supports that set.
         """
         member = self._member(peer)
         if member is None:
@@ -224,7 +226,7 @@ class Rules:
         known = self._candidates.get((peer, set_))
         if known is None or known[0] is not member:
             known = self._candidates[peer, set_] = member, self._read_card(member, set_)
-            if len(self._candidates) > _MOST_CANDIDATES:
+            if len(self._candidates) > _MAX_CANDIDATES:
                 del self._candidates[next(iter(self._candidates))]
         return known[1]
 
@@ -250,12 +252,12 @@ class Rules:
         )
 
     def member_up(self, peer: PeerId, now: float) -> None:
-        """Somebody came; who comes back soon changes nothing."""
+        """Handle a member coming up. A return within the grace period changes no placement."""
         if self._gone.pop(peer, None) is None:
             self.members_changed(now)
 
     def member_down(self, peer: PeerId, left: bool, now: float) -> None:
-        """Somebody went: who said goodbye does not come back soon."""
+        """Handle a member going down. One that left cleanly gets no grace period."""
         if left:
             self.weights.gone(peer)
             self.members_changed(now)
@@ -263,7 +265,7 @@ class Rules:
             self._gone[peer] = now + self._timing.grace
 
     def members_changed(self, now: float) -> None:
-        """Members or cards changed: decide anew, once they stand still."""
+        """Invalidate caches, and schedule a catalog rescan for when membership has settled."""
         self._candidates.clear()
         self._census.clear()
         self._alone.clear()
@@ -276,7 +278,7 @@ class Rules:
         self._scan_at = self._settled_at
 
     def census(self, set_: str) -> Census:
-        """Return who wants artifacts of this kind, or of this set of the catalog."""
+        """Return the census for this kind or catalog set."""
         census = self._census.get(set_)
         if census is None:
             peers = [*self._alive(), *self._gone]
@@ -286,7 +288,7 @@ class Rules:
         return census
 
     def _census_alone(self, set_: str) -> Census:
-        """Return the same as if we shared our disk with nobody."""
+        """Return the census as it would be if this node had no storage group."""
         if (census := self._alone.get(set_)) is None:
             usual = self.census(set_)
             members = [
@@ -297,41 +299,41 @@ class Rules:
         return census
 
     def pullers(self, record: Record) -> list[PeerId]:
-        """Return who pulls a version without being asked to."""
+        """Return the peers that pull a version without being asked to."""
         census = self.census(self.catalog.set_of(record))
         return [candidate.peer for candidate in census.holders(record.key.hash, record.origin)]
 
     def limit_of(self, peer: PeerId) -> Limit:
-        """Return what we may exchange with a peer, each direction."""
+        """Return the bandwidth limit for a peer, which applies in each direction."""
         member = self._member(peer)
         name = "" if member is None else member.name
         provider = provider_of(name) if member is None else member.facts.provider or provider_of(name)
         return peer_limit(name, provider, self.settings.bandwidth)
 
     def compresses(self, peer: PeerId) -> bool:
-        """Tell whether chunks may be compressed between this member and us."""
+        """Return whether both this node and the member support compressed chunks."""
         member = self._member(peer)
         ours = COMPRESSION in self._facts.abilities
         return ours and member is not None and COMPRESSION in member.facts.abilities
 
     def refers(self, peer: PeerId) -> bool:
-        """Tell whether this member asks others when we say that they have a chunk."""
+        """Return whether this member follows referrals to other holders of a chunk."""
         member = self._member(peer)
         return member is not None and REFERRALS in member.facts.abilities
 
     # --- what we want -----------------------------------------------------------------------
 
     def ask(self, key: ArtifactKey, sequence: int, priority: str = "normal") -> None:
-        """Somebody here asks for this or a later version; it is wanted until one is here."""
+        """Record a request for this version or a later one; it is wanted until we hold one."""
         before = self._asked.get(key, (0, priority))
-        if key not in self._asked and len(self._asked) >= _MOST_ASKED:
-            # The oldest, which came long ago, goes: a full table must not make every question vain.
+        if key not in self._asked and len(self._asked) >= _MAX_ASKED:
+            # When the table is full, drop the oldest request, so that new ones still take effect.
             del self._asked[next(iter(self._asked))]
         urgent = max(before[1], priority, key=PRIORITIES.index)
         self._asked[key] = (max(before[0], sequence), urgent)
 
     def forget(self, key: ArtifactKey) -> None:
-        """Nobody here asks for it any more."""
+        """Drop any request for this artifact."""
         self._asked.pop(key, None)
         self._short.pop(key, None)
 
@@ -349,11 +351,11 @@ class Rules:
         return self._held_sequence(record.key) < record.sequence and self.would_evict(record)
 
     def asked(self) -> dict[ArtifactKey, tuple[int, str]]:
-        """Return what was asked for: the version, and how urgently."""
+        """Return the requests as artifact -> (sequence, priority)."""
         return dict(self._asked)
 
     def is_asked(self, record: Record) -> bool:
-        """Tell whether this version is wanted because somebody asked."""
+        """Return whether this version is wanted because it was requested."""
         if record.key not in self._asked:
             return False
         sequence, _ = self._asked[record.key]
@@ -375,7 +377,7 @@ class Rules:
         return verdict
 
     def wanting_of(self, peer: PeerId, record: Record, asked: bool = False) -> Wanted | Verdict:
-        """Return why a member wants a version, or why not, as everybody can see it."""
+        """Return why a member wants a version, or why not, using only what all peers know."""
         if code := self.catalog.unlisted(record):
             return No(code, f"{record.key.text}: {CODES[code]}")
         member = self._member(peer)
@@ -390,33 +392,33 @@ class Rules:
         return verdict
 
     def may_receive(self, record: Record) -> Verdict:
-        """Judge before space is set aside for a version, as our disk is now."""
+        """Check eligibility against current disk usage, before space is reserved for a version."""
         return may_receive(self.myself(), record.kind, self.settings.disk)
 
     def wants_now(self, record: Record, now: float) -> bool:
-        """Tell whether to pull at once; who was chosen among others waits until the members stand still."""
+        """Return whether to pull now. A node chosen by hash waits until membership has settled."""
         verdict = self.wanting(record)
         chosen = ("holder",) if self.storage_group is None else ("holder", "role")
         return bool(verdict) and (now >= self._settled_at or getattr(verdict, "why", "") not in chosen)
 
     def rank(self, record: Record) -> int:
-        """Return the place of a version among those that wait: smaller goes first."""
+        """Return a version's rank in the download queue; lower goes first."""
         _, priority = self._asked.get(record.key, (0, "normal"))
         return rank_of(record.kind, priority)
 
     def priority_of(self, record: Record) -> str:
-        """Return the word that travels with our requests for it."""
+        """Return the priority to send with our requests for this version."""
         return self._asked[record.key][1] if record.key in self._asked else "normal"
 
     def urgency(self, record: Record, holders: Iterable[PeerId], now: float) -> float:
-        """Return the weight with which a version is brought to safety, in whole points: age moves slowly."""
+        """Return a version's drain urgency, rounded so that the age factor rarely changes it."""
         found = self.weights.urgency(record, holders, now)
         return 1.0 if found is None else float(round(found[1].value))
 
-    # --- whom we push to ------------------------------------------------------------------------
+    # --- push targets -----------------------------------------------------------------------------
 
     def plan(self, kind: str) -> Plan:
-        """Return how we spread what we publish of this kind."""
+        """Return the plan for spreading our publications of this kind."""
         settings, facts, me = self.settings, self._facts, self.myself()
         if kind in self._plans:
             return self._plans[kind]
@@ -432,7 +434,7 @@ class Rules:
         return self._plans[kind]
 
     def push_targets(self, record: Record, now: float) -> tuple[list[PeerId], Out]:
-        """Return whom to tell first of a version of ours, and who will not receive it."""
+        """Return the peers to push a version of ours to, and events for peers that refuse it."""
         games = record.metadata.get("games_completed")
         if not is_pushed(record.kind, games if isinstance(games, int) else None, self.settings.min_games):
             return [], []
@@ -448,7 +450,7 @@ class Rules:
                 verdict = No("excluded", f"our settings exclude {candidate.name} from {record.kind}")
             if verdict:
                 candidates.append(candidate)
-        out += self._refusals_news(record.kind)
+        out += self._report_refusals(record.kind)
 
         def weight(candidate: Candidate) -> float:
             return self.weights.push(candidate, record, now)
@@ -456,8 +458,8 @@ class Rules:
         chosen = push_targets(self.plan(record.kind), candidates, weight, self._turns, self._rng)
         return [candidate.peer for candidate in chosen], out
 
-    def _refusals_news(self, kind: str) -> Out:
-        """Tell, once, who takes this kind by its role and will not have it now."""
+    def _report_refusals(self, kind: str) -> Out:
+        """Emit `PushRefused`, once per reason, for each peer that wants this kind but refuses it now."""
         out = Out()
         for peer in self._alive():
             candidate = None if peer == self.me else self.candidate(peer)
@@ -471,7 +473,7 @@ class Rules:
         return out
 
     def refusal_heard(self, peer: PeerId, kind: str, code: str) -> Out:
-        """A peer answered that it will not have this kind: told once."""
+        """Handle a peer's refusal of a kind; emit `PushRefused` unless it was already reported."""
         member = self._member(peer)
         before, self._refused[peer, kind] = self._refused.get((peer, kind), ""), code
         if member is None or before == code:
@@ -479,11 +481,11 @@ class Rules:
         return [Tell(PushRefused(member.name, kind, code, f"{member.name}: {CODES.get(code, code)}"))]
 
     def is_remembered(self, peer: PeerId) -> bool:
-        """Tell whether a lost member went so short a time ago that its copies count."""
+        """Return whether a lost member is within its grace period, so that its copies still count."""
         return peer in self._gone
 
     def partners(self, count: int) -> list[PeerId]:
-        """Return some others to gossip with: twice the weight, twice the chance."""
+        """Return up to `count` gossip partners, drawn with probability proportional to weight."""
         others = [peer for peer in self._alive() if peer != self.me]
         if self.choose is not None:
             names = {member.name: peer for peer in others if (member := self._member(peer)) is not None}
@@ -499,10 +501,10 @@ class Rules:
             return others[:count]
         return self._partner_turns.draw(pool, count, self._rng)
 
-    # --- time ---------------------------------------------------------------------------------
+    # --- timers -----------------------------------------------------------------------------------
 
     def wake(self, now: float) -> Out:
-        """Let lost members go; look at some more records."""
+        """End grace periods that are over, and rescan the next batch of catalog records."""
         over = [peer for peer, until in self._gone.items() if now >= until]
         for peer in over:
             del self._gone[peer]
@@ -513,15 +515,15 @@ class Rules:
             return []
         if self._scan is None:
             records = list(self.catalog.records())
-            cut = self._place % max(1, len(records))  # members that change all the time hide no record
+            cut = self._scan_position % max(1, len(records))  # resume, so that churn starves no record
             self._scan = iter(records[cut:] + records[:cut])
         out = Out()
         for _ in range(self._timing.scan_batch):
             record = next(self._scan, None)
             if record is None:
-                self._scan, self._scan_at, self._place = None, NEVER, 0
+                self._scan, self._scan_at, self._scan_position = None, NEVER, 0
                 return out
-            self._place += 1
+            self._scan_position += 1
             verdict = self.wanting(record)
             out.append(WantChanged(record, bool(verdict), verdict.code if isinstance(verdict, No) else ""))
         self._scan_at = now + self._timing.scan_pause
@@ -533,7 +535,7 @@ class Rules:
 
 
 def _unknown(set_: str, abilities: frozenset[str]) -> dict[str, str]:
-    """Return the kind whose records in this set such a member does not understand, and why."""
+    """Return {kind: code} if a member with these abilities does not support this catalog set."""
     if has_folders(set_) and FOLDERS not in abilities:
         return {kind_of(set_): "unknown_folders"}
     if set_ in OF_JOINED and TOKENS not in abilities:

@@ -1,17 +1,14 @@
-"""Decide which peers should hold an artifact. Eligible is not wanted.
+"""Decide which of the eligible peers should hold an artifact.
 
-A peer wants what it may receive and (a) its role's row names, or (b) it was
-chosen to hold because those of (a) are too few copies, or (c) somebody there
-asked for. Everybody decides alone, from the same cards, and all come to the
-same answer: a weighted rendezvous hash needs no agreement, and when a member
-goes only what it held moves.
+A peer wants an artifact that it may receive if (a) its role wants the kind, (b) it was chosen as a holder
+because (a) yields too few copies, or (c) it was requested there. Each peer decides locally from the same node
+metadata (`Card`), and all reach the same answer: weighted rendezvous hashing needs no coordination, and when
+a member leaves only its copies move.
 
-Copies count where they lie: peers of one storage group are one place, and the
-origin's own place is none. In a storage group one live member pulls, the
-others show the file where they can read it.
+Copies are counted per failure domain. A storage group is one domain, and the origin's own domain does not
+count. In a storage group one live member pulls the file, and the others expose it from the shared disk.
 
-Source: design section 4 ("Wanting"); weighted rendezvous hashing: Schindelhauer,
-Schomaker 2005, "Weighted distributed hash tables" (the logarithmic method).
+Source: Schindelhauer and Schomaker 2005, "Weighted distributed hash tables" (the logarithmic method).
 """
 
 from collections.abc import Iterable, Sequence
@@ -27,12 +24,12 @@ from ringgossip.protocol.policy.weights import holder_worth
 from ringgossip.text import names_text
 
 _MASK = 2**64 - 1
-_MOST_CHOSEN = 256  # artifacts whose holders are remembered
+_MAX_CHOSEN = 256  # artifacts whose chosen holders are cached
 
 
 @frozen
 class Wanted:
-    """It is wanted, because of its `why`: `role`, `holder`, `asked`. True as a condition."""
+    """A verdict that an artifact is wanted; truthy. `why` is `role`, `holder` or `asked`."""
 
     why: str
     sentence: str
@@ -42,11 +39,11 @@ class Wanted:
 
 
 def row_of(peer: Candidate) -> tuple[str, ...]:
-    """Return the kinds that a peer pulls although nobody asks; `want:` overrides what its role says."""
+    """Return the kinds that a peer pulls automatically: its `want:`, or else its role's defaults."""
     if peer.want is not None:
         return peer.want
     if peer.role == "coordinator":
-        # What a coordinator takes, it takes to keep: nobody would write `receive:` there otherwise.
+        # A coordinator keeps whatever it receives; there is no other reason to set `receive:` on one.
         return peer.receive or ()
     role = "training" if peer.trains else peer.role
     return tuple(kind.name for kind in KINDS.values() if role in kind.wanted_by)
@@ -58,8 +55,9 @@ def is_spot(peer: Candidate, kind: str) -> bool:
 
 
 def _why_taken(peer: Candidate) -> str:
-    """Say what makes a peer pull what it pulls by itself, as far as its card tells."""
-    # A card states what follows, whatever its `want:` said, and nothing of kinds that its node does not know.
+    """Return a phrase that explains why a peer pulls a kind automatically."""
+    # Metadata lists the resulting kinds whether or not `want:` was set, and omits kinds that the node does
+    # not know. So compare with the role's defaults.
     refuses = peer.refuses or {}
     usual = [kind for kind in row_of(replace(peer, want=None)) if refuses.get(kind) != "unknown_kind"]
     if peer.want is None or list(peer.want) == usual:
@@ -73,21 +71,20 @@ def _why_taken(peer: Candidate) -> str:
 
 
 def rendezvous(key: bytes, peer: PeerId, weight: float) -> float:
-    """Return the score of `peer` for an artifact; of any set of peers, the highest score is chosen.
+    """Return the rendezvous score of `peer` for an artifact; the highest score wins.
 
-    Chances are as the weights. `key` is a hash; so is a peer id: mixing 64 bits
-    of each is enough, and forty times quicker than hashing them again. Two
-    machines whose logarithms differ in the last bit disagree about one artifact
-    in 10^15, and the price is one copy too many.
+    The chance of winning is proportional to `weight`. `key` and the peer id are already hashes, so mixing 64
+    bits of each is enough, and 40 times faster than hashing them again. Two machines whose logarithms differ
+    in the last bit disagree about one artifact in 10^15, at the cost of one extra copy.
     """
     return -weight / _draw(key, peer)
 
 
-@lru_cache(maxsize=4096)  # the same few are asked for again and again: everybody judges every artifact
+@lru_cache(maxsize=4096)  # the same few pairs are scored repeatedly
 def _draw(key: bytes, peer: PeerId) -> float:
-    """Return the logarithm of what chance says of the two, between 0 and 1."""
+    """Return the logarithm of a pseudorandom number in (0, 1) derived from `key` and `peer`."""
     mixed = (int.from_bytes(key[:8]) ^ int.from_bytes(peer[:8])) & _MASK
-    # The finisher of splitmix64 (Steele, Lea, Flood 2014), twice: one round leaves traces of equal inputs.
+    # The splitmix64 finalizer (Steele, Lea, Flood 2014), twice: one round leaves similar inputs correlated.
     for _ in range(2):
         mixed = ((mixed ^ (mixed >> 30)) * 0xBF58476D1CE4E5B9) & _MASK
         mixed = ((mixed ^ (mixed >> 27)) * 0x94D049BB133111EB) & _MASK
@@ -96,28 +93,26 @@ def _draw(key: bytes, peer: PeerId) -> float:
 
 
 class Census:
-    """Who wants artifacts of one kind, among these members. Built anew when a card changes.
+    """Computes which members want artifacts of one kind. Rebuilt when any metadata changes.
 
-    Peers agree as far as they know the same cards and were told the same
-    `copies`; where they do not, some copies are too many or too few, and the
-    comparison of holdings shows it.
+    Peers agree if they have the same metadata and the same `copies` setting. Otherwise an artifact gets too
+    many or too few copies, which the comparison of holdings reveals.
 
-    `members` are those whose copies count: reachable, or silent for so short a
-    time that nobody should move data for it.
+    `members` are those whose copies count: reachable, or lost too recently to justify moving data.
     """
 
     def __init__(self, kind: str, members: Iterable[Candidate], copies: int) -> None:
         self.kind = kind
         self.copies = copies
         self._members = {member.peer: member for member in members}
-        # In one order everywhere, whatever order the members came in.
+        # Sort, so that the result does not depend on the order in which members joined.
         order = sorted(self._members.values(), key=lambda member: member.peer)
         self._by_name = {member.name: member for member in order}
         eligible = [member for member in order if may_receive(member, kind)]
         self._takers = [member for member in eligible if kind in row_of(member)]
         self._taken = {member.place for member in self._takers}
-        self._chosen: dict[tuple[bytes, str], Sequence[Candidate]] = {}  # every version has the same
-        self._by_role: dict[PeerId, Wanted] = {}  # the same for every artifact
+        self._chosen: dict[tuple[bytes, str], Sequence[Candidate]] = {}  # cache; the same for every version
+        self._by_role: dict[PeerId, Wanted] = {}  # cache; the same for every artifact
         self._spare = [
             (member, holder_worth(member).value) for member in eligible if member.place not in self._taken
         ]
@@ -125,29 +120,29 @@ class Census:
         self._steady = {member.place for member in steady} if len(steady) < len(eligible) else None
 
     def members(self) -> Iterable[Candidate]:
-        """Return those whose copies count."""
+        """Return the members whose copies count."""
         return self._members.values()
 
     def missing(self, origin: str) -> int:
-        """Return how many holders must be chosen beside those whose role takes the kind."""
+        """Return how many holders must be chosen in addition to those whose role wants the kind."""
         home = self._by_name.get(origin)
         taken = len(self._taken) - (home is not None and home.place in self._taken)
         return max(0, self.copies - taken)
 
     def without_spots(self, copies: int, but: Iterable[str]) -> int:
-        """Return how many of `copies` remain if spots hold none; the places of `but` do not count."""
+        """Cap `copies` at the number of non-spot failure domains, excluding those of the nodes in `but`."""
         if self._steady is None:
             return copies
         own = {self._by_name[name].place for name in but if name in self._by_name}
         return min(copies, len(self._steady) - len(own & self._steady))
 
     def chosen(self, key: bytes, origin: str) -> Sequence[Candidate]:
-        """Return the peers chosen to hold the artifact whose key hashes to `key`, the first first."""
+        """Return the peers chosen to hold the artifact with key hash `key`, best first."""
         missing = self.missing(origin)
         if not missing:
             return ()
         if (key, origin) not in self._chosen:
-            if len(self._chosen) >= _MOST_CHOSEN:
+            if len(self._chosen) >= _MAX_CHOSEN:
                 self._chosen.clear()
             self._chosen[key, origin] = self._choose(key, origin, missing)
         return self._chosen[key, origin]
@@ -159,7 +154,7 @@ class Census:
             ((rendezvous(key, member.peer, worth), member.peer, member) for member, worth in self._spare),
             reverse=True,
         )
-        ranked.sort(key=lambda entry: is_spot(entry[2], self.kind))  # lasting nodes first
+        ranked.sort(key=lambda entry: is_spot(entry[2], self.kind))  # persistent nodes first
         found: list[Candidate] = []
         for _, _, member in ranked:
             if member.place not in used:
@@ -170,7 +165,7 @@ class Census:
         return found
 
     def holders(self, key: bytes, origin: str) -> list[Candidate]:
-        """Return everybody who should pull the artifact: of those who share a disk one, the origin none."""
+        """Return all peers that should pull the artifact: one per shared disk, and never the origin."""
         home = self._by_name.get(origin)
         takers = [
             member
@@ -182,7 +177,7 @@ class Census:
         return [*takers, *self.chosen(key, origin)]
 
     def wanting(self, me: PeerId, key: bytes, origin: str, asked: bool = False) -> Wanted | Verdict:
-        """Return why `me`, one of the members, wants an artifact, or why not. `asked`: by a user there."""
+        """Return why member `me` wants an artifact, or why not. `asked`: it was requested there."""
         own = self._members[me]
         verdict = may_receive(own, self.kind)
         if not verdict:
@@ -223,7 +218,7 @@ class Census:
         )
 
     def _puller(self, own: Candidate, key: bytes) -> Candidate:
-        """Return who of a storage group pulls: chosen by hash, so that the load is shared."""
+        """Return the member of a storage group that pulls; chosen by hash to spread the load."""
         if own.storage_group is None:
             return own
         sharing = [member for member in self._takers if member.place == own.place]

@@ -1,4 +1,7 @@
-"""Choose partners for gossip and pushes: the strategy says how many, and the weights of peers say who."""
+"""Peer weights, and the choice of gossip and push partners.
+
+The strategy sets how many partners there are, and the weights decide which.
+"""
 
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from dataclasses import replace
@@ -16,15 +19,11 @@ from ringgossip.protocol.policy.eligibility import Candidate
 from ringgossip.strategies import NEVER, PLANS, Plan
 
 # --- weights ----------------------------------------------------------------------------------
+# `drain_urgency` scores how urgently a peer's data must be copied elsewhere, and `holder_worth` how good the
+# peer is as a holder. Being ephemeral raises the first and lowers the second. Both return their components,
+# so that `explain` can name the deciding factor.
 #
-# Two questions, two functions. `drain_urgency`: how urgently must what this peer has be brought to safety?
-# `holder_worth`: how good a place is it for a copy? A machine that may vanish raises the first and lowers the
-# second. Both return their parts, so that `explain` can name the factor that decided.
-#
-# `Weighing` adds what we exchanged with the members that we know.
-#
-# Source: reference, "Priority Scoring"; field notes, section 1 (scores, age factor, quality factor, priority
-# words).
+# `Weighing` adds the time since we last exchanged data with each member.
 
 AGE_CAP = 10.0
 QUALITY_WEIGHT = 10.0
@@ -34,27 +33,27 @@ TRAINING = 50.0
 EPHEMERAL = 30.0  # drain urgency
 PRIORITY_NODE = 20.0
 
-# As a receiver; from the owners' code.
+# Points for a peer as a holder.
 HOLDER_BASE = 50.0
 HOLDER_EPHEMERAL = -15.0
 
-# A weight of 0 would be never: nobody eligible starves.
+# The minimum weight. A peer with weight 0 would never be chosen.
 LEAST = 1.0
 
-# Words of a request as shares of a thin uplink.
+# Relative share of a saturated uplink for each request priority.
 SHARES = {"background": 0.25, "low": 0.5, "normal": 1.0, "high": 1.5, "critical": 2.0}
 
 
 @frozen
 class Weight:
-    """A weight and what it is made of."""
+    """A weight and its named components."""
 
     parts: tuple[tuple[str, float], ...]
 
     @property
     def value(self) -> float:
-        """The weight: at least `LEAST`."""
-        # Exact, because `sum` of floats is another on Python 3.12 than before it, and runs must replay.
+        """The sum of the components, at least `LEAST`."""
+        # `fsum` keeps replays deterministic: `sum` of floats rounds differently since Python 3.12.
         return max(LEAST, fsum(points for _, points in self.parts))
 
     def __str__(self) -> str:
@@ -63,12 +62,12 @@ class Weight:
 
 
 def age_factor(seconds: float | None, cap: float = AGE_CAP) -> float:
-    """Return the points for the time since the last sync: an hour is worth the cap; None, never, too."""
+    """Return points for the time since the last sync: `cap` after an hour, or if never (None)."""
     return cap if seconds is None else min(cap, cap * max(0.0, seconds) / 3600)
 
 
 def quality_factor(quality: float | None, weight: float = QUALITY_WEIGHT) -> int:
-    """Return the points for the quality of the data, 0 to 1."""
+    """Return points for the quality of the data; `quality` ranges from 0 to 1."""
     return int(weight * (UNKNOWN_QUALITY if quality is None else min(1.0, max(0.0, quality))))
 
 
@@ -82,14 +81,14 @@ def headroom_factor(peer: Candidate) -> float:
 
 
 def _training_factor(peer: Candidate) -> float:
-    # A run under way needs fresh data now, whatever the node's role is.
+    # A training run in progress needs fresh data, whatever the node's role.
     return TRAINING * (peer.trains + peer.training)
 
 
 def drain_urgency(
     peer: Candidate, *, since_sync: float | None = None, quality: float | None = None
 ) -> Weight:
-    """Return how urgently what `peer` has must be copied elsewhere; `since_sync` in seconds, None: never."""
+    """Return how urgently `peer`'s data must be copied. `since_sync` is in seconds; None means never."""
     return Weight(
         (
             ("training", _training_factor(peer)),
@@ -103,7 +102,7 @@ def drain_urgency(
 
 
 def holder_worth(peer: Candidate) -> Weight:
-    """Return how good a place `peer` is for a copy. Only what its card says counts: all peers agree on it."""
+    """Return how good `peer` is as a holder. Uses only its metadata, so all peers agree."""
     return Weight(
         (
             ("base", HOLDER_BASE),
@@ -114,7 +113,7 @@ def holder_worth(peer: Candidate) -> Weight:
 
 
 def push_weight(peer: Candidate, *, since_sync: float | None = None, quality: float | None = None) -> Weight:
-    """Return how much `peer` counts when we choose whom to tell first of something new."""
+    """Return the weight of `peer` as a push target for a new publication."""
     return Weight(
         (
             *holder_worth(peer).parts,
@@ -127,59 +126,59 @@ def push_weight(peer: Candidate, *, since_sync: float | None = None, quality: fl
 
 
 def kind_rank(kind: str) -> int:
-    """Return which kind goes first: the smallest number. What is here may be of a kind that is no more."""
+    """Return a kind's rank; lower goes first. Stored data may have a kind that is not registered."""
     row = KINDS.get(kind)
     return 1 if row is None else row.rank
 
 
 def rank_of(kind: str, priority: str) -> int:
-    """Return the order of kinds, and within a kind of priority words: smaller goes first."""
+    """Return a rank that orders by kind, then by priority; lower goes first."""
     return kind_rank(kind) * 8 + len(PRIORITIES) - 1 - PRIORITIES.index(priority)
 
 
 def share_of(priority: str) -> float:
-    """Return the share that a priority word buys; two requests divide an uplink as their shares."""
+    """Return a priority's relative share of the uplink."""
     return SHARES[priority]
 
 
 def endangerment(copies: int, quality: float | None, age: float) -> tuple[int, float, float]:
-    """Return a sort key: what is lost first when this peer vanishes, and hurts most, comes first.
+    """Return a sort key that puts first the artifacts most at risk if this peer disappears.
 
-    `copies` at other peers, then `quality`, then `age` in seconds (the oldest first).
+    The order is fewest `copies` on other peers, then highest `quality`, then greatest `age` in seconds.
     """
     return (copies, -(UNKNOWN_QUALITY if quality is None else quality), -age)
 
 
 class Weighing:
-    """Weights of the members we know; those that are asked for with every message are remembered."""
+    """Computes the weights of known members, and caches those needed for every message."""
 
     def __init__(self, candidate: Callable[[PeerId], Candidate | None]) -> None:
         self._candidate = candidate
         self._partners: dict[PeerId, float] = {}
         self._sources: dict[PeerId, Candidate | None] = {}
-        self._given: dict[PeerId, float] = {}  # when a member last took something of ours
-        self._saved: dict[PeerId, float] = {}  # when something that a member holds last came here
+        self._given: dict[PeerId, float] = {}  # when each member last pulled from us
+        self._saved: dict[PeerId, float] = {}  # when we last received something that each member holds
 
     def cards_changed(self) -> None:
-        """Weights are made anew."""
+        """Invalidate the caches after node metadata changed."""
         self._partners.clear()
         self._sources.clear()
 
     def gone(self, peer: PeerId) -> None:
-        """A member left: if it comes again, it is as one that never synced."""
+        """Forget a member that is gone; if it returns, it counts as never synced."""
         self._given.pop(peer, None)
         self._saved.pop(peer, None)
 
     def given(self, peer: PeerId, now: float) -> None:
-        """It took something of ours: it is not the one that waits longest any more."""
+        """Record that a member pulled from us, which resets its age factor."""
         self._given[peer] = now
 
     def saved(self, holders: Iterable[PeerId], now: float) -> None:
-        """Something that these hold came here."""
+        """Record that we received a version that these members hold."""
         self._saved |= dict.fromkeys(holders, now)
 
     def partner(self, peer: PeerId) -> float:
-        """Return how much a peer counts as a partner and as one who asks."""
+        """Return a peer's weight as a gossip partner and as a requester."""
         weight = self._partners.get(peer)
         if weight is None:
             candidate = self._candidate(peer)
@@ -187,14 +186,14 @@ class Weighing:
         return weight
 
     def push(self, candidate: Candidate, record: Record, now: float) -> float:
-        """Return how much a peer counts when we choose whom to tell first of something of ours."""
+        """Return a peer's weight as a push target for `record`."""
         since = _since(self._given.get(candidate.peer), now)
         return push_weight(candidate, since_sync=since, quality=quality_of(record)).value
 
     def urgency(
         self, record: Record, holders: Iterable[PeerId], now: float
     ) -> tuple[Candidate, Weight] | None:
-        """Return how urgently a version must be brought to safety, and whose drain urgency says so."""
+        """Return the holder of a version with the lowest drain urgency, and that urgency."""
         least: tuple[Candidate, Weight] | None = None
         quality = quality_of(record)
         for peer in holders:
@@ -210,7 +209,7 @@ class Weighing:
 
 
 def quality_of(record: Record) -> float | None:
-    """Return what its origin says of the quality of the data, if it is a number."""
+    """Return the `quality` in a record's metadata, if it is a number."""
     quality = record.metadata.get("quality")
     return quality if isinstance(quality, int | float) and not isinstance(quality, bool) else None
 
@@ -220,18 +219,14 @@ def _since(last: float | None, now: float) -> float | None:
 
 
 # --- partners ---------------------------------------------------------------------------------
+# Partners are drawn with probability proportional to weight. A peer that has been skipped for too long goes
+# first: with weights alone, a light peer among heavy ones could wait without bound.
 #
-# Choose whom to gossip with and whom to push to, by strategy and weight.
+# The strategies are defined in `ringgossip/strategies.py`. `plan_for` is stateless, so `auto` follows changes
+# in the node's role and the kind of data.
 #
-# Twice the weight, twice the chance, and nobody starves: who was passed over for too long goes first. With
-# weights alone a light peer among heavy ones would wait without a bound.
-#
-# The rows of the strategies are in `ringgossip/strategies.py`. `auto` is asked again whenever the kind of
-# node or of data changes: nothing here is remembered.
-#
-# Sources: exponential races, the same distribution as drawing one after the other without replacement:
-# Efraimidis, Spirakis 2006, "Weighted random sampling with a reservoir"; reference, "Sync Strategies" (the
-# AUTO table); field notes, section 1.
+# Source: sampling uses exponential races, which equal successive draws without replacement (Efraimidis and
+# Spirakis 2006, "Weighted random sampling with a reservoir").
 
 
 def plan_for(
@@ -244,11 +239,11 @@ def plan_for(
     interval: float | None = None,
     ephemeral_interval: float | None = None,
 ) -> Plan:
-    """Return the plan of a node for one kind.
+    """Return a node's plan for one kind.
 
-    `strategy` is a plan's name, or `auto`: then the kind's row says which. A coordinator
-    spreads nothing but what it takes (`receive`). `interval` is what the node's settings say
-    instead of the row, `ephemeral_interval` the same for plans made for ephemeral nodes.
+    `strategy` is the name of a plan, or `auto` for the kind's default. With `auto`, a coordinator spreads
+    only the kinds in `receive`. `interval` overrides the plan's interval, and `ephemeral_interval` does the
+    same for plans meant for ephemeral nodes.
     """
     name = strategy
     if strategy == "auto":
@@ -267,27 +262,27 @@ def plan_for(
 
 
 def is_pushed(kind: str, games: int | None, min_games: int) -> bool:
-    """Tell whether a publication is worth telling anybody at once; otherwise gossip brings it in time.
+    """Return whether to push a publication immediately rather than leave it to gossip.
 
-    `games` is the number of completed games in it; None: unknown, and no reason to wait.
+    `games` is the number of completed games in it; if that is unknown (None), the publication is pushed.
     """
     return kind != "games" or games is None or games >= min_games
 
 
-# --- whom ------------------------------------------------------------------------
+# --- weighted sampling ----------------------------------------------------------------------------
 
 Key = TypeVar("Key", bound=Hashable)
 
-# Waiting five times as long as one's weight promises happens to one turn in 150 by chance alone,
-# so going first then bends the shares by less than 1 %.
+# A peer is overdue after this many times its expected wait. That happens by chance in one turn of 150, so
+# moving it to the front skews the shares by less than 1 %.
 PATIENCE = 5
 
 
 def sample(weights: Mapping[Key, float], count: int, rng: Draw) -> list[Key]:
-    """Return up to `count` different keys, drawn one after the other in proportion to their weights.
+    """Return up to `count` distinct keys, sampled by weight without replacement.
 
-    Weights are 0 or more; what weighs nothing is never drawn. One number is
-    drawn for each key, so a change of weights does not shift later draws.
+    Weights must not be negative, and a key with weight 0 is never drawn. One random number is consumed per
+    key, so a change of weights does not shift later draws.
     """
     races = [(-log(1 - rng.random()), weight, place) for place, weight in enumerate(weights.values())]
     keys = list(weights)
@@ -296,19 +291,19 @@ def sample(weights: Mapping[Key, float], count: int, rng: Draw) -> list[Key]:
 
 
 class Turns(Generic[Key]):
-    """Draws partners again and again, and remembers how long everybody waits."""
+    """Repeated weighted sampling that tracks how long each key has waited, to prevent starvation."""
 
     def __init__(self) -> None:
         self._waited: dict[Key, int] = {}
 
     def draw(self, weights: Mapping[Key, float], count: int, rng: Draw) -> list[Key]:
-        """Return up to `count` of the keys of `weights`; those overdue come first, the longest wait first."""
+        """Return up to `count` keys of `weights`; overdue keys come first, longest wait first."""
         chosen = self.order(weights, count, rng)[:count]
         self.note(weights, chosen)
         return chosen
 
     def order(self, weights: Mapping[Key, float], count: int, rng: Draw) -> list[Key]:
-        """Return all keys that weigh something in the order of this draw, of which `count` will be taken."""
+        """Return all keys with positive weight in draw order; the caller will take `count` of them."""
         total = fsum(weights.values())
         drawn = sample(weights, len(weights), rng)
         if count <= 0:
@@ -321,16 +316,16 @@ class Turns(Generic[Key]):
         return sorted(drawn, key=overdue)
 
     def note(self, weights: Mapping[Key, float], chosen: Iterable[Key]) -> None:
-        """Remember who of the keys was taken. Who is no candidate now has no claim later."""
+        """Record which keys were chosen. Keys missing from `weights` lose their waiting time."""
         taken = set(chosen)
         self._waited = {key: 0 if key in taken else self._waited.get(key, 0) + 1 for key in weights}
 
 
 def patience(weight: float, total: float, count: int) -> int:
-    """Return after how many draws without success a peer goes first.
+    """Return the number of missed draws after which a peer is overdue.
 
-    Several may be overdue at once, so nobody waits longer than this plus the
-    number of candidates over `count`.
+    Several peers may be overdue at once, so the longest wait is this plus the number of candidates divided by
+    `count`.
     """
     return ceil(PATIENCE * total / (weight * count))
 
@@ -342,11 +337,10 @@ def push_targets(
     turns: "Turns[PeerId]",
     rng: Draw,
 ) -> list[Candidate]:
-    """Return whom to tell first of a new publication, the first first.
+    """Return the peers to push a new publication to, in order.
 
-    `candidates` are reachable peers that may receive it, ourselves not among
-    them. Of peers that share a disk one is told. With `everyone` all are told,
-    heavier ones earlier by chance.
+    `candidates` are the other reachable peers that may receive it. At most one peer per shared disk is
+    chosen. With `plan.everyone` there is no fanout limit, and heavier peers tend to come earlier.
     """
     pool = {candidate.peer: candidate for candidate in candidates}
     weights = {peer: weight(candidate) for peer, candidate in pool.items()}

@@ -1,1 +1,1 @@
-"""What users and other nodes ask for: a sync, an artifact, a signal."""
+"""Requests from users and other nodes: syncs, offers of artifacts, and signals."""

@@ -1,7 +1,4 @@
-"""The requests `sync` and `drain`, and their reports, as data.
-
-Source: field notes, section 1 (sync request, sync response); incident 15.
-"""
+"""Data classes for `sync` and `drain` requests and their reports."""
 
 from dataclasses import dataclass
 
@@ -12,22 +9,22 @@ NO_HOLDER = "no_holder"
 TIMED_OUT = "timed_out"
 FAILED = "failed"
 
-# Those after which everything is where it should be.
+# Outcomes after which the target has the artifact.
 GOOD = (MOVED, PRESENT)
 
 
 def config_key(board_type: object, num_players: object) -> str:
-    """Return `hex8_2p`, as events have it; empty where one of the two is not said."""
+    """Return a key such as `hex8_2p`, as used in events; empty if either argument is None."""
     return "" if board_type is None or num_players is None else f"{board_type}_{num_players}p"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SyncRequest:
-    """Bring artifacts to nodes. Filters that are None filter nothing.
+    """A request to copy artifacts to nodes. A filter that is None matches everything.
 
-    `targets` None or ("all",): every node that may receive the kind, ourselves included.
-    `source_node`: bring here what that node holds; `targets` are then ourselves.
-    `bandwidth_limit`, in bytes a second, holds for what each target pulls.
+    `targets` of None or ("all",) means every node that may receive the kind, including this one. With
+    `source_node`, this node is the only target, and it pulls what that node holds. `bandwidth_limit` applies
+    to each target, in bytes per second.
     """
 
     data_type: str = "all"
@@ -38,8 +35,8 @@ class SyncRequest:
     timeout: float = 300.0
     bandwidth_limit: float | None = None
     exclude_nodes: tuple[str, ...] = ()
-    prefer_ephemeral: bool = False  # what ephemeral nodes published, and ephemeral targets, first
-    # Ask every target, also one that our books know as a holder: it looks again.
+    prefer_ephemeral: bool = False  # ephemeral origins and ephemeral targets go first
+    # Also contact targets that are already recorded as holders, so that they check again.
     require_confirmation: bool = False
     source_node: str | None = None
     reason: str = ""
@@ -47,18 +44,18 @@ class SyncRequest:
 
     @property
     def config_key(self) -> str:
-        """The board and the number of players that the filters name, as `hex8_2p`; else empty."""
+        """The board and player-count filters as a key such as `hex8_2p`; empty unless both are set."""
         return config_key(self.board_type, self.num_players)
 
     @property
     def everywhere(self) -> bool:
-        """Whether all eligible nodes are meant, not named ones."""
+        """Whether the request targets all eligible nodes rather than named ones."""
         return self.targets is None or "all" in self.targets
 
 
 @dataclass(frozen=True, slots=True)
 class SyncRow:
-    """What became of one artifact at one target. `detail` is the rule or the reason; `size` in bytes."""
+    """The outcome for one artifact at one target. `detail` is a rule or reason; `size` is in bytes."""
 
     artifact: str
     sequence: int
@@ -69,18 +66,18 @@ class SyncRow:
 
     @property
     def text(self) -> str:
-        """The outcome as the reference writes it: `moved`, `refused: disk`, `failed: why`."""
+        """The outcome as text, such as `moved`, `refused: disk` or `failed: <reason>`."""
         return f"{self.outcome}: {self.detail}" if self.outcome in (REFUSED, FAILED) else self.outcome
 
     @property
     def good(self) -> bool:
-        """Whether the target has it."""
+        """Whether the target has the artifact."""
         return self.outcome in GOOD
 
 
 @dataclass(frozen=True, slots=True)
 class SyncReport:
-    """All rows, and what kept the whole request from being carried out (`errors`)."""
+    """The result of a sync: a row per artifact and target, and `errors` of the request as a whole."""
 
     rows: tuple[SyncRow, ...]
     errors: tuple[str, ...]
@@ -88,24 +85,24 @@ class SyncReport:
 
     @property
     def success(self) -> bool:
-        """Whether everything is where it should be; nothing moved is success only if nothing was missing."""
+        """Whether there were no errors and every target has its artifacts."""
         return not self.errors and all(row.good for row in self.rows)
 
     @property
     def moved(self) -> tuple[SyncRow, ...]:
-        """The rows that moved."""
+        """The rows for artifacts that were copied."""
         return tuple(row for row in self.rows if row.outcome == MOVED)
 
     @property
     def nodes(self) -> tuple[str, ...]:
-        """The targets that have all that they should."""
+        """The targets that have all their artifacts."""
         bad = {row.target: None for row in self.rows if not row.good}
         return tuple(dict.fromkeys(row.target for row in self.rows if row.target not in bad))
 
 
 @dataclass(frozen=True, slots=True)
 class SyncProgress:
-    """How far a request is: rows that came to an end, and all of them; bytes of what moves."""
+    """Progress of a sync: finished and total rows, and transferred and total bytes."""
 
     done: int
     total: int
@@ -115,7 +112,7 @@ class SyncProgress:
 
 @dataclass(frozen=True, slots=True)
 class Short:
-    """One of our artifacts with fewer copies at other peers than wanted; `age` in seconds."""
+    """An under-replicated artifact of ours. `copies` counts other peers; `age` is in seconds."""
 
     artifact: str
     sequence: int
@@ -127,7 +124,7 @@ class Short:
 
 @dataclass(frozen=True, slots=True)
 class DrainReport:
-    """What a drain achieved: artifacts that got their copies meanwhile, and those that did not."""
+    """The result of a drain: how many artifacts reached their copy target, and which did not."""
 
     copied: int
     below: tuple[Short, ...]

@@ -1,16 +1,12 @@
-"""Offers between peers: answer those that are made to us, and make those that users here wait for.
+"""Offers ask a peer to pull a version. This module answers them and delivers pending ones.
 
-Who is offered a version answers `present`, the code of the rule that refuses it,
-or nothing, and then pulls it (`Fetching`), as it does what its own users ask for,
-whatever its role takes. If its content turns out to be bad, whoever offered
-it hears of that too.
+The target answers with `present`, a refusal code, or an empty code that means it accepts. It pulls a version
+that a user requested like a local request (`Fetching`), regardless of its role. If the content turns out to
+be invalid, it notifies the offering peer.
 
-What is for a target that is not linked is kept on disk, so that neither its absence
-nor a restart of ours loses it, and is offered as soon as there is a link. It is kept
-until the target answers, whatever it says, or has a copy: what it accepted it
-remembers itself.
-
-Source: field notes, incident 13 (the outbox is durable per item) and 15.
+An outgoing offer is persisted, so that it survives both the target's absence and our own restart, and is sent
+as soon as there is a link. It is kept until the target gives any answer or has a copy. A target persists the
+offers that it accepts.
 """
 
 from collections.abc import Iterable
@@ -35,13 +31,13 @@ from ringgossip.protocol.replicas.shared_storage import SharedStorage
 from ringgossip.wire.messages import Offer, OfferAnswered, RecordsWanted, SyncDone, SyncWanted
 
 _MARK = "for "
-_PRIORITIES = 8  # the priority shares the number of the flag with the sequence
-_MOST = 10_000
+_PRIORITIES = 8  # a flag stores sequence * _PRIORITIES + priority
+_MAX_PENDING = 10_000
 
-_MOST_EARLY = 10_000  # offers whose record has not come yet
-_MOST_OFFERERS = 10_000
-# Slow down, never stop (field notes, incident 16): at a byte a second nothing would ever be here.
-_LEAST_RATE = 64 * 2**10
+_MAX_EARLY = 10_000  # offers whose record has not arrived yet
+_MAX_OFFERERS = 10_000
+# Minimum bytes per second for an offer's rate limit: a tiny limit would never finish the transfer.
+_MIN_RATE = 64 * 2**10
 _LIST_PAUSE = 0.5
 _IN_ONE_LIST = 1000
 IN_ONE_OFFER = 500
@@ -52,7 +48,7 @@ def _mark_of(node: str) -> str:
 
 
 class PendingOffers:
-    """The machine that keeps them; nodes go by name, since an absent one has nothing else."""
+    """A durable outbox of offers, keyed by node name because an absent node's id may be unknown."""
 
     def __init__(self, restored: Iterable[tuple[ArtifactKey, str, int]] = ()) -> None:
         # Node -> artifact -> sequence and priority.
@@ -68,8 +64,8 @@ class PendingOffers:
     def _put(self, node: str, key: ArtifactKey, sequence: int, priority: int) -> Out:
         out: Out = []
         known = key in self._offers.get(node, {})
-        if not known and self._count >= _MOST:
-            # The oldest goes: a node that never comes back must not keep out what is for the others.
+        if not known and self._count >= _MAX_PENDING:
+            # Drop the oldest, so that a node that never returns cannot block offers to the others.
             oldest = next(iter(self._offers))
             first, (number, _) = next(iter(self._offers[oldest].items()))
             out = self.over(oldest, first, number)
@@ -78,7 +74,7 @@ class PendingOffers:
         return out
 
     def keep(self, record: Record, node: str, priority: int) -> Out:
-        """This node is to be offered this version when it can be."""
+        """Persist an offer of this version to `node`."""
         known, before = self._offers.get(node, {}).get(record.key, (0, 0))
         sequence, urgent = max(known, record.sequence), max(before, priority)
         if (sequence, urgent) == (known, before):
@@ -87,7 +83,7 @@ class PendingOffers:
         return [*self._put(node, record.key, sequence, urgent), Remember(record.key, _mark_of(node), number)]
 
     def over(self, node: str, key: ArtifactKey, sequence: int) -> Out:
-        """The node answered an offer of this version, or has it."""
+        """Drop the pending offer, because `node` answered it or has this version."""
         of_node = self._offers.get(node)
         if of_node is None or of_node.get(key, (sequence + 1, 0))[0] > sequence:
             return []
@@ -98,14 +94,14 @@ class PendingOffers:
         return [Remember(key, _mark_of(node), 0)]
 
     def of(self, node: str) -> list[tuple[ArtifactKey, int, int]]:
-        """Return what a node is to be offered: artifact, sequence, priority."""
+        """Return a node's pending offers as (artifact, sequence, priority)."""
         return [(key, *what) for key, what in self._offers.get(node, {}).items()]
 
 
 class Fetching:
-    """Judges what is asked for, and brings it here.
+    """Checks a request for a version against the rules, and fetches the version.
 
-    What another node has put on a disk that we share is shown where it lies; all else is pulled.
+    A file that another node has stored on our shared disk is exposed in place; anything else is pulled.
     """
 
     def __init__(
@@ -126,13 +122,13 @@ class Fetching:
         self._shared_storage = shared_storage
 
     def refusal(self, peer: PeerId, record: Record) -> str:
-        """Return the code of the rule by which a node does not receive this when asked to; empty: it may."""
+        """Return the code with which `peer` would refuse a request for this version; empty if none."""
         if peer == self._me and self._placement.leaving:
             return "status"
         if record.kind in self._rules.settings.excluded(self._membership.name_of(peer)):
             return "excluded"
         verdict = self._rules.wanting_of(peer, record, asked=True)
-        # Who is not there is told as unreachable, not as a rule that refuses it.
+        # A member that is down is reported as unreachable, not as refusing.
         if not isinstance(verdict, No) or peer not in self._membership.alive():
             return ""
         if (
@@ -144,7 +140,7 @@ class Fetching:
         return verdict.code
 
     def fetch(self, record: Record, priority: int, limit: TokenBucket | None, now: float) -> tuple[str, Out]:
-        """Bring it here; return `present`, the code of the rule that refuses it, or nothing; and effects."""
+        """Fetch a version; return a code (`present`, a refusal, or empty if started) and effects."""
         if self._shared_storage.shows(record):
             return "present", []
         if self._shared_storage.mate_with(record) is None or self._shared_storage.is_unreadable(record):
@@ -152,7 +148,7 @@ class Fetching:
         return "", self._shared_storage.ask(record, now)
 
     def pull(self, record: Record, priority: int, limit: TokenBucket | None, now: float) -> tuple[str, Out]:
-        """Bring a copy of our own here; return the same as `fetch`."""
+        """Like `fetch`, but always download our own copy instead of using the shared disk."""
         if self._placement.held_sequence(record.key) >= record.sequence:
             return "present", []
         code = self.refusal(self._me, record)
@@ -165,7 +161,7 @@ class Fetching:
 
 
 class Offers:
-    """The machine that offers, and that judges offers."""
+    """The state machine that sends pending offers and answers incoming ones."""
 
     def __init__(
         self,
@@ -192,25 +188,25 @@ class Offers:
         self._transfer = transfer
         self._fetching = fetching
         self._pending_offers = pending_offers
-        # Key hash -> what was offered before its record was here.
+        # Key hash -> an offer that arrived before its record.
         self._early: dict[bytes, tuple[bytes, PeerId, Offer, TokenBucket | None]] = {}
-        self._offerers: dict[bytes, dict[PeerId, bytes]] = {}  # key hash -> who offered which entry
-        self._listed: dict[tuple[PeerId, str], float] = {}  # when a peer was told what we hold of a kind
+        self._offerers: dict[bytes, dict[PeerId, bytes]] = {}  # key hash -> offering peer -> entry
+        self._listed: dict[tuple[PeerId, str], float] = {}  # when we last listed a kind for a peer
 
-    # --- offers made to us ---------------------------------------------------------------------
+    # --- incoming offers --------------------------------------------------------------------------
 
     def heard(self, offer: Offer, sender: PeerId, now: float) -> Out:
-        """Answer an offer, and pull what is wanted of it."""
+        """Answer an offer, and pull the versions that we accept."""
         out: Out = []
         answers: dict[str, list[bytes]] = {}
         unknown: list[bytes] = []
-        limit = TokenBucket(max(offer.rate, _LEAST_RATE), now) if offer.rate else None
+        limit = TokenBucket(max(offer.rate, _MIN_RATE), now) if offer.rate else None
         for entry in entries_of(offer.entries):
             record = self._catalog.with_key_hash(entry[:32])
             if record is None or record.sequence < version_of(entry)[0]:
                 self._early.pop(entry[:32], None)
-                if len(self._early) >= _MOST_EARLY:
-                    # The oldest goes: what one member invents must not keep out what comes later.
+                if len(self._early) >= _MAX_EARLY:
+                    # Drop the oldest, so that bogus offers from one member cannot block later ones.
                     del self._early[next(iter(self._early))]
                 self._early[entry[:32]] = (entry, sender, offer, limit)
                 unknown.append(entry[:32])
@@ -219,11 +215,11 @@ class Offers:
             answers.setdefault(code, []).append(entry)
             out += effects
         if unknown:
-            # A key hash does not tell its kind: whoever lacks it in that set says nothing.
+            # A key hash does not reveal its kind, so query every set; a miss gets no reply.
             keys = b"".join(unknown)
             out += [Send(sender, RecordsWanted(kind, keys), LINK) for kind in self._catalog.kinds]
-        said = [Send(sender, OfferAnswered(b"".join(same), code), LINK) for code, same in answers.items()]
-        return [*said, *out]
+        reply = [Send(sender, OfferAnswered(b"".join(same), code), LINK) for code, same in answers.items()]
+        return [*reply, *out]
 
     def _take(
         self,
@@ -234,25 +230,25 @@ class Offers:
         sender: PeerId,
         now: float,
     ) -> tuple[str, Out]:
-        """Judge one version that is offered; pull it if it is wanted."""
+        """Accept or refuse one offered version, and start pulling it if accepted."""
         if offer.asked:
             code, out = self._fetching.fetch(record, offer.priority, limit, now)
         elif self._placement.held_sequence(record.key) >= record.sequence:
             code, out = "present", []
         else:
-            # An offer that no user made says that copies fall short: an eviction counts no more.
+            # An automatic offer means that the version is under-replicated, which overrides eviction.
             freed = self._rules.copies_fall_short(record)
             verdict = self._rules.wanting(record)
             code = verdict.code if isinstance(verdict, No) else ""
             out = freed if code else [*freed, *self._transfer.want(record, now)]
         if not code:
-            if record.key.hash not in self._offerers and len(self._offerers) >= _MOST_OFFERERS:
+            if record.key.hash not in self._offerers and len(self._offerers) >= _MAX_OFFERERS:
                 del self._offerers[next(iter(self._offerers))]
             self._offerers.setdefault(record.key.hash, {})[sender] = entry
         return code, out
 
     def entered(self, record: Record, now: float) -> Out:
-        """A record is new here: it may have been offered already, or users here may wait for it."""
+        """Handle a new record that an earlier offer or a local request may be waiting for."""
         out: Out = []
         early = self._early.get(record.key.hash)
         if early is not None and record.sequence >= version_of(early[0])[0]:
@@ -267,19 +263,19 @@ class Offers:
         return out
 
     def here(self, key: ArtifactKey) -> None:
-        """A version is visible here: nobody waits for our answer any more."""
+        """Forget the peers that offered this artifact, now that it is available here."""
         self._offerers.pop(key.hash, None)
 
     def failed(self, event: ArtifactRejected) -> Out:
-        """What was offered is bad: whoever offered it need not wait."""
+        """Notify the peers that offered an artifact that its content was rejected."""
         offerers = self._offerers.pop(ArtifactKey.parse(event.artifact).hash, {})
-        said = f"failed: {event.reason}"[:200]
-        return [Send(peer, OfferAnswered(entry, said), LINK) for peer, entry in offerers.items()]
+        reply = f"failed: {event.reason}"[:200]
+        return [Send(peer, OfferAnswered(entry, reply), LINK) for peer, entry in offerers.items()]
 
-    # --- offers that we make -----------------------------------------------------------------------
+    # --- outgoing offers --------------------------------------------------------------------------
 
     def link_opened(self, peer: PeerId) -> Out:
-        """Offer what users here want that peer to have."""
+        """Send the pending offers for this peer."""
         out: Out = []
         offers: dict[int, list[bytes]] = {}
         name = self._membership.name_of(peer)
@@ -296,22 +292,22 @@ class Offers:
         return out
 
     def answered(self, peer: PeerId, entry: bytes) -> Out:
-        """That peer answered an offer of this version, or has it: it need not be offered again."""
+        """Drop the pending offer of this version, because the peer answered it or has the version."""
         record = self._catalog.with_key_hash(entry[:32]) if self._pending_offers else None
         if record is None:
             return []
         return self._pending_offers.over(self._membership.name_of(peer), record.key, version_of(entry)[0])
 
-    # --- what we hold ------------------------------------------------------------------------------
+    # --- listing our versions ---------------------------------------------------------------------
 
     def list_for(self, message: SyncWanted, sender: PeerId, now: float) -> Out:
-        """Tell a peer that asks, though not all the time, which versions are here."""
-        place = (sender, message.kind)
-        if now < self._listed.get(place, now - _LIST_PAUSE) + _LIST_PAUSE:
+        """Reply with the versions that this node holds; rate-limited per peer and kind."""
+        slot = (sender, message.kind)
+        if now < self._listed.get(slot, now - _LIST_PAUSE) + _LIST_PAUSE:
             return []
         if len(self._listed) >= 4096:
             self._listed.clear()
-        self._listed[place] = now
+        self._listed[slot] = now
         entries = [
             entry_of(record) for record in self._inventory.versions() if message.kind in ("", record.kind)
         ]

@@ -1,4 +1,4 @@
-"""Carry out what programs ask for: a `sync`, with the outcome of each (artifact, target), and signals."""
+"""Execute `sync` requests, with one outcome per (artifact, target), and react to signals."""
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -50,55 +50,52 @@ from ringgossip.protocol.requests.offers import IN_ONE_OFFER, Fetching, PendingO
 from ringgossip.wire.messages import Offer, RecordsWanted, SyncDone, SyncWanted
 
 # --- syncs ------------------------------------------------------------------------------------
-#
-# What a target lacks is offered to it on a link; the target judges by its own rules, pulls from whoever holds
-# it, and announces its copy as it always does: that announcement, and nothing we did ourselves, makes a row
-# `moved`. A request with a source first asks that node what it holds.
-#
-# Source: field notes, section 1 (sync request, sync response); incident 15 ("Success" that did nothing).
+# Each version that a target lacks is offered to it over a link. The target applies its own rules, pulls from
+# any holder, and announces its copy as usual. Only that announcement marks a row as `moved`, so a sync cannot
+# report success for data that never arrived. A request with a source node first asks that node what it holds.
 
 ORPHANS = "orphan_games_recovery"
 
-_LISTING = 5.0  # seconds that a source has to say what it holds; then its own publications must do
-_MOST_ROWS = 200_000  # of all requests together
+_LISTING_TIMEOUT = 5.0  # seconds to wait for a source's list before falling back to its own publications
+_MAX_ROWS = 200_000  # across all requests
 
 
 @dataclass(slots=True, eq=False)
 class Row:
-    """One artifact at one target; `outcome` is empty while it is under way."""
+    """One artifact at one target; `outcome` is empty while it is in progress."""
 
     record: Record
     target: PeerId
     outcome: str = ""
     detail: str = ""
-    trouble: str = ""  # what hindered it so far
-    accepted: bool = False  # the target said that it pulls, and remembers it itself
+    trouble: str = ""  # the latest transfer problem
+    accepted: bool = False  # the target accepted the offer and persists it
 
 
 @dataclass(slots=True, eq=False)
 class Request:
-    """A `sync` under way."""
+    """A `sync` in progress."""
 
     ticket: int
     asked: SyncRequest
     began: float
     deadline: float
-    limit: TokenBucket | None  # of what is pulled here
+    limit: TokenBucket | None  # applies to this node's downloads
     rows: list[Row] = field(default_factory=list)
     open: int = 0
     errors: list[str] = field(default_factory=list)
-    listing: dict[int, str] = field(default_factory=dict)  # number of a question to the source -> kind
+    listing: dict[int, str] = field(default_factory=dict)  # pending `SyncWanted` number -> kind
     list_until: float = -NEVER
-    awaited: dict[bytes, int] = field(default_factory=dict)  # key hash -> sequence: records on their way
+    awaited: dict[bytes, int] = field(default_factory=dict)  # key hash -> sequence of requested records
 
     @property
     def priority(self) -> int:
-        """Its priority as a place in `PRIORITIES`."""
+        """The priority as an index into `PRIORITIES`."""
         return PRIORITIES.index(self.asked.priority)
 
 
 def events_of(node: str, asked: SyncRequest, report: SyncReport) -> Out:
-    """Return the events that a report means."""
+    """Return the events to emit for a finished sync."""
     moved = report.moved
     size = sum(row.size for row in moved)
     source = asked.source_node or node
@@ -118,14 +115,14 @@ def events_of(node: str, asked: SyncRequest, report: SyncReport) -> Out:
     target = report.nodes[0] if len(report.nodes) == 1 else ""
     out: Out = [Tell(DataSyncCompleted(*common, target, report.duration, len(moved), size))]
     if asked.reason == ORPHANS:
-        # What was here already is as safe as what came now.
+        # Artifacts that were already present count as rescued too.
         safe = len({row.artifact for row in report.rows if row.good})
         out.append(Tell(OrphanGamesRegistered(source, asked.config_key, safe, size)))
     return out
 
 
 def outcome_of(code: str) -> tuple[str, str]:
-    """Return what a target's answer means for its row; nothing while it is pulling."""
+    """Convert a target's answer to (outcome, detail); both are empty while it is pulling."""
     if not code:
         return "", ""
     if code == "present":
@@ -136,12 +133,12 @@ def outcome_of(code: str) -> tuple[str, str]:
 
 
 def kinds_of(asked: SyncRequest) -> tuple[str, ...]:
-    """Return the kinds that are meant."""
+    """Return the kinds that a request covers."""
     return tuple(KINDS) if asked.data_type == "all" else (asked.data_type,)
 
 
 def matches(record: Record, asked: SyncRequest) -> bool:
-    """Tell whether a record passes the filters."""
+    """Return whether a record passes the request's filters."""
     if asked.board_type is None and asked.num_players is None:
         return True
     metadata = record.metadata
@@ -151,7 +148,7 @@ def matches(record: Record, asked: SyncRequest) -> bool:
 
 
 class Requests:
-    """The machine that carries out what users ask for."""
+    """The state machine that executes `sync` requests."""
 
     def __init__(
         self,
@@ -176,10 +173,10 @@ class Requests:
         self._number = 0
         self._rows = 0
 
-    # --- asking ----------------------------------------------------------------------------
+    # --- starting a sync --------------------------------------------------------------------------
 
     def sync(self, ticket: int, asked: SyncRequest, now: float) -> Out:
-        """Begin; `SyncAnswered` with this ticket comes when every row has its outcome or the time is over."""
+        """Start a sync. `SyncAnswered` with this ticket follows when all rows finish or it times out."""
         limit = None if asked.bandwidth_limit is None else TokenBucket(asked.bandwidth_limit, now)
         request = Request(ticket, asked, now, now + asked.timeout, limit)
         self._requests[ticket] = request
@@ -215,7 +212,7 @@ class Requests:
             return []
         if source not in self._membership.alive():
             return self._begin_pull(request, (), now)
-        request.list_until = min(now + _LISTING, request.deadline)
+        request.list_until = min(now + _LISTING_TIMEOUT, request.deadline)
         out: Out = []
         for kind in kinds_of(request.asked):
             self._number = self._number % (2**32 - 1) + 1
@@ -224,7 +221,7 @@ class Requests:
         return out if self._dialing.linked(source) else [NeedLink(source)]
 
     def list_heard(self, sender: PeerId, message: SyncDone, now: float) -> Out:
-        """The source says what it holds."""
+        """Handle a page of the source node's list of versions."""
         request = next((found for found in self._requests.values() if message.request in found.listing), None)
         if request is None or self._membership.peer_named(request.asked.source_node or "") != sender:
             return []
@@ -236,7 +233,7 @@ class Requests:
             record = self._catalog.with_key_hash(entry[:32])
             if record is not None and record.sequence >= version_of(entry)[0]:
                 records += [] if self._catalog.unlisted(record) else [record]
-            elif len(request.awaited) < _MOST_ROWS - self._rows:
+            elif len(request.awaited) < _MAX_ROWS - self._rows:
                 request.awaited[entry[:32]] = version_of(entry)[0]
                 unknown.append(entry[:32])
         out: Out = []
@@ -248,7 +245,7 @@ class Requests:
         return out + self._close_if_done(request, now)
 
     def _begin_pull(self, request: Request, already: Iterable[Record], now: float) -> Out:
-        """The source says nothing (any more): pull what it published, from whoever has it."""
+        """Without a complete list from the source, pull its own publications from any holder."""
         request.listing.clear()
         request.list_until = NEVER
         known = {row.record.key for row in request.rows}
@@ -294,11 +291,11 @@ class Requests:
         for record in chosen:
             holders = self._placement.holders(record)
             for target in targets:
-                # A node that the rules refuse is none of "all"; named, it is told of.
+                # A node that the rules refuse is skipped for "all", but reported if it was named.
                 code = "" if target in holders else self._fetching.refusal(target, record)
                 if code and asked.everywhere and asked.source_node is None:
                     continue
-                if self._rows >= _MOST_ROWS:
+                if self._rows >= _MAX_ROWS:
                     request.errors.append("this asks for too much at once: name a kind, a board or targets")
                     return out
                 row = Row(record, target)
@@ -313,7 +310,7 @@ class Requests:
                     out += self._keep(record, target, request.priority)
                 elif not any(source in reachable for source in self._sources(record)):
                     row.outcome = NO_HOLDER
-                    out += self._wish(request, row, now)
+                    out += self._request_without_holder(request, row, now)
                 elif target == self._me:
                     out += self._pull_here(request, row, now)
                 else:
@@ -323,8 +320,8 @@ class Requests:
             out += self._offer(request, target, rows)
         return out
 
-    def _wish(self, request: Request, row: Row, now: float) -> Out:
-        """Nobody has it now; here it stays asked for, and comes when somebody does."""
+    def _request_without_holder(self, request: Request, row: Row, now: float) -> Out:
+        """Keep a local request for a version with no live holder, so it is pulled when one appears."""
         if row.target != self._me:
             return []
         return self._fetching.fetch(row.record, request.priority, request.limit, now)[1]
@@ -337,7 +334,7 @@ class Requests:
         return out
 
     def _offer(self, request: Request, target: PeerId, rows: list[Row]) -> Out:
-        # On disk before it is said: a crash before the answer loses nothing.
+        # Persist before sending, so that a crash before the answer loses nothing.
         kept = [self._keep(row.record, target, request.priority) for row in rows]
         out = [effect for effects in kept for effect in effects]
         if not self._dialing.linked(target):
@@ -351,16 +348,16 @@ class Requests:
         return out
 
     def _is_ephemeral(self, peer: PeerId | None) -> bool:
-        """Tell whether a node may vanish at any time."""
+        """Return whether a node is marked as ephemeral."""
         member = None if peer is None else self._membership.member(peer)
         return member is not None and member.facts.ephemeral
 
     def _sources(self, record: Record) -> list[PeerId]:
-        """Return who may be asked for it: its holders and its origin."""
+        """Return the peers that may serve a version: its holders and its origin."""
         return [*self._placement.holders(record), *self._placement.sources(record)]
 
     def _keep(self, record: Record, target: PeerId, priority: int) -> Out:
-        """Offer it to the target as soon as there is a link, also after a restart."""
+        """Persist an offer, to be sent when there is a link to the target, even after a restart."""
         return self._pending_offers.keep(record, self._membership.name_of(target), priority)
 
     def _open(self, request: Request, row: Row) -> None:
@@ -372,17 +369,17 @@ class Requests:
             return
         row.outcome, row.detail = outcome, detail
         request.open -= 1
-        place = (row.record.key.hash, row.target)
-        left = [pair for pair in self._waiting[place] if pair[1] is not row]
+        slot = (row.record.key.hash, row.target)
+        left = [pair for pair in self._waiting[slot] if pair[1] is not row]
         if left:
-            self._waiting[place] = left
+            self._waiting[slot] = left
         else:
-            del self._waiting[place]
+            del self._waiting[slot]
 
-    # --- what is heard ----------------------------------------------------------------------------
+    # --- inputs -----------------------------------------------------------------------------------
 
     def link_opened(self, peer: PeerId, now: float) -> Out:
-        """Say what could not be said before, and again what was not answered."""
+        """Send, or resend, the unanswered list requests and offers for this peer."""
         out: Out = []
         for request in list(self._requests.values()):
             if request.listing and self._membership.peer_named(request.asked.source_node or "") == peer:
@@ -393,7 +390,7 @@ class Requests:
         return out
 
     def answered(self, peer: PeerId, entries: bytes, code: str, now: float) -> Out:
-        """A target said what it thinks of an offer."""
+        """Handle a target's answer to an offer."""
         outcome, detail = outcome_of(code)
         touched: dict[Request, None] = {}
         for entry in entries_of(entries):
@@ -406,7 +403,7 @@ class Requests:
         return [effect for request in touched for effect in self._close_if_done(request, now)]
 
     def held(self, peer: PeerId, key_hash: bytes, sequence: int, now: float) -> Out:
-        """`peer`, perhaps ourselves, has a verified copy of this version."""
+        """Mark rows as moved, because `peer` (possibly this node) has a verified copy of the version."""
         touched: dict[Request, None] = {}
         for request, row in list(self._waiting.get((key_hash, peer), ())):
             if sequence >= row.record.sequence:
@@ -415,16 +412,16 @@ class Requests:
         return [effect for request in touched for effect in self._close_if_done(request, now)]
 
     def ended(self, key_hash: bytes, code: str, now: float) -> Out:
-        """It is listed no more: nobody brings it anywhere."""
+        """Close all rows of an artifact that is no longer listed."""
         touched: dict[Request, None] = {}
-        for place in [place for place in self._waiting if place[0] == key_hash]:
-            for request, row in list(self._waiting[place]):
+        for slot in [slot for slot in self._waiting if slot[0] == key_hash]:
+            for request, row in list(self._waiting[slot]):
                 self._close(request, row, *outcome_of(code))
                 touched[request] = None
         return [effect for request in touched for effect in self._close_if_done(request, now)]
 
     def entered(self, record: Record, now: float) -> Out:
-        """A record that a source holds, and that we lacked, is here."""
+        """Handle the arrival of a record that a source node listed and that we lacked."""
         out: Out = []
         key_hash = record.key.hash
         for request in list(self._requests.values()):
@@ -435,22 +432,22 @@ class Requests:
         return out
 
     def observe(self, event: Event, now: float) -> Out:
-        """Something happened to a transfer here."""
+        """Update the rows of a local transfer that stalled or was rejected."""
         if not isinstance(event, ArtifactRejected | TransferStalled) or not self._waiting:
             return []
         touched: dict[Request, None] = {}
-        place = (ArtifactKey.parse(event.artifact).hash, self._me)
-        for request, row in list(self._waiting.get(place, ())):
+        slot = (ArtifactKey.parse(event.artifact).hash, self._me)
+        for request, row in list(self._waiting.get(slot, ())):
             row.trouble = event.reason
             if isinstance(event, ArtifactRejected):
                 self._close(request, row, FAILED, event.reason)
                 touched[request] = None
         return [effect for request in touched for effect in self._close_if_done(request, now)]
 
-    # --- time and the end -------------------------------------------------------------------------
+    # --- timeouts and completion ------------------------------------------------------------------
 
     def wake(self, now: float) -> Out:
-        """End what took too long."""
+        """Time out source listings and requests."""
         out: Out = []
         for request in list(self._requests.values()):
             if request.listing and now >= request.list_until:
@@ -509,7 +506,7 @@ class Requests:
         return [SyncAnswered(request.ticket, report), *events_of(self._name, asked, report)]
 
     def cancel(self, ticket: int) -> None:
-        """Nobody waits for the answer any more; what was asked for stays asked for."""
+        """Stop tracking a request. The transfers and offers that it started continue."""
         request = self._requests.pop(ticket, None)
         if request is not None:
             for row in request.rows:
@@ -517,7 +514,7 @@ class Requests:
             self._rows -= len(request.rows)
 
     def progress(self, ticket: int, arrived: Callable[[PeerId, Record], int]) -> SyncProgress | None:
-        """Return how far a request is; None when it has ended. `arrived`: bytes of what is under way."""
+        """Return a request's progress, or None if it has ended. `arrived` gives a row's bytes so far."""
         request = self._requests.get(ticket)
         if request is None:
             return None
@@ -530,12 +527,12 @@ class Requests:
 
 
 # --- signals ----------------------------------------------------------------------------------
-#
-# What programs tell of their nodes, and what this node does about it: training, recovery, orphaned games.
+# Applications send signals about their nodes: training started or completed, a node recovered, or orphaned
+# games were found.
 
 
 class Signals:
-    """The machine that acts on signals."""
+    """The state machine that reacts to signals."""
 
     def __init__(
         self,
@@ -554,12 +551,12 @@ class Signals:
         self._anti_entropy = anti_entropy
         self._transfer = transfer
         self._requests = requests
-        self._own_tickets = 0  # of syncs that no user asked for
+        self._own_tickets = 0  # negative tickets, for syncs that this node starts itself
 
-    def heard(self, told: Signal, now: float) -> Out:
-        """Act on what happened at some node."""
-        ours = told.node_id == self._name
-        match told:
+    def heard(self, signal: Signal, now: float) -> Out:
+        """React to a signal about this node or another one."""
+        ours = signal.node_id == self._name
+        match signal:
             case TrainingStarted() if ours:
                 return self._train(True, now)
             case TrainingCompleted() if ours:
@@ -567,11 +564,11 @@ class Signals:
             case NodeRecovered() if ours:
                 return self._catch_up(now)
             case OrphanGamesDetected() if not ours:
-                return self._rescue(told, now)
+                return self._rescue(signal, now)
         return []
 
     def _train(self, training: bool, now: float) -> Out:
-        """A training run begins or ends here: our card says so, and we weigh more, or no longer."""
+        """Advertise whether a training run is in progress here, which raises this node's weight."""
         before = self._rules.facts()
         self._rules.change_facts(replace(before, training=training))
         facts = self._rules.facts()
@@ -581,21 +578,21 @@ class Signals:
         return self._membership.change_facts(facts, now)
 
     def _catch_up(self, now: float) -> Out:
-        """We were away: compare and pull at once, whatever was put off."""
+        """After a recovery, compare catalogs and pull immediately, skipping any backoff."""
         out = self._anti_entropy.hurry(now)
         for record in self._catalog.records():
             if self._rules.wants_now(record, now):
                 out += self._transfer.want(record, now)
         return out + self._transfer.retry(now)
 
-    def _rescue(self, told: OrphanGamesDetected, now: float) -> Out:
-        """Another node holds games that nobody else has: bring them here."""
-        board: str | None = None  # for a key that we do not know: all games of that node
+    def _rescue(self, signal: OrphanGamesDetected, now: float) -> Out:
+        """Pull the games that exist only on another node."""
+        board: str | None = None  # an unparsable config key means all games of that node
         players: int | None = None
         with suppress(UsageError):
-            board, players = parse_config_key(told.config_key)
+            board, players = parse_config_key(signal.config_key)
         asked = SyncRequest(
-            data_type="games", priority="critical", source_node=told.node_id, reason=ORPHANS,
+            data_type="games", priority="critical", source_node=signal.node_id, reason=ORPHANS,
             sync_type="priority", board_type=board, num_players=players,
         )  # fmt: skip
         self._own_tickets -= 1
