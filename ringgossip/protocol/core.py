@@ -1,27 +1,27 @@
-"""The interface of a protocol machine: the effects that it asks of the world, and its notices to others.
+"""The interface of the protocol's state machines: effects for the driver, and notices for each other.
 
-A machine gets inputs (messages, results, verbs) together with `now` and
-returns a list of effects. It never waits, never raises for what a peer said,
-and draws randomness only from the generator it was given, so that the same
-inputs give the same effects, byte for byte, in production and in simulation.
+A state machine takes an input (a message, an I/O result or a user command) together with `now`, and returns a
+list of effects. It never blocks, never raises because of what a peer sent, and uses only the random generator
+that it was given. The same inputs therefore give the same effects, byte for byte, in production and in
+simulation.
 
-The world performs effects in order and awaits none of them. What is slow comes
-back as an input of `PeerCore`:
+The driver (the real node or the simulator) performs the effects in order and waits for none of them. The
+results of slow effects come back as inputs of `PeerCore`:
 
     Dial(address, peer)          link_opened(link, peer, certificate, address, dialled, now)
                                  | dial_failed(address, peer, reason, now)
     Knock(address, peer, ...)    knocked(peer, request, reason or empty, Unix seconds, now)
-    (a link ends)                link_broken(link, reason, now)
+    (a link closes)              link_broken(link, reason, now)
     Send(to, message, lane)      at the other side: receive(message, sender, source, now)
-    SendPages(...)               (the world answers with Page messages itself)
-    SendChunk(...)               chunk_sent(peer, request, index, length, now, seconds that the line took)
+    SendPages(...)               (the driver sends the Page messages itself)
+    SendChunk(...)               chunk_sent(peer, request, index, length, now, seconds spent sending)
                                  | chunk_unreadable(peer, request, root, index, now)
     (first piece of a body)      body_arrives(peer, request, index, length, now) -> AcceptBody or DiscardBody
     AcceptBody(...)              chunk_stored(peer, request, root, index, length, now)
-                                 | chunk_bad(peer, request, root, index, reason, now): its sender is to blame
-                                 | chunk_unstored(peer, request, root, index, reason, now): our disk is
-                                 | base_lost(peer, request, root, index, now): what it is a patch of is gone
-    VerifyRecords(batch, ...)    records_verified(batch, reasons, now): None for a good one
+                                 | chunk_bad(peer, request, root, index, reason, now): the sender's fault
+                                 | chunk_unstored(peer, request, root, index, reason, now): our disk's fault
+                                 | base_lost(peer, request, root, index, now): its delta base is gone
+    VerifyRecords(batch, ...)    records_verified(batch, reasons, now): None for each valid record
     Persist(record)              record_persisted(record, now): on disk | persist_failed(record, reason, now)
     Reserve(record)              reserved(root, manifest or None, now, manifest of an older version or None)
                                  | reserve_refused(root, reason, now)
@@ -29,25 +29,28 @@ back as an input of `PeerCore`:
     BeginPartial(record, m)      partial_ready(root, have, copying, now), then while `copying` is not empty:
                                  chunks_copied(root, copied, failed, now)
     Finalise(record, ...)        finalised(record, path, now) | rejected(record, reason, final, now):
-                                 `final` when the content is to blame, not the disk
+                                 `final` if the content is at fault rather than the disk
     (a held copy is damaged)     copy_lost(record, reason, now, whether the user deleted its source)
     (an unknown file is a copy)  copy_found(record, now)
     (a source stays deleted)     source_deleted(record, now), repeated while we hold the version
-    SendPledges(peer, copies)    (the world checks the files, and answers with Pledged messages itself)
+    SendPledges(peer, copies)    (the driver checks the files, and sends the Pledged messages itself)
     LookAt(record, place, peer)  looked(record, path or None, reason, now)
     VerifyCopy(record)           copy_verified(record, intact, now)
-    TellPlace(peer, entry, ...)  (the world answers with a Placed message itself)
+    TellPlace(peer, entry, ...)  (the driver sends the Placed message itself)
+
+User commands are answered by effects that carry the command's ticket:
 
     (a publication)              Published(ticket, record, unchanged) | PublishRefused(ticket, reason)
     (a sync, a drain)            SyncAnswered(ticket, report) | DrainAnswered(ticket, report)
 
-The current link of a peer is the last one opened that is not closed or broken:
-the world makes a link current before it calls `link_opened`, and falls back to
-the older one if the core closes the new. The `length` of a body is that of what travels: a
-compressed one is shorter than its chunk. Sets of chunk indices are Python
-integers used as bit sets: bit i is chunk i. Effects about a peer use its current
-link; without one they are dropped, since `link_broken` has told the machines or
-is about to.
+Conventions:
+
+- A peer's current link is the last one opened that is not closed or broken. The driver makes a link current
+  before it calls `link_opened`, and falls back to the older link if the core closes the new one.
+- Effects addressed to a peer use its current link. Without one they are dropped; the state machines learn of
+  that through `link_broken`.
+- The `length` of a body is its length on the wire, so a compressed body is shorter than its chunk.
+- Sets of chunk indices are Python integers used as bit sets: bit i is chunk i.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -68,36 +71,36 @@ if TYPE_CHECKING:
     from ringgossip.identity.certificate import NodeCertificate
     from ringgossip.identity.keyring import KeyOrder
 
-LinkId = NewType("LinkId", int)  # given by the world, never used twice in one boot
+LinkId = NewType("LinkId", int)  # assigned by the driver; unique within one boot
 
 
 class Lane(Enum):
-    """How a message travels, named by what is promised."""
+    """The transport of a message, named by its delivery guarantee."""
 
-    DATAGRAM = "datagram"  # may be lost, doubled, late
-    LINK = "link"  # whole and in order until the link breaks
+    DATAGRAM = "datagram"  # may be lost, duplicated or delayed
+    LINK = "link"  # reliable and ordered until the link breaks
 
 
 DATAGRAM = Lane.DATAGRAM
 LINK = Lane.LINK
 
 
-# --- talking --------------------------------------------------------------------
+# --- network effects ------------------------------------------------------------------------------
 
 
 @frozen
 class Dial:
-    """Open a link to `address`; `peer` is whom we expect there, None for a seed."""
+    """Open a link to `address`. `peer` is the expected peer, or None for a seed."""
 
     address: Address
     peer: PeerId | None
-    # Its other addresses failed too, and it did not dial us though we asked: dear ways are worth it now.
+    # All other addresses failed and the peer did not dial us on request, so costly routes are worth trying.
     last_resort: bool = False
 
 
 @frozen
 class Knock:
-    """Connect to `address`, show `token`, and see whether the right answer comes; `peer` wants to know."""
+    """Dial back on behalf of `peer`: connect to `address`, present `token`, and check the reply."""
 
     address: Address
     peer: PeerId
@@ -107,16 +110,16 @@ class Knock:
 
 @frozen
 class CloseLink:
-    """End a link; no `link_broken` follows."""
+    """Close a link; no `link_broken` follows."""
 
     link: LinkId
     reason: str
 
 
 class Send(NamedTuple):
-    """DATAGRAM goes to an address, LINK to the peer at the other end.
+    """Send a message: with DATAGRAM, `to` is an address; with LINK, it is a peer id.
 
-    A tuple, because no effect is made as often.
+    A named tuple for speed, since this is the most frequent effect.
     """
 
     to: PeerId | Address
@@ -128,8 +131,8 @@ class Send(NamedTuple):
 class SendPages:
     """Read manifest pages `(level, index)` of `root` and send each as a `Page`, or one `NoChunks`.
 
-    `bases` are the hashes of the pages that the peer has in these places, empty for none: only what
-    differs need be sent where that page is here too.
+    `bases` holds the hash of the page that the peer already has at each position, or empty if none. If we
+    have that page too, only the difference is sent.
     """
 
     peer: PeerId
@@ -143,8 +146,8 @@ class SendPages:
 class SendChunk:
     """Read one chunk (a user's file is hashed before it is sent) and send its body in pieces.
 
-    With `compress` it leaves as a zstd frame if that saves `least_gain` of its length; `base` is the hash of
-    an older chunk that the peer has, which serves as dictionary if it is here too.
+    With `compress`, it is sent as a zstd frame if that saves the fraction `least_gain` of its length. `base`
+    is the hash of an older chunk that the peer has; it is used as the dictionary if we have it too.
     """
 
     peer: PeerId
@@ -159,7 +162,7 @@ class SendChunk:
 
 @frozen
 class AcceptBody:
-    """Receive the announced body, check it against `hash`, write it to its place in the partial file."""
+    """Receive the announced body, verify it against `hash`, and write it into the partial file."""
 
     peer: PeerId
     request: int
@@ -171,7 +174,7 @@ class AcceptBody:
 
 @frozen
 class DiscardBody:
-    """Read the announced body and throw it away."""
+    """Read and discard the announced body."""
 
     peer: PeerId
     request: int
@@ -179,12 +182,12 @@ class DiscardBody:
     length: int
 
 
-# --- keeping ----------------------------------------------------------------------
+# --- storage effects ------------------------------------------------------------------------------
 
 
 @frozen
 class VerifyRecords:
-    """Check signatures in worker threads; every record comes with the DER certificate that signed it."""
+    """Verify signatures in worker threads. Each record comes with its signer's DER certificate."""
 
     batch: int
     records: tuple[tuple[Record, bytes], ...]
@@ -192,28 +195,28 @@ class VerifyRecords:
 
 @frozen
 class Persist:
-    """Write a record to the index. For our own records the answer means: synced to disk."""
+    """Write a record to the index. Our own records are synced to disk before `record_persisted`."""
 
     record: Record
 
 
 @frozen
 class PersistCertificate:
-    """Keep a certificate (DER) that the authority signed. Nothing comes back."""
+    """Store a DER certificate that the authority signed. There is no result."""
 
     certificate: bytes
 
 
 @frozen
 class Reserve:
-    """Set space aside for a whole new file. A manifest that is already on disk comes back with the answer."""
+    """Reserve space for a whole new file. The result includes the manifest if it is already on disk."""
 
     record: Record
 
 
 @frozen
 class FindPages:
-    """Look for manifest pages that some older version already gave us: `(level, index, hash)` each."""
+    """Look up manifest pages, given as `(level, index, hash)`, among those of older versions."""
 
     root: bytes
     pages: tuple[tuple[int, int, bytes], ...]
@@ -221,9 +224,9 @@ class FindPages:
 
 @frozen
 class BeginPartial:
-    """Open or resume the partial file; start copying chunks that lie elsewhere in our store.
+    """Open or resume the partial file, and start copying chunks that exist elsewhere in our store.
 
-    Chunks may come as patches of the content `base`, which is here; empty for none.
+    `base` identifies the local content that chunks may arrive as deltas of; empty if there is none.
     """
 
     record: Record
@@ -233,7 +236,7 @@ class BeginPartial:
 
 @frozen
 class Abandon:
-    """Give the reservation back and close the partial file; keep what is verified if `keep`."""
+    """Release the reservation and close the partial file. With `keep`, retain the verified chunks."""
 
     root: bytes
     keep: bool
@@ -241,9 +244,9 @@ class Abandon:
 
 @frozen
 class Finalise:
-    """Sync, check the kind's structure, rename into place, sync the folder.
+    """Sync the file, check its structure for its kind, rename it into place, and sync the folder.
 
-    With `keep_predecessor` the version that was visible stays as `name@sequence`, pinned.
+    With `keep_predecessor`, the previously visible version is kept and pinned as `name@sequence`.
     """
 
     record: Record
@@ -252,21 +255,21 @@ class Finalise:
 
 @frozen
 class Drop:
-    """Delete a superseded version that nobody pulls any more (never the user's file, never a pinned one)."""
+    """Delete a superseded version that no peer is pulling; never a user's file or a pinned one."""
 
     record: Record
 
 
 @frozen
 class Evict:
-    """Delete a copy that nobody counts on any more: others pledged to keep theirs (never the user's file)."""
+    """Delete a copy that is no longer needed, as others pledged to keep theirs; never a user's file."""
 
     record: Record
 
 
 @frozen
 class VerifyCopy:
-    """Hash all of our copy now."""
+    """Rehash our whole copy now."""
 
     record: Record
 
@@ -276,12 +279,12 @@ class SendPledges:
     """Pledge to `peer` those of these copies that are intact on disk, and refuse the others."""
 
     peer: PeerId
-    copies: tuple[tuple[bytes, Record], ...]  # the requested entry, and our version that stands for it
+    copies: tuple[tuple[bytes, Record], ...]  # (requested entry, our version that satisfies it)
 
 
 @frozen
 class TellPlace:
-    """Say to `peer`, who shares our disk, where on it our copy lies; `record` None: nowhere."""
+    """Send `peer`, which shares our disk, the location of our copy; `record` is None if we have none."""
 
     peer: PeerId
     entry: bytes
@@ -290,7 +293,7 @@ class TellPlace:
 
 @frozen
 class LookAt:
-    """Look whether `place` on the disk that we share, which `peer` named, has the whole of `record`."""
+    """Check whether `place`, a location on our shared disk that `peer` named, holds all of `record`."""
 
     record: Record
     place: str
@@ -299,7 +302,7 @@ class LookAt:
 
 @frozen
 class Published:
-    """The publication that came with `ticket` is this record: durable and told, or known already."""
+    """The result of publication `ticket`: `record` is durable and announced, or was `unchanged`."""
 
     ticket: int
     record: Record
@@ -308,7 +311,7 @@ class Published:
 
 @frozen
 class PublishRefused:
-    """The publication that came with `ticket` was not made; `again`: our disk is to blame, it may be yet."""
+    """Publication `ticket` failed. `again` marks a temporary cause, such as a disk error."""
 
     ticket: int
     reason: str
@@ -317,7 +320,7 @@ class PublishRefused:
 
 @frozen
 class Remember:
-    """Write down what a user decided about an artifact (a persisted flag); sequence 0 forgets it."""
+    """Persist a per-artifact flag with the value `sequence`; 0 deletes the flag."""
 
     key: ArtifactKey
     flag: str
@@ -325,7 +328,7 @@ class Remember:
 
 
 class KeyStep(Enum):
-    """The steps of a change of gossip keys: open packets with the new one, seal with it, end all others."""
+    """The steps of a key rotation: accept the new key, encrypt with it, then reject older keys."""
 
     OPEN = "open"
     USE = "use"
@@ -334,18 +337,18 @@ class KeyStep(Enum):
 
 @frozen
 class ChangeKeys:
-    """Take a step of the change that an order of the authority asks for, and write it down."""
+    """Apply and persist one step of the key rotation that the authority ordered."""
 
     order: bytes
     step: KeyStep
 
 
-# --- telling ------------------------------------------------------------------------
+# --- results and events ---------------------------------------------------------------------------
 
 
 @frozen
 class Spent:
-    """What has left of our byte budgets; `day` counts days since 1970-01-01 UTC."""
+    """Bytes used of the daily and monthly budgets. `day` counts days since 1970-01-01 UTC."""
 
     day: int = 0
     today: int = 0
@@ -354,14 +357,14 @@ class Spent:
 
 @frozen
 class PersistSpent:
-    """Write down how much of the byte budgets has left. Nothing comes back."""
+    """Persist the byte budget usage. There is no result."""
 
     spent: Spent
 
 
 @frozen
 class SyncAnswered:
-    """The `sync` that came with `ticket` is over."""
+    """The `sync` with this `ticket` has finished."""
 
     ticket: int
     report: SyncReport
@@ -369,7 +372,7 @@ class SyncAnswered:
 
 @frozen
 class DrainAnswered:
-    """The `drain` that came with `ticket` is over."""
+    """The `drain` with this `ticket` has finished."""
 
     ticket: int
     report: DrainReport
@@ -377,14 +380,14 @@ class DrainAnswered:
 
 @frozen
 class Tell:
-    """Give an event to the application."""
+    """Emit an event to the application."""
 
     event: Event
 
 
 @frozen
 class Stop:
-    """This peer must not go on; the world stops it with this one line."""
+    """Stop this peer because it cannot continue; `reason` is a one-line message for the user."""
 
     reason: str
 
@@ -423,24 +426,24 @@ Effect = (
     | Stop
 )
 
-# --- notices: what machines say to each other; `peer` carries them, the world never sees them -------------
+# --- notices: passed between state machines by `PeerCore`; the driver never sees them -------------
 
-# Ways to a peer that work or fail each by itself.
+# Routes to a peer; each has its own circuit breaker.
 BY_DIALLING = "dial"  # opening a link
-BY_ASKING = "link"  # what we ask on it: chunks and pages
-BY_BULK = "lane"  # the bulk connection beside it, by the word that scripts read in `status --json`
+BY_ASKING = "link"  # chunk and page requests on the link
+BY_BULK = "lane"  # the bulk connection; scripts read this name in `status --json`
 
 
 @frozen
 class NeedLink:
-    """A machine has something to say to `peer` on a link; `link_opened` answers, or nothing does."""
+    """A state machine needs a link to `peer`. `link_opened` follows on success; failure is silent."""
 
     peer: PeerId
 
 
 @frozen
 class MemberUp:
-    """A member became reachable: joined, came back, or restarted (`boot` tells)."""
+    """A member became reachable: it joined, recovered, or restarted (with a new `boot`)."""
 
     peer: PeerId
     boot: int
@@ -456,25 +459,25 @@ class MemberDown:
 
 @frozen
 class MemberReached:
-    """A member that only others reached, or that was suspected, answers again."""
+    """A member that was suspected, or reachable only indirectly, answers again."""
 
     peer: PeerId
 
 
 @frozen
 class RouteFailed:
-    """Using a route to a peer came to nothing."""
+    """An attempt to use a route to a peer failed."""
 
     peer: PeerId
     route: str
     reason: str
-    # It broke while it was in use, and took others along: once is enough to leave it alone for a while.
+    # The route broke during use and aborted transfers, so one failure opens its breaker.
     in_use: bool = False
 
 
 @frozen
 class RouteWorked:
-    """A route that had failed works."""
+    """A route that had failed works again."""
 
     peer: PeerId
     route: str
@@ -482,14 +485,14 @@ class RouteWorked:
 
 @frozen
 class CardChanged:
-    """A member, perhaps ourselves, says something else about itself than before."""
+    """The node metadata (`Card`) of a member, possibly this node, changed."""
 
     peer: PeerId
 
 
 @frozen
 class WantChanged:
-    """The rules decided anew about a version; `code` says why it is no longer wanted."""
+    """The policy re-evaluated a version. If it is not wanted, `code` gives the reason."""
 
     record: Record
     wanted: bool
@@ -505,7 +508,7 @@ class OlderVersionKnown:
 
 @frozen
 class PulseHeard:
-    """A probe or its answer carried the root of the sender's catalog (8 bytes)."""
+    """A heartbeat in a ping or ack carried the sender's 8-byte catalog root."""
 
     peer: PeerId
     root: bytes
@@ -513,7 +516,7 @@ class PulseHeard:
 
 @frozen
 class NeedCertificate:
-    """A card or record was signed by somebody whose certificate we lack; `from_peer` relayed it."""
+    """We lack the certificate of `signer`, whose metadata or record `from_peer` sent us."""
 
     signer: PeerId
     from_peer: PeerId
@@ -521,14 +524,14 @@ class NeedCertificate:
 
 @frozen
 class CertificateHeard:
-    """Gossip brought a certificate, and it is our authority's: to be kept like one that was asked for."""
+    """A valid certificate arrived by gossip, and should be stored like a requested one."""
 
     certificate: "NodeCertificate"
 
 
 @frozen
 class LetGo:
-    """A copy is removed: it expired, or it is beyond `keep` and `holders` pledged to keep theirs."""
+    """A copy is being removed: it expired, or it is beyond `keep` and `holders` pledged theirs."""
 
     record: Record
     reason: str
@@ -544,9 +547,9 @@ class Expired:
 
 @frozen
 class LimitHit:
-    """A member has reached a limit on what it may cost us. `limit` says on what, in words for users.
+    """A member hit a resource limit, which `limit` describes for users.
 
-    Or all have together that joined by one token: then `member` is the token's name.
+    For a limit shared by all nodes of one join token, `member` is the token's name.
     """
 
     member: PeerId | str
@@ -555,14 +558,14 @@ class LimitHit:
 
 @frozen
 class ReadableHere:
-    """A version can be read where another node put it, on the disk that we share."""
+    """A version that another node stored on our shared disk is readable here."""
 
     record: Record
 
 
 @frozen
 class UnreadableHere:
-    """`holder` put a version on the disk that we share; it cannot be read here. `asked`: a user wants it."""
+    """A version that `holder` stored on our shared disk is unreadable here. `asked`: a user wants it."""
 
     record: Record
     holder: PeerId
@@ -590,15 +593,15 @@ Notice = (
     | UnreadableHere
 )
 
-# For those who look at every item that machines return: a look at its type is cheapest.
+# For the hot path: looking up an item's exact type is the cheapest test for a notice.
 NOTICES: frozenset[type] = frozenset(get_args(Notice))
 
-# What machines return: effects for the world, and notices for each other.
+# What state machines return: effects for the driver, and notices for each other.
 Out = list[Effect | Notice]
 
 
 class Notary(Protocol):
-    """Everything a machine may ask of cryptography: real keys in production, free ones in simulation."""
+    """The signer, the state machines' interface to cryptography. The simulator uses a cheap fake."""
 
     @property
     def certificate(self) -> "NodeCertificate":
@@ -618,24 +621,27 @@ class Notary(Protocol):
         ...
 
     def verify(self, certificate: "NodeCertificate", signature: bytes, data: bytes) -> bool:
-        """Tell whether the holder of `certificate` signed `data` (about 100 us: records go to workers)."""
+        """Return whether the holder of `certificate` signed `data`.
+
+        This takes about 100 us, so records are verified in worker threads instead.
+        """
         ...
 
 
 class Machine(Protocol):
-    """The shape of every machine that has deadlines; other inputs are named verb_object(..., now)."""
+    """The interface of a state machine with timers. Other inputs are named verb_object(..., now)."""
 
     def wake(self, now: float) -> list[Effect | Notice]:
-        """Do what is due. Waking early finds nothing due."""
+        """Run the timers that are due. An early call does nothing."""
         ...
 
     def next_wakeup(self) -> float:
-        """Return when to be woken, on the clock of `now`; `NEVER` if there is nothing to wait for."""
+        """Return when `wake` must next be called, on the clock of `now`; `NEVER` if no timer is set."""
         ...
 
 
 class Draw(Protocol):
-    """The part of `random.Random` that machines use: stable across Python versions."""
+    """The subset of `random.Random` that state machines use; stable across Python versions."""
 
     def random(self) -> float:
         """Return a float in [0, 1)."""
@@ -647,12 +653,12 @@ class Draw(Protocol):
 
 
 Choose = Callable[[Sequence[str], int], Sequence[str]]
-"""Chooses some of these members, by name; a program may hand it in to try another way of gossip."""
+"""A callback that picks some of the named members, for experiments with other gossip strategies."""
 
 
 @frozen
 class Draft:
-    """Content that is ready to be published: hashed, checked, its manifest in the index."""
+    """Content that is ready to publish: hashed, checked, and with its manifest in the index."""
 
     ticket: int
     kind: str
@@ -661,19 +667,19 @@ class Draft:
     chunk_size: int
     root: bytes
     metadata: Mapping[str, str | int | float | bool | None]
-    withdrawn: bool = False  # no content at all: the artifact is to end
-    revive: bool = True  # what was withdrawn is published again although nothing of it has changed
-    life: Life = NO_LIFE  # Without `published_at` it gets the present time.
-    # Changes only the terms in `life` of our newest version, whose content, times and stamp stay.
+    withdrawn: bool = False  # a withdrawal, with no content
+    revive: bool = True  # republish a withdrawn artifact even if its content is unchanged
+    life: Life = NO_LIFE  # `published_at` defaults to the current time
+    # An amendment: changes only the terms in `life`, and keeps the newest version's content, times and stamp.
     amends: bool = False
 
 
 @frozen
 class Restored:
-    """What a store remembers when its peer starts.
+    """The state that a peer loads from its store at startup.
 
-    `holdings` are the versions of which this store has a verified, visible copy
-    (the user's own file counts); `certificates` are DER.
+    `holdings` are the versions of which the store has a verified, visible copy, including the user's own
+    files. `certificates` are DER-encoded.
     """
 
     store: bytes
@@ -683,10 +689,10 @@ class Restored:
     holdings: tuple[Record, ...]
     paths: Mapping[tuple[str, str, str, int], str]
     flags: tuple[tuple[ArtifactKey, str, int], ...] = ()
-    spent: Spent = Spent()  # what has left of the byte budgets
+    spent: Spent = Spent()  # byte budget usage
     keys: tuple[bytes, KeyStep] = (
         b"",
         KeyStep.END,
-    )  # the last order for a gossip key, and how far it was done
-    disk: DiskUse | None = None  # as it is when the peer starts; None: it cannot be told
-    unpinned: frozenset[Record] = frozenset()  # of the older `holdings`, those that stay only as history
+    )  # the last key rotation order, and the step reached
+    disk: DiskUse | None = None  # usage at startup; None if unknown
+    unpinned: frozenset[Record] = frozenset()  # older `holdings` that are kept only as history

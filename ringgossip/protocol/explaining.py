@@ -1,7 +1,7 @@
-"""Say why a node has, lacks or will get an artifact, and when.
+"""Explain why a node has, lacks or will get an artifact, and when.
 
-Any peer can answer for any other: who wants what follows from cards, which all
-have. Of others we do not know what they were asked for, nor what their `keep:` let go.
+Any peer can answer for any other, because who wants what follows from node metadata, which every peer has.
+The exceptions are another node's explicit requests and `keep:` evictions, which only that node knows.
 """
 
 from collections.abc import Callable, Iterator
@@ -36,7 +36,7 @@ _GONE = {"left": "left", "dead": "lost"}
 
 
 class Explainer:
-    """Answers questions about single artifacts, and changes nothing."""
+    """Read-only queries that explain the state of a single artifact."""
 
     def __init__(
         self,
@@ -64,9 +64,9 @@ class Explainer:
         self._placement = placement
         self._transfer = transfer
         self._shared_storage = shared_storage
-        self._retry_in = retry_in  # in how many seconds a peer that we need is dialled again
+        self._retry_in = retry_in  # seconds until a peer is dialled again
 
-    # --- questions ------------------------------------------------------------------------------
+    # --- queries ----------------------------------------------------------------------------------
 
     def wanting_of(self, key: ArtifactKey, node: str) -> Wanted | Verdict:
         """Return why a node wants the newest version of an artifact, or why not."""
@@ -74,7 +74,7 @@ class Explainer:
         return self._rules.wanting(record) if peer == self._me else self._rules.wanting_of(peer, record)
 
     def explain(self, key: ArtifactKey, node: str, now: float) -> Explanation:
-        """Say why a node has, lacks or will get an artifact; raises `OperationFailed` for unknown ones."""
+        """Explain an artifact's state at a node; raise `OperationFailed` if either is unknown."""
         record, peer = self._record_and_peer(key, node)
         candidate = self._rules.candidate(peer)
         if candidate is None:
@@ -91,7 +91,7 @@ class Explainer:
         coming = wanted and not held and not left
         copies = 0 if ended else self._rules.settings.copies_of(record.kind)
 
-        # What keeps it from coming, the first that holds.
+        # What blocks the transfer; the first that applies is reported.
         held_back = self._held_back(record, now) if own and not held else ""
         all_gone = "" if held else self._all_gone(record)
         spent = self._serving.account.spent_until() if coming and not own and self._me in holders else ""
@@ -110,7 +110,7 @@ class Explainer:
             if left and held:
                 said.append(f"But {name} is gone ({left}): nobody gets it from there.")
             said.append(self._transfer.progress_of(key, now) if own and not all_gone else "")
-            said += [held_back, all_gone or self._places(record, holders, peer)]
+            said += [held_back, all_gone or self._other_holders(record, holders, peer)]
             said.append(self._survivor(record))
             said.append(_copies(origin, self._confirmed(record, self._placement.living(holders)), copies))
             if spent:
@@ -139,7 +139,7 @@ class Explainer:
         )
 
     def why_not_here(self, record: Record, now: float) -> str:
-        """Say in short what keeps a version that somebody here waits for, or how far it is."""
+        """Return a short reason why an awaited version has not arrived, or its progress."""
         verdict = self._verdict(record, self._me)
         if isinstance(verdict, No):
             return f"{self._name_of(self._me)} does not take it: {verdict.sentence}"
@@ -152,7 +152,7 @@ class Explainer:
         return said.removesuffix(".") or f"version {record.sequence} is known"
 
     def held_back(self, now: float) -> tuple[str, str] | None:
-        """Return an artifact wanted here that nobody may be asked for; why, and what a person can do."""
+        """Return an artifact whose holders are all blocked by circuit breakers, with cause and advice."""
         waiting = [pull.record for pull in self._transfer.pulls()]
         waiting += [parked.record for parked in islice(self._transfer.unserved, 64)]
         for record in waiting:
@@ -161,7 +161,7 @@ class Explainer:
         return None
 
     def blocked(self) -> str:
-        """Say why the download queue does not move; empty if it does, or is empty."""
+        """Return why the download queue is stalled; empty if it is moving or has no entries."""
         found = self._transfer.blocked()
         if found is None:
             return ""
@@ -170,7 +170,7 @@ class Explainer:
         why = self._transfer.refusals(pull) or (f"no answer from {names}" if names else NO_HOLDER)
         return f"{queued} queued behind {len(self._transfer.pulls())} stalled ({pull.record.key.text}: {why})"
 
-    # --- what is so --------------------------------------------------------------------------------
+    # --- lookups ----------------------------------------------------------------------------------
 
     def _record_and_peer(self, key: ArtifactKey, node: str) -> tuple[Record, PeerId]:
         record, peer = self._catalog.get(key), self._membership.peer_named(node)
@@ -181,35 +181,35 @@ class Explainer:
         return record, peer
 
     def _verdict(self, record: Record, peer: PeerId) -> Wanted | Verdict:
-        """Return why a node wants a version or not, as exactly as we can know."""
+        """Return why a node wants a version, or why not, using local details if it is this node."""
         rules = self._rules
         if peer != self._me:
             return rules.wanting_of(peer, record)
         verdict = rules.wanting(record)
         if verdict and rules.is_asked(record):
-            # A rule that names us stays when what was asked for has come.
+            # Prefer a standing rule as the reason: it still applies after the request is fulfilled.
             return rules.wanting_of(peer, record) or verdict
         if isinstance(verdict, No):
-            # Our card tells only the code; our settings and disk know the numbers.
+            # Our metadata has only the code; our settings and disk give the actual numbers.
             precise = may_receive(rules.myself(), record.kind, rules.settings.disk)
             if isinstance(precise, No) and precise.code == verdict.code:
                 return precise
         return verdict
 
     def _gone(self, peer: PeerId) -> str:
-        """Return how a member went: a word; empty: it is here, or nobody has heard of it."""
+        """Return `left` or `lost` for a departed member; empty if it is live or unknown."""
         member = self._membership.member(peer)
         return "" if member is None else _GONE.get(member.state, "")
 
     def _confirmed(self, record: Record, holders: list[PeerId]) -> int:
-        """Return at how many places beside its origin's these hold it: who shares a disk is one place."""
+        """Count the failure domains of `holders`, excluding the origin's. A shared disk counts once."""
         found = [candidate for peer in holders if (candidate := self._rules.candidate(peer)) is not None]
         home = self._membership.peer_named(record.origin)
         origin = None if home is None else self._rules.candidate(home)
         places = dict.fromkeys(candidate.place for candidate in found if candidate.name != record.origin)
         return len(places) - (origin is not None and origin.place in places)
 
-    # --- in words ----------------------------------------------------------------------------------
+    # --- sentences --------------------------------------------------------------------------------
 
     def _state(
         self, record: Record, peer: PeerId, reason: str, held: bool, wanted: bool, all_gone: str
@@ -229,17 +229,17 @@ class Explainer:
             return f"{name} has it{still}: {reason}."
         return f"{name} {('wants' if all_gone else 'will get') if wanted else 'does not get'} it: {reason}."
 
-    def _places(self, record: Record, holders: list[PeerId], peer: PeerId) -> str:
-        """Say who else has it."""
-        ways = {self._name_of(holder): self._gone(holder) for holder in holders if holder != peer}
-        names = [f"{name} ({ways[name]})" if ways[name] else name for name in sorted(ways)]
+    def _other_holders(self, record: Record, holders: list[PeerId], peer: PeerId) -> str:
+        """Return a sentence that lists the other holders."""
+        departures = {self._name_of(holder): self._gone(holder) for holder in holders if holder != peer}
+        names = [f"{name} ({departures[name]})" if departures[name] else name for name in sorted(departures)]
         also = " also" if peer in holders else ""
         return (
             f"Version {record.sequence} is{also} on {names_text(names)}." if names else "Nobody else has it."
         )
 
     def _survivor(self, record: Record) -> str:
-        """Say what counts in place of a version that no living member holds; empty if one does."""
+        """Describe the fallback for a version that no live member holds; empty if one does."""
         current = self._placement.current(record)
         if current is None:
             return "It is lost until a holder returns."
@@ -248,14 +248,14 @@ class Explainer:
         )
 
     def _limit(self, peer: PeerId, name: str) -> str:
-        """Say how fast we give to a node, if something limits that."""
+        """Describe our upload limit for a node; empty if there is none."""
         limit = self._rules.limit_of(peer)
         if limit.rate is None:
             return ""
         return f"This node sends at most {rate_text(limit.rate)} to {name} ({limit.rule})."
 
     def _held_back(self, record: Record, now: float) -> str:
-        """Say which open breakers keep us from everybody who has a version; empty: somebody may be asked."""
+        """Describe the open breakers if they block every live holder of a version; otherwise empty."""
         holders = self._placement.living(self._placement.sources(record))
         views = [view for peer in holders if (view := self._breakers.open_for(peer, now)) is not None]
         if not views or len(views) < len(holders):
@@ -272,7 +272,7 @@ class Explainer:
         return f"None of the {len(views)} nodes that have it can be reached; {name} {why} {again}."
 
     def _all_gone(self, record: Record) -> str:
-        """Say that everybody who has a version is gone; empty: somebody is here."""
+        """Return a sentence if all holders of a version have left or are lost; otherwise empty."""
         holders = self._placement.sources(record)
         names = [f"{self._name_of(peer)} ({self._gone(peer)})" for peer in holders if self._gone(peer)]
         if not names or len(names) < len(holders):
@@ -281,32 +281,29 @@ class Explainer:
 
 
 def _of_the_node(text: str, name: str) -> str:
-    """Return a reason as it follows the name of the node that it is about."""
+    """Rephrase a reason so that it does not repeat the node's name."""
     if text.startswith(f"{name}: "):
         return text.removeprefix(f"{name}: ")
     return f"it {text.removeprefix(f'{name} ')}" if text.startswith(f"{name} ") else text
 
 
 def _copies(origin: str, count: int, wanted: int) -> str:
-    """Say whether there are enough copies."""
+    """Return a sentence that compares the actual and the wanted number of copies."""
     there = ("is no copy", "is 1 copy", f"are {count} copies")[min(count, 2)]
     enough = "enough" if count >= wanted else "wanted"
     need = f"{wanted} {'is' if wanted == 1 else 'are'} {enough}" if wanted else "no more are wanted"
     return f"Beside the one on {origin} there {there}; {need}."
 
 
-# --- all that waits here ----------------------------------------------------------------------
-#
-# List what is wanted here and does not come, with the reason and the time of the next try.
-#
-# Nothing of this needs to be written down: after a restart it follows again from the catalog, from what users
-# asked for, and from how often our disk refused (`policy/persisted_flags.py`). So it is bounded as those are.
+# --- waiting downloads ----------------------------------------------------------------------------
+# This list is not persisted. After a restart it is rebuilt from the catalog and from the persisted requests
+# and disk failure counts (`policy/persisted_flags.py`), so their limits bound it too.
 
 _TURN = "others go first"
 
 
 class Waiting:
-    """Answers for one peer, and changes nothing."""
+    """A read-only list of the downloads that are waiting, with the reason and the next retry."""
 
     def __init__(
         self,
@@ -323,11 +320,11 @@ class Waiting:
         self._dialing = dialing
 
     def first(self, most: int, now: float) -> list[WaitingView]:
-        """Return at most so many: what nobody gives, what our disk refuses, what waits for its turn."""
+        """Return up to `most` entries: those with no source, then those our disk refused, then queued."""
         return list(islice(self._all(now), most))
 
     def count(self) -> int:
-        """Return how many there are."""
+        """Return the number of waiting downloads."""
         return self._transfer.waiting() + sum(map(_waits, self._transfer.pulls()))
 
     def _all(self, now: float) -> Iterator[WaitingView]:
@@ -347,12 +344,12 @@ class Waiting:
             yield WaitingView(record.key.text, record.sequence, record.size, _TURN, None)
 
     def _why(self, record: Record, refusals: str, due: float, now: float) -> tuple[str, float | None]:
-        """Return why nobody gives it, and in how many seconds somebody is tried again."""
+        """Return why no peer is serving a version, and the seconds until the next attempt."""
         name_of = self._membership.name_of
         sources = self._placement.sources(record)
         if not sources:
             return NO_HOLDER, None
-        here = [peer for peer in sources if self._is_here(peer)]
+        here = [peer for peer in sources if self._is_live(peer)]
         if not here:
             names = names_text(sorted(map(name_of, sources)))
             return f"{names} left or is lost" if len(sources) == 1 else f"{names} left or are lost", None
@@ -360,12 +357,13 @@ class Waiting:
             return refusals or "nobody answers", None if due == NEVER else max(0.0, due - now)
         views = self._breakers.views(now)
         reasons = {view.peer: view.reason for view in views if view.route == BY_DIALLING}
-        # An open breaker says no more than how long others wait: see `PeerCore._not_dialled_until`.
+        # Use the redial time, not the breaker's: awaited peers are dialled sooner
+        # (`PeerCore._not_dialled_until`).
         tries = [(self._dialing.retry_in(peer, now), name_of(peer), reasons.get(peer, "")) for peer in here]
         seconds, name, reason = min(tries)
         return f"{name} cannot be reached{f': {reason}' if reason else ''}", seconds
 
-    def _is_here(self, peer: PeerId) -> bool:
+    def _is_live(self, peer: PeerId) -> bool:
         member = self._membership.member(peer)
         return member is not None and member.state not in ("left", "dead")
 

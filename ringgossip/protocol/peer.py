@@ -1,14 +1,12 @@
-"""One peer without I/O: its inputs, and in one place what follows from what.
+"""`PeerCore`: one peer without I/O. It routes inputs to the state machines and connects them.
 
-Every input returns the effects it asks for; see `core` for both. Nothing here
-raises for what another peer said: a broken rule becomes a counter and an event.
+Every input returns a list of effects; `core` describes both. Nothing here raises because of what another peer
+sent: a protocol violation becomes a counter and an event.
 
-Each machine knows one subject. It gets the machines that it asks in its
-constructor, and returns effects for the world and notices for others. The table
-in `_follow` says who hears of which notice. What concerns many machines has a
-function of its own, which is read from top to bottom: a link is up, a record was
-admitted, copies were confirmed, a version became visible here or is no longer
-held, an artifact ended.
+Each state machine handles one concern. It receives the machines that it queries in its constructor, and
+returns effects for the driver and notices for other machines. `_follow` is the dispatch table for notices. A
+change that affects many machines has its own method, which calls them in order: a link opened, a record was
+admitted, copies were confirmed, a version became visible or is no longer held, an artifact ended.
 """
 
 from collections import deque
@@ -193,26 +191,26 @@ if TYPE_CHECKING:
     from ringgossip.identity.certificate import NodeCertificate
 
 
-# On a link the sender is proven by TLS; a datagram proves no more than membership, so it
-# carries only probes, what is signed, and what does no harm.
+# TLS authenticates the sender on a link, but a datagram proves only cluster membership. Datagrams may
+# therefore carry only probes, signed data and harmless messages.
 _LINKS_ONLY = frozenset(message for tag, message in MESSAGES.items() if tag in (1, 3) or tag >= 30)
 
-# What idle peers say all the time; no other machine listens.
+# Messages that idle peers exchange constantly; only membership handles them.
 _MEMBERSHIP = frozenset(message for tag, message in MESSAGES.items() if 10 <= tag <= 19)
 
-# What is said while chunks move: transfer listens to what holders say, serving to what pullers say.
+# Chunk transfer messages. `transfer` handles those from holders (`_GIVEN`), and `serving` the rest.
 _BYTES = frozenset(message for tag, message in MESSAGES.items() if 50 <= tag <= 59)
 _GIVEN = frozenset((Have, HaveMore, Page, Busy, NoChunks))
 
-# What is said often and moves no deadline.
+# Frequent messages that change no deadline.
 _TIMELESS = frozenset((News, Records, HoldingsDigest))
 
-# Of what machines return, all else concerns the world alone.
+# Output types that other state machines react to; all others concern only the driver.
 _HEARD_BY_OTHERS = NOTICES | {Tell}
 
 
 class PeerCore:
-    """The machines of one peer, the inputs of the world, and what follows from them."""
+    """The state machines of one peer, and the inputs through which the driver runs them."""
 
     def __init__(
         self,
@@ -240,12 +238,12 @@ class PeerCore:
         self._strangers = Strangers()
         self._asked_certificates: dict[PeerId, float] = {}
 
-        # What exists, what is here, and what users decided about it.
+        # The catalog, local copies, and per-artifact flags.
         self.catalog = catalog = Catalog(cluster, kinds=kinds_of(facts.abilities))
         self.inventory = inventory = Inventory()
         self.flags = flags = PersistedFlags(restored.flags)
 
-        # Who is there, and who gets what. These ask each other, so some questions go through `self`.
+        # Membership and policy. They depend on each other, so some callbacks are late-bound through `self`.
         self.rules = rules = Rules(
             settings.rules,
             settings.replicas,
@@ -293,7 +291,7 @@ class PeerCore:
         self.reachability = Reachability(self.me, membership, dialing, rng)
         self.clock = ClusterClock(notary.certificate.grant is None, membership, dialing)
 
-        # Copies, here and elsewhere.
+        # Local and remote copies.
         self.serving = serving = Serving(
             settings.upload,
             inventory,
@@ -331,7 +329,7 @@ class PeerCore:
             replica_map.has_copy,
         )
 
-        # What is said about records.
+        # Dissemination and publication of records.
         self.rumors = Rumors(
             settings.rumors,
             rng,
@@ -356,7 +354,7 @@ class PeerCore:
             self.clock.wall,
         )
 
-        # Looking after copies.
+        # Repair, retention and verification of copies.
         self.shared_storage = shared_storage = SharedStorage(
             settings.replicas, catalog, membership, dialing, rules, replica_map, placement, rng, now
         )
@@ -412,7 +410,7 @@ class PeerCore:
             settings.replicas.compare_interval,
         )
 
-        # What users and other nodes ask for.
+        # Requests from users and other nodes.
         self.fetching = fetching = Fetching(membership, rules, flags, placement, transfer, shared_storage)
         self.pending_offers = pending_offers = PendingOffers(restored.flags)
         self.offers = Offers(
@@ -483,15 +481,15 @@ class PeerCore:
 
         self._showing = Rollout(SHOWS_ITSELF, catalog, membership.members, restored.flags)
 
-        # In the order in which they are woken, after membership.
+        # In wake order; membership is woken before them.
         self._timed: tuple[Machine, ...] = (
             self.breakers, self.dialing, self.overlay, self.rules, self.serving,
             self.replica_map, self.transfer, self.rumors, self.anti_entropy, self.authorship, self.requests,
             self.pushes, self.repair, self.retention, self.relaying, self.shared_storage, self.key_rotation,
             self.expiry, self.retention_rules, self._strangers, self.history, self.survivors,
         )  # fmt: skip
-        # When the first of them is due; None: ask them again. Probes, which come all the time, move none,
-        # and what is said of chunks only those that move them.
+        # Wakeup times are cached in `_due` (all timed machines) and `_rest_due` (those not in `_by_bytes`);
+        # None means recompute. Probes invalidate neither, and chunk messages only `_due`.
         self._by_bytes: tuple[Machine, ...] = (
             self.breakers, self.dialing, self.serving, self.transfer, self.survivors,
         )  # fmt: skip
@@ -502,7 +500,7 @@ class PeerCore:
         self._restore(restored)
 
     def _restore(self, restored: Restored) -> None:
-        """Take in what our disk remembers."""
+        """Load the state that was restored from disk."""
         self.catalog.add_certificate(self._notary.certificate)
         for der in restored.certificates:
             try:
@@ -519,10 +517,10 @@ class PeerCore:
         for key, sequence, priority in self.flags.asked():
             self.rules.ask(key, sequence, priority)
 
-    # --- what machines ask ------------------------------------------------------------------------
+    # --- callbacks for the state machines ---------------------------------------------------------
 
     def _route(self, peer: PeerId) -> Address | bool | None:
-        """Return True for a peer that is linked, else where datagrams reach it."""
+        """Return True if the peer is linked, otherwise its datagram address or None."""
         if self.dialing.linked(peer):
             return True
         return self.membership.datagram_address(peer)
@@ -532,7 +530,7 @@ class PeerCore:
         return None if certificate is None or self.catalog.ended(certificate) else certificate
 
     def _shared_sets(self, peer: PeerId) -> list[str]:
-        """Return the sets of the catalog that not every version knows, but we and this member."""
+        """Return the optional catalog sets that both this node and the member support."""
         member = self.membership.member(peer)
         if member is None:
             return []
@@ -542,13 +540,13 @@ class PeerCore:
         return set_ in SETS or set_ in self._shared_sets(peer)
 
     def _hears_keys(self, peer: PeerId) -> bool:
-        """Tell whether a member may be told of a gossip key: who joined by a token has others."""
+        """Return whether a member may be sent a new gossip key. Token nodes use different keys."""
         member, certificate = self.membership.member(peer), self._valid_certificate(peer)
         enrolled = certificate is not None and certificate.grant is None
         return enrolled and member is not None and HEARS_KEYS in member.facts.abilities
 
     def _deaf_to_keys(self) -> list[str]:
-        """Return who is there and could open no packet that is sealed with a new key."""
+        """Return the names of the live enrolled members that cannot receive a new gossip key."""
         others = [peer for peer in self.membership.alive() if peer != self.me]
         enrolled = [peer for peer in others if (one := self.catalog.certificate(peer)) and one.grant is None]
         return [self.membership.name_of(peer) for peer in enrolled if not self._hears_keys(peer)]
@@ -558,9 +556,9 @@ class PeerCore:
         return member is not None and member.state == "alive"
 
     def _not_dialled_until(self, peer: PeerId, now: float) -> float:
-        """Its breaker says; but whoever is in doubt is dialled whenever membership asks."""
+        """Return when a peer may next be dialled. Its breaker does not apply if it is suspect or dead."""
         if self._notary.certificate.grant is not None and not self._knows(peer, JOINED[CERTIFICATES]):
-            return NEVER  # it takes our certificate for a false one
+            return NEVER  # its release would reject our token certificate
         until = self.breakers.held_until(peer, BY_DIALLING, now)
         if now < until and self._is_awaited(peer):
             longest = self._settings.links.longest_retry
@@ -568,7 +566,7 @@ class PeerCore:
         return until if now < until and self._is_alive(peer) else now
 
     def _is_awaited(self, peer: PeerId) -> bool:
-        """Tell whether it has what we want, and nobody who has that is linked with us."""
+        """Return whether the peer holds a version that we want and that no linked peer can serve."""
         return self.transfer.unserved.awaits(self.membership.name_of(peer)) or any(
             not pull.holders and peer in self.placement.sources(pull.record) for pull in self.transfer.pulls()
         )
@@ -576,13 +574,13 @@ class PeerCore:
     def _count(self, name: str, amount: int = 1) -> None:
         self.counters[name] = self.counters.get(name, 0) + amount
 
-    # --- from notices to machines -----------------------------------------------------------------
+    # --- notice dispatch --------------------------------------------------------------------------
 
     def _settle(self, out: Out, now: float) -> list[Effect]:
-        """Return the effects of an input, in order, with those of everything that follows from it."""
+        """Dispatch the notices and events of one input; return all resulting effects, in order."""
         self._due = self._rest_due = None
         effects = self._carry(out, now)
-        # What is told of transfers is the outcome of somebody's question.
+        # Transfer events may decide the outcome of a sync or an offer.
         for event in [effect.event for effect in effects if type(effect) is Tell]:
             more = self.requests.observe(event, now)
             if isinstance(event, ArtifactRejected):
@@ -591,7 +589,7 @@ class PeerCore:
         return effects
 
     def _carry(self, out: Out, now: float) -> list[Effect]:
-        """Give each notice to the machines that it concerns until only effects are left."""
+        """Dispatch notices, depth first, until only effects remain."""
         for item in out:
             if type(item) in NOTICES:
                 break
@@ -609,7 +607,7 @@ class PeerCore:
         return effects
 
     def _follow(self, notice: Any, now: float) -> Out:
-        """Say who hears of a notice: the table of all of them."""
+        """Pass one notice to the state machines that handle it."""
         match notice:
             case NeedLink():
                 return self.dialing.need(notice.peer, now)
@@ -634,7 +632,7 @@ class PeerCore:
                 return self._route_failed(notice, now)
             case RouteWorked():
                 out = self.breakers.worked(notice.peer, notice.route)
-                # What waited behind the trial may follow.
+                # Resume the requests that were waiting for the breaker's trial.
                 return [*out, *self.transfer.wake(now)] if out else []
             case CardChanged():
                 self.rules.members_changed(now)
@@ -661,7 +659,7 @@ class PeerCore:
         return []
 
     def _of_membership(self, out: Out, now: float) -> list[Effect]:
-        """Settle what membership says all the time: probes and roots of catalogs concern nobody else."""
+        """Fast path of `_settle` for membership output, which is mostly sends and heartbeats."""
         if not self.authorship.ready:
             return self._settle(out, now)
         effects: list[Effect] = []
@@ -680,7 +678,7 @@ class PeerCore:
         return effects
 
     def _of_bytes(self, out: Out, now: float) -> list[Effect]:
-        """Settle what transfer and serving say of chunks: that mostly concerns nobody else either."""
+        """Fast path of `_settle` for chunk traffic, which rarely concerns other state machines."""
         self._due = None
         for item in out:
             if type(item) in _HEARD_BY_OTHERS:
@@ -688,50 +686,50 @@ class PeerCore:
         effects: list[Any] = out
         return effects
 
-    # --- what follows: members and routes ---------------------------------------------------------
+    # --- reactions: members and routes ------------------------------------------------------------
 
     def _try_again(self, peer: PeerId, now: float) -> Out:
-        """There is evidence that a peer can be reached: no breaker makes it wait."""
+        """Retry a peer that is known to be reachable, without waiting for its breakers."""
         if not self.breakers.reachable(peer, now):
             return []
         self.dialing.member_up(peer, now)
         return self.transfer.wake(now)
 
     def _route_failed(self, failure: RouteFailed, now: float) -> Out:
-        """Only a member that is believed alive can have a broken route; others are membership's matter."""
+        """Count a route failure, but only for a member that is alive; membership handles the others."""
         if not self._is_alive(failure.peer):
             self.breakers.undecided(failure.peer, failure.route)
             return []
         return self.breakers.failed(failure.peer, failure.route, failure.reason, now, failure.in_use)
 
     def _facts_changed(self, before: MemberFacts, now: float) -> Out:
-        """Something about ourselves may be new: plans follow, and our card says it."""
+        """If our facts changed, re-evaluate the policy and advertise the new metadata."""
         if self.rules.facts() == before:
             return []
         self.rules.members_changed(now)
         return self.membership.change_facts(self.rules.facts(), now)
 
     def _signalled(self, told: Signal, now: float) -> Out:
-        """A program said what happened at some node."""
+        """Handle an application's signal about a node."""
         out: Out = [Tell(told)]
         if isinstance(told, NodeRecovered):
-            # It was cut off, or we were: no breaker makes anybody wait longer.
+            # Connectivity is back, so do not wait for open breakers.
             back = self.membership.peer_named(told.node_id)
             ours = told.node_id == self.name
             for peer in self.breakers.peers() if ours else [back] if back is not None else []:
                 out += self._try_again(peer, now)
         return out + self.signals.heard(told, now)
 
-    # --- what follows: certificates and records ---------------------------------------------------
+    # --- reactions: certificates and records ------------------------------------------------------
 
     def _compared(self, out: Out, now: float) -> Out:
-        """Catalogs were compared: a fresh store may publish once that came to its end."""
+        """Release held publications once the first catalog exchange has completed."""
         if self.anti_entropy.exchanges and not self.authorship.informed:
             out = out + self.authorship.exchange_completed(now)
         return out
 
     def _ask_certificate(self, need: NeedCertificate, now: float) -> Out:
-        """Ask whoever relayed something for the certificate that proves it, once in a while."""
+        """Request a missing certificate from the peer that sent the signed data; rate-limited."""
         if self.catalog.certificate(need.signer) is not None:
             return []
         if now < self._asked_certificates.get(need.signer, now - 2.0) + 1.0:
@@ -742,11 +740,11 @@ class PeerCore:
         question = CertificatesWanted(need.signer)
         if self.dialing.linked(need.from_peer):
             return [Send(need.from_peer, question, LINK)]
-        # The datagram lane cannot carry the answer; the certificate comes by comparison once linked.
+        # A datagram cannot carry the reply. Once linked, anti-entropy delivers the certificate.
         return [NeedLink(need.from_peer)]
 
     def _certificate_arrived(self, certificate: "NodeCertificate", now: float) -> Out:
-        """A certificate of our authority is here; it may end the credentials of others with its name."""
+        """Store a verified certificate, which may revoke older credentials with the same name."""
         if self.catalog.certificate(certificate.peer_id) is not None:
             return []
         if not self.guests.may_enter(certificate, now):
@@ -761,26 +759,26 @@ class PeerCore:
         out += self.admission.certificate_arrived(certificate)
         if catalog.retired(name) != retired:
             out.append(Tell(NodeRetired(name, certificate.generation)))
-            # A token's name is no origin: of whatever node joined by it.
+            # A token's name is not an origin, so revoking a token requires checking every record.
             named = [one for one in catalog.records() if one.origin == name or name.startswith(TOKEN_NAMES)]
             for record in named:
                 if catalog.unlisted(record) == "retired":
                     out += self._ended(record, now)
             out += self._credentials_ended(now)
-        elif holder is not None and catalog.ended(holder) and self._is_about(holder.peer_id):
+        elif holder is not None and catalog.ended(holder) and self._is_known(holder.peer_id):
             out += self._credentials_ended(now)
         return out
 
     def _too_many(self, certificate: "NodeCertificate") -> Out:
-        """Its token has let in so many that there is no place for this one now."""
+        """Report that this node's join token has reached its admission limit."""
         return [] if certificate.grant is None else [LimitHit(certificate.grant.token, TOO_MANY)]
 
-    def _is_about(self, peer: PeerId) -> bool:
-        """Tell whether somebody is a member here, or wants to be one."""
+    def _is_known(self, peer: PeerId) -> bool:
+        """Return whether a peer is a known member or has a link to us."""
         return self.membership.member(peer) is not None or self.dialing.linked(peer)
 
     def _credentials_ended(self, now: float) -> Out:
-        """Whoever has them is no member any more: nobody talks with it, and it hears why."""
+        """Handle a revocation: send the revoked peers the proof, and close their links."""
         out = self.membership.credentials_ended(now)
         for peer in self.dialing.peers():
             certificate = self.catalog.certificate(peer)
@@ -793,10 +791,10 @@ class PeerCore:
         return out if ours is None else out + self._outdated(ours)
 
     def _outdated(self, proof: "NodeCertificate") -> Out:
-        """Our own credentials have ended; a newer holder of our name leaves nothing to do for this one."""
+        """Handle the revocation of our own credentials: warn if retired, stop if the name was re-enrolled."""
         if proof.retires:
             ours = self._notary.certificate
-            # The name of a node that joined belongs to its key, and ends with that.
+            # A token node's name is tied to its key, so it needs a new key to rejoin.
             ends = ours.grant is not None and proof.name == ours.name
             remedy = "without the folder `credentials` in its data it joins anew" if ends else ours.renewal
             reason = f"{_why_ended(proof)}: nobody links with this peer any more; {remedy}"
@@ -805,7 +803,7 @@ class PeerCore:
         return [Tell(NameTakenOver(self.name, proof.generation)), Stop(reason)]
 
     def _admitted(self, record: Record, before: Record | None, sender: PeerId | None, now: float) -> Out:
-        """A record is new in our catalog; `before` is what it replaced, `sender` who brought it."""
+        """Handle a record that entered the catalog. It replaced `before`, and came from `sender`."""
         was_listed = before is not None and not self.catalog.unlisted(before)
         out = self.expiry.admitted(record, now)
         self.retention_rules.changed(record, now)
@@ -824,7 +822,7 @@ class PeerCore:
             out += [Tell(ArtifactExpired(record.key.text, record.sequence))] if was_listed else []
         elif record.withdrawn:
             out.append(Tell(ArtifactWithdrawn(record.key.text, record.sequence)))
-        # The others hear of it, whatever it says.
+        # Spread every record, whether or not it is listed.
         self._count("records_admitted")
         self.membership.catalog_changed(lambda: self.catalog.root)
         out += self.rumors.tell(record, now, but=sender)
@@ -833,9 +831,9 @@ class PeerCore:
         if not listed:
             out += self.requests.entered(record, now)
             return out + self._ended(record, now)
-        # Its author tells of what it has; but it may sign a rollback without having the content.
+        # An author that sends its own record holds the content, unless the record is a rollback.
         if sender is not None and sender == record.signer and not is_rollback(record):
-            # Without a link it will not say that the version before went: that leaves its book now.
+            # Without a link the author will not announce that it dropped the previous version, so assume it.
             gone = b"" if before is None or self.dialing.linked(sender) else entry_of(before)
             self.replica_map.note(Holding(entry_of(record), gone), sender)
         self.survivors.admitted(record, now)
@@ -851,7 +849,7 @@ class PeerCore:
         return out + self.shared_storage.entered(record, now)
 
     def _author_changed(self, record: Record, before: Record | None) -> Out:
-        """Say so if what others publish under this name counted until now, and this record does."""
+        """Emit `AuthorChanged` if this record displaces another origin's as the current one."""
         if KINDS[record.kind].live or self.catalog.newer_author(record):
             return []
         others = [
@@ -863,11 +861,11 @@ class PeerCore:
             return []
         latest = others[0]
         if before is not None and (-before.stamp, before.origin) < (-latest.stamp, latest.origin):
-            return []  # its own earlier version counted already
+            return []  # this origin's previous version was already current
         return [Tell(AuthorChanged(record.kind, record.name, record.origin, latest.origin))]
 
     def _ended(self, record: Record, now: float) -> Out:
-        """An artifact is listed no more: nobody wants it any longer, however it was asked for.
+        """Handle an artifact that is no longer listed: cancel its requests, repairs and downloads.
 
         Unless it expired, its files stay and are still served; only this node's own `keep` removes them.
         """
@@ -882,25 +880,25 @@ class PeerCore:
         return out + self.requests.ended(key.hash, self.catalog.unlisted(record), now)
 
     def _want_changed(self, change: WantChanged, now: float) -> Out:
-        """The rules decided anew about a version."""
+        """Start or stop downloading a version after the policy re-evaluated it."""
         record = change.record
         if self.catalog.get(record.key) != record:
             return []
         if change.wanted:
             return self.transfer.want(record, now)
-        # What has its room already may end: a disk that fills stops only what has not begun.
+        # A full disk stops only downloads that have not begun; running ones already have their space.
         return self.transfer.unwant(record.key, now, running=change.code != "disk")
 
     def _announce(self, record: Record, to: Iterable[PeerId]) -> Out:
-        """Link those who are to have a version first, so that they pull at once."""
+        """Send a record to its push targets, or open links to them, so that they pull immediately."""
         news, set_ = News((record.packed,)), self.catalog.set_of(record)
         knowing = [peer for peer in to if self._knows(peer, set_)]
         return [Send(peer, news, LINK) if self.dialing.linked(peer) else NeedLink(peer) for peer in knowing]
 
-    # --- what follows: copies ---------------------------------------------------------------------
+    # --- reactions: copies ------------------------------------------------------------------------
 
     def _copies_confirmed(self, holder: PeerId, entries: list[bytes], now: float) -> Out:
-        """Another peer has verified copies of these versions."""
+        """Handle another peer's confirmation that it has verified copies of these versions."""
         out: Out = []
         for entry in self.replica_map.take_dropped():
             self.survivors.copy_dropped(entry, now)
@@ -910,7 +908,7 @@ class PeerCore:
         for entry in entries:
             sequence, root = version_of(entry)
             out += self.transfer.holder_known(root, holder, now)
-            # Several names, and versions that differ in their metadata alone, share one content.
+            # Several names, or versions that differ only in metadata, may share the same content.
             for own in self.inventory.with_content(root):
                 if own.origin == self.name and own.key.hash == entry[:32] and own.sequence == sequence:
                     self.rules.weights.given(holder, now)
@@ -931,7 +929,7 @@ class PeerCore:
         return out + self.shared_storage.copied(holder, entries, now)
 
     def _became_visible(self, record: Record, now: float) -> Out:
-        """A whole version can be read here: it was pulled, or published here."""
+        """Handle a complete version that became readable here, by download or by publication."""
         self.history.arrived(record, now)
         self.shared_storage.forget(record.key)
         shrank, before = self.versions.shrinks(record), self.versions.visible(record.key)
@@ -954,7 +952,7 @@ class PeerCore:
         return out
 
     def _no_longer_held(self, record: Record, now: float) -> Out:
-        """The inventory has let this version go: tell those who count on it."""
+        """Notify the other state machines and peers that we no longer hold this version."""
         self.retention.gone(record)
         self.survivors.copy_dropped(entry_of(record), now)
         if self.versions.visible(record.key) is None:
@@ -980,7 +978,7 @@ class PeerCore:
         return [*out, Evict(record), Tell(told)]
 
     def _unreadable_here(self, found: UnreadableHere, now: float) -> Out:
-        """What lies on the disk that we share cannot be read: say so, and pull it if it was asked for."""
+        """Report an unreadable file on the shared disk, and download it if it was requested."""
         record, name = found.record, self.membership.name_of(found.holder)
         trouble = StorageTrouble(
             f"{name} has {record.key.text} on the disk of storage group "
@@ -996,7 +994,7 @@ class PeerCore:
         return out
 
     def _offer_answered(self, message: OfferAnswered, sender: PeerId, now: float) -> Out:
-        """A peer said what it thinks of versions that were offered to it."""
+        """Handle a peer's answer to our offer."""
         out: Out = []
         for entry in entries_of(message.entries):
             out += self.offers.answered(sender, entry)
@@ -1010,14 +1008,14 @@ class PeerCore:
             out += self.repair.refused(record.key, sender, now)
             if not message.code.startswith(("failed:", "not_wanted")):
                 for effect in self.rules.refusal_heard(sender, record.kind, message.code):
-                    if isinstance(effect, Tell):  # a mind that changes all the time is told seldom
+                    if isinstance(effect, Tell):  # throttled, in case the answer keeps changing
                         out += self._troubles.tell(f"{sender.hex()} {record.kind}", effect.event, now)
         return out
 
     # --- inputs: time -----------------------------------------------------------------------------
 
     def wake(self, now: float) -> list[Effect]:
-        """Do what is due."""
+        """Run the timers that are due."""
         due = self.membership.next_wakeup()
         if due <= now:
             self.lag.woken(due, now)
@@ -1030,7 +1028,7 @@ class PeerCore:
                     out += machine.wake(now)
             return self._of_bytes(out, now)
         for machine in (self.membership, *self._timed):
-            if machine.next_wakeup() <= now:  # what was woken before it may have moved its deadline
+            if machine.next_wakeup() <= now:  # an earlier machine may have moved this deadline
                 out += machine.wake(now)
         dropped, gone = self.versions.drop_unpulled(now)
         out += dropped
@@ -1046,7 +1044,7 @@ class PeerCore:
         return due if due < others else others
 
     def _others_wakeup(self) -> float:
-        """Return when the first machine but membership is due."""
+        """Return the earliest wakeup of all state machines except membership."""
         if self._due is None:
             if self._rest_due is None:
                 self._rest_due = min([ask() for ask in self._asks])
@@ -1061,14 +1059,14 @@ class PeerCore:
         return self._due
 
     def choose_partners(self, choose: Choose) -> None:
-        """Let a program choose whom we tell news; what that misses is still found by comparing catalogs."""
+        """Install a callback that chooses gossip partners. Anti-entropy still repairs what it misses."""
         self.rules.choose = choose
         self.membership.choose_partners(choose)
 
     # --- inputs: this node ------------------------------------------------------------------------
 
     def start(self, now: float) -> list[Effect]:
-        """Begin: join the cluster, and pull what we know of and lack."""
+        """Join the cluster, and start downloading the wanted versions that we lack."""
         self.retention_rules.changed(None, now)
         proof = self.catalog.ended(self._notary.certificate)
         out: Out = [] if proof is None else self._outdated(proof)
@@ -1080,17 +1078,17 @@ class PeerCore:
         return self._settle(out, now)
 
     def leave(self, now: float) -> list[Effect]:
-        """Say goodbye; the world stops soon after."""
+        """Announce that this node is leaving. The driver stops soon afterwards."""
         return self._settle(self.membership.leave(now) + self.serving.account.close(), now)
 
     def change_facts(self, facts: MemberFacts, now: float) -> list[Effect]:
-        """Say something new about ourselves; plans and what we want follow."""
+        """Update this node's metadata, and re-evaluate the policy."""
         before = self.rules.facts()
         self.rules.change_facts(facts)
         return self._settle(self._facts_changed(before, now), now)
 
     def change_rules(self, settings: RuleSettings, now: float) -> list[Effect]:
-        """The configuration was read again: all of it holds from now on."""
+        """Apply a reloaded configuration."""
         before, keep = self.rules.facts(), self.rules.settings.keep
         out = self.rules.change_settings(settings, now)
         if settings.keep != keep:
@@ -1103,12 +1101,12 @@ class PeerCore:
         return self._settle(out + self._facts_changed(before, now), now)
 
     def day_changed(self, day: int, now: float) -> list[Effect]:
-        """The world tells the day, in days since 1970-01-01: byte budgets begin anew."""
+        """Set the current day, in days since 1970-01-01, which resets the byte budgets."""
         self.forwarding.day_changed(day)
         return self._settle(self.serving.account.day_changed(day), now)
 
     def clock_read(self, wall: float, now: float) -> list[Effect]:
-        """The world tells the wall clock, in Unix seconds: members whose certificates expired are none."""
+        """Take a wall-clock reading in Unix seconds, and check certificates and artifacts for expiry."""
         self.reports.count_traffic(now)
         out = self.membership.clock_read(int(wall), now) + self._showing.look(int(wall))
         out += self.clock.read(wall, now)
@@ -1116,21 +1114,21 @@ class PeerCore:
         return self._settle(out + self.expiry.clock_changed(now), now)
 
     def hides_names(self) -> bool:
-        """Tell whether our certificate is only for those who show that they know the cluster."""
+        """Return whether to show our certificate only to peers that prove they know the cluster."""
         return self._showing.complete
 
     def disk_changed(self, disk: DiskUse | None, now: float) -> list[Effect]:
-        """Our disk was looked at; None: it cannot be told."""
+        """Apply a new disk usage reading; None means unknown."""
         before, was = self.rules.facts(), self.rules.disk
         out = self.rules.disk_changed(disk, now, self.lag.slack > 0)
         if disk is not None and was is not None and disk.free > was.free:
             out += self.transfer.room_made(disk.free - was.free, now)
         return self._settle(out + self._facts_changed(before, now), now)
 
-    # --- inputs: what users ask for ---------------------------------------------------------------
+    # --- inputs: user requests --------------------------------------------------------------------
 
     def ask(self, record: Record, priority: str, now: float) -> list[Effect]:
-        """Somebody here asks for this version of an artifact, or a later one; said twice it is asked once."""
+        """Request this version of an artifact, or a later one. Idempotent."""
         if self.rules.is_asked(record):
             return []
         _, out = self.fetching.fetch(record, PRIORITIES.index(priority), None, now)
@@ -1147,20 +1145,20 @@ class PeerCore:
     def expect(
         self, kind: str, name: str, origin: str | None, newer_than: int | None, now: float
     ) -> list[Effect]:
-        """Somebody here asks for what is not published yet: it is pulled when it is, also after a restart."""
+        """Request a version that is not published yet. It is pulled when it is, even after a restart."""
         key = ArtifactKey(kind, origin or "", name)
         return self._settle(self.flags.expect(key, (newer_than or 0) + 1), now)
 
     def need_copies(self, record: Record, copies: int, tried: dict[PeerId, None], now: float) -> list[Effect]:
-        """A caller waits for this many copies of our version; `tried` remembers who was requested."""
+        """Offer our version to more nodes for a caller that awaits `copies`; `tried` tracks those asked."""
         return self._settle(self.placement.offer_to_spots(record, copies, tried), now)
 
     def verify_copies(self, check: Check, now: float) -> list[Effect]:
-        """A caller waits until other members have hashed their copies of our version."""
+        """Advance a check in which other members rehash their copies of our version."""
         return self._settle(self.verification.advance(check, now), now)
 
     def copy_verified(self, record: Record, intact: bool, now: float) -> list[Effect]:
-        """Our copy was hashed, as `VerifyCopy` requested."""
+        """Handle the result of `VerifyCopy`."""
         return self._settle(self.verification.hashed(record, intact, now), now)
 
     def release_copy(self, record: Record, reason: str, now: float) -> list[Effect]:
@@ -1175,19 +1173,19 @@ class PeerCore:
         return self._settle([LetGo(record, reason, ())], now)
 
     def look(self, now: float) -> list[Effect]:
-        """Somebody looks at the whole cluster: ask the others how they are doing."""
+        """Poll the other members for status reports, for the cluster overview."""
         return self._settle(self.reports.look(now), now)
 
     def sync(self, ticket: int, asked: SyncRequest, now: float) -> list[Effect]:
-        """Bring artifacts to nodes; `SyncAnswered` comes with what became of each."""
+        """Start copying artifacts to nodes; `SyncAnswered` reports each outcome."""
         return self._settle(self.requests.sync(ticket, asked, now), now)
 
     def drain(self, ticket: int, seconds: float, now: float) -> list[Effect]:
-        """Bring what we hold to safety, for so many seconds at most; `DrainAnswered` says what is not."""
+        """Replicate our data for up to `seconds`; `DrainAnswered` lists what still lacks copies."""
         return self._settle(self.repair.drain(ticket, seconds, now), now)
 
     def signal(self, told: Signal, now: float) -> list[Effect]:
-        """A program says what happened at some node: act on it, and tell that node."""
+        """Handle an application's signal about a node, and forward it to that node."""
         out = self._signalled(told, now)
         peer = None if told.node_id == self.name else self.membership.peer_named(told.node_id)
         if peer is not None:
@@ -1206,7 +1204,7 @@ class PeerCore:
         dialled: bool,
         now: float,
     ) -> list[Effect]:
-        """A link is open and both sides are verified."""
+        """Handle a newly opened, mutually authenticated link."""
         proof = self.catalog.ended(certificate)
         if proof is not None:
             return self._turn_away(link, peer, proof, address, now)
@@ -1217,7 +1215,7 @@ class PeerCore:
             return self._settle([CloseLink(link, "too many links"), *self._too_many(certificate)], now)
         out, in_use = self.dialing.link_opened(link, peer, dialled, now)
         if not in_use:
-            # A seed that turned out to be ourselves, or somebody we know, need not be dialled again.
+            # Do not redial a seed that turned out to be this node or an already linked peer.
             self.membership.seed_answered(address, peer)
             return self._settle(out, now)
         if replaced:
@@ -1242,14 +1240,14 @@ class PeerCore:
     def _turn_away(
         self, link: LinkId, peer: PeerId, proof: "NodeCertificate", address: Address, now: float
     ) -> list[Effect]:
-        """Its credentials have ended: it may see why, and hears nothing else."""
+        """Refuse a link from a revoked peer, sending it only the proof of the revocation."""
         reason = _why_ended(proof)
         out: Out = [Send(peer, Certificates((proof.der,)), LINK), CloseLink(link, reason)]
         out += self.dialing.dial_failed(address, peer, reason, now)
-        # At a seed's address somebody else may start.
+        # Keep retrying a seed address, since another node may start there.
         out += self.membership.dial_failed(address, None, now)
         self._count("strangers_refused")
-        # It comes again and again, from another port each time.
+        # Throttle by reason, because the peer reconnects from a different port each time.
         out += self._troubles.tell(reason, StrangerRefused(str(address), reason), now)
         return self._settle(out, now)
 
@@ -1264,30 +1262,30 @@ class PeerCore:
         return out
 
     def link_broken(self, link: LinkId, reason: str, now: float) -> list[Effect]:
-        """A link came to its end."""
+        """Handle a link that closed or broke."""
         peer = self.dialing.link_broken(link, now)
         return self._settle([] if peer is None else self._link_gone(peer, now), now)
 
     def dial_failed(self, address: Address, peer: PeerId | None, reason: str, now: float) -> list[Effect]:
-        """Nobody answered there, or not the one we expected."""
+        """Handle a dial that got no answer or reached the wrong peer."""
         out = self.dialing.dial_failed(address, peer, reason, now)
         return self._settle(out + self.membership.dial_failed(address, peer, now), now)
 
     def ask_reachability(self, again: bool, now: float) -> list[Effect]:
-        """Ask others whether they reach us, or `again` those that have not answered; see `reachability`."""
+        """Start a dial-back test or, with `again`, resend its missing echoes; see `reachability`."""
         ask = self.reachability.ask_again if again else self.reachability.ask
         return self._settle(ask(), now)
 
     def answer_to_knock(self, token: bytes) -> bytes:
-        """Return what to answer to somebody who shows this token; empty if we asked nobody to."""
+        """Return the reply to a dial-back token; empty if we did not issue the token."""
         return self.reachability.answer(token)
 
     def knocked(self, peer: PeerId, request: int, reason: str, clock: int, now: float) -> list[Effect]:
-        """We looked for a member at its address, as it asked us to; `reason` is empty if it is there."""
+        """Handle the result of a dial-back that `peer` requested; `reason` is empty on success."""
         return self._settle(self.reachability.knocked(peer, request, reason, clock), now)
 
     def may_open_bulk(self, peer: PeerId, now: float) -> bool:
-        """Tell whether to try a second connection for bodies beside a link; a try is told as one of these."""
+        """Return whether to try a bulk connection to this peer. True counts as its breaker's trial."""
         if now < self.breakers.held_until(peer, BY_BULK, now):
             return False
         self.breakers.tried(peer, BY_BULK, now)
@@ -1300,7 +1298,7 @@ class PeerCore:
         return 0 if member is None else max_streams(member.facts.abilities)
 
     def backlog(self, peer: PeerId) -> int:
-        """Return how many bytes a peer has requested that have not left yet."""
+        """Return the bytes that a peer has requested and that we have not sent yet."""
         return self.serving.backlog(peer)
 
     def link_measured(self, peer: PeerId, rtt: float) -> None:
@@ -1310,38 +1308,38 @@ class PeerCore:
         self.serving.link_measured(peer, rtt)
 
     def may_bridge(self, peer: PeerId) -> bool:
-        """Tell whether a member is there and knows what a bridge is (`wire/messages.py`)."""
+        """Return whether a member is alive and can use relays (see `wire/messages.py`)."""
         member = self.membership.member(peer)
         return member is not None and member.state == "alive" and BRIDGES in member.facts.abilities
 
     def is_bridge(self, peer: PeerId) -> bool:
-        """Tell whether a member is there that connects two others."""
+        """Return whether a member is alive and acts as a relay for others."""
         member = self.membership.member(peer)
         return self.may_bridge(peer) and member is not None and LEAF not in member.facts.abilities
 
     def may_forward(self, now: float) -> float:
-        """Return in how many seconds we may pass on what two others say to each other; `NEVER`: not today."""
+        """Return the seconds until we may relay more traffic; `NEVER` if the budget is used up."""
         return max(self.forwarding.ready(now), self.serving.may_send(now))
 
     def forwarded(self, length: int, now: float) -> list[Effect]:
-        """So many bytes of others passed through us; they count like our own too."""
+        """Charge `length` relayed bytes to both the relay budget and the send budget."""
         self.forwarding.passed(length, now)
         return self.sent(length, now)
 
     def may_send(self, now: float) -> float:
-        """Return in how many seconds we may give what lies here to no peer of ours; `NEVER`: not today."""
+        """Return the seconds until we may send data to a non-peer; `NEVER` if the budget is used up."""
         return self.serving.may_send(now)
 
     def sent(self, length: int, now: float) -> list[Effect]:
-        """So many bytes have left that were no chunks for peers."""
+        """Charge `length` bytes of non-chunk traffic to the send budget."""
         return self._settle(self.serving.sent(length, now), now)
 
     def bulk_opened(self, peer: PeerId, now: float) -> list[Effect]:
-        """The second connection has moved bodies for a while."""
+        """Record that a bulk connection has carried chunks for a while, which closes its breaker."""
         return self._settle([RouteWorked(peer, BY_BULK)], now)
 
     def bulk_failed(self, peer: PeerId, reason: str, in_use: bool, now: float) -> list[Effect]:
-        """It could not be opened, or broke while `in_use`: bodies go over the link's own TLS."""
+        """Handle a bulk connection that failed to open or broke while `in_use`; chunks use the link."""
         told: list[Effect] = []
         if not self.breakers.troubled(peer, BY_BULK):
             told.append(Tell(BulkConnectionFailed(self.membership.name_of(peer), reason)))
@@ -1354,14 +1352,14 @@ class PeerCore:
         kind = type(message)
         if isinstance(source, Address):
             if self.membership.is_over(sender):
-                # On links TLS looks at the certificate.
+                # Links need no such check, because TLS verifies the certificate.
                 return self.outsider_refused(str(source), self._why_over(sender), now)
             if kind in _LINKS_ONLY:
-                # Whoever has the gossip key could say it in another's name.
+                # Any holder of the gossip key could forge the sender of a datagram.
                 return self.misbehaved(sender, f"sent {kind.__name__} as a datagram", now)
         else:
             if self.dialing.peer_of(source) != sender:
-                return []  # the last words on a link that lost against another
+                return []  # a late message on a link that was replaced
             self.transfer.heard(sender, now)
         try:
             out = self._receive(message, sender, source, now)
@@ -1376,7 +1374,7 @@ class PeerCore:
         return self._settle(out, now)
 
     def _waits_for_copies(self) -> bool:
-        """Tell whether a copy elsewhere may move a deadline here although nothing is said or done."""
+        """Return whether a remote copy can change a deadline here without producing any output."""
         return self.placement.leaving or self.shared_storage.shares()
 
     def _why_over(self, peer: PeerId) -> str:
@@ -1400,7 +1398,7 @@ class PeerCore:
             return self.transfer.receive(message, sender, source, now)
         if kind in _BYTES:
             return self.serving.receive(message, sender, source, now)
-        match message:  # what is said most comes first
+        match message:  # most frequent first
             case News():
                 offered = self.admission.offer(message.records, sender)
                 out = self._offered(offered, sender, now)
@@ -1432,7 +1430,7 @@ class PeerCore:
             case NewGossipKey():
                 return self.key_rotation.ordered(message.order, sender, now)
             case DialMe():
-                # It wants a link and cannot make one: a better time to try than any other.
+                # The peer wants a link but cannot dial us, so this is the best time to try.
                 return self._try_again(sender, now) + self.dialing.need(sender, now)
             case Relayed():
                 out, word = self.relaying.receive(message, sender, now)
@@ -1457,7 +1455,7 @@ class PeerCore:
             case VerifyWanted() | Verified():
                 return self.verification.receive(message, sender)
             case PlaceWanted():
-                # Who shares no disk with us has no use for our paths.
+                # Reveal file locations only to peers that share our disk.
                 record = self.placement.held_version(message.entry)
                 exact = record is not None and entry_of(record) == message.entry
                 ours = exact and self.shared_storage.is_mate(sender)
@@ -1466,18 +1464,18 @@ class PeerCore:
                 return self.reports.receive(message, sender, now)
             case Placed():
                 return self.shared_storage.placed(sender, message.entry, message.place, now)
-        return []  # the world's own words, about a link
+        return []  # link-level messages, which the driver handles
 
     def _signal_heard(self, message: SignalTold, now: float) -> Out:
-        """Another node passes on what a program said of this one."""
+        """Handle a signal about this node that another node forwarded."""
         try:
             told = signal(message.kind, {"node_id": message.node, "config_key": message.config_key})
         except ValueError:
-            return []  # of a newer peer
+            return []  # an unknown signal from a newer release
         return self._signalled(told, now) if told.node_id == self.name else []
 
     def _certificates_heard(self, message: Certificates, sender: PeerId, now: float) -> Out:
-        """Take in those that are true: a false one must not undo what the others let in."""
+        """Store the valid certificates; an invalid one must not discard the effects of the others."""
         out, problem = Out(), ""
         for der in message.certificates:
             try:
@@ -1488,28 +1486,28 @@ class PeerCore:
             out += self._certificate_arrived(certificate, now)
         return [*out, *self.misbehaved(sender, problem, now)] if problem else out
 
-    # --- inputs: others' faults -------------------------------------------------------------------
+    # --- inputs: refusals and protocol violations -------------------------------------------------
 
     def packet_refused(self, address: str, reason: str, now: float) -> list[Effect]:
-        """A stranger's datagram or connection was turned away."""
+        """Record that a datagram or connection from an unauthenticated peer was refused."""
         self._count("strangers_refused")
         return self._settle(self._strangers.refused(address, reason, now), now)
 
     def outsider_refused(self, address: str, reason: str, now: float) -> list[Effect]:
-        """Somebody is no member whom we looked for ourselves, or who was one until lately."""
+        """Record the refusal of a non-member that we dialled, or that was a member until recently."""
         self._count("strangers_refused")
-        # Whoever connects again comes from another port.
+        # Ignore the port, which changes with every connection.
         subject = f"{address.rpartition(':')[0]} {reason}"
         return self._settle(self._troubles.tell(subject, StrangerRefused(address, reason), now), now)
 
     def keys_refused(self, address: str, name: str, reason: str, now: float) -> list[Effect]:
-        """A member we dialled accepts none of our gossip keys."""
+        """Report that a member that we dialled accepts none of our gossip keys."""
         self._count("strangers_refused")
         event = GossipKeysRefused(name, address, reason)
         return self._settle(self._troubles.tell(name, event, now), now)
 
     def misbehaved(self, sender: PeerId, reason: str, now: float) -> list[Effect]:
-        """A member broke the protocol: counted, told once in a while."""
+        """Count a member's protocol violation, and emit a rate-limited event."""
         self._count("protocol_errors")
         name = self.membership.name_of(sender)
         return self._settle(self._troubles.tell(name, PeerProtocolError(name, reason), now), now)
@@ -1517,7 +1515,7 @@ class PeerCore:
     # --- inputs: records --------------------------------------------------------------------------
 
     def records_verified(self, batch: int, reasons: tuple[str | None, ...], now: float) -> list[Effect]:
-        """Workers checked signatures."""
+        """Handle the result of `VerifyRecords`."""
         admitted = self.admission.records_verified(batch, reasons)
         out = admitted.effects
         for record, sender, before in admitted.records:
@@ -1535,7 +1533,7 @@ class PeerCore:
         return self._settle(self.authorship.publish(self.retention_rules.applied(draft), now), now)
 
     def roll_back(self, ticket: int, target: Record, current: Record, now: float) -> list[Effect]:
-        """Publish the content of `target` in place of `current`, the version that counts; as `publish`."""
+        """Publish the content of `target` in place of the version `current`; answered like `publish`."""
         key, out = target.key._replace(origin=self.name), Out()
         for record in self.versions.drop_overwritten(key, target.root):
             out += [Drop(record), *self._no_longer_held(record, now)]
@@ -1543,7 +1541,7 @@ class PeerCore:
         return self._settle(out + self.authorship.publish(draft, now), now)
 
     def withdraw(self, ticket: int, key: ArtifactKey, now: float) -> list[Effect]:
-        """End an artifact of ours; `Published` with its last record, or `PublishRefused`, answers."""
+        """Withdraw one of our artifacts; `Published` (with the withdrawal) or `PublishRefused` answers."""
         return self._settle(self.authorship.withdraw(ticket, key, now), now)
 
     def pin(self, ticket: int, key: ArtifactKey, pinned: bool, now: float) -> list[Effect]:
@@ -1563,9 +1561,9 @@ class PeerCore:
         return self._settle(out, now)
 
     def order(self, der: bytes, now: float) -> tuple["NodeCertificate", list[Effect]]:
-        """Take an order of the authority that retires a name; it spreads as certificates do.
+        """Apply the authority's order to retire a name. The order spreads like a certificate.
 
-        Raises `UsageError` for what is none of our cluster's.
+        Raise `UsageError` if it is not a retirement order from our cluster's authority.
         """
         try:
             order = self._notary.read_certificate(der)
@@ -1576,9 +1574,9 @@ class PeerCore:
         return order, self._settle(self._certificate_arrived(order, now), now)
 
     def new_gossip_key(self, order: bytes, now: float) -> tuple[list[str], list[Effect]]:
-        """Take an order of the authority for a gossip key; return which members are too old to hear of it.
+        """Start a gossip key rotation; return the members that are too old to receive it, and effects.
 
-        Raises `UsageError` for what is none of our cluster's.
+        Raise `UsageError` if the order is not from our cluster's authority.
         """
         try:
             out = self.key_rotation.ordered(order, None, now)
@@ -1587,7 +1585,7 @@ class PeerCore:
         return self._deaf_to_keys(), self._settle(out, now)
 
     def record_persisted(self, record: Record, now: float) -> list[Effect]:
-        """A record is on disk; one of ours may be told now."""
+        """Handle a persisted record. If it is our own, admit and announce it."""
         ticket = self.authorship.record_persisted(record)
         if ticket is None:
             return []
@@ -1597,7 +1595,7 @@ class PeerCore:
             return self._settle(self.authorship.again(ticket, record), now)
         out: Out = []
         amended = before is not None and (before.root, before.stamp) == (record.root, record.stamp)
-        if amended and before is not None:  # All leftovers have one stamp; only an amendment keeps the time.
+        if amended and before is not None:  # Leftovers share a stamp, so compare the times too.
             amended = before.life.published_at in (0, record.life.published_at)
         if record.withdrawn or (amended and not self.inventory.holds_content(record)):
             out += self._admitted(record, before, None, now)
@@ -1619,13 +1617,13 @@ class PeerCore:
         return self._settle(out, now)
 
     def persist_failed(self, record: Record, reason: str, now: float) -> list[Effect]:
-        """The disk did not take a record."""
+        """Handle a record that could not be written to disk."""
         return self._settle(self.authorship.persist_failed(record, reason), now)
 
     # --- inputs: disk and chunks ------------------------------------------------------------------
 
     def finalised(self, record: Record, path: str, now: float) -> list[Effect]:
-        """A verified copy is visible."""
+        """Handle a downloaded copy that is now verified and visible."""
         out = self._became_visible(record, now)
         self._count("artifacts_completed")
         if self.versions.visible(record.key) == record:
@@ -1634,13 +1632,13 @@ class PeerCore:
         return self._settle(out, now)
 
     def rejected(self, record: Record, reason: str, final: bool, now: float) -> list[Effect]:
-        """It could not be made visible."""
+        """Handle a download that could not be finalised."""
         return self._settle(self.transfer.rejected(record, reason, final, now), now)
 
     def copy_lost(self, record: Record, reason: str, now: float, deleted: bool = False) -> list[Effect]:
-        """A copy we held is damaged or changed: no longer served, pulled again if we want it.
+        """Stop serving a damaged or modified copy, and pull it again if we want it.
 
-        `deleted`: it is ours, and the user removed its source; it is pulled only on request.
+        With `deleted`, the user removed the source of our own version; it is then pulled only on request.
         """
         if not self.inventory.holds(record):
             return []
@@ -1652,7 +1650,7 @@ class PeerCore:
             self.rules.forget(record.key)
             out += self.flags.evict(record)
         elif record.origin == self.name:
-            # It was made here: who made it wants it back, whatever its role takes.
+            # An author wants its own version back, whatever its role.
             self.rules.ask(record.key, record.sequence, "high")
         newest = self.catalog.get(record.key)
         if newest is not None and self.placement.current(newest) == record and self.rules.wanting(newest):
@@ -1660,7 +1658,7 @@ class PeerCore:
         return self._settle(out, now)
 
     def copy_found(self, record: Record, now: float) -> list[Effect]:
-        """The store verified that a file which its index did not know is this version."""
+        """Handle an unindexed file that the store verified to be a copy of this version."""
         out = self._became_visible(record, now) + self.transfer.unwant(record.key, now)
         newest = self.catalog.get(record.key)
         if newest is not None and newest != record and self.rules.wants_now(newest, now):
@@ -1674,39 +1672,39 @@ class PeerCore:
         return self.release_copy(record, "its source was deleted", now)
 
     def looked(self, record: Record, path: str | None, reason: str, now: float) -> list[Effect]:
-        """The world has looked at a file on the disk that we share."""
+        """Handle the result of `LookAt`, a check of a file on the shared disk."""
         return self._settle(self.shared_storage.looked(record, path, reason, now), now)
 
     def reserved(
         self, root: bytes, manifest: Manifest | None, now: float, base: Manifest | None = None
     ) -> list[Effect]:
-        """Space is set aside; `base` is the manifest of an older version that is here."""
+        """Handle a successful `Reserve`. `base` is the manifest of an older version that we hold."""
         return self._of_bytes(self.transfer.reserved(root, manifest, now, base), now)
 
     def reserve_refused(self, root: bytes, reason: str, now: float) -> list[Effect]:
-        """There is no room."""
+        """Handle a failed `Reserve`."""
         return self._settle(self.transfer.reserve_refused(root, reason, now), now)
 
     def pages_found(self, root: bytes, found: dict[bytes, bytes], now: float) -> list[Effect]:
-        """Manifest pages that were here already."""
+        """Handle the result of `FindPages`: the manifest pages that we already have."""
         return self._of_bytes(self.transfer.pages_found(root, found, now), now)
 
     def partial_ready(self, root: bytes, have: int, copying: int, now: float) -> list[Effect]:
-        """The partial file is open."""
+        """Handle the result of `BeginPartial`: the partial file is open."""
         return self._settle(self.transfer.partial_ready(root, have, copying, now), now)
 
     def chunks_copied(self, root: bytes, copied: int, failed: int, now: float) -> list[Effect]:
-        """Chunks were copied from elsewhere in our store."""
+        """Record which chunks were, or could not be, copied from elsewhere in our store."""
         return self._of_bytes(self.transfer.chunks_copied(root, copied, failed, now), now)
 
     def body_arrives(self, peer: PeerId, request: int, index: int, length: int, now: float) -> list[Effect]:
-        """A chunk begins to arrive; exactly one effect says what to do with it."""
+        """Return exactly one `AcceptBody` or `DiscardBody` for an incoming chunk."""
         return self._of_bytes(self.transfer.body_arrives(peer, request, index, length, now), now)
 
     def chunk_stored(
         self, peer: PeerId, request: int, root: bytes, index: int, length: int, now: float
     ) -> list[Effect]:
-        """A chunk is verified and written."""
+        """Handle a chunk that was verified and written."""
         self._count("chunk_bytes_received", length)
         before = self.transfer.chunk_bytes_not_received
         out = self.transfer.chunk_stored(peer, request, root, index, length, now)
@@ -1717,24 +1715,24 @@ class PeerCore:
     def chunk_bad(
         self, peer: PeerId, request: int, root: bytes, index: int, reason: str, now: float
     ) -> list[Effect]:
-        """A chunk was not what it should be."""
+        """Handle a chunk that failed verification."""
         self._count("bad_chunks")
         return self._settle(self.transfer.chunk_bad(peer, request, root, index, reason, now), now)
 
     def chunk_unstored(
         self, peer: PeerId, request: int, root: bytes, index: int, reason: str, now: float
     ) -> list[Effect]:
-        """Our disk did not take a chunk."""
+        """Handle a chunk that could not be written to our disk."""
         return self._settle(self.transfer.chunk_unstored(peer, request, root, index, reason, now), now)
 
     def base_lost(self, peer: PeerId, request: int, root: bytes, index: int, now: float) -> list[Effect]:
-        """A chunk came as a patch of an older one that cannot be read here any more."""
+        """Handle a delta chunk whose base is no longer readable here."""
         return self._settle(self.transfer.base_lost(peer, request, root, index, now), now)
 
     def chunk_sent(
         self, peer: PeerId, request: int, index: int, length: int, now: float, seconds: float = 0.0
     ) -> list[Effect]:
-        """A body has left; the line took `seconds` for it."""
+        """Record that a chunk was sent, and that sending it took `seconds`."""
         self._count("chunk_bytes_sent", length)
         before = self.serving.chunk_bytes_not_sent
         out = self.serving.chunk_sent(peer, request, index, length, now, seconds)
@@ -1744,14 +1742,14 @@ class PeerCore:
     def chunk_unreadable(
         self, peer: PeerId, request: int, root: bytes, index: int, now: float
     ) -> list[Effect]:
-        """A chunk could not be read here."""
+        """Handle a requested chunk that could not be read from our disk."""
         out = self.serving.chunk_unreadable(peer, request, root, index, now)
         return self._settle(out, now)
 
 
-@lru_cache(maxsize=64)  # members have few different abilities
+@lru_cache(maxsize=64)  # members have few distinct sets of abilities
 def _sets_known(abilities: frozenset[str], ours: tuple[str, ...]) -> list[str]:
-    """Return the sets of our kinds that such a member knows, though not every version does."""
+    """Return the optional catalog sets, for our kinds, that a member with these abilities supports."""
     known = kinds_of(abilities)
     joined = JOINED.values() if TOKENS in abilities else ()
     kinds = [kind for kind in ours if kind in known]
@@ -1760,7 +1758,7 @@ def _sets_known(abilities: frozenset[str], ours: tuple[str, ...]) -> list[str]:
 
 
 def _why_ended(proof: "NodeCertificate") -> str:
-    """Say what ended the credentials of a node, for a log."""
+    """Describe why a node's credentials were revoked, for the log."""
     if proof.retires:
         if proof.name.startswith(TOKEN_NAMES):
             return f"the authority revoked {proof.name!r}"

@@ -1,8 +1,8 @@
-"""Rate limits: how fast bytes flow, how much one member may ask, how often we complain.
+"""Rate limits on bandwidth, on the work that one member may request, and on repeated events.
 
-A token bucket is told the time. It may go into debt: a chunk is granted whole
-once the level is positive, and the debt is paid back before the next. Over any
-stretch of time no more than `rate * seconds + burst + one chunk` passes.
+A token bucket takes the time as an argument. It may go into debt: a whole chunk is granted whenever the level
+is not negative, and the debt is repaid before the next. In any interval at most `rate * seconds + burst + one
+chunk` passes.
 """
 
 from collections.abc import Callable, Sequence
@@ -16,23 +16,23 @@ from ringgossip.protocol.core import NEVER, Effect, LimitHit, Notice, Tell
 if TYPE_CHECKING:
     from ringgossip.identity.certificate import NodeCertificate
 
-# Clocks are floats: a wake-up at exactly the computed instant may find a hair less than nothing.
+# Guards against float rounding: at exactly the computed time, the level may still be slightly negative.
 _SLACK = 1e-6  # seconds
-# What a busy machine may wake too late without losing rate; 2.5 % of what passes in 10 s.
+# How late a busy machine may wake up without losing rate; 2.5 % of what passes in 10 s.
 LATE = 0.25  # seconds
 
-_MOST_MEMBERS = 1024  # members that asked not long ago
+_MAX_MEMBERS = 1024  # max members with a tracked quota
 
-_MOST_SUBJECTS = 256
+_MAX_SUBJECTS = 256
 
-# Seconds between two words about strangers.
+# Minimum seconds between two events about unauthenticated peers.
 STRANGERS_INTERVAL = 30.0
-_MOST_HOSTS = 1000
-_MOST_REASONS = 8
+_MAX_HOSTS = 1000
+_MAX_REASONS = 8
 
 
 class TokenBucket:
-    """A limit in bytes a second; a rate of `None` is no limit."""
+    """A rate limit in bytes per second; a rate of `None` means unlimited."""
 
     __slots__ = ("_burst", "_level", "_rate", "_updated")
 
@@ -45,11 +45,11 @@ class TokenBucket:
 
     @property
     def rate(self) -> float | None:
-        """Bytes a second, or None."""
+        """Bytes per second, or None if unlimited."""
         return self._rate
 
     def set_rate(self, rate: float | None, now: float, burst_seconds: float = 0.1) -> None:
-        """Change the limit; a debt stays a debt. A rate of 0 lets nothing pass."""
+        """Change the rate, keeping any debt. A rate of 0 blocks everything."""
         self._refill(now)
         self._rate = rate
         self._burst = 0.0 if rate is None else rate * burst_seconds
@@ -61,32 +61,32 @@ class TokenBucket:
         self._updated = max(now, self._updated)
 
     def may_take(self, now: float) -> bool:
-        """Tell whether something may pass now, however large."""
+        """Return whether a transfer of any size may start now."""
         if self._rate is None:
             return True
         self._refill(now)
         return self._level >= 0.0 and self._rate > 0.0
 
     def level(self, now: float) -> float:
-        """Return how many bytes may pass without a debt; `NEVER`, which is endless, without a limit."""
+        """Return the bytes available without going into debt; infinite (`NEVER`) if unlimited."""
         if self._rate is None:
             return NEVER
         self._refill(now)
         return max(0.0, self._level)
 
     def take(self, amount: float, now: float) -> None:
-        """Account for bytes that pass."""
+        """Charge `amount` bytes to the bucket."""
         if self._rate is not None:
             self._refill(now)
             self._level -= amount
 
     def refund(self, amount: float) -> None:
-        """Take back what was accounted for and did not pass."""
+        """Refund bytes that were charged but not transferred."""
         if self._rate is not None:
             self._level = min(self._burst, self._level + amount)
 
     def ready_at(self, now: float) -> float:
-        """Return when `may_take` becomes true; `now` if it is."""
+        """Return when `may_take` becomes true; `now` if it already is."""
         if self.may_take(now):
             return now
         if not self._rate:
@@ -95,28 +95,27 @@ class TokenBucket:
 
 
 class PeerQuota:
-    """A share of our time for each member, in units of about 10 us: one hash or one entry looked at.
+    """A CPU quota per member, in units of about 10 us (one hash or entry examined).
 
-    One member's walks cost its partner far more than they cost itself: a kilobyte
-    of hashes can be answered with a megabyte. Whoever asks for more than its share
-    is answered with nothing until half of its share has grown again; nobody else
-    notices. Sooner it would get the beginnings of walks, each too short to find
-    anything: two that differ much would never agree.
+    A Merkle walk costs the responder far more than the requester: a kilobyte of hashes can trigger a megabyte
+    of replies. A member that exceeds its quota gets empty replies until half of the quota has refilled; other
+    members are unaffected. Resuming sooner would allow only walks too short to find anything, and two very
+    different catalogs would never converge.
     """
 
     def __init__(self, each_second: float, at_once: float) -> None:
         self._rate = each_second
-        self._most = at_once
+        self._capacity = at_once
         self._buckets: dict[PeerId, TokenBucket] = {}
-        self._spent: dict[PeerId, None] = {}  # who waits until half of its share is there
+        self._spent: dict[PeerId, None] = {}  # members blocked until half of their quota refills
 
     def has(self, member: PeerId, now: float) -> bool:
-        """Tell whether something may be done for this member now."""
+        """Return whether this member has quota left."""
         bucket = self._buckets.get(member)
         if bucket is None:
             return True
         if member in self._spent:
-            if bucket.level(now) < self._most / 2:
+            if bucket.level(now) < self._capacity / 2:
                 return False
             del self._spent[member]
         if not bucket.may_take(now):
@@ -125,27 +124,27 @@ class PeerQuota:
         return True
 
     def is_spent(self, member: PeerId) -> bool:
-        """Tell whether this member was refused, and waits for more."""
+        """Return whether this member is blocked until its quota refills."""
         return member in self._spent
 
     def spend(self, member: PeerId, units: float, now: float) -> None:
-        """Account for what was done; the last of it may be a debt."""
+        """Charge `units` to a member's quota, which may go into debt."""
         bucket = self._buckets.get(member)
         if bucket is None:
             self._make_room(now)
-            bucket = TokenBucket(self._rate, now, self._most / self._rate)
-            bucket.refund(self._most)
+            bucket = TokenBucket(self._rate, now, self._capacity / self._rate)
+            bucket.refund(self._capacity)
             self._buckets[member] = bucket
         bucket.take(units, now)
 
     def _make_room(self, now: float) -> None:
-        if len(self._buckets) < _MOST_MEMBERS:
+        if len(self._buckets) < _MAX_MEMBERS:
             return
-        # A full share is what everybody begins with.
+        # Full buckets can be dropped, because a new bucket starts full.
         for member, bucket in list(self._buckets.items()):
-            if bucket.level(now) >= self._most:
+            if bucket.level(now) >= self._capacity:
                 self._forget(member)
-        if len(self._buckets) >= _MOST_MEMBERS:
+        if len(self._buckets) >= _MAX_MEMBERS:
             self._forget(next(iter(self._buckets)))
 
     def _forget(self, member: PeerId) -> None:
@@ -154,9 +153,9 @@ class PeerQuota:
 
 
 class Troubles:
-    """Tells the first event about a subject, then at most one each `pause` seconds.
+    """Throttles events: the first about a subject is emitted, then at most one per `pause` seconds.
 
-    Wrongdoers do not set the pace of our log: every refusal is counted, few are told.
+    This keeps a misbehaving peer from flooding the log.
     """
 
     def __init__(self, pause: float = 30.0) -> None:
@@ -164,13 +163,14 @@ class Troubles:
         self._told: dict[tuple[str, str], float] = {}
 
     def tell(self, subject: str, event: Event, now: float) -> list[Effect | Notice]:
-        """Return the event as an effect unless the same kind of event about this subject was told lately."""
+        """Emit `event`, unless one of its type was emitted recently for this subject."""
         key = (subject, type(event).__name__)
         last = self._told.get(key)
         if last is not None and now < last + self._pause:
             return []
-        if len(self._told) >= _MOST_SUBJECTS:
-            # A flood from many addresses: forget the oldest, so that the table and the log stay bounded.
+        if len(self._told) >= _MAX_SUBJECTS:
+            # A flood from many addresses: evict the oldest entry, so that both the table and the log stay
+            # bounded.
             oldest = next(iter(self._told))
             if now < self._told[oldest] + 1.0:
                 return []
@@ -181,29 +181,29 @@ class Troubles:
 
 
 class LimitsHit:
-    """Which member reached which limit, how often and when last: users must see who costs them what."""
+    """Records which member hit which limit, how often and when, so that operators can see it."""
 
     def __init__(self) -> None:
-        self._hits: dict[tuple[PeerId | str, str], tuple[int, float]] = {}  # the latest last
+        self._hits: dict[tuple[PeerId | str, str], tuple[int, float]] = {}  # most recent last
 
     def note(self, hit: LimitHit, now: float) -> None:
-        """A member wanted more than its share."""
+        """Record that a member hit a limit."""
         key = (hit.member, hit.limit)
         times, _ = self._hits.pop(key, (0, now))
-        if len(self._hits) >= _MOST_SUBJECTS:
+        if len(self._hits) >= _MAX_SUBJECTS:
             del self._hits[next(iter(self._hits))]
         self._hits[key] = (times + 1, now)
 
     def latest(self) -> list[tuple[PeerId | str, str, int, float]]:
-        """Return member or token, limit, how often and when last; the latest first."""
+        """Return (member or token, limit, count, last time) tuples, most recent first."""
         return [(*key, *hit) for key, hit in reversed(self._hits.items())]
 
 
 class Strangers:
-    """Sums up who was refused before we knew who it is, in one event each half a minute.
+    """Summarizes refused unauthenticated peers in at most one event per 30 seconds.
 
-    Whoever can reach us can make us refuse as often and from as many forged addresses as he likes.
-    The first after a quiet time is told at once: mostly it is a node that was set up wrongly.
+    Anyone who can reach our port can cause any number of refusals, from forged addresses too. The first
+    refusal after a quiet period is reported immediately, because it is usually a misconfigured node.
     """
 
     def __init__(self) -> None:
@@ -211,20 +211,20 @@ class Strangers:
         self._latest = ""
         self._hosts: dict[str, None] = {}
         self._reasons: dict[str, None] = {}
-        self._next = -NEVER  # when the next word is allowed
+        self._next = -NEVER  # earliest time of the next event
 
     def refused(self, address: str, reason: str, now: float) -> list[Effect | Notice]:
-        """Count one."""
+        """Count one refusal, and emit the summary if it is due."""
         self._count += 1
         self._latest = address
-        if len(self._hosts) < _MOST_HOSTS:
+        if len(self._hosts) < _MAX_HOSTS:
             self._hosts[address.rpartition(":")[0]] = None
-        if len(self._reasons) < _MOST_REASONS:
+        if len(self._reasons) < _MAX_REASONS:
             self._reasons[reason] = None
         return self.wake(now)
 
     def wake(self, now: float) -> list[Effect | Notice]:
-        """Tell of those who came since the last time, if it is time."""
+        """Emit the summary of refusals since the last one, if it is due."""
         if now < self.next_wakeup():
             return []
         event = StrangerRefused(self._latest, "; ".join(self._reasons), self._count, len(self._hosts))
@@ -235,44 +235,42 @@ class Strangers:
         return [Tell(event)]
 
     def next_wakeup(self) -> float:
-        """Return when there is something to tell."""
+        """Return when the next summary is due."""
         return self._next if self._count else NEVER
 
 
-# --- nodes that joined by a token -------------------------------------------------------------
+# --- token nodes ----------------------------------------------------------------------------------
+# Anyone who obtains a join token can start any number of nodes, so their cost is limited.
 #
-# Limit what nodes may cost that joined by a token: whoever finds one can start any number of nodes.
-#
-# Nodes that joined take at most half of the places for links and in the list of members, so that a node that
-# was enrolled always finds one. Of those who join by one token, so many are known at once, and then one more
-# each minute: nobody who is known loses his place to a later one, and whoever has to wait is taken in some
-# day, so that in the end all catalogs are equal.
+# Token nodes may use at most half of the link slots and half of the member table, so that an enrolled node
+# always finds room. Each token admits a fixed number of nodes immediately, then one per minute. A known node
+# is never displaced by a later one, and a waiting node is admitted eventually, so all catalogs converge.
 
-PAUSE = 60.0  # seconds between two nodes, once a token has let in as many as are known at once
+PAUSE = 60.0  # seconds between admissions once a token has used up its immediate allowance
 TOO_MANY = "nodes that join by it"
 
 
 class Guests:
-    """Decides whether there is a place for one more."""
+    """Admission control for token nodes."""
 
     def __init__(
         self, catalog: Catalog, linked: Callable[[], Sequence[PeerId]], most_links: int, at_once: int
     ) -> None:
-        """`at_once`: how many nodes of one token are known without a pause."""
+        """`at_once` is the number of nodes per token that are admitted without delay."""
         self._catalog = catalog
         self._linked = linked
         self._most_links = most_links
         self._at_once = at_once
-        self._next: dict[str, float] = {}  # by token: when the next of its nodes is taken in
+        self._next: dict[str, float] = {}  # token -> earliest time of its next admission
 
     def may_enter(self, certificate: "NodeCertificate", now: float) -> bool:
-        """Tell whether a node whose certificate is new here may be known now."""
+        """Return whether a node with a new certificate may be admitted now."""
         if certificate.grant is None or self._catalog.joined_by(certificate.grant.token) < self._at_once:
             return True
         return now >= self._next.get(certificate.grant.token, now)
 
     def entered(self, certificate: "NodeCertificate", now: float) -> None:
-        """It is known from now on."""
+        """Record that a node was admitted."""
         if (
             certificate.grant is not None
             and self._catalog.joined_by(certificate.grant.token) >= self._at_once
@@ -280,7 +278,7 @@ class Guests:
             self._next[certificate.grant.token] = now + PAUSE
 
     def may_link(self, certificate: "NodeCertificate") -> bool:
-        """Tell whether there is a link for a node that has none."""
+        """Return whether a link slot is available for this node."""
         linked = self._linked()
         if certificate.grant is None or len(linked) < self._most_links // 2:
             return True

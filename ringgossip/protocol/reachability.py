@@ -1,9 +1,9 @@
-"""Test whether others can connect to us. Only a user asks for that, never the protocol itself.
+"""Dial-back test of whether other nodes can connect to us. It runs only on a user's request.
 
-Some members that we have links with are asked to connect to each address of our card. They show a token
-that only we know, so that another program at that address is not taken for us. Datagrams of two sizes are
-sent to them and come back, if the way lets them through. A member knocks only at addresses that the one
-who asks has signed in its card, and not often.
+A few linked members are asked to connect to each address in our node metadata (`Card`). They present a token
+that only we know, so that another program at that address is not mistaken for us. We also send them datagrams
+of two sizes, which they echo. A member dials back only to addresses in the requester's signed metadata, and
+limits how often it does so.
 """
 
 from dataclasses import dataclass, field
@@ -19,39 +19,39 @@ from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT, Echo, Knocked, Knoc
 from ringgossip.wire.seal import OVERHEAD_BYTES
 
 HELPERS = 3
-_MOST_ADDRESSES = 4
-# What an echo needs beside its filler.
+_MAX_ADDRESSES = 4
+# Bytes in an `Echo` message other than its filler.
 ECHO_HEADER = 11
 FILLERS = (16, MAX_DATAGRAM_PLAINTEXT - ECHO_HEADER)
-# So often a member may have us knock in that many seconds.
+# A member may request `MOST_KNOCKS` dial-backs per `KNOCKS_WITHIN` seconds.
 MOST_KNOCKS = 12
 KNOCKS_WITHIN = 60.0
-_MOST_MEMBERS = 256
+_MAX_MEMBERS = 256
 
 
 def answer_to(token: bytes) -> bytes:
-    """Return what only the one who made this token, or runs ringgossip, answers to it."""
+    """Return the expected reply to a dial-back token."""
     return hash_tagged("ringgossip 1 knock", token)[:16]
 
 
 @dataclass(slots=True)
 class Heard:
-    """What one member says. Of each address an empty text: it got through; None: it has not said yet."""
+    """One helper's results. Each address maps to an error, "" if it connected, or None if pending."""
 
     peer: PeerId
     name: str
     addresses: dict[str, str | None] = field(default_factory=dict)
-    echoes: dict[int, bool] = field(default_factory=dict)  # length of a filler, and whether it came back
-    clock: tuple[int, float] | None = None  # Unix seconds there, and our `now`
+    echoes: dict[int, bool] = field(default_factory=dict)  # filler length -> whether it was echoed
+    clock: tuple[int, float] | None = None  # (the helper's Unix time, our `now`)
 
     @property
     def complete(self) -> bool:
-        """Tell whether nothing more is to be waited for."""
+        """Whether all results and echoes have arrived."""
         return None not in self.addresses.values() and all(self.echoes.values())
 
 
 def datagram_size(heard: Heard) -> int | None:
-    """Return the size of the largest packet that came back; 0: none did; None: we send it none."""
+    """Return the size of the largest echoed datagram; 0 if none came back, None if none was sent."""
     back = [length for length, came in heard.echoes.items() if came]
     if not back:
         return 0 if heard.echoes else None
@@ -59,7 +59,7 @@ def datagram_size(heard: Heard) -> int | None:
 
 
 class Reachability:
-    """The machine that asks, and that helps others who ask."""
+    """The state machine that requests dial-backs, and performs them for other members."""
 
     __slots__ = (
         "_dialing", "_knocks", "_me", "_membership", "_numbers", "_requests", "_rng", "_tokens", "heard",
@@ -74,10 +74,10 @@ class Reachability:
         self._tokens: set[bytes] = set()
         self._requests: dict[int, tuple[Heard, str]] = {}
         self._numbers: dict[int, tuple[Heard, int]] = {}
-        self._knocks: dict[PeerId, list[float]] = {}  # when we knocked for whom
+        self._knocks: dict[PeerId, list[float]] = {}  # times of recent dial-backs per member
 
     def ask(self) -> Out:
-        """Ask some members whether they reach us; what they say gathers in `heard`."""
+        """Ask a few members to dial back. The results collect in `heard`."""
         self.heard, self._tokens, self._requests, self._numbers = [], set(), {}, {}
         me, out = self._membership.member(self._me), Out()
         ours = () if me is None else me.facts.addresses
@@ -87,7 +87,7 @@ class Reachability:
                 continue
             heard = Heard(peer, member.name)
             self.heard.append(heard)
-            for address in ours[:_MOST_ADDRESSES]:
+            for address in ours[:_MAX_ADDRESSES]:
                 request, token = self._rng.getrandbits(32), self._rng.getrandbits(128).to_bytes(16, "big")
                 heard.addresses[str(address)] = None
                 self._requests[request] = (heard, str(address))
@@ -96,12 +96,12 @@ class Reachability:
             if self._membership.datagram_address(peer) is not None:
                 for length in FILLERS:
                     heard.echoes[length] = False
-                    # Five bytes on the wire, whatever is drawn.
+                    # Set the top bit, so that the number always takes five bytes on the wire.
                     self._numbers[self._rng.getrandbits(31) | 1 << 31] = (heard, length)
         return [*out, *self.ask_again()]
 
     def ask_again(self) -> Out:
-        """Send datagrams again that have not come back: any may get lost."""
+        """Resend the datagrams that have not been echoed, since any of them may have been lost."""
         out = Out()
         for number, (heard, length) in self._numbers.items():
             address = self._membership.datagram_address(heard.peer)
@@ -110,7 +110,7 @@ class Reachability:
         return out
 
     def receive(self, message: Message, sender: PeerId, source: Address | LinkId, now: float) -> Out:
-        """Help a member that asks, or hear what one says."""
+        """Handle a dial-back or echo request, or the reply to one of ours."""
         match message:
             case Echo(answer=True):
                 heard, length = self._numbers.get(message.number, (None, 0))
@@ -134,20 +134,20 @@ class Reachability:
             raise PeerMisbehaved(str(error)) from None
         if member is None or address not in member.facts.addresses:
             return [Send(sender, Knocked(wanted.request, "its card does not name this address", 0), LINK)]
-        lately = [at for at in self._knocks.pop(sender, []) if now - at < KNOCKS_WITHIN]
-        if len(lately) < MOST_KNOCKS:
-            lately.append(now)
-        self._knocks[sender] = lately
-        if len(self._knocks) > _MOST_MEMBERS:
+        recent = [at for at in self._knocks.pop(sender, []) if now - at < KNOCKS_WITHIN]
+        if len(recent) < MOST_KNOCKS:
+            recent.append(now)
+        self._knocks[sender] = recent
+        if len(self._knocks) > _MAX_MEMBERS:
             del self._knocks[next(iter(self._knocks))]
-        if lately[-1] != now:
+        if recent[-1] != now:
             return [Send(sender, Knocked(wanted.request, "it was asked too often just now", 0), LINK)]
         return [Knock(address, sender, wanted.request, wanted.token)]
 
     def answer(self, token: bytes) -> bytes:
-        """Return what to answer to somebody who shows this token; empty if we asked nobody to."""
+        """Return the reply to a dial-back token; empty if we did not issue the token."""
         return answer_to(token) if token in self._tokens else b""
 
     def knocked(self, peer: PeerId, request: int, reason: str, clock: int) -> Out:
-        """The world has tried."""
+        """Send the requester the result of a dial-back that the driver performed."""
         return [Send(peer, Knocked(request, reason[:200], clock), LINK)]

@@ -1,4 +1,4 @@
-"""Status reports of members, and the overview of the whole cluster that is made of them."""
+"""Members' status reports, and the cluster overview that is built from them."""
 
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
@@ -23,32 +23,30 @@ from ringgossip.text import bytes_text, estimate_text, names_text
 from ringgossip.wire.messages import Arriving, Message, Report, ReportWanted
 
 # --- reports ----------------------------------------------------------------------------------
-#
-# On request, members say what they hold and lack, and what they transfer.
-# Nobody else knows: what a node was asked for, or let go, stands in its own books alone. So a page about the
-# whole cluster asks all linked members, one short question and answer each, and only while somebody looks at
-# it. Two members behind NAT have no link with each other: one that is linked with both passes on what they
-# say. Members of older versions are not asked.
+# On request, a member reports what it holds, lacks and is transferring. Other nodes cannot derive this,
+# because requests and evictions are local. The cluster overview therefore polls all linked members, with one
+# short exchange each, and only while a user is viewing it. Two members behind NAT have no link to each other,
+# so a member linked to both relays their reports. Older releases are not polled.
 
-PACE = 25  # questions a second: of fifty members each is asked every two seconds
-PATIENCE = 5.0  # seconds; a busy machine answers late, one that stands still does not
-STALE = 15.0  # seconds after which a report says nothing any more
-MOST_FAR = 64  # members without a link whose reports are asked for; that many the message has room for
-_HELPERS = 2  # linked members that are asked for the same report, until it is known who has a link
-_PASSED_AGAIN = 1.0  # seconds: so old a report may be that is passed on
-_MOST_ARRIVING = 16
-_MOST_GIVERS = 4
+PACE = 25  # requests per second; with fifty members, each is polled every two seconds
+PATIENCE = 5.0  # reply timeout in seconds; long enough for a busy machine
+STALE = 15.0  # seconds after which a report is discarded
+MOST_FAR = 64  # max unlinked members to poll; the most that fit in one request
+_HELPERS = 2  # linked members asked to relay a report, until one is known to have a link
+_PASSED_AGAIN = 1.0  # max age in seconds of a cached report that is relayed
+_MAX_ARRIVING = 16
+_MAX_GIVERS = 4
 _LONGEST_TROUBLE = 500  # bytes
-_COUNTED_EACH_SECOND = 20_000  # versions: to sum up more takes a noticeable share of a core
+_COUNTED_EACH_SECOND = 20_000  # versions summed per second; more would take a noticeable share of a core
 
-Sums = tuple[tuple[str, int, int], ...]  # kind, number and bytes
+Sums = tuple[tuple[str, int, int], ...]  # (kind, count, bytes)
 
 HOURS = 24
 _HOUR = 3600.0
 
 
 class LastDay:
-    """How many bytes came and left in each of the last 24 hours since the start, the latest last."""
+    """Bytes received and sent in each of the last 24 hours, counted from the start; newest last."""
 
     def __init__(self, now: float) -> None:
         self._hour_ends = now + _HOUR
@@ -56,7 +54,7 @@ class LastDay:
         self._seen = (0, 0)
 
     def note(self, received: int, sent: int, now: float) -> None:
-        """So much came and left since the start."""
+        """Update the current hour from the total bytes received and sent since the start."""
         while now >= self._hour_ends:
             self._hours.append((0, 0))
             self._hour_ends += _HOUR
@@ -70,7 +68,7 @@ class LastDay:
 
 
 class Reports:
-    """Asks members how they are doing, and answers who asks us."""
+    """Polls members for status reports, and answers their polls."""
 
     def __init__(
         self,
@@ -84,7 +82,7 @@ class Reports:
         traffic: Callable[[], tuple[int, int]],
         now: float,
     ) -> None:
-        """`traffic`: how many bytes of chunks were received and sent since the start."""
+        """`traffic` returns the total chunk bytes received and sent since the start."""
         self._me = me
         self._catalog = catalog
         self._membership = membership
@@ -94,24 +92,25 @@ class Reports:
         self._traffic = traffic
         self.last_day = LastDay(now)
         self._trouble = ""
-        self._wanted_at = -NEVER  # when somebody asked us last
+        self._wanted_at = -NEVER  # when this node was last polled
         self._heard: dict[PeerId, tuple[float, Report]] = {}
         self._asked_at = self._reminded_at = -NEVER
-        self._asked: dict[PeerId, bool] = {}  # True: on a link of our own
-        self._awaited: dict[PeerId, None] = {}  # of these, who has not answered yet
-        self._silent: dict[PeerId, None] = {}  # and who did not answer the question before
+        self._asked: dict[PeerId, bool] = {}  # polled member -> whether over a direct link
+        self._awaited: dict[PeerId, None] = {}  # polled members that have not replied yet
+        self._silent: dict[PeerId, None] = {}  # members that did not reply to the previous poll
         self._round = 0
-        self._helper: dict[PeerId, PeerId] = {}  # member without a link -> who passed on its report
-        self._asking: dict[PeerId, tuple[float, dict[PeerId, None]]] = {}  # member -> since when, for whom
-        self._helped: dict[PeerId, float] = {}  # for whom reports were passed on last
+        self._helper: dict[PeerId, PeerId] = {}  # unlinked member -> its relay
+        # Relay requests in progress: member -> (since when, requesters).
+        self._asking: dict[PeerId, tuple[float, dict[PeerId, None]]] = {}
+        self._helped: dict[PeerId, float] = {}  # requester -> when we last relayed for it
         self._held = _Total(versions.all_visible)
         self.listed = _Total(catalog.listed)
         self._own: tuple[float, Report] | None = None
 
-    # --- asking -------------------------------------------------------------------------
+    # --- polling ----------------------------------------------------------------------------------
 
     def look(self, now: float) -> Out:
-        """Somebody looks at the cluster: ask everybody, unless that was done a moment ago."""
+        """Poll all members for the overview, unless that was done very recently."""
         linked = self._dialing.peers()
         if self.awaited() and now < self._asked_at + PATIENCE:
             return self._remind(now)
@@ -134,7 +133,7 @@ class Reports:
         return [Send(peer, ReportWanted(b"".join(keys)), LINK) for peer, keys in wanted.items()]
 
     def _remind(self, now: float) -> Out:
-        """Ask again who has not answered: of two links that opened at once, one took the question with it."""
+        """Repeat unanswered requests: one may be lost when two links open at once and one is closed."""
         if now < self._reminded_at + 1.0:
             return []
         self._reminded_at = now
@@ -142,25 +141,25 @@ class Reports:
         return [Send(peer, ReportWanted(), LINK) for peer in late]
 
     def _far(self, linked: Sequence[PeerId]) -> list[PeerId]:
-        """Return members that can answer, but not to us."""
+        """Return the members that support reports but have no link to us."""
         near = dict.fromkeys([self._me, *linked])
         others = (peer for peer in self._membership.alive() if peer not in near and self.answers(peer))
         return list(islice(others, MOST_FAR))
 
     def awaited(self) -> bool:
-        """Tell whether an answer is still to come; who did not answer the last question is not waited for."""
-        # Whoever had a link and has none any more will not answer.
+        """Return whether a reply is pending, ignoring members that missed the previous poll."""
+        # A member whose link has closed since the poll will not reply.
         linked = self._dialing.linked
         return any(
             peer not in self._silent and (linked(peer) or not self._asked[peer]) for peer in self._awaited
         )
 
     def was_asked(self, peer: PeerId) -> bool:
-        """Tell whether the last question went to this member."""
+        """Return whether the last poll included this member."""
         return peer in self._asked
 
     def answers(self, peer: PeerId) -> bool:
-        """Tell whether a member's version knows the question."""
+        """Return whether a member's release supports status reports."""
         member = self._membership.member(peer)
         return member is not None and REPORTS in member.facts.abilities
 
@@ -170,12 +169,12 @@ class Reports:
         return any(record.origin == origin and not catalog.unlisted(record) for record in catalog.records())
 
     def known(self, now: float) -> dict[PeerId, Report]:
-        """Return what members said lately, and what we say ourselves."""
-        self._heard = {peer: said for peer, said in self._heard.items() if now < said[0] + STALE}
+        """Return the recent reports of all members, including our own."""
+        self._heard = {peer: entry for peer, entry in self._heard.items() if now < entry[0] + STALE}
         return {self._me: self.own(now), **{peer: report for peer, (_, report) in self._heard.items()}}
 
     def receive(self, message: Message, sender: PeerId, now: float) -> Out:
-        """Answer a question, or take an answer."""
+        """Handle a report request or a report."""
         if isinstance(message, ReportWanted):
             self._wanted_at = now
             return [Send(sender, self.own(now), LINK), *self._help(sender, message.others, now)]
@@ -195,10 +194,10 @@ class Reports:
         self._heard[peer] = (now, report)
         self._awaited.pop(peer, None)
 
-    # --- passing on ---------------------------------------------------------------------
+    # --- relaying ---------------------------------------------------------------------------------
 
     def _help(self, asker: PeerId, keys: bytes, now: float) -> Out:
-        """Pass on what these say, if they are linked with us: once in a second for each who asks."""
+        """Relay the reports of the linked members in `keys`; rate-limited per requester."""
         self._helped = {peer: at for peer, at in self._helped.items() if now < at + _PASSED_AGAIN / 2}
         if not keys or asker in self._helped:
             return []
@@ -224,31 +223,31 @@ class Reports:
         return Send(asker, replace(report, of=_key(peer)), LINK)
 
     def is_asked(self, now: float) -> bool:
-        """Tell whether somebody asked us lately."""
+        """Return whether this node was polled recently."""
         return now < self._wanted_at + STALE
 
-    # --- ourselves ----------------------------------------------------------------------
+    # --- our own report ---------------------------------------------------------------------------
 
     def own(self, now: float) -> Report:
-        """Return how we are doing; made at most twice a second, whoever asks."""
+        """Return this node's report, which is rebuilt at most twice per second."""
         if self._own is None or now >= self._own[0] + 0.5:
             self._own = (now, self._make(now))
         return self._own[1]
 
     def say_trouble(self, text: str) -> None:
-        """The world says what somebody should do here; empty: nothing."""
+        """Set the warning that our report shows to operators; empty clears it."""
         text = text.encode()[:_LONGEST_TROUBLE].decode(errors="ignore")
         if text != self._trouble:
             self._trouble, self._own = text, None
 
     def count_traffic(self, now: float) -> None:
-        """Let what has moved belong to this hour."""
+        """Add the traffic since the last call to the current hour."""
         self.last_day.note(*self._traffic(), now)
 
     def _make(self, now: float) -> Report:
         self.count_traffic(now)
         hours = self.last_day.hours()
-        pulls = nlargest(_MOST_ARRIVING, self._transfer.pulls(), key=lambda pull: pull.record.size)
+        pulls = nlargest(_MAX_ARRIVING, self._transfer.pulls(), key=lambda pull: pull.record.size)
         arriving = tuple(self._arriving(pull) for pull in pulls)
         return Report(
             self._held.at(now),
@@ -261,20 +260,20 @@ class Reports:
         )
 
     def _arriving(self, pull: Pull) -> Arriving:
-        """Return one pull; of one that stands, nobody gives anything."""
+        """Summarize one download. A stalled one shows no sources and a rate of 0."""
         givers = [] if pull.stall_told else [peer for peer, chunks in pull.holders.items() if chunks]
         names = sorted(map(self._membership.name_of, givers))
         rate = 0 if pull.stall_told else round(pull.rate)
-        return pull.record.key.text, pull.bytes_done(), pull.record.size, rate, tuple(names[:_MOST_GIVERS])
+        return pull.record.key.text, pull.bytes_done(), pull.record.size, rate, tuple(names[:_MAX_GIVERS])
 
 
 def _key(peer: PeerId) -> bytes:
-    """Return the half of a peer id that stands for it in messages."""
+    """Return the 8-byte prefix that identifies a peer in messages."""
     return peer[:8]
 
 
 class _Total:
-    """What there is by kind; of very many versions it is summed up more rarely."""
+    """Cached totals per kind. The more versions there are, the less often they are recomputed."""
 
     def __init__(self, records: Callable[[], Iterable[Record]]) -> None:
         self._records = records
@@ -282,7 +281,7 @@ class _Total:
         self._sums: Sums = ()
 
     def at(self, now: float) -> Sums:
-        """Return kind, number and bytes."""
+        """Return (kind, count, bytes) for each kind."""
         if now >= self._good_until:
             self._sums = _sums((record.kind, record.size) for record in self._records())
             self._good_until = now + sum(count for _, count, _ in self._sums) / _COUNTED_EACH_SECOND
@@ -290,7 +289,7 @@ class _Total:
 
 
 def _sums(sizes: Iterable[tuple[str, int]]) -> Sums:
-    """Return kind, number and bytes of what there is, in the order of the kinds."""
+    """Sum (kind, size) pairs into (kind, count, bytes), in the order of `KINDS`."""
     found: dict[str, tuple[int, int]] = {}
     for kind, size in sizes:
         count, total = found.get(kind, (0, 0))
@@ -299,16 +298,15 @@ def _sums(sizes: Iterable[tuple[str, int]]) -> Sums:
 
 
 # --- the overview -----------------------------------------------------------------------------
-#
-# `verdict` is the one source of that sentence: the page of the status port and `ringgossip top` show it. It
-# follows from what members said of themselves (`reports`), and from what membership believes of them.
+# `verdict` builds the one-sentence summary that both the status page and `ringgossip top` show. It is derived
+# from the members' reports and their membership states.
 
-_NAMED = 2  # nodes that lack something and get a clause of their own
+_NAMED = 2  # up to this many incomplete nodes get their own clause in the summary
 
 
 @dataclass(frozen=True, slots=True)
 class Amount:
-    """So many artifacts of a kind, and their bytes."""
+    """The number and total size of the artifacts of one kind."""
 
     kind: str
     count: int
@@ -317,7 +315,7 @@ class Amount:
 
 @dataclass(frozen=True, slots=True)
 class Arrival:
-    """An artifact on its way to a node; `givers` are some of those who serve it, none if nothing comes."""
+    """A download in progress at node `to`. `givers` lists some of its sources; empty if stalled."""
 
     artifact: str
     to: str
@@ -330,59 +328,60 @@ class Arrival:
 
 @dataclass(frozen=True, slots=True)
 class NodeView:
-    """One member: what is believed of it, and what it said of itself, if it did (`reported`)."""
+    """One member's state, and its status report if it sent one (`reported`)."""
 
     name: str
     state: str  # alive, suspect, dead, left
     facts: MemberFacts = field(default=MemberFacts(()), repr=False)
     reported: bool = False
-    silence: str = ""  # why it said nothing: old (its version), far (it was not asked); empty: it was asked
+    # Why there is no report: `old` (release too old), `far` (not polled), or empty (no reply).
+    silence: str = ""
     held: tuple[Amount, ...] = ()
     lacked: tuple[Amount, ...] = ()
     arriving: tuple[Arrival, ...] = ()
-    sending: int = 0  # bytes a second
+    sending: int = 0  # bytes per second
     received_last_day: int = 0
     sent_last_day: int = 0
     trouble: str = ""
-    has_listed: bool = False  # of a lost lasting node: retiring it would hide artifacts
+    has_listed: bool = False  # for a lost persistent node: retiring it would unlist artifacts
 
     @property
     def here(self) -> bool:
-        """Whether it takes part: a suspect may only be slow."""
+        """Whether the member is alive or suspect; a suspect may only be slow."""
         return self.state in ("alive", "suspect")
 
     @property
     def receiving(self) -> int:
-        """Bytes a second."""
+        """The download rate in bytes per second."""
         return sum(arrival.bytes_per_second for arrival in self.arriving)
 
     @property
     def givers(self) -> tuple[str, ...]:
-        """Who sends something to it."""
+        """The nodes that it is downloading from."""
         return tuple(dict.fromkeys(giver for arrival in self.arriving for giver in arrival.givers))
 
     @property
     def bytes_lacked(self) -> int:
-        """What is still to come."""
+        """The bytes that it still has to download."""
         return sum(amount.bytes for amount in self.lacked)
 
     @property
     def seconds_left(self) -> float | None:
-        """When it will have everything, as far as the rate of this moment tells; None: nothing moves."""
+        """The estimated time until it has everything at the current rate; None if that is 0."""
         return self.bytes_lacked / self.receiving if self.receiving else None
 
 
 @dataclass(frozen=True, slots=True)
 class Overview:
-    """All members in the order of their names, and the sentence about them."""
+    """All members, sorted by name, and a one-sentence summary."""
 
     verdict: str
-    mood: str  # good, moving, trouble: what the sentence comes to
+    mood: str  # overall status: good, moving or trouble
     nodes: tuple[NodeView, ...] = field(repr=False)
 
 
 def overview(members: Iterable[Member], reports: Reports, now: float) -> Overview:
-    """Return how the cluster is, as far as it is known here."""
+    """Return the cluster overview as this node knows it."""
     known = reports.known(now)
     nodes = tuple(
         sorted(
@@ -420,9 +419,9 @@ def _node(member: Member, report: Report | None, reports: Reports) -> NodeView:
 
 
 def troubles(nodes: Sequence[NodeView]) -> list[tuple[str, str]]:
-    """Return where somebody should act, and what to do: a node and a sentence each.
+    """Return (node, advice) for each problem that needs an operator.
 
-    That an ephemeral node goes is no trouble: it was expected.
+    Losing an ephemeral node is expected, and is not listed.
     """
     retire = "lost; start it again, or `ringgossip retire` it if it is gone for good"
     keep = "lost; start it again if you can. What it published stays available from its other holders"
@@ -433,18 +432,18 @@ def troubles(nodes: Sequence[NodeView]) -> list[tuple[str, str]]:
     ]
 
 
-# --- in words ------------------------------------------------------------------------------------
+# --- the summary ----------------------------------------------------------------------------------
 
 
 def mood(nodes: Sequence[NodeView]) -> str:
-    """Return what to think of it: `trouble` if somebody should act, `moving` while something is lacked."""
+    """Return `trouble` if an operator must act, `moving` if a node lacks data, or else `good`."""
     if not any(node.here for node in nodes) or troubles(nodes):
         return "trouble"
     return "moving" if any(node.lacked for node in nodes) else "good"
 
 
 def verdict(nodes: Sequence[NodeView]) -> str:
-    """Say in one sentence who is there, who lacks what, and when it will be there."""
+    """Summarize in one sentence which nodes are up, what they lack, and when it will arrive."""
     here = [node for node in nodes if node.here]
     lacking = sorted((node for node in here if node.lacked), key=lambda node: -node.bytes_lacked)
     whole = sum(node.reported and not node.lacked for node in here)
@@ -486,7 +485,7 @@ def _lacking(nodes: Sequence[NodeView]) -> list[str]:
 
 
 def _lacks(node: NodeView) -> str:
-    """Return `lacks 14.0 MiB of games, arriving from gpu-3, 20 s left`."""
+    """Return a clause such as `lacks 14.0 MiB of games, arriving from gpu-3, 20 s left`."""
     kinds = names_text([amount.kind for amount in node.lacked])
     if not node.bytes_lacked:
         return f"checks {kinds} that arrived"

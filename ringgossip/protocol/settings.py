@@ -1,10 +1,11 @@
-"""Every setting of the protocol, with its default and the reason for it.
+"""Every protocol setting, with its default and the reason for it.
 
-`PeerCore` takes one `ProtocolSettings`. A node.yaml sets few of them (`settings_of`); a
-story of the simulator sets any by its name: `gossip.fanout`, `download.in_flight`. The
-type of a setting says its unit and what is possible. A guess is called one.
+`PeerCore` takes one `ProtocolSettings`. node.yaml controls only a few of them (`settings_of`). A simulator
+story can set any of them by name, such as `gossip.fanout` or `download.in_flight`. A setting's type gives its
+unit and valid range. Defaults that are guesses are marked as such.
 
-Limits against members that misbehave are no settings: they stand beside what they protect.
+Limits that protect against misbehaving members are not settings; they are constants next to the code that
+they protect.
 """
 
 import math
@@ -31,7 +32,7 @@ from ringgossip.strategies import PLANS, strategy_words
 
 
 class Range(NamedTuple):
-    """What a number may be; `unit` as a person says it."""
+    """The valid range of a numeric setting; `unit` is used in error messages."""
 
     least: float
     most: float
@@ -39,19 +40,19 @@ class Range(NamedTuple):
 
 
 class Words(NamedTuple):
-    """What a word may be."""
+    """The allowed values of a string setting."""
 
     allowed: Callable[[], Iterable[str]]
 
 
 _LONG = 3650 * 86_400.0
 Seconds = Annotated[float, Range(0.001, _LONG, "seconds")]
-Pause = Annotated[float, Range(0.0, _LONG, "seconds")]  # may be none
-Patience = Annotated[float, Range(0.001, math.inf, "seconds")]  # may never end
+Pause = Annotated[float, Range(0.0, _LONG, "seconds")]  # may be 0
+Patience = Annotated[float, Range(0.001, math.inf, "seconds")]  # may be infinite
 Share = Annotated[float, Range(0.0, 1.0)]
 Factor = Annotated[float, Range(0.0, 1e6)]
 Count = Annotated[int, Range(1, 10**9)]
-Number = Annotated[int, Range(0, 10**9)]  # may be none
+Number = Annotated[int, Range(0, 10**9)]  # may be 0
 Bytes = Annotated[int, Range(1, 2**50, "bytes")]
 Rate = Annotated[float, Range(1.0, 1e15, "bytes a second")]
 Kind = Annotated[str, Words(lambda: KINDS)]
@@ -61,60 +62,62 @@ Kind = Annotated[str, Words(lambda: KINDS)]
 class MembershipSettings:
     """Probes, suspicion, push-pull sync, and reconnecting to dead members."""
 
-    # Probes: SWIM, with the numbers that memberlist has for a LAN.
+    # SWIM probes, with memberlist's LAN defaults.
     probe_interval: Seconds = 1.0
     probe_timeout: Seconds = 0.5
-    # Ask several at once: with one helper, one more lost packet is a false suspicion.
+    # With only one helper, a single additional lost packet causes a false suspicion.
     indirect_probes: Number = 3
-    nack_after: Share = 0.8  # of the timeout: later it comes after the asker has given up and blames itself
-    # Woken so much too late, we were not there: nobody is to blame for silence.
-    # `never`: as in SWIM, which knows no such excuse.
+    nack_after: Share = 0.8  # fraction of the timeout; a later nack would reach the requester too late
+    # A wakeup this late means that this node was stalled, so missing acks are not held against anyone.
+    # `never` gives plain SWIM behaviour.
     stalled_after: Patience = 2.0
-    probe_stagger: Share = 1.0  # of an interval, over which members begin; 0: all in step
+    probe_stagger: Share = 1.0  # fraction of an interval over which start times spread; 0: lockstep
 
-    # Suspicion: Lifeguard's alpha, beta and k, with the values of memberlist.
+    # Suspicion: Lifeguard's alpha, beta and k, with memberlist's values.
     suspicion_alpha: Factor = 4.0
     suspicion_beta: Factor = 6.0
     confirmations: Number = 3
-    # Whoever is suspected hears that before all other news, and again before its time is over.
+    # Notify a suspect of the suspicion before any other update, and again shortly before it times out.
     buddy: bool = True  # Lifeguard section IV-C, "buddy system"
-    worst_health: Number = 8  # Lifeguard's S; 0 switches local health off
+    worst_health: Number = 8  # Lifeguard's S; 0 disables local health
 
-    # Seeds are tried again for as long as we run, soon at first: a cluster often starts together.
+    # Seeds are retried for as long as the node runs; quickly at first, because nodes often start together.
     seed_first_retry: Seconds = 0.5
     seed_longest_retry: Seconds = 15.0
-    seed_answer_within: Seconds = 10.0  # a dial of which nothing is heard counts as failed
+    seed_answer_within: Seconds = 10.0  # a dial with no result by then counts as failed
 
-    # Digests of lists that differ for so long differ for another reason than news under way.
+    # Member-list digests that differ for this long are not explained by gossip still in flight.
     list_settle: Pause = 0.6
-    list_gap: Pause = 1.0  # between two comparisons: a list is long
-    list_follow_up: tuple[float, ...] = (0.4, 1.0)  # after joining, compare with the same member again
-    doubt: Pause = 1.0  # for which a suspect can refute whatever is said; suspicions last 4 seconds at least
-    doubt_deaths: bool = True  # "dead" of whom we hold alive accuses; False: it is believed, as the papers do
+    list_gap: Pause = 1.0  # minimum time between two list comparisons, which are expensive
+    list_follow_up: tuple[float, ...] = (0.4, 1.0)  # delays of repeat comparisons after joining
+    doubt: Pause = 1.0  # "dead" is downgraded this long into a suspicion, which lasts at least 4 s
+    doubt_deaths: bool = True  # downgrade "dead" to "suspect" for a live member; False follows the papers
 
-    # The dead are tried again, so that a partition heals: soon those of the last minutes, the others seldom.
+    # Dead members are retried so that partitions heal: often at first, then rarely.
     revisit_interval: Seconds = 2.0
-    revisit_recent: Pause = 600.0  # so long somebody counts as recently dead; after that,
-    revisit_late_interval: Seconds = 30.0  # each so many seconds, until the tombstone goes
-    tombstone_life: Seconds = 86_400.0  # longer than anything that was said of the dead can be under way
+    revisit_recent: Pause = 600.0  # how long after its death a member is retried at `revisit_interval`
+    revisit_late_interval: Seconds = 30.0  # the interval after that, until its tombstone expires
+    tombstone_life: Seconds = 86_400.0  # longer than any update about a dead member can be in flight
     most_members: Count = 5000
-    # By one token; then one more each minute. Each costs 2.3 KB for as long as the cluster lives.
+    # Nodes that one token admits without delay; after that, one per minute. Each costs 2.3 KB for the
+    # lifetime of the cluster.
     joined_at_once: Count = 10_000
 
 
 @dataclass(frozen=True, slots=True)
 class GossipSettings:
-    """How news of members spreads."""
+    """Dissemination of membership updates."""
 
-    interval: Seconds = 0.2  # memberlist's, as are the next two
+    interval: Seconds = 0.2  # this and the next two are memberlist's defaults
     fanout: Number = 3
-    retransmit: Number = 4  # times ceil(log10(n + 1))
-    # So many tellings less for each who tells us the same card, or the same of one that begins: most others
-    # know it then. With 3, 50 nodes that start together send a quarter fewer bytes, but in one run of ten a
-    # changed card reaches its last member after 1.7 s, not 0.2. Doubt and death are always told in full.
+    retransmit: Number = 4  # multiplied by ceil(log10(n + 1))
+    # Each received duplicate of node metadata, or of a first "alive" update, counts as this many sends, since
+    # most peers then have it. With 3, 50 nodes that start together send a quarter fewer bytes, but in one run
+    # of ten changed metadata reaches the last member after 1.7 s instead of 0.2 s. Suspicions and deaths are
+    # always sent the full number of times.
     heard_too: Number = 0
-    forward: bool = True  # tell news on arrival instead of at the next interval
-    forward_gap: Pause = 0.02  # but not more often than this
+    forward: bool = True  # forward updates on arrival instead of at the next interval
+    forward_gap: Pause = 0.02  # minimum time between such rounds
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,51 +125,52 @@ class LinkSettings:
     """How many links are kept, and when they are dialled."""
 
     most_links: Count = 512
-    # Up to so many members all are linked: 63 idle TLS connections cost about 3 MB and 4 messages a second.
+    # Full mesh up to this many members: 63 idle TLS connections cost about 3 MB and 4 messages per second.
     full_mesh: Number = 64
     degree: Count = (
-        12  # links each member of a larger cluster asks for; such a random graph does not fall apart
+        12  # links that each member of a larger cluster opens; such a random graph stays connected
     )
-    look_interval: Seconds = 5.0  # how often to look for links that are missing; a guess
-    first_retry: Seconds = 1.0  # doubles with each round of addresses of which none answers
-    longest_retry: Seconds = 40.0  # with jitter, what waits moves within a minute of a way opening
-    simultaneous: Pause = 3.0  # two links opened within so long were dialled at once
-    wanted: Pause = 60.0  # how long a need that could not be met is remembered
+    look_interval: Seconds = 5.0  # how often to check for missing links; a guess
+    first_retry: Seconds = 1.0  # doubles each time that none of a peer's addresses answers
+    longest_retry: Seconds = 40.0  # with jitter, transfers resume within a minute of a route recovering
+    simultaneous: Pause = 3.0  # two links opened within this time count as simultaneous dials
+    wanted: Pause = 60.0  # how long to keep redialling after a link was last requested
 
 
 @dataclass(frozen=True, slots=True)
 class BreakerSettings:
-    """When a way to a peer is left alone. The numbers are those of the field notes."""
+    """When a circuit breaker opens, and for how long."""
 
-    failures: Count = 5  # in a row
+    failures: Count = 5  # consecutive failures that open it
     first_open: Seconds = 60.0  # doubles while trials fail
     longest_open: Seconds = 600.0
-    jitter: Share = 0.1  # so that many who lost the same peer do not try it in the same instant
-    trial: Seconds = 60.0  # a trial without any outcome for so long is over
+    jitter: Share = 0.1  # so that nodes that lost the same peer do not all retry at once
+    trial: Seconds = 60.0  # timeout of a trial that reports no outcome
 
 
 @dataclass(frozen=True, slots=True)
 class RumorSettings:
-    """How news of artifacts is told."""
+    """Dissemination of new records (rumor mongering)."""
 
     fanout: Number = 3
     interval: Seconds = 0.2
-    # Useless rounds, or answers, after which a rumor is no longer told. Of 50 nodes somebody then waits for
-    # anti-entropy, about a second, with one record in twenty at 2 % loss and one in four at 10 %, where a
-    # file of 1 MB takes 7 s. With 2 it is one in fifty at 10 %; but on an ordinary day of 42 nodes, which
-    # lose little, that is a sixth more bytes of messages and 4 % more work for nothing.
+    # Useless rounds (or feedback replies) after which a rumor is dropped. With 1 and 50 nodes, some node has
+    # to wait about a second for anti-entropy for one record in twenty at 2 % loss, and for one in four at 10
+    # % loss (where a 1 MB file takes 7 s anyway). With 2, that falls to one in fifty at 10 % loss. But on an
+    # ordinary low-loss day with 42 nodes, 2 costs a sixth more message bytes and 4 % more work for no gain.
     lose_interest: Count = 1
-    coin: bool = False  # lose interest with chance 1/k at each useless call, instead of after k
-    feedback: bool = False  # count answers; else blind: every round after the first counts as useless
-    once: bool = True  # tell nobody who is known to know it; the paper draws partners blindly
-    # Count rounds in which nobody was served, in a row, instead of answers. Needs every answer
-    # within the round: right for the paper's synchronous cycles, not for a network that loses some.
+    coin: bool = False  # drop a rumor with probability 1/k per useless send, instead of after k
+    feedback: bool = False  # count "already known" replies; otherwise every later round is useless
+    once: bool = True  # skip peers known to have the record; the paper does not
+    # Count consecutive rounds in which no recipient needed the rumor, instead of replies. This needs all
+    # replies within the round, which suits the paper's synchronous cycles but not a lossy network.
     by_round: bool = False
-    most_rounds: Count = 20  # an answer may be lost for ever, a rumor must not live that long
-    hot: Count = 256  # news at one time; more is left to anti-entropy
-    burst: Number = 64  # records forwarded at once in one interval, per peer
-    # What is published here is told to so many at once, and what follows within an interval together at its
-    # end: where these are all, one message to each does what rumor takes six for. 0: to `fanout`, as others.
+    most_rounds: Count = 20  # bounds a rumor's lifetime when replies are lost
+    hot: Count = 256  # max active rumors; the rest is left to anti-entropy
+    burst: Number = 64  # max records that a peer forwards immediately per interval
+    # Our own publication is sent to this many peers at once; further ones within an interval are batched. If
+    # that covers the cluster, one message per peer replaces the six that rumors need. With 0, our records go
+    # to `fanout` peers like any other.
     wide: Number = 64
 
 
@@ -174,14 +178,14 @@ class RumorSettings:
 class AntiEntropySettings:
     """When catalogs are compared."""
 
-    settle: Pause = 0.6  # a difference that rumors have not settled by then is walked
-    interval: Seconds = 15.0  # a partner is compared with this often even if no probe told its root
-    walk_timeout: Seconds = 10.0  # without an answer
-    longest_walk: Seconds = 60.0  # one partner must not keep us from the others
-    again: Pause = 1.0  # the pause after a walk with a partner that still differs
-    batch: Count = 500  # records in one message
-    # What one member may have us look up, in hashes, entries and records: about a third of one core's time
-    # for whoever asks without end. A difference of 100,000 records takes some 300,000.
+    settle: Pause = 0.6  # time for rumors to resolve a difference before a Merkle walk starts
+    interval: Seconds = 15.0  # how often to compare with a peer even if no probe carried its root
+    walk_timeout: Seconds = 10.0  # per reply
+    longest_walk: Seconds = 60.0  # so that one slow partner cannot block walks with the others
+    again: Pause = 1.0  # pause after a walk before the next may start
+    batch: Count = 500  # records per message
+    # Lookup quota per member, in hashes, entries and records. A member that requests nonstop gets about a
+    # third of one core. A difference of 100,000 records costs about 300,000 units.
     units_each_second: Factor = 30_000.0
     units_at_once: Factor = 500_000.0
 
@@ -190,34 +194,34 @@ class AntiEntropySettings:
 class DownloadSettings:
     """Windows, timeouts and sources of downloads."""
 
-    in_flight: Bytes = 64 * 2**20  # asked for and not yet stored, in the whole process
-    window_seconds: Seconds = 0.25  # of a link's rate; long enough to hide a round trip across an ocean
+    in_flight: Bytes = 64 * 2**20  # requested but not yet stored, across the whole process
+    window_seconds: Seconds = 0.25  # window in seconds of a link's rate; covers an intercontinental RTT
     largest_window: Bytes = 16 * 2**20
-    batch: Bytes = 4 * 2**20  # that one request covers, half a window at most
-    request_chunks: Annotated[int, Range(1, 64)] = 64  # named by one request; more the wire does not allow
-    most_chunks: Count = 384  # asked of one holder at a time: below the queue it keeps for us
-    active: Count = 12  # pulls at the same time, as in the files of users
-    # While many wait, so many tiny files are pulled in the place of one: they share syncs and round trips.
+    batch: Bytes = 4 * 2**20  # per request; at most half a window
+    request_chunks: Annotated[int, Range(1, 64)] = 64  # per request; 64 is the wire format's limit
+    most_chunks: Count = 384  # outstanding per holder; less than the queue that it keeps for us
+    active: Count = 12  # concurrent downloads; `max_concurrent_syncs` in node.yaml
+    # With a long queue, this many tiny files share one download slot, and so share fsyncs and round trips.
     tiny_per_place: Count = 16
-    silence: Seconds = 10.0  # a holder without any progress for so long loses its requests
-    slow: Seconds = 30.0  # and is asked last for so long
-    second_ask: Pause = 0.25  # how long a chunk must be overdue before an idle holder is asked for it too
-    look_again: Seconds = 0.02  # an idle holder is considered for what others owe us no more often than this
-    look_at_least: Seconds = 0.25  # and so often, though nothing we know makes it worth while
-    asked_of: Count = 8  # holders asked for one chunk that nobody begins to send
-    very_late: Seconds = 2.0  # and how long until it is asked for many
-    swarm_chunks: Number = 4  # below this size looking for partial holders costs more than it brings
-    # Below this size only known holders hear of a pull at first: 16 chunks are mostly here before it helps
-    # that neighbours know of it.
+    silence: Seconds = 10.0  # a holder with no progress for this long loses its requests
+    slow: Seconds = 30.0  # how long such a holder is then tried last
+    second_ask: Pause = 0.25  # how overdue a chunk must be before a hedged request to an idle holder
+    look_again: Seconds = 0.02  # minimum interval between scans for chunks to hedge
+    look_at_least: Seconds = 0.25  # interval of those scans when nothing else triggers one
+    asked_of: Count = 8  # max holders asked for a chunk that none has started to send
+    very_late: Seconds = 2.0  # how overdue chunks must be before several are hedged at once
+    swarm_chunks: Number = 4  # with fewer chunks, finding partial holders costs more than it saves
+    # With fewer chunks, a download is at first announced only to known holders: 16 chunks usually arrive
+    # before announcing it to neighbours would help.
     swarm_at_once: Number = 32
-    swarm_after: Pause = 1.0  # seconds after which neighbours hear of such a pull too
-    # Of those who pull the same so many hear of a pull, and tell what they get; more where that brings more.
+    swarm_after: Pause = 1.0  # delay before such a download is announced to neighbours too
+    # Other downloaders that a download is announced to, and that report their progress; raised if it helps.
     neighbours: Count = 6
-    new_links: Count = 4  # holders to dial at once for one pull
-    look_interval: Seconds = 5.0  # how often to look for more holders
-    retry: Seconds = 5.0  # first retry after our own disk refused; doubles
+    new_links: Count = 4  # holders dialled at once per download
+    look_interval: Seconds = 5.0  # how often to search for more holders
+    retry: Seconds = 5.0  # first retry after a local disk failure; doubles
     longest_retry: Seconds = 300.0
-    starving: Seconds = 5.0  # a pull that is overtaken for so long goes first, once in `mercy` seconds
+    starving: Seconds = 5.0  # a download starved for this long goes first, once per `mercy` seconds
     mercy: Seconds = 1.0
 
 
@@ -225,18 +229,18 @@ class DownloadSettings:
 class UploadSettings:
     """Queues and pacing of uploads."""
 
-    queue: Count = 512  # chunks one asker may have waiting; beyond it hears "busy"
+    queue: Count = 512  # chunks queued per requester; beyond that it gets "busy"
     total_queue: Count = 8192
-    ahead_seconds: Pause = 0.02  # of a link's rate, handed to the link before the last chunk has left
+    ahead_seconds: Pause = 0.02  # data to queue on a link ahead of time, in seconds of its rate
     ahead_least: Count = 2  # chunks
     ahead_most: Bytes = 16 * 2**20
-    progress_interval: Seconds = 0.02  # verified chunks are told at once, but no more often than this
-    interests: Count = 4096  # roots one peer may be interested in
-    # A guess: manifests are a two-thousandth of what they describe, so nobody honest needs more.
-    page_bytes_per_second: Rate = 32 * 2**20  # to one peer; beyond it hears "busy"
-    retry_after: Seconds = 1.0  # when to ask again of somebody who is busy
-    spent_retry: Seconds = 30.0  # the same of somebody whose byte budget has left
-    starving: Seconds = 5.0  # what waits longer behind what is urgent shares a ninth of what leaves
+    progress_interval: Seconds = 0.02  # minimum interval between announcements of verified chunks
+    interests: Count = 4096  # max roots that one peer may register interest in
+    # A guess: a manifest is 1/2000 the size of its content, so no honest peer needs more.
+    page_bytes_per_second: Rate = 32 * 2**20  # per peer; beyond that it gets "busy"
+    retry_after: Seconds = 1.0  # the retry delay in a "busy" reply
+    spent_retry: Seconds = 30.0  # the retry delay when our byte budget is used up
+    starving: Seconds = 5.0  # requests held back this long by urgent ones share a ninth of the uplink
 
 
 @dataclass(frozen=True, slots=True)
@@ -244,29 +248,29 @@ class ReplicaSettings:
     """When copies are counted, repaired and evicted."""
 
     compare_interval: Seconds = (
-        30.0  # how often neighbours compare what they hold; less while nothing changes
+        30.0  # how often neighbours compare holdings; less often while nothing changes
     )
-    # Who should hold copies follows from who is there, so members must have stood still for a moment.
+    # Placement depends on the member list, so it waits until membership has been stable for a moment.
     first_choice: Pause = 3.0  # how long a new peer waits for members before it chooses holders
     settle: Pause = 1.0
-    grace: Pause = 30.0  # how long the copies of a lost member count: most come back
-    # Long lists are walked a part at a time, so that nothing else waits.
-    scan_batch: Count = 200  # records looked at in one wake
-    scan_pause: Seconds = 0.02  # between two of these
-    first_offers: Pause = 5.0  # a new peer does not know yet who holds what
-    alarm_after: Factor = 2.0  # cycles that copies may be missing before anybody is told
+    grace: Pause = 30.0  # how long a lost member's copies still count; most lost members return
+    # Long lists are scanned in batches, so that they do not block the event loop.
+    scan_batch: Count = 200  # records per wakeup
+    scan_pause: Seconds = 0.02  # between two batches
+    first_offers: Pause = 5.0  # delay of the first repair scan: a new peer does not know the holders yet
+    alarm_after: Factor = 2.0  # repair intervals for which copies may be missing before an alarm
     spread_within: Seconds = (
-        300.0  # after that, what was told to others first counts as failed; as long as a sync
+        300.0  # a push that is unconfirmed by then has failed; equals the default sync timeout
     )
-    drain_patience: Seconds = 2.0  # after that, an offer that brought nothing goes to somebody else
-    pledge: Seconds = 600.0  # for which a holder keeps what it pledged
-    evict_interval: Seconds = 60.0  # how often `keep` is looked at
-    shared_disk_interval: Seconds = 30.0  # how often to look for what others put on a disk that we share
+    drain_patience: Seconds = 2.0  # in a drain, an offer with no result by then goes to another peer
+    pledge: Seconds = 600.0  # how long a holder keeps a copy that it pledged to keep
+    evict_interval: Seconds = 60.0  # how often the `keep` rules are evaluated
+    shared_disk_interval: Seconds = 30.0  # how often to check for other nodes' files on a shared disk
 
 
 @dataclass(frozen=True, slots=True)
 class RuleSettings:
-    """What a node's configuration says of who gets what; the keys of node.yaml explain each."""
+    """The replication policy from node.yaml, whose keys document each field."""
 
     state: Annotated[str, Words(lambda: STATES)] = "ready"
     receive: tuple[Kind, ...] | None = None
@@ -277,7 +281,7 @@ class RuleSettings:
     copies: Number = 3
     copies_per_kind: tuple[tuple[str, int], ...] = ()
     min_games: Number = 10
-    interval: Seconds | None = None  # None: what the strategy's row says
+    interval: Seconds | None = None  # None: the strategy's default
     ephemeral_interval: Seconds | None = None
     disk: DiskRules = field(default_factory=DiskRules)
     bandwidth: Bandwidth = field(default_factory=Bandwidth)
@@ -292,13 +296,13 @@ class RuleSettings:
         return dict(self.copies_per_kind).get(kind, self.copies)
 
     def excluded(self, name: str) -> tuple[str, ...]:
-        """Return the kinds that a node must not be given."""
+        """Return the kinds that a node is excluded from."""
         return tuple(kind for node, kinds in self.exclude if node == name for kind in kinds)
 
 
 @dataclass(frozen=True, slots=True)
 class ProtocolSettings:
-    """All of them."""
+    """All protocol settings, by group."""
 
     membership: MembershipSettings = field(default_factory=MembershipSettings)
     gossip: GossipSettings = field(default_factory=GossipSettings)
@@ -312,10 +316,9 @@ class ProtocolSettings:
     rules: RuleSettings = field(default_factory=RuleSettings)
 
     def with_values(self, values: Mapping[str, object]) -> "ProtocolSettings":
-        """Return these settings with others in place of some, by name: `{"gossip.fanout": 5}`.
+        """Return a copy with some settings overridden by name, such as `{"gossip.fanout": 5}`.
 
-        Raises `UsageError` with one line, `name: what is wrong`, for every name that
-        is unknown and every value that is impossible.
+        Raise `UsageError` with one `name: problem` line for each unknown name or invalid value.
         """
         problems: list[str] = []
         settings = self
@@ -331,7 +334,7 @@ class ProtocolSettings:
 
 
 def rules_of(config: PeerConfig) -> RuleSettings:
-    """Return what the configuration says of who gets what."""
+    """Return the replication policy that a configuration defines."""
     return RuleSettings(
         state=config.state,
         receive=config.receive,
@@ -359,7 +362,7 @@ def _changed(interval: float, default: float) -> float | None:
 
 
 def settings_of(config: PeerConfig) -> ProtocolSettings:
-    """Return the settings of a peer with this node.yaml; what it does not say keeps its default."""
+    """Return the protocol settings for a node.yaml; those that it does not control keep defaults."""
     most = DownloadSettings().request_chunks
     return ProtocolSettings(
         anti_entropy=AntiEntropySettings(interval=config.gossip_interval_seconds),
@@ -373,9 +376,9 @@ def settings_of(config: PeerConfig) -> ProtocolSettings:
     )
 
 
-# --- by name --------------------------------------------------------------------------------------
+# --- access by name -------------------------------------------------------------------------------
 
-# What must not be longer than what.
+# Pairs of settings in which the first must not exceed the second.
 _ORDERED = (
     ("membership.probe_timeout", "membership.probe_interval"),
     ("membership.seed_first_retry", "membership.seed_longest_retry"),
@@ -389,7 +392,7 @@ _ORDERED = (
 
 @cache
 def setting_types() -> dict[str, Any]:
-    """Return the name of every setting, and its type."""
+    """Return the type of every setting, by dotted name."""
     found: dict[str, Any] = {}
 
     def walk(kind: type, before: str) -> None:
@@ -406,7 +409,7 @@ def setting_types() -> dict[str, Any]:
 
 
 def _with_unit(hint: Any, unit: str) -> Any:
-    """Return the type of a key of node.yaml, which says its unit beside it."""
+    """Add a range with `unit` to the type of a numeric node.yaml key."""
     number: Any = next((each for each in (hint, *get_args(hint)) if each in (int, float)), None)
     if number is None:
         return hint
@@ -415,14 +418,14 @@ def _with_unit(hint: Any, unit: str) -> Any:
 
 
 def _read(name: str, value: object) -> object:
-    """Return a value as the setting of that name has it. Raises `ValueError`."""
+    """Validate and convert a value for the named setting. Raise `ValueError` if either is invalid."""
     known = setting_types()
     if name in known:
         return _checked(value, known[name])
     inside = [each for each in known if each.startswith(f"{name}.")]
     if inside:
         raise ValueError(f"is a group of settings: say one of them, for example {inside[0]!r}")
-    # Whoever leaves out the group, or takes another, means the last word.
+    # The group may be missing or wrong, so suggest settings with the same last component.
     same = [each for each in known if each.rpartition(".")[2] == name.rpartition(".")[2]]
     if same:
         raise ValueError(f"is not a setting; did you mean {' or '.join(map(repr, same[:3]))}?")
@@ -430,7 +433,7 @@ def _read(name: str, value: object) -> object:
 
 
 def _checked(value: object, hint: Any) -> object:
-    """Return a value of this type. Raises `ValueError` with what it must be."""
+    """Convert a value to the type `hint`. Raise `ValueError` that says what is expected."""
     if isinstance(hint, UnionType) or NoneType in get_args(hint):
         if value is None:
             return None
@@ -484,8 +487,8 @@ def _put(settings: Any, path: list[str], value: object) -> Any:
     return replace(settings, **{first: _put(getattr(settings, first), rest, value) if rest else value})
 
 
-def _contradictions(settings: ProtocolSettings, said: Mapping[str, object]) -> list[str]:
-    """Return what is wrong between two settings of which one was said."""
+def _contradictions(settings: ProtocolSettings, given: Mapping[str, object]) -> list[str]:
+    """Return the violations of `_ORDERED` that involve an overridden setting."""
 
     def of(name: str) -> float:
         group, _, last = name.partition(".")
@@ -493,7 +496,7 @@ def _contradictions(settings: ProtocolSettings, said: Mapping[str, object]) -> l
         return value
 
     return [
-        f"{short if short in said else long}: {short} ({of(short):g}) must be at most {long} ({of(long):g})"
+        f"{short if short in given else long}: {short} ({of(short):g}) must be at most {long} ({of(long):g})"
         for short, long in _ORDERED
-        if (short in said or long in said) and of(short) > of(long)
+        if (short in given or long in given) and of(short) > of(long)
     ]

@@ -1,4 +1,4 @@
-"""Read-only views of a peer. The answers are frozen copies."""
+"""Read-only queries about a peer's state. The results are immutable snapshots."""
 
 from collections.abc import Generator, Mapping
 from dataclasses import dataclass, replace
@@ -23,34 +23,34 @@ from ringgossip.results import UploadView as UploadView
 
 @dataclass(frozen=True, slots=True)
 class ArtifactView:
-    """One artifact as our catalog and our books know it; `holders` are living nodes, ourselves included."""
+    """One artifact as this node knows it. `holders` are live nodes, including this one."""
 
     record: Record
     complete: bool
     holders: tuple[str, ...]
-    unlisted: str = ""  # why it is not listed: withdrawn, retired
-    path: str | None = None  # where a member that shares our disk put it, if we have no copy of our own
-    via: str = ""  # that member
-    newer_by: str = ""  # another node published this name later; empty: nobody did
+    unlisted: str = ""  # why it is not listed, such as withdrawn or retired
+    path: str | None = None  # its location on our shared disk, if we have no copy of our own
+    via: str = ""  # the member that stored it there
+    newer_by: str = ""  # the node that published this name later, if any
     lost: bool = False  # no living member holds any version
-    fallback: int = 0  # the older version that counts while no living member holds this one
+    fallback: int = 0  # the older version that is current while no live member holds this one
 
     @property
     def metadata(self) -> Mapping[str, Scalar]:
-        """What the kind says of the content."""
+        """The kind-specific metadata of the content."""
         return self.record.metadata
 
 
 @dataclass(frozen=True, slots=True)
 class ReceiptView:
-    """Who has confirmed a verified, synced copy of this or a later version (ourselves not counted)."""
+    """The other nodes that have confirmed a verified, synced copy of this or a later version."""
 
     record: Record
     holders: tuple[str, ...]
 
 
 class Views:
-    """Answers questions about one peer, and changes nothing."""
+    """Read-only queries about artifacts, receipts, breakers and transfers."""
 
     def __init__(
         self,
@@ -79,12 +79,12 @@ class Views:
         self._serving = serving
 
     def artifacts(self, kind: str | None = None, unlisted: bool = False) -> list[ArtifactView]:
-        """Return every artifact that is listed; with `unlisted` also what was withdrawn, or retired."""
+        """Return the listed artifacts; with `unlisted`, also withdrawn, retired and expired ones."""
         records = self._catalog.records(kind) if unlisted else self._catalog.listed(kind)
         return [self.artifact_view(record) for record in records]
 
     def listed_here(self) -> tuple[int, int]:
-        """Return how many artifacts are listed, and the newest version of how many can be read here."""
+        """Return the number of listed artifacts, and how many have their current version readable here."""
         listed = here = 0
         for record in self._catalog.listed():
             listed += 1
@@ -125,7 +125,7 @@ class Views:
         return [(self._name_of(view.peer), view) for view in self._breakers.views(now)]
 
     def transfers(self) -> list[TransferView]:
-        """Return what is being pulled."""
+        """Return the downloads in progress."""
         views = []
         for pull in self._transfer.pulls():
             sources = tuple(sorted(self._name_of(peer) for peer, chunks in pull.holders.items() if chunks))
@@ -148,13 +148,13 @@ class Views:
         return views
 
     def arrived(self, peer: PeerId, record: Record) -> int:
-        """Return how many bytes of a version under way a node has, as far as we pulled or sent them."""
+        """Return the bytes of a version that we have downloaded, or that we have sent to another `peer`."""
         if peer == self._me:
             return self._transfer.bytes_done(record.key)
         return min(self._serving.sent_to(peer, record.root), record.size)
 
     def uploads(self, now: float) -> list[UploadView]:
-        """Return who is being sent what."""
+        """Return the uploads in progress, one entry per receiving peer."""
         views = []
         for peer, roots, rate in self._serving.uploads(now):
             known = [found[0].key.text for root in roots if (found := self._inventory.available(root))]
@@ -163,30 +163,27 @@ class Views:
 
 
 # --- searching --------------------------------------------------------------------------------
-#
-# Find artifacts, a page at a time: by kind, by a part of the name, by who has them.
-#
-# A catalog may hold 200,000 artifacts, and a peer that looks through all of them at once answers nobody
-# meanwhile. So this is done in steps, between which the world does other things.
+# A catalog may hold 200,000 artifacts, and scanning them all at once would block the event loop. The search
+# is therefore a generator that yields to the driver between batches.
 
 PAGE = 50
-_STEP = 1000  # records: some milliseconds
+_STEP = 1000  # records per batch; takes a few milliseconds
 
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """What is looked for; empty: anything. `after`: the artifact at which the page before this one ended."""
+    """A search query; empty fields match anything. `after` is the last artifact of the previous page."""
 
     kind: str = ""
-    text: str = ""  # a part of `kind/origin/name`, in any case
+    text: str = ""  # case-insensitive substring of `kind/origin/name`
     node: str = ""
-    lacking: bool = False  # what `node` does not have, instead of what it has
+    lacking: bool = False  # match what `node` lacks instead of what it holds
     after: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """One page in the order of names; how many there are in all, and their bytes."""
+    """One page of results, sorted by name. `count` and `bytes` cover all matches."""
 
     artifacts: tuple[ArtifactView, ...]
     count: int
@@ -195,7 +192,7 @@ class Found:
 
 
 class Search:
-    """Looks for artifacts in the catalog of one peer."""
+    """Paginated search of the catalog by kind, name and holder."""
 
     def __init__(
         self,
@@ -212,11 +209,11 @@ class Search:
         self._views = views
 
     def find(self, wanted: Wanted) -> Generator[None, None, Found]:
-        """Return a page; yield between steps."""
+        """Return one page of results, yielding between batches."""
         text, count, size = wanted.text.casefold(), 0, 0
         node = self._membership.peer_named(wanted.node) if wanted.node else None
         first: list[tuple[str, Record]] = []
-        # What is admitted meanwhile changes the catalog, not this list.
+        # Take a snapshot, because the catalog may change between batches.
         records = list(self._catalog.records(wanted.kind or None))
         for start in range(0, len(records), _STEP):
             listed = [one for one in records[start : start + _STEP] if not self._catalog.unlisted(one)]
