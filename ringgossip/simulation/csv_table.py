@@ -74,7 +74,7 @@ def number_of(row: Row, column: int) -> float | None:
         # Accept a decimal comma (12,5) unless the comma is the separator.
         value = float(said.replace(",", ".") if row.separator != "," else said)
     except ValueError:
-        raise row.wrong(column, f"{said[:40]!r} is no number") from None
+        raise row.wrong(column, f"{said[:40]!r} is not a number") from None
     if not 0 <= value < float("inf"):
-        raise row.wrong(column, f"must be a number from 0 on, not {said}")
+        raise row.wrong(column, f"must be a non-negative number, not {said}")
     return value

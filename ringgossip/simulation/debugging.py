@@ -172,7 +172,7 @@ def explain(story: Story, seed: int, name: str, progress: Progress | None = None
     known = {each.name: each for each in run.promises}
     if name not in known:
         close = did_you_mean(name, known) or f"; it has {', '.join(known)}"
-        raise UsageError(f"{story.name} promises no {name!r}{close}")
+        raise UsageError(f"{story.name} has no promise {name!r}{close}")
     promise = known[name]
     peers, artifacts, words = _named(run, promise, story.names)
     if promise.passed is not False and not (peers or artifacts or words):
@@ -205,7 +205,7 @@ def _named(run: Run, promise: Promise, names: Sequence[str]) -> tuple[list[str],
 _PRIOR_EVENTS = 5
 _MAX_LINE_LENGTH = 400
 _CONTEXT = 40  # characters shown before the first difference
-_NO_TRACE = "is no trace; `ringgossip simulate STORY --trace FILE` writes one"
+_NO_TRACE = "is not a trace; `ringgossip simulate STORY --trace FILE` writes one"
 
 
 @dataclass(frozen=True, slots=True)

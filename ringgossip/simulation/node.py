@@ -284,7 +284,7 @@ class Node:
         self._wakes = self._wakes + 1 if now == self._woken_at else 0
         self._woken_at = now
         if self._wakes > _MAX_WAKES_PER_INSTANT:
-            raise Restless(f"{self.name} wakes again and again at {now}")
+            raise Restless(f"{self.name} is in a busy loop of wake-ups at {now}")
         if self.paused or self._inbox or self._free_at > now or self.kernel.trace is not None:
             self.give(ALARM, 0, core.wake)
         else:

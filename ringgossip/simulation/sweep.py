@@ -273,7 +273,7 @@ def _dask(jobs: int, scheduler: str | None) -> Iterator[Executor]:
     try:
         distributed: Any = import_module("distributed")
     except ImportError:
-        raise UsageError("--engine dask needs Dask: pip install 'ringgossip[dask]'") from None
+        raise UsageError("--engine dask needs Dask: pip install distributed") from None
     if scheduler is not None:
         try:
             client = distributed.Client(scheduler)

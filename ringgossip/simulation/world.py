@@ -259,7 +259,7 @@ class World:
             def choose(others: Sequence[str], count: int) -> Sequence[str]:
                 chosen = partners(node.name, others, count, own)
                 if wrong := [name for name in chosen if name not in others]:
-                    raise UsageError(f"partners: {wrong[0]!r} is none of the members that {node.name} sees")
+                    raise UsageError(f"partners: {wrong[0]!r} is not a member that {node.name} knows")
                 return chosen
 
             core.choose_partners(choose)

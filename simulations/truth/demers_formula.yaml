@@ -2,7 +2,8 @@ study: rumor-formula
 family: epidemics
 source: Demers et al. 1987, section 1.4, residue s = exp(-(k+1)(1-s)) for feedback and coin
 note: >
-  n = 1000, one active site after the other (the formula's differential equations know no cycles), feedback and coin, push.
+  n = 1000, push with feedback and coin. One active site acts at a time, because the formula's differential equations
+  have no cycles.
 setup: {epidemic: rumors, n: 1000, style: push, feedback: true, coin: true, alone: true}
 runs: 200
 quick_runs: 10

@@ -2,8 +2,9 @@ study: rumors
 family: epidemics
 source: Demers et al. 1987, Epidemic algorithms for replicated database maintenance, tables 1 to 3
 note: >
-  n = 1000, uniform partner, synchronous cycles, one update; Rumors with fanout 1 (pull: 0, asked by all each cycle), no forwarding
-  on arrival, no bound on rounds, feedback counted by round. Theory is exp(-traffic). t_ave is not reproduced by anybody and not listed.
+  n = 1000, uniformly random partner, synchronous cycles, one update. Rumors with fanout 1 (for pull, fanout is 0 and
+  every site pulls once per cycle), no forwarding on arrival, no limit on rounds, and feedback counted per round.
+  Theory is exp(-traffic). The paper's t_ave could not be reproduced and is not listed.
 setup: {epidemic: rumors, n: 1000}
 runs: 300
 quick_runs: 12

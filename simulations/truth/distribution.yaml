@@ -1,9 +1,9 @@
 study: distribution
 family: broadcast
-source: Mundinger, Weber, Weiss 2008 (equal uplinks, M + floor(log2 N) chunk times); Kumar and Ross 2006 (any lines); targets.md, section 5
+source: Mundinger, Weber, Weiss 2008 (equal uplinks, M + floor(log2 N) chunk times); Kumar and Ross 2006 (arbitrary bandwidths); the 1.10 bound is this project's own
 note: >
-  Production's Transfer and Serving, width 1 and one chunk ahead, so that one chunk after the other leaves a peer; downlinks without
-  limit unless said; the ratio is the last copy's time over the least time.
+  Production Transfer and Serving, configured so that a peer sends one chunk at a time. Downlinks are unlimited unless
+  stated. The ratio is the time of the last copy divided by the theoretical minimum.
 runs: 5
 quick_runs: 1
 setup: {down: null}

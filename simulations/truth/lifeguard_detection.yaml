@@ -1,10 +1,11 @@
 study: lifeguard-detection
 family: lifeguard
-source: Dadgar, Phillips, Currey 2018, Lifeguard, section V, threshold experiment; figures of targets.md, section 5
+source: Dadgar, Phillips, Currey 2018, Lifeguard, section V, threshold experiment
 note: >
-  128 members, probe 1 s / 0.5 s, 16 of them blocked for 16.384 s from one instant; medians over all blocked members of the seconds until
-  the first healthy member declares it dead, and until the last has. As memberlist, which the paper measured: gossip each 0.2 s to 3
-  instead of on arrival, no excuse for whoever was away, no comparing of lists meanwhile; local health off means SWIM, without buddy system.
+  128 members, probe interval 1 s and timeout 0.5 s; 16 members are blocked simultaneously for 16.384 s. Medians over
+  the blocked members of the seconds until the first, and the last, healthy member declares them dead. Settings mimic
+  memberlist, which the paper measured: gossip to 3 peers every 0.2 s instead of on arrival, no allowance for a
+  stalled observer, and no early member-list sync. Local health off means plain SWIM, without the buddy system.
 setup: {measure: threshold, n: 128, blocked: 16, seconds: 16.384}
 runs: 12
 quick_runs: 2

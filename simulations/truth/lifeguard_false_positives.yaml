@@ -1,10 +1,11 @@
 study: lifeguard-false-positives
 family: lifeguard
-source: Dadgar, Phillips, Currey 2018, Lifeguard, section V, interval experiment; figures of targets.md, section 5
+source: Dadgar, Phillips, Currey 2018, Lifeguard, section V, interval experiment
 note: >
-  128 members, C of them blocked for D seconds, again and again with I seconds between, for at least 33 s; counted is each declaration, at
-  any member, that somebody is dead who was never blocked. Each run is one cell (C, D, I) of a part of the paper's grid, in turn; Lifeguard
-  is (5, 6) with everything on, SWIM (5, 1) with everything off, ours what production does by default.
+  128 members, of which C are blocked for D seconds repeatedly, with I seconds in between, for at least 33 s. A false
+  positive is any member declaring dead one that was never blocked. The runs cycle through cells (C, D, I) from part
+  of the paper's grid. Lifeguard is (alpha, beta) = (5, 6) with all features on, SWIM is (5, 1) with all off, and ours
+  is the production default.
 setup:
   measure: interval
   n: 128
@@ -31,4 +32,4 @@ cases:
       SWIM's, a run:
         published: "1"
         judge: at_least
-        note: Not of the paper; without any of SWIM's the share would say nothing.
+        note: Not from the paper; the ratios are meaningless unless SWIM has some false positives.

@@ -1,8 +1,9 @@
 study: simple-epidemics
 family: epidemics
-source: Demers et al. 1987, section 1.3; Pittel 1987; figures of targets.md, section 5
+source: Demers et al. 1987, section 1.3; Pittel 1987; the expected cycle counts are this project's reference values
 note: >
-  Cycles until all know; Rumors that never lose interest, fanout 1 (pull: 0, asked by all each cycle), no forwarding on arrival.
+  Cycles until all sites have the update. Rumors never lose interest and are not forwarded on arrival; fanout is 1
+  (for pull, fanout is 0 and every site pulls once per cycle).
 setup: {epidemic: simple}
 runs: 200
 quick_runs: 10

@@ -1,9 +1,10 @@
 study: swim-detection
 family: swim
-source: Das, Gupta, Motivala 2002, SWIM, sections 3.1, 4.3 and 5; figures of targets.md, section 5
+source: Das, Gupta, Motivala 2002, SWIM, sections 3.1, 4.3 and 5
 note: >
-  Members of production's membership machine, probing round robin; news on pings and acks only, no gossip beside them; a crash takes the
-  machine, so that no broken link tells. Periods from the crash until somebody asks the crashed member for the first time.
+  Production membership with round-robin probing. Updates travel only on pings and acks. A crash takes down the
+  machine, so no connection reset reveals it. Measures the periods from the crash to the first probe of the crashed
+  member.
 setup: {measure: detection, n: 100}
 runs: 400
 quick_runs: 30
@@ -17,5 +18,5 @@ cases:
     setup: {measure: round, n: 10, periods: 2000}
     runs: 5
     quick_runs: 1
-    note: Bound of 2(n-1)-1 periods between two questions of one member to the same other one.
+    note: Bound of 2(n-1)-1 periods between two probes of one target by one member.
     quantities: {longest wait: {published: "17", statistic: highest, judge: at_most}}

@@ -2,9 +2,10 @@ study: swim-infection
 family: swim
 source: Das, Gupta, Motivala 2002, SWIM, section 4.1, x(t) = n / (1 + (n-1) exp(-(2-1/n) t))
 note: >
-  Members of n = 500 that know the news, which pings and acks carry; each asks once a period on average, at any moment as likely, and is
-  heard at once, as the formula assumes. (Real members ask once in every period, no sooner and no later: then news grows with
-  exp(1.6 t), since who has just heard an answer waits a whole period before it asks the next.)
+  Number of members, out of n = 500, that have an update carried on pings and acks. As the formula assumes, each
+  member probes as a Poisson process with a mean of once per period, and delivery is instant. (Real members probe
+  exactly once per period. The update then grows as exp(1.6 t), because a member that learns it from an ack waits a
+  whole period before its next probe.)
 setup: {measure: infection, n: 500, told: 100}
 runs: 40
 quick_runs: 4
@@ -12,8 +13,8 @@ batch: 4
 cases:
   - case: "from 1"
     note: >
-      The formula is that of a mean; what the first few meet by chance makes real curves run late by up to half a period, so the middle
-      of the curve is measured from 25 members on.
+      The formula describes the mean. Chance among the first few infections delays real curves by up to half a period, so the middle
+      of the curve is measured from the moment when 25 members are infected.
     setup: {first: 1, moments: [1]}
     quantities: {know after 1: "7.28"}
   - case: "from 25"

@@ -1,7 +1,8 @@
 study: swim-load
 family: swim
-source: Das, Gupta, Motivala 2002, SWIM, section 5; figures of targets.md, section 5
-note: Datagrams of one member in one period while nothing happens, with production's settings; nothing is lost.
+source: Das, Gupta, Motivala 2002, SWIM, section 5
+note: >
+  Datagrams per member and period in an idle cluster, with production settings and no loss.
 setup: {measure: load, periods: 60}
 runs: 3
 quick_runs: 1

@@ -167,7 +167,7 @@ def test_two_seeds_differ_and_one_does_not_differ_from_itself_nor_from_its_trace
         ("peers: 3\nsaftey: 9\n", ":2:1: saftey: is not a key; did you mean 'safety'?"),
         (
             "liveness: {within: 9}\npromises:\n  eventually: {L1: 60}\n",
-            ":3:20: promises.eventually.L1: cannot be seen: the liveness phase ends after 9 s",
+            ":3:20: promises.eventually.L1: cannot be checked: the liveness phase ends after 9 s",
         ),
         (
             "peers: 3\nfaults:\n  - crash: {at: 3, peer: 7}\n",
@@ -218,7 +218,7 @@ def test_a_scheduler_that_is_none_and_an_empty_trace_are_one_line(
     (tmp_path / "empty").touch()
     assert main(["simulate", str(strict), "--diff", "1", str(tmp_path / "empty")]) == 2
     [line] = capsys.readouterr().err.splitlines()
-    assert "empty: is no trace; " in line
+    assert "empty: is not a trace; " in line
 
 
 def test_a_name_that_no_peer_would_publish_is_an_error_of_the_story(strict: Path, capsys: Captured) -> None:

@@ -83,7 +83,7 @@ def test_the_table_has_the_median_and_the_band_of_the_seeds() -> None:
     [
         (["--sweep", "network.los=0,1"], "network.los: is not a key; did you mean 'loss'?"),
         (["--sweep", "network.loss=0,2"], "network.loss: must be less than or equal to 1, not 2"),
-        (["--sweep", "workload.7.publish.size=1"], "workload.7.publish.size: there is no such place"),
+        (["--sweep", "workload.7.publish.size=1"], "workload.7.publish.size: there is no such key"),
         (["--sweep", "network.loss"], "write for example --sweep network.loss=0,0.1,0.3"),
         (["--sweep", "peers=1.5"], "--sweep peers=1.5: must be numbers from 1 to 10000"),
         (["--sweep", "peers=2", "--sweep", "peers=3"], "--sweep peers stands there twice"),

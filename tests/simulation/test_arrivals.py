@@ -99,15 +99,18 @@ def test_nobody_may_be_left(tmp_path: Path) -> None:
         ("name,begin,end\n", "1:1: the first line must be like `name,start,end` or `time,name,state`"),
         (
             "time,name,state\n1,a,lost\n",
-            "2:5: 'lost' says neither that it comes nor goes: use",
+            "2:5: 'lost' is not a known state: use",
         ),
         ("time,name,state\n,a,running\n", "2:1: a time is missing"),
-        ("name,start,end\na,x,\n", "2:3: 'x' is no time: write seconds, or a date like 2026-03-01T14:05:00Z"),
-        ("name,start,end\na,-1,\n", "2:3: '-1' is no time"),
+        (
+            "name,start,end\na,x,\n",
+            "2:3: 'x' is not a time: use seconds, or a date like 2026-03-01T14:05:00Z",
+        ),
+        ("name,start,end\na,-1,\n", "2:3: '-1' is not a time"),
         ("name,start,end\na b,1,\n", "2:1: 'a b' is not a node name"),
         ("name,start,end\na,5,5\n", "2:5: a ends before it starts"),
-        ("name,start,end\na,5,2026-03-01\n", "2:5: seconds and dates stand in one file: use one of them"),
-        ("name,start,end\na,50,\n", " nobody is there in the first 20 seconds"),
+        ("name,start,end\na,5,2026-03-01\n", "2:5: the file mixes seconds and dates: use one of them"),
+        ("name,start,end\na,50,\n", " no machine is running in the first 20 seconds"),
     ],
 )
 def test_what_is_wrong_has_file_line_and_column(tmp_path: Path, log: str, said: str) -> None:
@@ -120,7 +123,7 @@ def test_what_is_wrong_has_file_line_and_column(tmp_path: Path, log: str, said: 
 def test_keys_that_mean_nothing_are_told(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"peers\[1\]\.count: the file of `arrivals` names these peers"):
         read_story(write(tmp_path, story=STORY.replace("spot.csv", "spot.csv, count: 3")))
-    with pytest.raises(ConfigError, match=r"peers\[0\]\.speed: is about `arrivals: FILE`: give that too"):
+    with pytest.raises(ConfigError, match=r"peers\[0\]\.speed: requires `arrivals: FILE`"):
         read_story(write(tmp_path, story=STORY.replace("count: 3", "count: 3, speed: 3")))
 
 

@@ -146,7 +146,7 @@ def test_s2_what_is_evicted_is_anothers_and_somebody_else_has_it() -> None:
         court.checks.before_evict(court.bob, record)
     hold(court.alice.disk, record)
     court.checks.before_evict(court.bob, record)
-    with pytest.raises(PromiseBroken, match=r"S2 .* not its own to evict"):
+    with pytest.raises(PromiseBroken, match=r"S2 .* which it published or its user owns"):
         court.checks.before_evict(court.alice, record)
     [held] = court.bob.disk.holdings.values()
     held.of_user = True

@@ -54,7 +54,7 @@ def test_l1_what_was_asked_to_be_published_and_is_not_is_told(world: World) -> N
 
 def test_l2_views_that_are_not_those_who_run_are_told(world: World) -> None:
     world.crash(2)
-    assert view_problems(world)[0] == "L2: peer-0 misses [], sees ['peer-2'] too much"
+    assert view_problems(world)[0] == "L2: peer-0 does not see [], wrongly sees ['peer-2']"
 
 
 def test_l3_too_few_copies_and_breakers_that_stay_open_are_told(world: World) -> None:
@@ -65,7 +65,7 @@ def test_l3_too_few_copies_and_breakers_that_stay_open_are_told(world: World) ->
     assert core is not None
     for _ in range(5):
         core.breakers.failed(other, "link", "timed out", world.now)
-    assert copy_problems(world)[1:] == ["L3: peer-2 does not try peer-0 by link: timed out"]
+    assert copy_problems(world)[1:] == ["L3: peer-2 has an open breaker for peer-0 by link: timed out"]
 
 
 def test_quiet_is_also_silence_on_links(world: World) -> None:
@@ -80,7 +80,7 @@ def test_quiet_is_also_silence_on_links(world: World) -> None:
         node.shared.links.send(end, said, 50)
     world.run(3.0)
     [line] = quiet.problems()
-    assert line.startswith("quiet: 5") and line.endswith(" bytes a second and peer on links, 400 at most")
+    assert line.startswith("quiet: 5") and line.endswith(" bytes/s per peer on links, 400 at most")
 
 
 def test_only_a_core_is_healed_and_the_others_stay_dark(tmp_path: Path) -> None:

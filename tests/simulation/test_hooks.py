@@ -68,7 +68,7 @@ def test_news_goes_the_way_that_a_program_chooses(story: Story) -> None:
 
 def test_a_partner_that_nobody_sees_is_refused(story: Story) -> None:
     run = run_story(story.using(partners=lambda *_: ["nobody"]), 1)
-    assert run.crash is not None and "partners: 'nobody' is none of the members that peer-" in run.crash
+    assert run.crash is not None and "partners: 'nobody' is not a member that peer-" in run.crash
 
 
 def test_a_promise_of_a_program_breaks_a_run(story: Story) -> None:

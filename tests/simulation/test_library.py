@@ -35,7 +35,7 @@ def test_a_table_that_grows_without_end_is_seen_while_time_passes() -> None:
     core = world.nodes[1].core
     assert core is not None
     core._troubles._told.update({(str(number), "x"): 0.0 for number in range(300)})  # type: ignore[misc]
-    with pytest.raises(PromiseBroken, match=r"S5 is broken at .* peer-1: has 300 troubles"):
+    with pytest.raises(PromiseBroken, match=r"S5 is broken at .* peer-1: has 300 reported errors"):
         world.run(1.0)
 
 

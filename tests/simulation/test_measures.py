@@ -216,5 +216,5 @@ def test_what_nobody_looked_at_is_not_told_as_held(tmp_path: Path, monkeypatch: 
     told = {each.name: each.as_dict() for each in run.promises}
     assert not run.passed and run.failure == "S5" and told["S5"]["passed"] is False
     for name in ("L1", "L2"):
-        assert told[name]["passed"] is None and told[name]["detail"] == "not checked: the run ended before"
+        assert told[name]["passed"] is None and told[name]["detail"] == "not checked: the run ended early"
         assert set(told[name]) == {"name", "kind", "passed", "sentence", "detail"}

@@ -102,7 +102,7 @@ def test_the_page_needs_nothing_else_and_closes_what_it_opens(page: str) -> None
 def test_the_page_shows_the_seed_that_failed_and_every_chart(page: str) -> None:
     assert "1 of 2 seeds broke a promise" in page and "--seed 2" in page
     for heading in ("Checks", "Convergence", "Time to copy", "Copies of each artifact", "Who held what",
-                    "Membership", "Uplinks", "Downlinks", "Chunk sources", "From whom to whom",
+                    "Membership", "Uplinks", "Downlinks", "Chunk sources", "Traffic between peers",
                     "Measures"):  # fmt: skip
         assert f"<h2>{heading}" in page
 
@@ -212,8 +212,8 @@ def test_the_head_says_what_broke_and_how_far_from_the_bound_it_was() -> None:
     result |= {"passed": False, "promises": [promise("S3", "always", False)], "crash": "KeyError: <x>"}
     result["measures"] = {"bound_ratio": 1.25}
     page = render([report])
-    assert "Broken: S3, a machine crashed." in page and "KeyError: &lt;x&gt;" in page
-    assert "times the least time possible</dt><dd>1.25" in page
+    assert "Broken: S3, the protocol code crashed." in page and "KeyError: &lt;x&gt;" in page
+    assert "times the theoretical minimum</dt><dd>1.25" in page
 
 
 def test_only_a_suspicion_of_one_that_runs_and_can_be_reached_is_false() -> None:

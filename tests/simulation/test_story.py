@@ -40,7 +40,7 @@ def complaint(tmp_path: Path, text: str) -> str:
         ("peers: zero\n", "/story.yaml:1:8: peers: must be a number, a list of groups, or {cluster_file"),
         (
             "faults:\n  - crsh: {at: 3, peer: 1}\n",
-            "/story.yaml:2:5: faults[0].crsh: is no fault; did you mean 'crash'?",
+            "/story.yaml:2:5: faults[0].crsh: is not a fault; did you mean 'crash'?",
         ),
         (
             "peers: 3\nfaults:\n  - crash: {at: 3, peer: 7}\n",
@@ -70,12 +70,12 @@ def complaint(tmp_path: Path, text: str) -> str:
         ),
         (
             "liveness: {within: 30}\npromises: {eventually: {L1: 60}}\n",
-            "/story.yaml:2:29: promises.eventually.L1: cannot be seen: the liveness phase ends after 30 s",
+            "/story.yaml:2:29: promises.eventually.L1: cannot be checked: the liveness phase ends after 30 s",
         ),
         (
             "peers: 3\ncopies: 5\npromises: {eventually: {L3: 60}}\n",
-            "/story.yaml:3:29: promises.eventually.L3: cannot be kept: 5 copies beside the origin's are "
-            "wanted of 3 peers",
+            "/story.yaml:3:29: promises.eventually.L3: cannot be kept: 5 copies besides the origin's need "
+            "more than 3 peers",
         ),
         (
             "promises: {sometimes: [chunk_refused]}\n",

@@ -137,7 +137,7 @@ def test_the_command_says_it_in_text_and_json(file: Path, capsys: Captured) -> N
     said = json.loads(capsys.readouterr().out)
     assert said["passed"] is False and {each["peer"] for each in said["events"]} == {None, "spot-1"}
     assert main([*asked, "--explain", "L9"]) == 2
-    assert "story promises no 'L9'; it has S1, S2" in capsys.readouterr().err
+    assert "story has no promise 'L9'; it has S1, S2" in capsys.readouterr().err
 
 
 def test_a_saved_trace_has_the_names_of_peers(file: Path, tmp_path: Path, capsys: Captured) -> None:

@@ -52,7 +52,7 @@ def test_a_cluster_file_of_which_nobody_can_be_found_is_one_line_of_that_file(
 ) -> None:
     with pytest.raises(ConfigError) as caught:
         read_story(hosts_of(tmp_path, f"hosts:\n  a: {{ssh_host: 10.0.0.1, role: coordinator, {host}}}\n"))
-    assert str(caught.value).endswith(f"hosts.yaml:2:3: hosts: none {why}: there is no day to tell")
+    assert str(caught.value).endswith(f"hosts.yaml:2:3: hosts: none {why}: there is nothing to simulate")
 
 
 def test_what_is_asked_is_added_to_a_story_when_all_is_well(tmp_path: Path) -> None:
@@ -78,13 +78,14 @@ def test_what_is_asked_is_added_to_a_story_when_all_is_well(tmp_path: Path) -> N
         ("terminate: {peers: {role: x}}", "--if:1:20: workload[0].terminate.peers: role: 'x' is none of "),
         (
             "partition: {group: {provider: moon}}",
-            "--if:1:13: partition.group: names nobody in this story: provider is gpu or big or boss here",
+            "--if:1:13: partition.group: matches no peer in this story: provider is gpu or big or boss here",
         ),
         (
             "terminate: {peers: {storage_group: nfs}}",
-            "--if:1:20: workload[0].terminate.peers: names nobody in this story: nobody has a storage_group",
+            "--if:1:20: workload[0].terminate.peers: matches no peer in this story: "
+            "no peer has a storage_group",
         ),
-        ("partition: {group: {share: 1}}", "--if:1:13: partition.group: must say of whom"),
+        ("partition: {group: {share: 1}}", "--if:1:13: partition.group: must select peers"),
         ("crash", "--if:1:1: workload[0]: must be one word and its keys"),
         ("crash: {", "--if:1:9: is not valid YAML"),
     ],
@@ -94,7 +95,7 @@ def test_what_cannot_be_asked_is_one_line(tmp_path: Path, text: str, line: str) 
         suppose(read_story(hosts_of(tmp_path)), text)
     assert str(caught.value).startswith(line) and "\n" not in str(caught.value)
     alone = read_story(hosts_of(tmp_path, "hosts: {a: {ssh_host: 10.0.0.1, role: coordinator}}\n"))
-    with pytest.raises(ConfigError, match="names nobody in this story: ephemeral is false here"):
+    with pytest.raises(ConfigError, match="matches no peer in this story: ephemeral is false here"):
         suppose(alone, "terminate: {peers: {ephemeral: true}}")
 
 
@@ -135,7 +136,7 @@ def test_the_answer_names_what_is_gone_lost_and_too_few(tmp_path: Path) -> None:
     assert left is not None and left.gone == ("gpu-1", "gpu-2", "gpu-3")
     [(name, why)] = left.lost.items()
     assert name == "games/gpu-1/b.db"
-    assert why.startswith("version 2 of gpu-1 is gone with who had it; version 1 is at ")
+    assert why.startswith("version 2 of gpu-1 was lost with its holders; version 1 is at ")
     assert left.short == {} and left.whole == 1 and left.full == ()
     said = run_text(run, story, "").splitlines()
     assert said[-1] == "Every promise held, but artifacts are lost: 1, or have too few copies: 0."
@@ -147,7 +148,7 @@ def test_what_to_do_is_said_of_each_promise_that_broke(tmp_path: Path) -> None:
     text += "promises: {eventually: {L2: 0.25}, limits: {suspicions: 0}}\n"
     story = read_story(story_of(tmp_path, text))
     said = run_text(run_story(story, 3), story, "").splitlines()
-    assert any(line.startswith("  L2        some do not see each other") for line in said)
+    assert any(line.startswith("  L2        some peers do not see each other") for line in said)
     assert any(line.startswith("  suspicions the figure is above the limit") for line in said)
     assert said[-1] == "This failed: see BROKEN above."
 

@@ -169,7 +169,7 @@ class Checks:
         version = (record.key, record.sequence)
         known = self._bodies.setdefault(version, record.hash)
         if known != record.hash and record.origin not in self.forgetful:
-            self.fail("S3", node, f"admits {record.key.text} {record.sequence}, not the one others did")
+            self.fail("S3", node, f"admits {record.key.text} {record.sequence}, but others admitted another")
 
     def _announced_here(self, node: Node, event: ArtifactAnnounced | ArtifactWithdrawn) -> None:
         """Check S3: an artifact's announced sequence only increases at each peer."""
@@ -241,7 +241,7 @@ class Checks:
         if catalog is not None and catalog.unlisted(catalog.get(record.key) or record) == "expired":
             return  # Also on the origin, where the user's file merely stops being served.
         if holding.of_user or record.origin == node.name:
-            self.fail("S2", node, f"evicts {holding.path}, which is not its own to evict")
+            self.fail("S2", node, f"evicts {holding.path}, which it published or its user owns")
         others = [other for other in self._nodes if other is not node]
         # No copies are needed of withdrawn artifacts, or of those from a retired node.
         if node.core is not None and node.core.catalog.is_over(record.key):
@@ -263,7 +263,7 @@ class Checks:
         """Check S2: no user file was changed, moved or deleted."""
         for node in self._nodes:
             if node.disk.user_files != self._user_files.get(node.index, {}):
-                self.fail("S2", node, "files of its user are not as the user left them")
+                self.fail("S2", node, "its user's files were changed, moved or deleted")
 
 
 # --- at the end -------------------------------------------------------------------------------
@@ -441,7 +441,7 @@ def place_problems(world: Cluster) -> list[str]:
         for record in core.catalog.listed():
             held = node.disk.holds(record.key, record.sequence)
             if held and record.origin != node.name and not core.rules.wanting(record):
-                found.append(f"placed: {node.name} holds {record.key.text}, which is not for it")
+                found.append(f"placed: {node.name} holds {record.key.text}, which it does not want")
     return found
 
 
@@ -464,7 +464,7 @@ def view_problems(world: Cluster) -> list[str]:
         if seen != names:
             more = sorted(set(seen) - set(names))
             less = sorted(set(names) - set(seen))
-            found.append(f"L2: {node.name} misses {less[:5]}, sees {more[:5]} too much")
+            found.append(f"L2: {node.name} does not see {less[:5]}, wrongly sees {more[:5]}")
     return found
 
 
@@ -504,7 +504,8 @@ def breaker_problems(world: Cluster) -> list[str]:
         for view in node.core.breakers.views(node.clock()):
             other = by_peer.get(view.peer)
             if view.state == "open" and other and (accepts[node.index] or accepts[other.index]):
-                found.append(f"L3: {node.name} does not try {other.name} by {view.route}: {view.reason}")
+                text = f"has an open breaker for {other.name} by {view.route}: {view.reason}"
+                found.append(f"L3: {node.name} {text}")
     return found
 
 
@@ -531,10 +532,10 @@ class Quiet:
         packets = (self._before[1] - before[1]) / seconds / peers
         found = []
         if packets > QUIET_PACKETS:
-            found.append(f"quiet: {packets:.1f} datagrams a second and peer, {IDLE_PACKETS:g} are idle")
+            found.append(f"quiet: {packets:.1f} datagrams per peer and second, {IDLE_PACKETS:g} when idle")
         if self._before[2] > before[2]:
             found.append(f"quiet: {self._before[2] - before[2]} bytes of chunks were sent")
         said = (self._before[3] - before[3]) / seconds / peers
         if said > QUIET_LINK_BYTES:
-            found.append(f"quiet: {said:.0f} bytes a second and peer on links, {QUIET_LINK_BYTES:g} at most")
+            found.append(f"quiet: {said:.0f} bytes/s per peer on links, {QUIET_LINK_BYTES:g} at most")
         return found

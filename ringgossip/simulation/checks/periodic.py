@@ -179,26 +179,26 @@ _TABLES: tuple[tuple[str, str, Limit], ...] = (
     ("links", "dialing._links", lambda core: 2 * _links(core)),
     ("rumors", "rumors._hot", lambda core: core._settings.rumors.hot),
     ("records being checked", "admission._checked", lambda core: 20_000),
-    ("askers", "serving._askers", lambda core: 2 * _links(core)),
-    ("books of holders", "replica_map._books", lambda core: 8192),
-    ("holders that told through others", "relaying._told", lambda core: 1024),
-    ("numbers of words that were passed on", "relaying._heard", lambda core: 1024),
-    ("senders whose words we pass on", "relaying._budget", lambda core: 2 * _links(core)),
+    ("requesters", "serving._askers", lambda core: 2 * _links(core)),
+    ("holder sets", "replica_map._books", lambda core: 8192),
+    ("relayed holders", "relaying._told", lambda core: 1024),
+    ("relayed message numbers", "relaying._heard", lambda core: 1024),
+    ("senders with a relay budget", "relaying._budget", lambda core: 2 * _links(core)),
     ("wanted certificates", "_asked_certificates", lambda core: 4096),
-    ("troubles told", "_troubles._told", lambda core: 256),
-    ("hosts of strangers", "_strangers._hosts", lambda core: 1000),
+    ("reported errors", "_troubles._told", lambda core: 256),
+    ("unauthenticated hosts", "_strangers._hosts", lambda core: 1000),
     ("comparisons", "anti_entropy._linked", lambda core: 2 * _links(core)),
 )
 # The same for sizes that must be computed.
 _COUNTED: tuple[tuple[str, Size, Limit], ...] = (
     ("records awaiting a certificate", lambda core: core.admission._awaiting_count, lambda core: 4096),
     (
-        "chunks waiting to be given",
+        "chunks queued for upload",
         lambda core: sum([len(asker.queue) for asker in core.serving._waiting.values()]),
         lambda core: core._settings.upload.total_queue,
     ),
     (
-        "places in the queues of what waits to be pulled",
+        "entries in the download queues",
         lambda core: sum(map(len, core.transfer._queued._heaps.values())),
         lambda core: 3 * (65 + 4 * len(core.transfer._queued)),
     ),
@@ -388,18 +388,18 @@ class MemberChecks:
             self.false_deaths += 1
             self.false_alarms[node.kernel.now, node.index, event.name] = None
             if self._no_false_death:
-                self._checks.fail("no_false_death", node, f"declares {event.name} dead, which runs")
+                self._checks.fail("no_false_death", node, f"declares {event.name} dead, but it is running")
 
     def rose(self, node: Node, event: Any) -> None:
         """Check that a member that is reported back has restarted or refuted its death."""
         subject = self._checks.node_named(event.name)
         if subject.stranger != node.stranger:
-            self._checks.fail("S7", node, f"counts the stranger {event.name} among its members")
+            self._checks.fail("S7", node, f"lists unauthenticated peer {event.name} as a member")
         self._behind_walls.pop(self._key(node, event.name), None)
         fallen = self._fallen.pop(self._key(node, event.name), None)
         belief = self._belief(node, event.name)
         if fallen is not None and belief is not None and belief <= fallen:
-            text = f"{event.name} fell with boot and incarnation {fallen} and is back with {belief}"
+            text = f"{event.name} went down with boot and incarnation {fallen} and is back with {belief}"
             self._checks.fail("no_resurrection", node, text)
 
     def suspected(self, node: Node, event: PeerSuspected) -> None:
@@ -433,7 +433,7 @@ class MemberChecks:
         key = (node.index, int(node.kernel.now // 60))
         self._complaints[key] = self._complaints.get(key, 0) + 1
         if self._complaints[key] > _MAX_REFUSALS_PER_MINUTE:
-            self._checks.fail("S7", node, f"told of strangers {self._complaints[key]} times in a minute")
+            self._checks.fail("S7", node, f"emitted {self._complaints[key]} StrangerRefused in a minute")
 
     # --- periodic scan ----------------------------------------------------------------------------
 
@@ -449,7 +449,7 @@ class MemberChecks:
             for member in members:
                 self.believes(node, boot, member.name, (member.boot, member.incarnation))
                 if self._checks.node_named(member.name).stranger != node.stranger:
-                    self._checks.fail("S7", node, f"counts the stranger {member.name} among its members")
+                    self._checks.fail("S7", node, f"lists unauthenticated peer {member.name} as a member")
 
     def believes(self, node: Node, boot: int, name: str, belief: tuple[int, int]) -> None:
         """Check that a member's (boot, incarnation) never decreases while its observer runs."""

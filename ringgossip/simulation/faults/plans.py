@@ -100,7 +100,7 @@ def _value(key: str, kind: Any, value: Any, names: Sequence[str]) -> Any:
         for way in value if isinstance(value, list) else [value]:
             if way not in LIES:
                 raise ValueError(
-                    f"{way!r} is no way of lying: use {', '.join(LIES)}{did_you_mean(way, LIES)}"
+                    f"{way!r} is not a kind of misbehaviour: use {', '.join(LIES)}{did_you_mean(way, LIES)}"
                 )
         return tuple(value) if isinstance(value, list) else (value,)
     if kind is str:

@@ -90,14 +90,14 @@ def read_matrix(path: Path, jitter: float = 0.0) -> Matrix:
         if not name:
             raise head.wrong(column, "a column has no name")
         if places.setdefault(name, column - 1) != column - 1:
-            raise head.wrong(column, f"{name!r} stands here a second time")
+            raise head.wrong(column, f"{name!r} appears twice")
     rows: dict[str, Row] = {}
     for row in lines:
         name = row.cell(0)
         if name not in places:
             raise row.wrong(0, f"{name!r} has a row and no column{did_you_mean(name, places)}")
         if name in rows:
-            raise row.wrong(0, f"{name!r} stands here a second time")
+            raise row.wrong(0, f"{name!r} appears twice")
         if any(row.cells[len(names) + 1 :]):
             raise row.wrong(len(names) + 1, f"there are {len(names)} columns, and this row has more")
         rows[name] = row
@@ -105,7 +105,7 @@ def read_matrix(path: Path, jitter: float = 0.0) -> Matrix:
         if name not in rows:
             raise head.wrong(column, f"{name!r} has a column and no row")
     if not places:
-        raise head.wrong(1, "names nobody: the first row and the first column hold the same names")
+        raise head.wrong(1, "has no names: the first row and the first column must hold the same names")
     trips = [_trips(rows[name], len(names)) for name in names]
     delays = [array("d", bytes(8 * len(names))) for _ in names]
     holes: dict[tuple[int, int], str] = {}
@@ -128,7 +128,7 @@ def _trips(row: Row, count: int) -> "array[float]":
     for column in range(1, count + 1):
         trip = number_of(row, column)
         if trip is not None and trip > _MAX_RTT_MS:
-            raise row.wrong(column, f"{row.cell(column)} ms is no round trip: at most {_MAX_RTT_MS:.0f}")
+            raise row.wrong(column, f"{row.cell(column)} ms is too long: at most {_MAX_RTT_MS:.0f}")
         found.append(_UNKNOWN if trip is None else trip)
     return found
 

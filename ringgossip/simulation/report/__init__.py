@@ -110,7 +110,7 @@ def membership(timeline: Timeline) -> str:
     faults = [(bar.text, bar.begin, bar.end) for bar in timeline.faults[:200]]
     if not rows and not faults:
         return ""
-    title = "faults, and what was said of members"
+    title = "faults and membership events"
     return lanes(faults, rows, timeline.faults_stop_at, timeline.seconds, title)
 
 
@@ -145,7 +145,7 @@ def busiest(timeline: Timeline) -> str:
     found = sorted(uses(timeline), key=_busy)[:MOST_BARS]
     rows: list[tuple[str, float, float | None, str]] = []
     for use in found:
-        hint = f"{use.peer}: {use.total / 1e6:.1f} MB in all, at most {use.highest / 1e6:.2f} MB/s"
+        hint = f"{use.peer}: {use.total / 1e6:.1f} MB in total, peak {use.highest / 1e6:.2f} MB/s"
         rows.append((use.peer, use.mean / 1e6, None if use.limit is None else use.limit / 1e6, hint))
     return bars(rows, "mean sending rates while busy", " MB/s") if any(row[1] for row in rows) else ""
 
@@ -159,12 +159,12 @@ def sources(timeline: Timeline) -> str:
         return ""
     total = sum(timeline.sent[-1]) or 1
     rows: list[tuple[str, float, float | None, str]] = [
-        (name, amount / 1e6, None, f"{name} gave {amount / 1e6:.2f} MB, {amount / total:.1%} of all")
+        (name, amount / 1e6, None, f"{name} sent {amount / 1e6:.2f} MB, {amount / total:.1%} of all")
         for name, amount in zip(timeline.peers, timeline.sent[-1], strict=True)
         if amount
     ]
     rows.sort(key=lambda row: -row[1])
-    return bars(rows[:MOST_BARS], "chunk bytes given by each peer", " MB") if rows else ""
+    return bars(rows[:MOST_BARS], "chunk bytes sent by each peer", " MB") if rows else ""
 
 
 def between(report: RunReport) -> str:
@@ -172,7 +172,7 @@ def between(report: RunReport) -> str:
     names, flows = report.timeline.peers[:MOST_PEERS], report.flows
     top = max(flows.values(), default=0)
     cells = {pair: amount / top for pair, amount in flows.items() if amount and max(pair) < len(names)}
-    return matrix(names, cells, "chunk bytes from whom to whom") if cells else ""
+    return matrix(names, cells, "chunk bytes by sender and receiver") if cells else ""
 
 
 def busiest_links(
@@ -203,7 +203,7 @@ _MAX_FAILED_LISTED = 20  # max failed seeds listed
 _KEYS = {
     "suspected": "suspected",
     "lost": "declared dead",
-    "false": "either, although it ran and could be reached",
+    "false": "false alarm: it was running and reachable",
     "left": "left",
     "back": "back",
 }
@@ -254,7 +254,7 @@ def render(reports: Sequence[RunReport]) -> str:
     failed = [report for report in reports if not report.result["passed"]]
     shown = (failed or list(reports))[0]
     timeline, runs = shown.timeline, len(reports)
-    of_shown = f" Of seed {shown.result['seed']}." if runs > 1 else ""
+    of_shown = f" Showing seed {shown.result['seed']}." if runs > 1 else ""
     up_map, up_share = use_of_lines(timeline)
     down_map, down_share = use_of_downlinks(timeline)
     sections = [
@@ -268,52 +268,52 @@ def render(reports: Sequence[RunReport]) -> str:
         ),
         _section(
             "Time to copy",
-            "How many copies took how long" + (f", in all {runs} seeds." if runs > 1 else "."),
+            "Distribution of copy times" + (f", in all {runs} seeds." if runs > 1 else "."),
             histogram(reports),
         ),
         _section(
             "Copies of each artifact",
-            "Every line is one version of one file, and how many peers hold it or a later one."
+            "Each line shows how many peers hold one version of a file, or a later version."
             + _some(MOST_ARTIFACTS, len(timeline.publications), "versions") + of_shown,
             copies(timeline),
         ) + _published(timeline),
         _section(
             "Who held what, when",
-            "One row a peer; full colour: it holds all that was published until then."
+            "One row per peer. Full colour: the peer holds everything published so far."
             + _some(MOST_PEERS, len(timeline.peers)) + of_shown,
             held(timeline),
         ),
         _membership(timeline, of_shown),
         _section(
             "Uplinks",
-            "What left each peer, as a share of what its uplink allows (where nothing limits it, of the "
-            f"highest rate of all); full colour: {_percent(up_share)}."
+            "Each peer's sending rate, as a share of its uplink capacity (if unlimited, of the "
+            f"highest rate of any peer); full colour: {_percent(up_share)}."
             + _some(MOST_PEERS, len(timeline.peers)) + of_shown,
             up_map,
         ),
         _section(
             "Downlinks",
-            "Chunks that came to each peer, as a share of what its downlink allows; each counts once whole. "
+            "Each peer's chunk traffic, as a share of its downlink capacity; a chunk counts on completion. "
             f"Full colour: {_percent(down_share)}."
             + _some(MOST_PEERS, len(timeline.peers)) + of_shown,
             down_map,
         ),
         _section(
-            "The busiest of them",
-            "Mean rate while there was more to send than probes; the red mark is what the uplink allows."
+            "Busiest uplinks",
+            "Mean sending rate, excluding idle periods. The red mark is the uplink capacity."
             + _some(MOST_BARS, len(timeline.peers)) + of_shown,
             busiest(timeline),
         ),
         _section(
             "Chunk sources",
-            "Bytes of chunks that each peer gave to others." + _shared(timeline)
+            "Chunk bytes that each peer uploaded." + _shared(timeline)
             + _some(MOST_BARS, len(timeline.peers)) + of_shown,
             sources(timeline),
         ),
         _section(
-            "From whom to whom",
-            "Bytes of chunks on each link: a row gives, a column takes, both in the same order; full colour: "
-            "most of all."
+            "Traffic between peers",
+            "Chunk bytes per link. Rows are senders and columns receivers, in the same order; full colour: "
+            "the busiest link."
             + _some(MOST_PEERS, len(timeline.peers)) + of_shown,
             between(shown),
         ) + _links(shown),
@@ -345,7 +345,7 @@ def _head(reports: Sequence[RunReport], shown: RunReport, failed: Sequence[RunRe
     result = shown.result
     broken = [each["name"] for each in result["promises"] if _broken(each)]
     if "crash" in result:
-        broken.append("a machine crashed")
+        broken.append("the protocol code crashed")
     what = escape(", ".join(broken) or "a promise")
     never = _never(reports)
     if not failed and never:
@@ -375,13 +375,13 @@ def _head(reports: Sequence[RunReport], shown: RunReport, failed: Sequence[RunRe
 
 
 _FACTS = (
-    ("bound_ratio", "times the least time possible", ""),
+    ("bound_ratio", "times the theoretical minimum", ""),
     ("copy_seconds_median", "median copy", " s"),
     ("copy_seconds_last", "slowest copy", " s"),
     ("settle_seconds", "settled after faults in", " s"),
     ("false_deaths", "false deaths", ""),
     ("deaths_across_walls", "deaths across a partition", ""),
-    ("datagrams_per_peer_second", "datagrams a peer and second", ""),
+    ("datagrams_per_peer_second", "datagrams per peer and second", ""),
 )
 
 
@@ -449,8 +449,8 @@ def _links(report: RunReport) -> str:
 def _membership(timeline: Timeline, of_shown: str) -> str:
     chart = membership(timeline)
     if not chart:
-        return '<h2>Membership</h2><p class="soft">Nobody was suspected, and nothing went wrong.</p>'
-    words = "Faults above; below, what was said of members. Rows are those spoken about." + of_shown
+        return '<h2>Membership</h2><p class="soft">No faults occurred and no peer was suspected.</p>'
+    words = "Faults at the top. Below, one row per member shows what others reported about it." + of_shown
     dot = '<svg viewBox="0 0 8 8" aria-hidden="true"><circle class="{}" cx="4" cy="4" r="4"/></svg> {}'
     keys = "".join(f'<span class="key">{dot.format(style, said)}</span>' for style, said in _KEYS.items())
     return _section("Membership", words, f"<figcaption>{keys}</figcaption>{chart}")

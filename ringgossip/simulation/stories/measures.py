@@ -383,7 +383,7 @@ def _holders(there: list[Node], record: Record) -> list[Node]:
 
 def _lost(there: list[Node], record: Record) -> str:
     older = [number for node in there for key, number in node.disk.holdings if key == record.key]
-    text = f"version {record.sequence} of {record.origin} is gone with who had it"
+    text = f"version {record.sequence} of {record.origin} was lost with its holders"
     if older:
         holders = [node.name for node in there if node.disk.holds(record.key, max(older))]
         text += f"; version {max(older)} is at {_some(holders)}"

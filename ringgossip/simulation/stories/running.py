@@ -372,7 +372,7 @@ class _Runner:
             detail = f"{len(left)} left, for example: {left[0]}" if left else ""
             detail += self._during(self._faults_stop_at) if left else ""
             if passed is None:
-                detail = "not checked: the run ended before"
+                detail = "not checked: the run ended early"
             found.append(Promise(name, "eventually", sentence, passed, took, detail))
         for name in asked.sometimes:
             times = self._recorder.history.seen.get(name, 0)

@@ -130,7 +130,7 @@ def read_arrivals(path: Path, until: float, speed: float = 1.0) -> dict[str, tup
     stays = {name: _stays(each, first, speed, until) for name, each in found.items()}
     there = {name: each for name, each in stays.items() if each}
     if not there:
-        raise ConfigError(f"{path}: nobody is there in the first {until:g} seconds")
+        raise ConfigError(f"{path}: no machine is running in the first {until:g} seconds")
     return there
 
 
@@ -145,7 +145,7 @@ class _Clock:
         if time is None:
             return None
         if self.dated not in (None, is_date):
-            raise row.wrong(column, "seconds and dates stand in one file: use one of them")
+            raise row.wrong(column, "the file mixes seconds and dates: use one of them")
         self.dated = is_date
         return time
 
@@ -183,7 +183,7 @@ def _lives(rows: Sequence[Row], named: int, places: tuple[int, int], clock: _Clo
         elif word not in _NEITHER:
             known = ", ".join((*_COMES, *_GOES))
             raise row.wrong(
-                places[1], f"{row.cell(places[1])[:40]!r} says neither that it comes nor goes: use {known}"
+                places[1], f"{row.cell(places[1])[:40]!r} is not a known state: use {known}"
             )
     found: Spans = {}
     for name, happened in events.items():
@@ -228,7 +228,7 @@ def _time(row: Row, column: int) -> tuple[float | None, bool]:
             return (date if date.tzinfo else date.replace(tzinfo=UTC)).timestamp(), True
         except ValueError:
             pass
-    raise row.wrong(column, f"{said[:40]!r} is no time: write seconds, or a date like 2026-03-01T14:05:00Z")
+    raise row.wrong(column, f"{said[:40]!r} is not a time: use seconds, or a date like 2026-03-01T14:05:00Z")
 
 
 # --- YAML blocks that are converted before they go into a `Story` ---------------------------------
@@ -358,11 +358,11 @@ def read_story(path: Path, changes: Mapping[str, Any] | None = None) -> Story:
             why = "that is ready can be dialled" if ready else "is ready"
             place = document.place_of(("hosts",))
             where = f"{path}:{place.line}:{place.column}"
-            raise ConfigError(f"{where}: hosts: none {why}: there is no day to tell")
+            raise ConfigError(f"{where}: hosts: none {why}: there is nothing to simulate")
         document = read_text(ordinary_day(path, rules), str(path))
     for key, value in (changes or {}).items():
         if not _put(document.value, key.split("."), value):
-            raise ConfigError(f"{path}: {key}: there is no such place in this story")
+            raise ConfigError(f"{path}: {key}: there is no such key in this story")
     return _Reader(path, document).story()
 
 
@@ -528,7 +528,7 @@ class _Reader:
                 continue
             [(word, inner)] = entry.items()
             if word not in known:
-                self._problem((*path, word), f"is no {what}{did_you_mean(word, known)}", at_key=True)
+                self._problem((*path, word), f"is not a {what}{did_you_mean(word, known)}", at_key=True)
             elif not isinstance(inner, dict):
                 self._problem((*path, word), "must be a block of keys and values")
             else:
@@ -605,14 +605,14 @@ class _Reader:
                     groups.append(group_of(block, common))
                     for key in ("speed", "notice"):
                         if key in block.model_fields_set:
-                            self._problem((*path, number, key), "is about `arrivals: FILE`: give that too")
+                            self._problem((*path, number, key), "requires `arrivals: FILE`")
         else:
             self._problem(path, "must be a number, a list of groups, or {cluster_file: ...}")
             return ()
         names = [group.spec.name for group in groups]
         for number, name in enumerate(names):
             if name in names[:number]:
-                self._problem((*path, number), f"another one is called {name!r} too: give it a name")
+                self._problem((*path, number), f"another group is also called {name!r}: rename one")
         if exclude:
             groups = [
                 replace(group, spec=replace(group.spec, rules=replace(group.spec.rules, exclude=exclude)))
@@ -658,7 +658,7 @@ class _Reader:
         story = replace(story, found_at=value)
         try:
             if not story.seeds:
-                raise ValueError("names nobody: without a seed no peer finds another")
+                raise ValueError("matches no peer: without a seed, peers cannot find each other")
         except ValueError as error:
             self._problem(("seeds",), str(error))
         return story
@@ -689,7 +689,7 @@ class _Reader:
             if planned.word == "thin_line" and story.carrier != "pieces":
                 self._problem(path, "needs `network: {carrier: pieces}`", at_key=True)
         if story.swarm is not None and not story.swarm.start < story.swarm.end <= story.safety:
-            self._problem(("swarm",), "start, end and safety must follow each other")
+            self._problem(("swarm",), "must satisfy start < end <= safety")
 
         try:
             story.weather_there()
@@ -703,7 +703,7 @@ class _Reader:
             if seconds > story.liveness.within:
                 self._problem(
                     ("promises", "eventually", word),
-                    f"cannot be seen: the liveness phase ends after {story.liveness.within:g} s",
+                    f"cannot be checked: the liveness phase ends after {story.liveness.within:g} s",
                 )
         peers = sum(not spec.stranger for spec in story.specs)
         if peers == 1 and promises.sometimes:
@@ -716,13 +716,13 @@ class _Reader:
         if "L3" in promises.eventually and story.copies > peers - 1:
             self._problem(
                 ("promises", "eventually", "L3"),
-                f"cannot be kept: {story.copies} copies beside the origin's are wanted of {peers} peers",
+                f"cannot be kept: {story.copies} copies besides the origin's need more than {peers} peers",
             )
         rates = any(spec.up or spec.down for spec in story.specs)
         if "bound_ratio" in promises.limits and not rates:
-            self._problem(("promises", "limits", "bound_ratio"), "cannot be measured: no line has a limit")
+            self._problem(("promises", "limits", "bound_ratio"), "cannot be measured: no peer has a rate")
         if rates and story.carrier == "unlimited":
-            self._problem(("peers",), "have limits: say `network: {carrier: pieces}`, or fluid")
+            self._problem(("peers",), "have rate limits: set `network: {carrier: pieces}`, or fluid")
 
     # --- reporting --------------------------------------------------------------------------------
 

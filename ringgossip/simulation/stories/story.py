@@ -55,44 +55,44 @@ from ringgossip.simulation.world import Partners, World
 # reaches its subject fails. `limits` are upper bounds on measures.
 
 ALWAYS = {
-    "S1": "a replica is visible only whole",
-    "S2": "nothing a user made is changed, moved or deleted",
-    "S3": "sequences never go back, and what one peer admits every peer admits",
-    "S4": "nobody is sent what it did not ask for, or receives what a rule refuses it",
+    "S1": "a replica is visible only when complete",
+    "S2": "no user file is changed, moved or deleted",
+    "S3": "sequences never decrease, and all peers admit the same record for each",
+    "S4": "peers receive only what they requested and their rules allow",
     "S5": "bytes in flight, tables and rates stay within their limits",
     "S6": "a receipt counts verified, synced, renamed copies",
-    "S7": "no stranger learns a name, changes a view or costs much",
-    "no_resurrection": "whoever is gone does not come back in anybody's view",
-    "monotone_incarnations": "what is believed of a member never goes back",
+    "S7": "unauthenticated peers cannot learn names, change views or cause much work",
+    "no_resurrection": "a dead member returns only after a restart or a refutation",
+    "monotone_incarnations": "a member's incarnation never decreases in any view",
 }
 OPTIONAL = {
-    "no_false_death": "nobody who runs and can be reached is declared dead",
+    "no_false_death": "no running, reachable member is declared dead",
     "obtainable": "a version that reached a lasting node is available until it is superseded or expires",
     "last_copy": "nothing that reached a lasting node loses its last copy before it expires",
 }
 
 EVENTUALLY = {
-    "L1": "all hold the same catalog, and each what it wants",
-    "L2": "every view is the set of those that run",
-    "L3": "everything has its copies, and its origin knows",
+    "L1": "all peers have the same catalog, and each holds what it wants",
+    "L2": "every peer sees exactly the running members",
+    "L3": "every artifact has its copies, and its origin knows of them",
     "quiet": "traffic is back to idle",
-    "target": "everything has the copies that are wanted, wherever somebody may hold one",
-    "placed": "nobody holds what it does not want",
+    "target": "every artifact meets its copy target, as far as eligible nodes exist",
+    "placed": "no peer holds an artifact that it does not want",
     "level": "disk use of the lasting nodes has levelled off",
     "healthy": "no node reports a problem",
 }
 
-_TOO_FEW = "too few copies: want fewer (`replication_target`, `copies`), or let more nodes receive that kind"
+_TOO_FEW = "too few copies: lower `replication_target` or `copies`, or let more nodes receive that kind"
 # Advice for a broken promise. Breaking a promise that is not listed here is always a bug.
 _ADVICE = {
-    "L1": "some lack data that somebody has: is a line too thin or a disk full, or the time too short?",
-    "L2": "some do not see each other: can they reach a seed, and can one of each two be dialled?",
+    "L1": "some peers lack data that others have: is a link too slow, a disk full, or the deadline short?",
+    "L2": "some peers do not see each other: can they reach a seed, and can one of each pair be dialled?",
     "L3": _TOO_FEW,
     "target": _TOO_FEW,
-    "placed": "somebody holds what a rule says is not for it: did a role or a rule change after it came?",
-    "quiet": "something is still being moved or tried: too much for the lines, or a peer is not found?",
-    "no_false_death": "a node that runs was given up: is it paused for longer than its patience?",
-    "obtainable": "a node waited a minute for what a lasting node has: is a line too thin or a disk full?",
+    "placed": "a peer holds an artifact that it does not want: did its role or rules change afterwards?",
+    "quiet": "transfers or retries are still running: is bandwidth too low, or a peer unreachable?",
+    "no_false_death": "a running node was declared dead: was it paused beyond the suspicion timeout?",
+    "obtainable": "a node waited a minute for what a lasting node has: is a link too slow or a disk full?",
     "last_copy": "every disk with a copy was lost: keep copies on more lasting nodes",
     "level": "disks keep filling: add a `retention` rule, or run for three times the longest lifetime",
     "healthy": "`ringgossip status` would report this: is a lasting node gone, or `copies` too high?",
@@ -104,17 +104,17 @@ def advice_on(name: str, kind: str) -> str:
     if kind == "limit":
         return "the figure is above the limit that the story sets: raise it, or see the measures below"
     if name not in ALWAYS | OPTIONAL | EVENTUALLY:
-        return "a promise of your program, which says what keeps it"
-    return _ADVICE.get(name, "a bug of ringgossip, whatever happened to the cluster: please report it")
+        return "this is a promise of your own program: see its check function"
+    return _ADVICE.get(name, "this is a bug in ringgossip, whatever the faults: please report it")
 
 
 # Conditions for `sometimes`, in addition to event and fault names.
 SEEN = {
-    "chunk_refused": "a chunk with false bytes came and was refused",
-    "resumed_transfer": "a transfer went on where an earlier one had stopped",
-    "packet_refused": "a packet from outside was refused",
-    "rule_broken": "a member broke a rule of the protocol, and it was counted",
-    "copied_from_third": "a chunk came from somebody who is not its origin",
+    "chunk_refused": "a corrupt chunk was received and rejected",
+    "resumed_transfer": "an interrupted transfer was resumed",
+    "packet_refused": "an unauthenticated packet was rejected",
+    "rule_broken": "a member's protocol violation was detected",
+    "copied_from_third": "a chunk came from a peer other than its origin",
 }
 EVENT_NAMES = tuple(
     name
@@ -130,34 +130,34 @@ def sometimes() -> tuple[str, ...]:
 
 MEASURES = {
     "settle_seconds": "from the end of faults until L1 and L2 held",
-    "events": "events of the kernel",
-    "virtual_seconds": "how long the run was",
+    "events": "simulator events processed",
+    "virtual_seconds": "length of the run in virtual time",
     "chunk_bytes": "bytes of chunks that were received",
-    "useful_bytes": "those of copies that became whole, every chunk once",
-    "overhead": "chunk bytes that were not useful, as a share of those that were",
+    "useful_bytes": "chunk bytes of completed copies, counting each chunk once",
+    "overhead": "wasted chunk bytes, as a fraction of useful bytes",
     "datagram_bytes": "bytes of datagrams that were sent",
-    "datagrams_per_peer_second": "datagrams that a peer sent a second, while it ran",
+    "datagrams_per_peer_second": "datagrams sent per second by a running peer",
     "message_bytes": "bytes of messages that were sent on connections, without chunks",
     "suspicions": "how often a member was suspected",
-    "false_suspicions": "how often one was suspected that ran and could be reached",
-    "false_deaths": "how often one was declared dead that ran and could be reached",
-    "deaths_across_walls": "how often one was declared dead that ran, behind a partition or a cut way",
+    "false_suspicions": "how often a running, reachable member was suspected",
+    "false_deaths": "how often a running, reachable member was declared dead",
+    "deaths_across_walls": "how often a running member was declared dead across a partition",
     "record_seconds_half": "from publishing until half of the members knew the record",
     "record_seconds_99": "from publishing until 99 % of the members knew the record",
     "record_seconds_all": "from publishing until all members knew the record",
-    "copies": "how often a publication reached a member, itself or a later version",
+    "copies": "how often a published version, or a later one, reached a member",
     "copy_seconds_median": "from publishing until half of all wanted copies were there",
     "copy_seconds_90": "from publishing until nine of ten wanted copies were there",
     "copy_seconds_last": "from publishing until the last wanted copy was there",
-    "bound_ratio": "the slowest spread of a new file, over the least time the lines allow",
-    "syncs_failed": "calls of sync that were answered with a failure",
-    "sync_seconds_urgent": "the slowest call of sync of high or critical priority",
-    "asked_missing": "what a sync asked for by name and its target does not hold in the end",
-    "errands_left": "what absent nodes are still to be told to pull",
-    "pulls_at_a_time": "the most artifacts that one peer was pulling at the same time",
-    "training_ratio": "time to copy at peers that train, over that of the others: medians",
-    "drain_ratio": "time to copy of what ephemeral nodes published, over that of the others: medians",
-    "copies_lost_with_machines": "publications of which no copy was left when their machine went",
+    "bound_ratio": "worst ratio of a new file's distribution time to the minimum that bandwidth allows",
+    "syncs_failed": "sync calls that failed",
+    "sync_seconds_urgent": "duration of the slowest sync call of high or critical priority",
+    "asked_missing": "artifacts that a sync requested and its target still lacks at the end",
+    "errands_left": "sync requests still pending for absent nodes",
+    "pulls_at_a_time": "peak number of concurrent downloads at one peer",
+    "training_ratio": "median copy time at training peers, divided by that at other peers",
+    "drain_ratio": "median copy time of ephemeral nodes' artifacts, divided by that of other artifacts",
+    "copies_lost_with_machines": "artifacts whose newest version was lost with terminated machines",
 }
 
 
@@ -267,7 +267,7 @@ def _rate(value: Any) -> float | None:
         return None
     checked = _amount(value)
     if checked < 1000:
-        raise ValueError(f"a line of {checked:g} bytes a second moves nothing: at least 1000")
+        raise ValueError(f"a rate of {checked:g} bytes per second is too low: at least 1000")
     return checked
 
 
@@ -351,7 +351,7 @@ def read_who(value: Any) -> Any:
             except ValueError as error:
                 raise ValueError(f"{key}: {error}" if key in _SELECTORS else str(error)) from None
         if not set(value) - {"share"}:
-            raise ValueError("must say of whom, for example {role: training} or {accepts: false, share: 0.5}")
+            raise ValueError("must select peers, such as {role: training} or {accepts: false, share: 0.5}")
         return value
     if isinstance(value, list | tuple):
         return tuple(value)
@@ -698,9 +698,9 @@ class Story:
             if known and str(value) not in known:
                 as_said = {"True": "true", "False": "false"}
                 there = [as_said.get(word, word) for word in known if word not in ("", "None")]
-                why = f"{key} is {' or '.join(there[:8])} here" if there else f"nobody has a {key}"
-                return f"names nobody in this story: {why}"
-        return "names nobody in this story"
+                why = f"{key} is {' or '.join(there[:8])} here" if there else f"no peer has a {key}"
+                return f"matches no peer in this story: {why}"
+        return "matches no peer in this story"
 
     def scaled(self, peers: int) -> "Story":
         """Return the story scaled to `peers` peers. Groups keep their proportions and at least one peer."""
@@ -728,7 +728,7 @@ class Story:
             for task in story.tasks:
                 story.peers_of(task.by if isinstance(task, Publish | Withdraw) else task.peers)
             if not story.seeds:
-                raise ValueError("no peer is left that newcomers could find")
+                raise ValueError("no seed node is left")
             story.weather_there()
         except ValueError as error:
             raise ConfigError(f"{self.file or self.name}: with {peers} peers, {error}") from None

@@ -33,7 +33,7 @@ _EXPECTED = ("measure", "where", "value", "within", "at_most", "at_least", "stat
 _STATISTICS = ("median", "mean", "highest", "lowest")
 _TOLERANCE = re.compile(r"[0-9.]+(?:e-?[0-9]+)? *%?\Z")
 _MAX_CASES = 1000
-_WHICH = "`ringgossip simulate STORY --seeds A..B` says which."
+_WHICH = "`ringgossip simulate STORY --seeds A..B` shows which seeds broke them."
 
 
 def run(setup: Mapping[str, Any], seed: str) -> dict[str, float]:
@@ -67,7 +67,7 @@ def read_own(path: Path) -> Study:
     }
     combinations = [dict(zip(varied, values)) for values in product(*varied.values())]
     if len(combinations) > _MAX_CASES:
-        raise reader.refuse(("sweep",), f"these are more than {_MAX_CASES} combinations")
+        raise reader.refuse(("sweep",), f"has more than {_MAX_CASES} combinations")
     expected = whole.get("expect")
     if not isinstance(expected, list) or not expected:
         raise reader.refuse(("expect",), "must be a list like `- {measure: settle_seconds, at_most: 2}`")
@@ -95,7 +95,8 @@ def _expected(
     table = reader.table(said, at, _EXPECTED)
     measure = reader.text(table, "measure", at)
     if measure not in MEASURES:
-        raise reader.refuse((*at, "measure"), f"{measure!r} is no measure{did_you_mean(measure, MEASURES)}")
+        hint = did_you_mean(measure, MEASURES)
+        raise reader.refuse((*at, "measure"), f"{measure!r} is not a measure{hint}")
     where = reader.table(table.get("where") or {}, (*at, "where"))
     for key, value in where.items():
         if key not in varied or value not in varied[key]:
@@ -109,7 +110,7 @@ def _expected(
         raise reader.refuse((*at, judge), f"must be a number, not {figure!r}")
     tolerance = str(table.get("within", "")).strip()
     if (judge == "value") != bool(_TOLERANCE.match(tolerance)):
-        text = "needs `within`, for example 5% or 0.01" if judge == "value" else "`within` is about `value`"
+        text = "needs `within`, for example 5% or 0.01" if judge == "value" else "`within` requires `value`"
         raise reader.refuse((*at, "within"), text)
     statistic = reader.word(table, "statistic", at, _STATISTICS, "median")
     note = reader.text(table, "note", at, "")

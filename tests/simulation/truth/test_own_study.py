@@ -91,10 +91,10 @@ def test_an_installed_story_has_its_name(study: Path) -> None:
     [
         ("runs: 3", "runs: 0", "3:1: runs: must be a whole number from 1 on"),
         ("runs:", "rums:", "3:1: rums: is not a key here"),
-        ("measure: copies", "measure: copiez", "'copiez' is no measure; did you mean 'copies'?"),
+        ("measure: copies", "measure: copiez", "'copiez' is not a measure; did you mean 'copies'?"),
         ("within: 1%", "within: a bit", "expect[0].within: needs `within`, for example 5% or 0.01"),
         (", within: 1%", "", "expect[0].within: needs `within`"),
-        ("value: 3, within: 0", "at_most: 3, within: 0", "expect[2].within: `within` is about `value`"),
+        ("value: 3, within: 0", "at_most: 3, within: 0", "expect[2].within: `within` requires `value`"),
         ("value: 3, within: 0", "at_most: many", "expect[2].at_most: must be a number, not 'many'"),
         (
             "value: 3, within: 0",
