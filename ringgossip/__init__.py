@@ -1,9 +1,7 @@
-"""The public names of the library, each loaded at first use.
+"""The public API of ringgossip. Each name is imported lazily, on first use.
 
-`import ringgossip` costs a host program next to nothing: no trio, no
-cryptography, no yaml until a name that needs them is touched. To add a name,
-add its line in three places: for type checkers, to the table, to `__all__`; a
-test compares them.
+`import ringgossip` is cheap: trio, cryptography and yaml are loaded only when a name needs them. To add a
+name, list it in the `TYPE_CHECKING` block, in `_HOMES` and in `__all__`; a test checks that they agree.
 """
 
 from importlib import import_module
@@ -18,7 +16,7 @@ if TYPE_CHECKING:
 
 __version__ = "0.3.0"
 
-# name -> the module that defines it; a name that is itself a module stands with itself.
+# Name -> the module that defines it. A submodule maps to itself.
 _HOMES = {
     "PeerConfig": "ringgossip.config",
     "RinggossipError": "ringgossip.errors",
@@ -49,7 +47,7 @@ def __getattr__(name: str) -> Any:
     with quick_turns():
         module = import_module(home)
     value = module if home == f"ringgossip.{name}" else getattr(module, name)
-    # Kept, so that this function runs once for each name.
+    # Cache the value, so that this function runs once per name.
     globals()[name] = value
     return value
 

@@ -1,7 +1,7 @@
-"""What programs are told of an artifact and of who has it, whichever door they use.
+"""The artifact, version and receipt types that both the client and in-process peers return.
 
-Named tuples: dataclasses would double the time that a trainer's worker takes to
-import the client. `results` makes dataclasses of them, for whoever has a peer.
+These are named tuples, because dataclasses would double the client's import time in a trainer's worker.
+`results` wraps them as dataclasses for in-process peers.
 """
 
 from collections.abc import Mapping
@@ -21,17 +21,17 @@ class _ArtifactFields(NamedTuple):
     path: str | None
     complete: bool
     holders: tuple[str, ...]
-    unlisted: str = ""  # withdrawn, retired, not_permitted: then only those see it who ask for all
-    via: str = ""  # the member that put it where we read it, on a disk that we share; no copy of ours
-    newer_by: str = ""  # the node that published this name later: `wait_for` returns that one's
+    unlisted: str = ""  # why it is hidden from default listings, such as withdrawn, retired or not_permitted
+    via: str = ""  # the member whose copy we read from a shared disk; we then hold no copy ourselves
+    newer_by: str = ""  # the node that published this name later; `wait_for` returns that node's version
 
 
 class Artifact(_ArtifactFields):
-    """One artifact as this peer knows it; `root` in hex, `path` only while it can be read here."""
+    """An artifact as this peer knows it. `root` is in hex; `path` is None unless it is readable locally."""
 
     # Programs unpack the tuple, so its length is fixed: later additions are attributes only.
     lost = False  # no living member holds any version
-    fallback = 0  # the older version that counts while no living member holds this one
+    fallback = 0  # the older version that is used while no living member holds this one
     warning = ""  # from `wait_for`: why this is not the newest version
 
     def noted(self, **attributes: object) -> Self:
@@ -41,25 +41,25 @@ class Artifact(_ArtifactFields):
 
     @classmethod
     def read(cls, told: Mapping[str, Any]) -> "Artifact":
-        """Return an artifact out of its `as_dict`; what a newer peer says more is left out."""
+        """Build an artifact from the output of `as_dict`, ignoring keys that a newer peer adds."""
         known = {**told, "holders": tuple(told["holders"])}
         artifact = cls(**{field: known[field] for field in cls._fields if field in known})
         return artifact.noted(**{name: told[name] for name in _ATTRIBUTES if name in told})
 
     @property
     def text(self) -> str:
-        """The artifact as people write it, `kind/origin/name`."""
+        """The artifact's key as text: `kind/origin/name`."""
         return f"{self.kind}/{self.origin}/{self.name}"
 
     def as_dict(self) -> dict[str, Any]:
-        """Return it as plain data."""
+        """Return the artifact as JSON-compatible data."""
         plain = {**self._asdict(), "metadata": dict(self.metadata), "holders": list(self.holders)}
         return plain | {name: getattr(self, name) for name in _ATTRIBUTES}
 
     def matches(self, filters: Mapping[str, object]) -> bool:
-        """Tell whether fields or metadata have these values; None filters nothing.
+        """Return whether the fields or metadata equal all values in `filters`. None matches anything.
 
-        The name of a folder may be given without the `/` at its end.
+        A folder's name may be given without its trailing `/`.
         """
         return all(
             value is None or self._value(key) == value or (key == "name" and self.name == f"{value}/")
@@ -92,15 +92,16 @@ class Version(NamedTuple):
         return cls(*(known[field] for field in cls._fields))
 
     def as_dict(self) -> dict[str, Any]:
-        """Return it as plain data."""
+        """Return the version as JSON-compatible data."""
         return {**self._asdict(), "holders": list(self.holders)}
 
 
 class Receipt(NamedTuple):
-    """Who has a published version: `holders` have confirmed a verified, synced copy, `missing` have not.
+    """The replication status of a published version.
 
-    `copies` counts the holders, this peer not among them; `wanted` is what was asked for.
-    `unchanged`: this very version was published before.
+    `holders` have confirmed a verified, fsynced copy; `missing` have not. `copies` counts the holders,
+    excluding this peer, and `wanted` is the requested count. `unchanged` means that this exact version was
+    already published.
     """
 
     artifact: Artifact
@@ -110,23 +111,23 @@ class Receipt(NamedTuple):
     missing: tuple[str, ...]
     unchanged: bool = False
     warnings: tuple[str, ...] = ()
-    snapshot_seconds: float = 0.0  # how long a live database was read for it; no other process is told
+    snapshot_seconds: float = 0.0  # time spent reading a live database; not sent to other processes
 
     @classmethod
     def read(cls, told: Mapping[str, Any], artifact: type[Artifact] = Artifact) -> "Receipt":
-        """Return a receipt out of its `as_dict`, with an artifact of this type."""
-        said = told["receipt"]
-        holders, missing, warnings = (tuple(said[key]) for key in ("holders", "missing", "warnings"))
+        """Build a receipt from the output of `as_dict`, using `artifact` as the artifact's class."""
+        data = told["receipt"]
+        holders, missing, warnings = (tuple(data[key]) for key in ("holders", "missing", "warnings"))
         published = artifact.read(told["artifact"])
-        return cls(published, said["copies"], said["wanted"], holders, missing, said["unchanged"], warnings)
+        return cls(published, data["copies"], data["wanted"], holders, missing, data["unchanged"], warnings)
 
     @property
     def fulfilled(self) -> bool:
-        """Whether there are as many copies as were asked for."""
+        """Whether the requested number of copies exists."""
         return self.copies >= self.wanted
 
     def as_dict(self) -> dict[str, Any]:
-        """Return it as plain data, as `ringgossip publish --json` prints it."""
+        """Return the receipt as `ringgossip publish --json` prints it."""
         return {
             "artifact": self.artifact.as_dict(),
             "receipt": {

@@ -1,71 +1,71 @@
-"""Every exception of the package, grouped by who must act.
+"""The package's exceptions, grouped by who must act.
 
     RinggossipError
-      UsageError         the caller: a wrong argument, name or file        exit 2
-        ConfigError      the person who wrote the configuration file       exit 2
-      OperationFailed    the operator: the world did not allow it          exit 1
-        ArtifactRefused  the author of the artifact: it is torn or unsafe
-        StoreError       the owner of the disk
-        CredentialsError the person who enrolled this node
-        TimedOut         nobody yet: it may still come true
-        SnapshotPostponed  nobody yet: the database is locked, or its writer would be blocked
-        PeerGone         the caller: the peer was closed or is not running
-      PeerMisbehaved     another machine: never leaves the wire; counted and told as an event
+      UsageError           the caller: a wrong argument, name or file         exit 2
+        ConfigError        the author of the configuration file               exit 2
+      OperationFailed      the operator: a valid request failed at run time   exit 1
+        ArtifactRefused    the artifact's author: it is incomplete or unsafe
+        StoreError         the owner of the disk
+        CredentialsError   the person who enrolled this node
+        TimedOut           no action yet: the operation may still complete
+        SnapshotPostponed  no action yet: the database is locked, or its writer would be blocked
+        PeerGone           the caller: the peer was closed or is not running
+      PeerMisbehaved       a remote peer: handled internally, counted and reported as an event
 
 Messages are one line and say what to do next.
 """
 
 
 class RinggossipError(Exception):
-    """The root of all errors that ringgossip raises on purpose."""
+    """The base class of all errors that ringgossip raises deliberately."""
 
     exit_code = 1
 
 
 class UsageError(RinggossipError, ValueError):
-    """A wrong argument: nothing was changed."""
+    """An argument is invalid. Nothing was changed."""
 
     exit_code = 2
 
 
 class ConfigError(UsageError):
-    """A configuration file says something wrong; the text has file, line and column."""
+    """A configuration file is invalid. The message gives the file, line and column."""
 
 
 class OperationFailed(RinggossipError):
-    """What was asked could not be done."""
+    """A valid request could not be completed."""
 
 
 class ArtifactRefused(OperationFailed):
-    """A file was not published, or not made visible, because of what is in it."""
+    """A file was not published, or not made visible, because its contents failed a check."""
 
 
 class StoreError(OperationFailed):
-    """The data folder is locked, full, damaged or not ours."""
+    """The data folder is locked, full, damaged or belongs to another node."""
 
 
 class CredentialsError(OperationFailed):
-    """Certificates or keys are missing, foreign or expired."""
+    """Certificates or keys are missing, expired or from another cluster."""
 
 
 class TimedOut(OperationFailed):
-    """Not true yet when the time was over."""
+    """The timeout expired before the operation completed."""
 
 
 class SnapshotPostponed(OperationFailed):
-    """A live database was not copied now; the text says why, and what the owner of its writer can do."""
+    """A snapshot of a live database was postponed. The message says why and how to adjust the writer."""
 
 
 class PeerGone(OperationFailed):
-    """The peer was closed, or none runs on this data folder."""
+    """The peer was closed, or no peer is running on this data folder."""
 
 
 class PeerMisbehaved(RinggossipError):
-    """Bytes from another machine broke a rule of the protocol."""
+    """Data from another machine violated the protocol."""
 
 
 def only_error(group: BaseException) -> BaseException:
-    """Return the one error in a group, however deep it is; else the group itself, or what is none."""
+    """Unwrap nested exception groups that hold a single error; otherwise return `group` unchanged."""
     error = group
     while isinstance(error, BaseExceptionGroup):
         if len(error.exceptions) != 1:

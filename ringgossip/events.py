@@ -1,6 +1,6 @@
-"""The events that a peer tells its application, one frozen dataclass each.
+"""The events that a peer emits to its application, each a frozen dataclass.
 
-`peer.listen()` yields them in order. Times are not in them; artifacts are named `kind/origin/name`.
+`peer.listen()` yields them in order. Events carry no timestamps. Artifacts are named `kind/origin/name`.
 """
 
 import re
@@ -15,11 +15,11 @@ _WORDS = re.compile("(?<=[a-z])(?=[A-Z])")
 
 @frozen
 class Event(Untouched):
-    """The root of all events."""
+    """The base class of all events."""
 
     @property
     def event_type(self) -> str:
-        """Its name as programs of the sync daemon know it: `DATA_SYNC_STARTED`."""
+        """The event's name in the older sync daemon's style, such as `DATA_SYNC_STARTED`."""
         return _WORDS.sub("_", type(self).__name__).upper()
 
     def as_dict(self) -> dict[str, Any]:
@@ -27,7 +27,7 @@ class Event(Untouched):
         return {"event": type(self).__name__, **asdict(self)}
 
 
-# --- who is there -----------------------------------------------------------
+# --- membership -----------------------------------------------------------------------------------
 
 
 @frozen
@@ -43,7 +43,7 @@ class PeerSuspected(Event):
 
 @frozen
 class PeerRecovered(Event):
-    """A suspected or lost member proved to be alive."""
+    """A suspected or lost member is alive again."""
 
     name: str
 
@@ -56,14 +56,14 @@ class PeerRestarted(Event):
 
 @frozen
 class PeerLost(Event):
-    """Declared dead: it did not refute in time."""
+    """A member was declared dead, because it did not refute a suspicion in time."""
 
     name: str
 
 
 @frozen
 class PeerLeft(Event):
-    """It said goodbye; this is no death."""
+    """A member left the cluster gracefully."""
 
     name: str
 
@@ -85,24 +85,24 @@ class ClonedIdentity(Event):
 
 @frozen
 class DatagramsBlocked(Event):
-    """UDP does not get through to a member; everything runs over links."""
+    """UDP does not reach a member, so all traffic to it uses TCP links."""
 
     name: str
 
 
-# --- strangers and wrongdoers -----------------------------------------------
+# --- authentication and protocol errors -----------------------------------------------------------
 
 
 @frozen
 class StrangerRefused(Event):
-    """Connections or datagrams were not from members of this cluster.
+    """Inbound connections or datagrams failed to authenticate as members of this cluster.
 
-    One event sums up all that came in half a minute: `count` of them, the latest from `address`, from
-    `addresses` hosts (1000 are told apart). What answers where this peer connects to has events of its own.
+    One event summarises half a minute: `count` attempts from `addresses` distinct hosts (counted up to 1000),
+    the latest from `address`. Failed outbound connections have their own events.
     """
 
     address: str
-    reason: str  # or several, in the order in which they came up
+    reason: str  # one or more reasons, in order of first occurrence
     count: int = 1
     addresses: int = 1
 
@@ -124,7 +124,7 @@ class PeerProtocolError(Event):
     reason: str
 
 
-# --- what exists -------------------------------------------------------------
+# --- artifacts ------------------------------------------------------------------------------------
 
 
 @frozen
@@ -152,12 +152,12 @@ class ArtifactShown(Event):
     sequence: int
     size: int
     path: str
-    via: str  # who put it there, on a disk that we share; that is no copy of ours
+    via: str  # the member whose copy we read from a shared disk; we hold no copy ourselves
 
 
 @frozen
 class ArtifactRejected(Event):
-    """All chunks were proven, but the file is not what its kind demands, or cannot be stored."""
+    """All chunks were verified, but the file failed its kind's checks or could not be stored."""
 
     artifact: str
     sequence: int
@@ -166,7 +166,7 @@ class ArtifactRejected(Event):
 
 @frozen
 class ArtifactShrank(Event):
-    """A version does not follow from its predecessor, which was kept under `kept_as`."""
+    """A new version may lack data that its predecessor has, so the predecessor was kept as `kept_as`."""
 
     artifact: str
     sequence: int
@@ -176,7 +176,7 @@ class ArtifactShrank(Event):
 
 @frozen
 class ArtifactWithdrawn(Event):
-    """Its origin ended the artifact: not listed, not wanted; files that are here stay."""
+    """The origin withdrew the artifact. It is no longer listed or downloaded; local files stay."""
 
     artifact: str
     sequence: int
@@ -184,7 +184,7 @@ class ArtifactWithdrawn(Event):
 
 @frozen
 class VersionLost(Event):
-    """No living member holds this version; the older version `fallback` counts until a holder returns."""
+    """No living member holds this version. The older version `fallback` is used until a holder returns."""
 
     artifact: str
     sequence: int
@@ -209,7 +209,7 @@ class ArtifactExpired(Event):
 
 @frozen
 class NodeRetired(Event):
-    """The authority ended a name, up to this generation: what that node published is listed no more."""
+    """The authority retired a node name up to this generation. The node's artifacts are unlisted."""
 
     name: str
     generation: int
@@ -217,7 +217,7 @@ class NodeRetired(Event):
 
 @frozen
 class AuthorChanged(Event):
-    """A model or npz of this name comes from `origin` now, and came from `before`: `wait_for` follows."""
+    """The latest version of this name is now from `origin` instead of `before`; `wait_for` follows it."""
 
     kind: str
     name: str
@@ -227,7 +227,7 @@ class AuthorChanged(Event):
 
 @frozen
 class ArtifactNotPermitted(Event):
-    """A node published what its certificate does not allow: nobody lists it or takes it for that name."""
+    """A node published an artifact outside its certificate's rights. Peers do not list or use it."""
 
     artifact: str
     sequence: int
@@ -253,14 +253,14 @@ class OriginEquivocated(Event):
 
 @frozen
 class PublicationWithdrawn(Event):
-    """A published user file changed under us; that version is no longer served from here."""
+    """A published source file was modified, so this node no longer serves that version."""
 
     artifact: str
     sequence: int
     reason: str
 
 
-# --- moving -------------------------------------------------------------------
+# --- transfers ------------------------------------------------------------------------------------
 
 
 @frozen
@@ -273,7 +273,7 @@ class TransferStarted(Event):
 
 @frozen
 class TransferStalled(Event):
-    """Nobody reachable serves what is missing; retried when somebody does."""
+    """No reachable peer serves the missing chunks. The transfer resumes when one does."""
 
     artifact: str
     sequence: int
@@ -282,7 +282,7 @@ class TransferStalled(Event):
 
 @frozen
 class BadChunk(Event):
-    """A peer sent bytes that do not have the hash they should."""
+    """A peer sent a chunk with the wrong hash."""
 
     name: str
     artifact: str
@@ -291,28 +291,28 @@ class BadChunk(Event):
 
 @frozen
 class CopyConfirmed(Event):
-    """Another peer told us that it holds a verified, synced copy."""
+    """Another peer confirmed that it holds a verified, fsynced copy."""
 
     artifact: str
     sequence: int
     holder: str
 
 
-# --- our own machine ----------------------------------------------------------
+# --- this node ------------------------------------------------------------------------------------
 
 
 @frozen
 class StorageTrouble(Event):
-    """A full disk, an I/O error, a damaged file. The peer goes on."""
+    """A local storage problem: a full disk, an I/O error or a damaged file. The peer keeps running."""
 
     reason: str
 
 
 @frozen
 class CertificateExpires(Event):
-    """Our certificate ends, or has ended, at `not_after` (Unix seconds): nobody links with us then.
+    """This node's certificate expires, or has expired, at `not_after` (Unix seconds).
 
-    0: the authority retired this node.
+    Peers refuse links after that. `not_after` is 0 if the authority retired this node.
     """
 
     not_after: int
@@ -327,15 +327,15 @@ class SnapshotDeferred(Event):
     reason: str
 
 
-# --- the rules: who gets what, and what hinders it ---------------------------------
+# --- sync policy, limits and routes ---------------------------------------------------------------
 
 
 @frozen
 class DataSync(Event):
-    """A synchronisation that somebody asked for, or a plan made.
+    """A sync that a user requested or a strategy started.
 
-    The fields are the union of all that programs of the reference read;
-    `targets` are node names, `duration` is in seconds.
+    The fields are all those that consumers of the older sync daemon's events read. `targets` are node names;
+    `duration` is in seconds.
     """
 
     sync_type: str = ""  # hybrid, ephemeral, broadcast, manual, priority, catch_up, drain
@@ -358,7 +358,7 @@ class DataSyncStarted(DataSync):
 
 @frozen
 class DataSyncCompleted(DataSync):
-    """`DATA_SYNC_COMPLETED`: everything that was asked for is where it should be."""
+    """`DATA_SYNC_COMPLETED`: all requested artifacts reached their targets."""
 
 
 @frozen
@@ -368,7 +368,7 @@ class DataSyncFailed(DataSync):
 
 @frozen
 class OrphanGamesRegistered(Event):
-    """`ORPHAN_GAMES_REGISTERED`: so many files of games of `node_id` are here, pulled now or before."""
+    """`ORPHAN_GAMES_REGISTERED`: `file_count` game files from `node_id` are now stored on this node."""
 
     node_id: str
     config_key: str = ""
@@ -387,7 +387,7 @@ class ReceivingChanged(Event):
 
 @frozen
 class PushRefused(Event):
-    """A peer will not receive what we would give it."""
+    """A peer refused to receive artifacts that we offered."""
 
     name: str
     kind: str
@@ -397,7 +397,7 @@ class PushRefused(Event):
 
 @frozen
 class CopiesMissing(Event):
-    """So many of our artifacts have fewer copies than wanted; the oldest for so many seconds."""
+    """`artifacts` of our artifacts are under-replicated, the oldest of them for `oldest` seconds."""
 
     kind: str
     artifacts: int
@@ -406,14 +406,14 @@ class CopiesMissing(Event):
 
 @frozen
 class CopiesComplete(Event):
-    """Every artifact of this kind has its copies again."""
+    """All our artifacts of this kind have the wanted number of copies again."""
 
     kind: str
 
 
 @frozen
 class ArtifactEvicted(Event):
-    """A copy left this store by its rules; enough other nodes hold it, who pledged to keep it."""
+    """A local copy was evicted, after enough other holders promised to keep theirs."""
 
     artifact: str
     sequence: int
@@ -423,7 +423,7 @@ class ArtifactEvicted(Event):
 
 @frozen
 class BudgetSpent(Event):
-    """What may leave this node in a `day` or `month` has left; until then only critical data is served."""
+    """The send budget for this `day` or `month` is used up. Until it resets, only critical data is served."""
 
     period: str
     bytes: int
@@ -431,7 +431,7 @@ class BudgetSpent(Event):
 
 @frozen
 class BulkConnectionFailed(Event):
-    """The fast connection for chunks to a peer cannot be used: they go over TLS, at more CPU time."""
+    """The bulk connection to a peer is unusable, so chunks use the TLS link, which costs more CPU."""
 
     name: str
     reason: str
@@ -439,7 +439,7 @@ class BulkConnectionFailed(Event):
 
 @frozen
 class RouteUnavailable(Event):
-    """A way to other peers, such as the proxy, does not work for anybody: the other ways go first."""
+    """A route, such as the proxy, fails for all peers. Other routes are tried first."""
 
     route: str
     reason: str
@@ -447,7 +447,7 @@ class RouteUnavailable(Event):
 
 @frozen
 class BreakerOpened(Event):
-    """A route to a peer failed again and again; it is tried again after so many seconds."""
+    """A route to a peer failed repeatedly. Its circuit breaker retries it after `seconds`."""
 
     name: str
     route: str
@@ -457,7 +457,7 @@ class BreakerOpened(Event):
 
 @frozen
 class BreakerClosed(Event):
-    """A route that had failed works."""
+    """A route that had failed works again."""
 
     name: str
     route: str
@@ -465,7 +465,7 @@ class BreakerClosed(Event):
 
 @frozen
 class TerminationNoticed(Event):
-    """The provider says that this machine goes away; the drain begins."""
+    """The provider announced that this machine will be terminated. A drain starts."""
 
     source: str
 
@@ -479,18 +479,18 @@ class TerminationNoticesUnavailable(Event):
 
 @frozen
 class DrainCompleted(Event):
-    """The outbox is empty, or time was over: `below` are artifacts with fewer copies than wanted."""
+    """A drain finished or timed out. `below` lists the artifacts that are still under-replicated."""
 
     copied: int
     below: tuple[str, ...]
 
 
-# --- what programs tell us: `peer.notify(NAME, ...)` ------------------------------------
+# --- signals from programs: `peer.notify(NAME, ...)` ----------------------------------------------
 
 
 @frozen
 class Signal(Event):
-    """Something that happened at `node_id` and changes what we do."""
+    """An application event at `node_id` that affects sync priorities."""
 
     node_id: str
     config_key: str = ""
@@ -498,7 +498,7 @@ class Signal(Event):
 
 @frozen
 class TrainingStarted(Signal):
-    """`TRAINING_STARTED`: that node weighs more until `TrainingCompleted`."""
+    """`TRAINING_STARTED`: the node gets a higher weight until `TrainingCompleted`."""
 
 
 @frozen
@@ -508,12 +508,12 @@ class TrainingCompleted(Signal):
 
 @frozen
 class NodeRecovered(Signal):
-    """`NODE_RECOVERED`: what it missed is offered to it at once."""
+    """`NODE_RECOVERED`: the artifacts that the node missed are offered to it at once."""
 
 
 @frozen
 class OrphanGamesDetected(Signal):
-    """`ORPHAN_GAMES_DETECTED`: its games are pulled at critical priority."""
+    """`ORPHAN_GAMES_DETECTED`: the node's games are pulled at critical priority."""
 
 
 SIGNALS: dict[str, type[Signal]] = {
@@ -523,39 +523,39 @@ SIGNALS: dict[str, type[Signal]] = {
     "ORPHAN_GAMES_DETECTED": OrphanGamesDetected,
 }
 
-# Other words for the node that are in use.
-_NODE_WORDS = ("node_id", "host", "source_node", "node")
+# Accepted names for the field that identifies the node.
+_NODE_FIELDS = ("node_id", "host", "source_node", "node")
 
 
 def signal(name: str, fields: Mapping[str, object]) -> Signal:
-    """Return the signal that a program means. Raises `ValueError` with one line.
+    """Build the signal called `name` from `fields`. Raises `ValueError` if either is invalid.
 
-    The node may be called by any of the names in use; fields that we do not
-    know are ignored, since programs of the reference send many.
+    The node may be given as `node_id`, `host`, `source_node` or `node`. Unknown fields are ignored, because
+    programs written for the older sync daemon send many.
     """
     kind = SIGNALS.get(name)
     if kind is None:
         raise ValueError(f"{name!r} is not a signal: use one of {', '.join(SIGNALS)}")
-    node = next((fields[word] for word in _NODE_WORDS if fields.get(word)), None)
+    node = next((fields[word] for word in _NODE_FIELDS if fields.get(word)), None)
     if not isinstance(node, str):
         raise ValueError(f"{name} is about a node: say node_id")
     config_key = fields.get("config_key") or ""
     return kind(node, config_key if isinstance(config_key, str) else "")
 
 
-# --- listening itself ------------------------------------------------------------
+# --- listeners ------------------------------------------------------------------------------------
 
 
 @frozen
 class EventsMissed(Event):
-    """A listener was too slow: so many events before the next one were thrown away."""
+    """The listener was too slow, and `count` events were dropped at this point."""
 
     count: int
 
 
-# --- all of them -------------------------------------------------------------------
+# --- registry -------------------------------------------------------------------------------------
 
-# Every event that may be told, by its name.
+# Every concrete event class, by name.
 EVENTS: dict[str, type[Event]] = {
     name: kind
     for name, kind in list(globals().items())

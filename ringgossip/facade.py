@@ -1,13 +1,13 @@
-"""The names that programs of the older sync daemon call, carried out by the local peer.
+"""The API of the older sync daemon, implemented on top of the local peer.
 
+    from ringgossip.facade import SyncFacade, sync
 
     await sync("models", targets=["all"])
     response = await SyncFacade.get_instance().sync(data_type="games", targets=["node-1"], priority="high")
 
-Callable from asyncio and from trio. The local peer is the one that runs on the
-data folder RINGGOSSIP_DATA names; where none runs, one is run for this program,
-from the configuration RINGGOSSIP_CONFIG names, a node.yaml that lies here, the
-variables that stand for its keys, or the token in RINGGOSSIP_JOIN.
+Works with asyncio and trio. The local peer is the one running on the data folder in RINGGOSSIP_DATA. If none
+is running, one is started for this program, configured by the file in RINGGOSSIP_CONFIG, a node.yaml in the
+working directory, the `RINGGOSSIP_<KEY>` variables, or the token in RINGGOSSIP_JOIN.
 """
 
 import atexit
@@ -49,11 +49,11 @@ __all__ = [
     "verify_game_count",
 ]
 
-_MB = 1e6  # The reference says mbps and means megabytes a second.
+_MB = 1e6  # In the older daemon's API, "mbps" means megabytes per second.
 
 
 class SyncStrategy(StrEnum):
-    """How what this node publishes is spread."""
+    """How this node distributes what it publishes."""
 
     HYBRID = "hybrid"
     EPHEMERAL = "ephemeral"
@@ -62,7 +62,7 @@ class SyncStrategy(StrEnum):
 
 
 class DaemonStatus(StrEnum):
-    """How a daemon is; a degraded one does its work."""
+    """The daemon's state. A degraded daemon still works."""
 
     RUNNING = "running"
     DEGRADED = "degraded"
@@ -72,7 +72,7 @@ class DaemonStatus(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class SyncResponse:
-    """What became of a sync; `details["items"]` has one row for each (artifact, target)."""
+    """The result of a sync. `details["items"]` has one row per (artifact, target)."""
 
     success: bool
     backend_used: str
@@ -85,7 +85,7 @@ class SyncResponse:
 
 @dataclass(frozen=True, slots=True)
 class HealthCheckResult:
-    """`timestamp` in Unix seconds."""
+    """The result of a health check. `timestamp` is in Unix seconds."""
 
     healthy: bool
     status: DaemonStatus
@@ -95,7 +95,7 @@ class HealthCheckResult:
 
 
 class _LocalPeer:
-    """The peer of this machine: one that runs, or one that we run until the program ends. Thread-safe."""
+    """The local peer: an already running one, or one that we run until the program exits. Thread-safe."""
 
     def __init__(
         self, data: str | os.PathLike[str] | None, config: str | os.PathLike[str] | None, strategy: str | None
@@ -109,14 +109,14 @@ class _LocalPeer:
         self._ours = ExitStack()
 
     def get(self) -> Any:
-        """Return a client of it. Raises `UsageError` when there is neither."""
+        """Return a handle to the peer, starting it if needed. Raises `UsageError` if none is configured."""
         with self._lock:
             if self._peer is None:
                 self._peer = self._found() or self._run()
             return self._peer
 
     def running(self) -> Any:
-        """Return a client of it if it runs; None if not, and none is started."""
+        """Return a handle to the peer if it is running, else None. Never starts one."""
         with self._lock:
             if self._peer is None and self._data is not None:
                 with contextlib.suppress(PeerGone):
@@ -129,7 +129,7 @@ class _LocalPeer:
         try:
             return ringgossip.connect(self._data)
         except PeerGone:
-            if self._configuration() is None and not _variables_say_all():
+            if self._configuration() is None and not _configured_by_environment():
                 raise
             return None
 
@@ -141,7 +141,7 @@ class _LocalPeer:
 
     def _run(self) -> Any:
         path = self._configuration()
-        if path is None and not _variables_say_all():
+        if path is None and not _configured_by_environment():
             raise UsageError(
                 "which peer? set RINGGOSSIP_DATA to the data folder of a running one, "
                 "or RINGGOSSIP_CONFIG to the configuration of one to run here, or RINGGOSSIP_JOIN to a token"
@@ -154,10 +154,10 @@ class _LocalPeer:
         if self._strategy is not None:
             settings = replace(settings, strategy=self._strategy)
         try:
-            # If it runs already, it stays until we have left.
+            # If this peer is already running in this process, it stays open until we close it too.
             peer = self._ours.enter_context(ringgossip.run_in_thread(settings))
         except StoreError:
-            # Perhaps another object of this program has it.
+            # The store is locked, perhaps by another object in this program: connect to that peer.
             with contextlib.suppress(PeerGone):
                 return ringgossip.connect(settings.data)
             raise
@@ -165,7 +165,7 @@ class _LocalPeer:
         return peer
 
     def close(self) -> None:
-        """End a peer of our own; one that we found runs on."""
+        """Stop the peer if we started it; otherwise only disconnect."""
         with self._lock, contextlib.suppress(RinggossipError):
             if self._peer is not None:
                 self._peer.close()
@@ -173,8 +173,8 @@ class _LocalPeer:
             self._ours.close()
 
 
-def _variables_say_all() -> bool:
-    """Tell whether the environment describes a peer to run: only who runs one needs such things."""
+def _configured_by_environment() -> bool:
+    """Return whether the environment has credentials or a token, which are only needed to run a peer."""
     return bool(os.environ.get("RINGGOSSIP_CREDENTIALS") or token_in_environment())
 
 
@@ -191,12 +191,15 @@ class SyncFacade:
         *,
         strategy: str | None = None,
     ) -> None:
-        """`data`: folder of a running peer; `config`: of one to run. The environment says both by default."""
+        """Use the running peer on the folder `data`, or start one from the file `config`.
+
+        Both default to their environment variables.
+        """
         self._local = _LocalPeer(data, config, strategy)
 
     @classmethod
     def get_instance(cls) -> "SyncFacade":
-        """Return the one facade of this process."""
+        """Return the process-wide facade."""
         with cls._making:
             if cls._instance is None:
                 cls._instance = cls()
@@ -204,7 +207,10 @@ class SyncFacade:
 
     @classmethod
     def reset_instance(cls) -> None:
-        """Forget it, and end its peer if it runs one: for tests, and after the environment changed."""
+        """Drop the process-wide facade and stop any peer that it started.
+
+        Use this in tests, or after changing the environment.
+        """
         with cls._making:
             if cls._instance is not None:
                 cls._instance._local.close()
@@ -224,9 +230,9 @@ class SyncFacade:
         prefer_ephemeral: bool = False,
         require_confirmation: bool = False,
     ) -> SyncResponse:
-        """Bring artifacts to nodes; `targets` None or ["all"] means every eligible one.
+        """Replicate artifacts to `targets`. None or ["all"] means every eligible node.
 
-        `timeout_seconds` None: what the peer's `sync_timeout_seconds` says, 300 by default.
+        `timeout_seconds` defaults to the peer's `sync_timeout_seconds` (300 unless configured).
         """
         options = {
             "board_type": board_type,
@@ -248,19 +254,21 @@ class SyncFacade:
         config_key: str | None = None,
         data_type: str = "games",
     ) -> SyncResponse:
-        """Pull here what `source_node` holds, at critical priority."""
+        """Pull what `source_node` holds to this node, at critical priority."""
         return _response(await self._ask("trigger_priority_sync", reason, source_node, config_key, data_type))
 
     def health_check(self) -> HealthCheckResult:
-        """Return how the local peer is."""
+        """Return the health of the local peer."""
         try:
-            told = _plain(self._local.get().health_check())
+            result = _plain(self._local.get().health_check())
         except RinggossipError as error:
             return HealthCheckResult(False, DaemonStatus.ERROR, str(error))
-        status = DaemonStatus.RUNNING if told["status"] == "healthy" else DaemonStatus.DEGRADED
-        if not told["healthy"]:
+        status = DaemonStatus.RUNNING if result["status"] == "healthy" else DaemonStatus.DEGRADED
+        if not result["healthy"]:
             status = DaemonStatus.ERROR
-        return HealthCheckResult(told["healthy"], status, told["message"], told["timestamp"], told["details"])
+        return HealthCheckResult(
+            result["healthy"], status, result["message"], result["timestamp"], result["details"]
+        )
 
     async def _ask(self, verb: str, *arguments: Any, **options: Any) -> Any:
         def ask() -> Any:
@@ -270,7 +278,7 @@ class SyncFacade:
 
 
 class AutoSyncDaemon:
-    """Background sync. The local peer is the daemon: starting it means that there is one."""
+    """Background sync. The local peer acts as the daemon, and `start` makes sure that it is running."""
 
     _instance: "AutoSyncDaemon | None" = None
     _making = threading.Lock()
@@ -282,9 +290,9 @@ class AutoSyncDaemon:
         data: str | os.PathLike[str] | None = None,
         config: str | os.PathLike[str] | None = None,
     ) -> None:
-        """`strategy` holds for a peer that this program runs; None: what its configuration says.
+        """`strategy` applies to a peer that this program starts (None: use its configuration).
 
-        One that runs already has its own: `start` warns if that is another.
+        An already running peer keeps its own strategy, and `start` warns if that differs.
         """
         try:
             self.strategy = None if strategy is None else SyncStrategy(strategy)
@@ -302,7 +310,7 @@ class AutoSyncDaemon:
             return cls._instance if cls._instance is not None else cls()
 
     async def start(self) -> None:
-        """Find the local peer, or run one; raises `UsageError` or `OperationFailed`, one line each."""
+        """Connect to the local peer, or start one. Raises `UsageError` or `OperationFailed`."""
         runs_with = await in_thread(lambda: self._facade._local.get().status()["sync"]["strategy"])
         if self.strategy not in (None, runs_with):
             warnings.warn(
@@ -313,34 +321,34 @@ class AutoSyncDaemon:
         self._started = True
 
     async def stop(self) -> None:
-        """End a peer that this daemon runs."""
+        """Stop the peer if this daemon started it."""
         self._started = False
         await in_thread(self._facade._local.close)
 
     async def sync_now(self, data_type: str = "all") -> SyncResponse:
-        """Bring everything to every eligible node now."""
+        """Replicate `data_type` to every eligible node now."""
         return await self._facade.sync(data_type)
 
     def health_check(self) -> HealthCheckResult:
-        """Return how the peer of this machine is, whoever started it; stopped if none runs."""
+        """Return the local peer's health, even if another program started it; STOPPED if none runs."""
         if not self._started and (self._started is False or self._facade._local.running() is None):
             return HealthCheckResult(False, DaemonStatus.STOPPED, "the daemon was not started")
         return self._facade.health_check()
 
 
 class SyncScheduler:
-    """The oldest name for a sync; `sync` does the same."""
+    """Deprecated: use `sync`."""
 
     async def schedule_sync(self, targets: Iterable[str] | None = None) -> SyncResponse:
-        """Bring games to these nodes."""
+        """Replicate games to `targets`."""
         warnings.warn('SyncScheduler is deprecated: await sync("games", targets=...)', DeprecationWarning, 2)
         return await sync("games", targets)
 
 
 def should_sync_to_node(node_id: str, data_type: str) -> bool:
-    """Tell whether a node may be given this kind of data by us: no excluded node, no full or shared disk.
+    """Return whether we may send this kind to a node: it is not excluded, full or on our shared disk.
 
-    Blocks while the local peer answers. Raises `UsageError` for a node or a kind that is not known.
+    Blocks until the local peer answers. Raises `UsageError` for an unknown node or kind.
     """
     kind = normalise_kind(data_type)
     peer = SyncFacade.get_instance()._local.get()
@@ -354,30 +362,30 @@ def should_sync_to_node(node_id: str, data_type: str) -> bool:
 
 
 async def sync(data_type: str = "all", targets: Iterable[str] | None = None, **options: Any) -> SyncResponse:
-    """Do what `SyncFacade.sync` does."""
+    """Call `SyncFacade.sync` on the process-wide facade."""
     return await SyncFacade.get_instance().sync(data_type, targets, **options)
 
 
 def _plain(answer: Any) -> Any:
-    """Return the plain data that a client answers with; a peer of our own answers with objects."""
+    """Return an answer as a dict. A client returns dicts, but an in-process peer returns objects."""
     return answer if isinstance(answer, dict) else answer.as_dict()
 
 
 def _member(member: Any) -> Mapping[str, Any]:
-    """Return a member as a client names it; a peer of our own answers with objects."""
+    """Return a member as a dict. A client returns dicts, but an in-process peer returns objects."""
     if isinstance(member, dict):
         return member
     facts = member.facts
     return {"name": member.name, "storage_group": facts.storage_group, "refuses": dict(facts.refuses)}
 
 
-def _response(told: Mapping[str, Any]) -> SyncResponse:
+def _response(result: Mapping[str, Any]) -> SyncResponse:
     return SyncResponse(
-        told["success"],
-        told["backend_used"],
-        tuple(told["nodes_synced"]),
-        told["bytes_transferred"],
-        told["duration_seconds"],
-        tuple(told["errors"]),
-        told["details"],
+        result["success"],
+        result["backend_used"],
+        tuple(result["nodes_synced"]),
+        result["bytes_transferred"],
+        result["duration_seconds"],
+        tuple(result["errors"]),
+        result["details"],
     )

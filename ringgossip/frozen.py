@@ -1,10 +1,9 @@
-"""Frozen dataclasses that are quick to create: messages, effects and records are made by the million.
+"""Fast frozen dataclasses, for messages, effects and records, which are created by the million.
 
-`frozen` makes a dataclass like the standard library's frozen one with slots, the same to `fields`, `replace`,
-`asdict` and `match`, with two differences. It is frozen for mypy, which refuses whoever changes a field,
-while at run time nothing stands in the way: that is what makes such an object dear. And the class itself is
-made in a quarter of the time, since only its `__init__` is compiled: there are hundreds, and every start
-of a peer and of a command makes them.
+`frozen` works like `dataclass(frozen=True, slots=True)` with `fields`, `replace`, `asdict` and `match`. It
+differs in two ways. Immutability is enforced only by mypy, because the run-time check is what makes frozen
+instances slow to create. And defining a class takes a quarter of the time, because only `__init__` is
+compiled; every start of a peer or command defines hundreds of them.
 """
 
 from collections.abc import Callable, Iterator
@@ -16,7 +15,7 @@ _T = TypeVar("_T")
 
 
 class Untouched:
-    """A base for what goes to other people's programs: nobody changes a field of it at run time either."""
+    """A base class that also enforces immutability at run time, for objects given to user code."""
 
     __slots__ = ()
 
@@ -35,7 +34,7 @@ def frozen(kind: type[_T]) -> type[_T]:
     """Make a class a frozen dataclass with slots."""
     made: Any = dataclass(init=False, repr=False, eq=False, slots=True)(kind)
     made.__init__ = _init(made)
-    made.__frozen__ = True  # for whoever looks for what may change
+    made.__frozen__ = True  # lets the simulator's checks recognise immutable classes
     for method in _shared(fields(made)):
         if method.__name__ not in vars(kind):
             setattr(made, method.__name__, method)
@@ -67,7 +66,7 @@ def _init(made: Any) -> Any:
 
 
 def _shared(all_fields: "tuple[Field[Any], ...]") -> Iterator[Callable[..., Any]]:
-    """Yield the methods that need no code of their own."""
+    """Yield `__eq__`, `__hash__` and `__repr__` as closures, which need no compilation per class."""
     compared = [each.name for each in all_fields if each.compare]
     hashed = [each.name for each in all_fields if (each.compare if each.hash is None else each.hash)]
     shown = [each.name for each in all_fields if each.repr]
@@ -80,8 +79,8 @@ def _shared(all_fields: "tuple[Field[Any], ...]") -> Iterator[Callable[..., Any]
         return hash(digest(self))
 
     def __repr__(self: object) -> str:
-        told = ", ".join(f"{name}={getattr(self, name)!r}" for name in shown)
-        return f"{self.__class__.__qualname__}({told})"
+        values = ", ".join(f"{name}={getattr(self, name)!r}" for name in shown)
+        return f"{self.__class__.__qualname__}({values})"
 
     yield from (__eq__, __hash__, __repr__)
 

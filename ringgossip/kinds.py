@@ -1,18 +1,19 @@
-"""The registry of kinds of artifact. Everything that depends on a kind is read from its row.
+"""The registry of artifact kinds. All kind-specific behaviour is read from a `Kind`.
 
-A program adds a kind of its own before it starts or opens a peer:
+To add a kind, register it before you start or open a peer:
 
+    from ringgossip.kinds import Kind, register_kind
 
     register_kind(Kind("replays", checks="my_package.replays"))
 
-`checks` names a module with two functions. It is imported when the first file is
-checked, also in the process of an embedded peer:
+`checks` names a module with two functions. It is imported when the first file is checked, including in an
+embedded peer's process:
 
     def inspect_source(path: Path) -> Inspection: ...   # raises ArtifactRefused
     def check_arrival(path: Path) -> str | None: ...    # why the file is refused, or None
 
-Members that lack a kind are never sent anything of it; `status` names them.
-`KINDS` may grow while modules are loaded, so nobody keeps a copy of its names.
+Members that lack a kind are never sent artifacts of that kind; `status` lists them. `KINDS` may grow while
+modules are imported, so do not cache its names.
 """
 
 import re
@@ -24,9 +25,9 @@ from typing import Final
 from ringgossip.errors import UsageError
 from ringgossip.strategies import PLANS
 
-# What every member of every version knows. The wire names these by their place: the order is fixed.
+# The kinds that every release knows. The wire format refers to them by index, so the order is fixed.
 FIRST_KINDS: Final = ("games", "models", "npz")
-MOST_KINDS: Final = 16  # as many as a member's card can name
+MOST_KINDS: Final = 16  # the number that fits in a member's node metadata
 
 _NAME = re.compile(r"[a-z][a-z0-9_-]{0,31}")
 
@@ -37,23 +38,23 @@ class Kind:
 
     name: str
     _: KW_ONLY
-    # The module with the two checks; empty: any file is welcome.
+    # The module with the two check functions; if empty, any file is accepted.
     checks: str = ""
-    # Other words for it that users may write.
+    # Other names that users may write.
     aliases: tuple[str, ...] = ()
-    # One file of this kind, and several, as people call them; empty: as the kind.
+    # Singular and plural for a file of this kind, used in messages; if empty, the kind's name.
     files: tuple[str, str] = ("", "")
-    # Goes into every record, so that a later version may choose another one.
+    # Stored in every record, so that a later release can change it.
     chunk_size: int = 1 << 20
-    # SQLite databases that are written while they are published: only ever read through a snapshot.
+    # SQLite databases that are published while being written, and so are read only through snapshots.
     live: bool = False
-    # Which kind is transferred first: the smallest number.
+    # Transfer order: kinds with a smaller rank go first.
     rank: int = 1
-    # Received although the disk is filling up, as long as its floor holds.
+    # Still received when the disk is filling up, until free space reaches `disk.floor_bytes`.
     essential: bool = False
-    # The roles that pull it although nobody asks.
+    # The roles that download this kind automatically.
     wanted_by: tuple[str, ...] = ("training",)
-    # What `strategy: auto` means for it, and on a node that may vanish.
+    # What `strategy: auto` means for this kind, on a persistent and on an ephemeral node.
     strategy: str = "hybrid"
     ephemeral_strategy: str = "ephemeral"
 
@@ -69,7 +70,7 @@ KINDS: Final[dict[str, Kind]] = {
             chunk_size=64 << 10,  # a multiple of every page size of SQLite
             live=True,
         ),
-        # Checkpoints are small, and a node without the newest one works in vain.
+        # Checkpoints go first: they are small, and a node with a stale one wastes its work.
         Kind(
             "models",
             checks="ringgossip.content.kinds.models",
@@ -87,12 +88,12 @@ KINDS: Final[dict[str, Kind]] = {
 
 
 def is_kind_name(word: str) -> bool:
-    """Tell whether a kind may be called so, here or at another member."""
+    """Return whether `word` is a valid name for a kind, registered or not."""
     return _NAME.fullmatch(word) is not None
 
 
 def register_kind(kind: Kind) -> None:
-    """Add a kind, before a peer starts; the same row may be added again. Raises `UsageError`."""
+    """Register a kind before a peer starts. Idempotent for an equal `Kind`. Raises `UsageError`."""
     if KINDS.get(kind.name) == kind:
         return
     if not is_kind_name(kind.name):
@@ -112,12 +113,12 @@ def register_kind(kind: Kind) -> None:
 
 
 def kinds_by_rank() -> tuple[str, ...]:
-    """Return all kinds, the first to be transferred first; of one rank live databases last."""
+    """Return all kinds in transfer order. Within a rank, live databases come last."""
     return tuple(sorted(KINDS, key=lambda kind: (KINDS[kind].rank, KINDS[kind].live)))
 
 
 def added_kinds() -> tuple[Kind, ...]:
-    """Return the kinds that not every version knows."""
+    """Return the registered kinds that are not built in."""
     return tuple(kind for kind in KINDS.values() if kind.name not in FIRST_KINDS)
 
 
@@ -135,11 +136,11 @@ def normalise_kind(word: str) -> str:
 
 
 def files_text(kinds: Iterable[str]) -> str:
-    """Return how many files of each kind these are, for people: `2 checkpoints and 1 database`."""
+    """Format the number of files per kind: `2 checkpoints and 1 database`."""
     counts = Counter(kinds)
     return " and ".join(f"{count} {KINDS[kind].files[count > 1] or kind}" for kind, count in counts.items())
 
 
 def _words() -> dict[str, str]:
-    """Return every word in use for a kind, with the kind that it means."""
+    """Map every kind name and alias to its kind."""
     return {word: kind.name for kind in KINDS.values() for word in (kind.name, *kind.aliases)}

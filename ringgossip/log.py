@@ -1,4 +1,4 @@
-"""The logger of the whole package. What it writes is printable, whatever files and nodes are called."""
+"""The package's logger. It escapes non-printable characters, which may occur in file and node names."""
 
 import logging
 from typing import Any
@@ -20,7 +20,7 @@ class _Printable(logging.Filter):
 
 
 def _escaped(value: Any) -> Any:
-    """Return numbers as they are, since a message may want them in its own format."""
+    """Escape a log argument. Numbers are left unchanged, so that formats such as `%d` still work."""
     return value if isinstance(value, int | float) else printable(str(value))
 
 

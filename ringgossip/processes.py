@@ -1,4 +1,4 @@
-"""Child processes: start our modules in them, and keep our sockets out of forked ones."""
+"""Child processes: run our modules in them, and close our sockets in forked ones."""
 
 import contextlib
 import os
@@ -8,12 +8,10 @@ from typing import Protocol
 from weakref import WeakSet
 
 # --- starting ---------------------------------------------------------------------------------
-#
-# A child that is started by `python -m` may find another installation, or none: what a program did to its
-# `sys.path` counts only there.
+# A child started with `python -m` may find a different ringgossip installation, or none, because it does not
+# inherit changes to `sys.path`. The child therefore loads this package by its file path.
 
-# Our own paths come last: a `pathlib` or `typing` that somebody installed from PyPI must not hide
-# the standard library's.
+# Append the parent's paths, so that a `pathlib` or `typing` from PyPI cannot shadow the standard library.
 _START = """
 import sys
 from importlib import import_module
@@ -28,18 +26,15 @@ import_module(sys.argv[2]).main()
 
 def command(module: str, python: str = sys.executable) -> list[str]:
     """Return the command that calls `main` of one of our modules."""
-    # -P: a folder that happens to hold a `json.py` must not be imported from.
-    # Not `ringgossip.__file__`: beside a clone of that name Python takes its folder for the package.
+    # -P: do not import from the working directory, which might hold a `json.py`. Avoid `ringgossip.__file__`:
+    # next to a clone named ringgossip, Python takes that folder for the package.
     package = str(Path(__file__).absolute().with_name("__init__.py"))
     return [python, "-P", "-c", _START, package, module, *filter(os.path.isabs, sys.path)]
 
 
 # --- forking ----------------------------------------------------------------------------------
-#
-# Close our sockets and our lock in forked children, so that they do not outlive the peer.
-#
-# Training programs with an embedded peer fork workers. A child that keeps a copy holds the port and the store
-# for as long as it lives, although the peer has ended.
+# Training programs with an embedded peer fork workers. A child that inherits our sockets and lock would hold
+# the port and the store after the peer has stopped, so they are closed after a fork.
 
 
 class _Closable(Protocol):
@@ -50,7 +45,7 @@ _ours: WeakSet[_Closable] = WeakSet()
 
 
 def close_in_children(thing: _Closable) -> None:
-    """Have a socket or file closed in every process that is forked off this one."""
+    """Register a socket or file to be closed in every child forked from this process."""
     _ours.add(thing)
 
 

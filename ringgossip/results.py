@@ -1,8 +1,6 @@
-"""What a peer hands out to programs: frozen copies, never live objects.
+"""The result types that a peer returns to programs. They are immutable copies, never live state.
 
-Programs that only talk to a peer make these too, so this module loads nothing
-heavy.
-Source of the fields that scripts rely on: design, section 9.
+Client programs import this module too, so keep its imports cheap.
 """
 
 from collections.abc import Mapping
@@ -19,7 +17,7 @@ if TYPE_CHECKING:
 else:
 
     def _dataclass_of(named_tuple):
-        """Return the type as a dataclass too: programs call `asdict` and `replace` on what a peer returns."""
+        """Make a named tuple a dataclass too, because programs call `asdict` and `replace` on results."""
         declared = next(base for base in named_tuple.__mro__ if "_fields" in vars(base))
         fields = declared.__annotations__.items()
         namespace = {"__slots__": (), "__module__": __name__, "__doc__": named_tuple.__doc__}
@@ -40,10 +38,10 @@ else:
 
 @dataclass(frozen=True, slots=True)
 class TransferView:
-    """One transfer under way; sizes in bytes, rate in bytes a second, `seconds` until the last progress.
+    """A transfer in progress. Sizes are in bytes; `seconds` runs from its start to its last progress.
 
-    `received` bytes have travelled for it, and `spared` need not since chunks came compressed.
-    `seconds_left` is None while nothing moves.
+    `received` counts the bytes sent over the network, and `spared` the bytes saved by compression.
+    `seconds_left` is None while the transfer is stalled.
     """
 
     artifact: str
@@ -61,7 +59,7 @@ class TransferView:
 
 @dataclass(frozen=True, slots=True)
 class WaitingView:
-    """What is wanted and does not come, and why; `seconds` until the next try, None where no time is set."""
+    """A wanted artifact that is not downloading, and why. `seconds` until the next retry, if one is set."""
 
     artifact: str
     sequence: int
@@ -72,7 +70,7 @@ class WaitingView:
 
 @dataclass(frozen=True, slots=True)
 class UploadView:
-    """What one node is being sent: artifacts, and bytes a second for all of them together."""
+    """The artifacts being uploaded to one node, and their combined rate."""
 
     to: str
     artifacts: tuple[str, ...]
@@ -81,11 +79,11 @@ class UploadView:
 
 @dataclass(frozen=True, slots=True)
 class Explanation:
-    """The answer for one artifact and one node. `code` is a word for scripts, `sentence` a paragraph.
+    """Why a node does or does not get an artifact: `code` for scripts, `sentence` for people.
 
-    Codes: why it is wanted (`role holder asked origin`), or why it is not (`coordinator
-    excluded status kind disk storage_group not_wanted withdrawn retired
-    not_permitted`, and `evicted`, which only the node itself knows).
+    Codes if it is wanted: `role`, `holder`, `asked`, `origin`. Codes if it is not: `coordinator`, `excluded`,
+    `status`, `kind`, `disk`, `storage_group`, `not_wanted`, `withdrawn`, `retired`, `not_permitted`, and
+    `evicted`, which only the node itself can report.
     """
 
     artifact: str
@@ -95,40 +93,40 @@ class Explanation:
     held: bool
     holders: tuple[str, ...]
     copies_wanted: int
-    plan: str  # how its origin spreads it, if that is us
-    weight: float  # of the node as a partner, and as one who asks
-    urgency: float | None  # its weight among what waits to be pulled; None: that node has it, or need not
-    limit: float | None  # of our exchange with that node, bytes a second
-    # `breaker`: nobody who has it may be asked now; `absent`: all who have it are gone;
-    # `budget`: we give none now; else empty.
+    plan: str  # the distribution strategy, if this node is the origin
+    weight: float  # the node's weight as a sync partner and as a requester
+    urgency: float | None  # weight in the download queue; None if the node has it or does not need it
+    limit: float | None  # bandwidth limit between us and that node, in bytes per second
+    # What blocks the transfer, or empty. `breaker`: the circuit breakers of all holders are open; `absent`:
+    # all holders are gone; `budget`: our send budget is used up.
     hindrance: str
     sentence: str
 
 
 @dataclass(frozen=True, slots=True)
 class MemberFacts:
-    """What a member tells about itself; all of it may change while it runs."""
+    """A member's node metadata. Any field may change while the member runs."""
 
     addresses: tuple[Address, ...]  # where to reach it, advertised first; may be empty behind NAT
     role: str = "selfplay"
     ephemeral: bool = False
     provider: str | None = None
     storage_group: str | None = None
-    disk_used: float | None = None  # share, 0 to 1
+    disk_used: float | None = None  # fraction, 0 to 1
     training: bool = False
-    patience: float = 0.0  # seconds for which it may stall; nobody declares it dead earlier
+    patience: float = 0.0  # seconds that the member may stall before peers may declare it dead
     software: str = ""
     state: str = "ready"
-    refuses: tuple[tuple[str, str], ...] = ()  # kind and code, what it does not receive
-    wants: tuple[str, ...] | None = None  # kinds it pulls by itself; None: what its role's row says
+    refuses: tuple[tuple[str, str], ...] = ()  # (kind, reason code) for each kind that it does not receive
+    wants: tuple[str, ...] | None = None  # kinds that it pulls automatically; None: its role's default
     disk_free: int | None = None  # bytes
-    abilities: frozenset[str] = frozenset()  # what not every version can do, in short words
-    host: str = ""  # what the machine calls itself, of a node that joined by a token
+    abilities: frozenset[str] = frozenset()  # feature flags for what not every release supports
+    host: str = ""  # a token node's host name
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """What is known of one member, at one moment."""
+    """A snapshot of one member's state."""
 
     peer: PeerId
     name: str
@@ -140,7 +138,7 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class BreakerShape:
-    """How a route to a peer is: closed (with failures), open or half_open; `seconds` until the next trial."""
+    """A route's circuit breaker: closed (with failures), open or half_open. `seconds` until the retry."""
 
     peer: str
     route: str
@@ -152,7 +150,7 @@ class BreakerShape:
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """Whether this peer does its work; degraded is still healthy. `timestamp` in Unix seconds."""
+    """The result of a health check. A degraded peer is still healthy. `timestamp` is in Unix seconds."""
 
     healthy: bool
     status: str
@@ -161,7 +159,7 @@ class Health:
     details: Mapping[str, Any]
 
     def as_dict(self) -> dict[str, Any]:
-        """Return it as plain data."""
+        """Return the result as JSON-compatible data."""
         return {
             "healthy": self.healthy,
             "status": self.status,
@@ -173,7 +171,7 @@ class Health:
 
 @dataclass(frozen=True, slots=True)
 class SyncResult:
-    """`details["items"]` has a row for each (artifact, target), `details["message"]` a sentence."""
+    """The result of a sync. `details` has `items`, one per (artifact, target), and a summary `message`."""
 
     success: bool
     backend_used: str
@@ -184,13 +182,13 @@ class SyncResult:
     details: dict[str, Any]
 
     def as_dict(self) -> dict[str, Any]:
-        """Return it as plain data."""
+        """Return the result as JSON-compatible data."""
         return {**asdict(self), "nodes_synced": list(self.nodes_synced), "errors": list(self.errors)}
 
 
 @dataclass(frozen=True, slots=True)
 class DrainResult:
-    """`below` are artifacts with fewer copies elsewhere than wanted, the most endangered first."""
+    """The result of a drain. `below` lists under-replicated artifacts, those most at risk first."""
 
     complete: bool
     copied: int
@@ -198,5 +196,5 @@ class DrainResult:
     duration_seconds: float
 
     def as_dict(self) -> dict[str, Any]:
-        """Return it as plain data."""
+        """Return the result as JSON-compatible data."""
         return {**asdict(self), "below": list(self.below)}

@@ -1,7 +1,7 @@
-"""Tell the kernel and Python's interpreter how our threads take turns with others.
+"""Tune kernel time slices and the GIL switch interval.
 
-Peers run beside self-play workers that never rest. Nothing here changes the share of the processor that
-anybody gets, only the length of the turns.
+Peers run next to CPU-bound self-play workers. Nothing here changes any process's share of the CPU, only the
+length of the time slices.
 """
 
 import gc
@@ -13,12 +13,12 @@ from contextlib import contextmanager
 
 # --- in the process of a peer --------------------------------------------------------------
 
-# Linux gives a thread a few ms by default, about what one chunk takes. A thread that is stopped in the
-# middle holds the interpreter or a lock, others wait for it, and its bytes leave the processor's cache.
+# Linux's default time slice is a few ms, about the time needed for one chunk. A thread preempted in mid-chunk
+# holds the GIL or a lock while others wait, and its data is evicted from the CPU cache.
 TIME_SLICE = 0.030  # seconds
-# The number of the call on 64-bit machines; C libraries before glibc 2.41 have no function for it.
+# System call numbers on 64-bit machines. glibc has no wrapper before 2.41.
 _SCHED_SETATTR = {"x86_64": 314, "aarch64": 274}
-_SWITCH_SECONDS = 0.005  # Python's own
+_SWITCH_SECONDS = 0.005  # Python's default
 _is_peer = False
 
 
@@ -26,7 +26,7 @@ def tune_for_peer() -> None:
     """Set up a process that only runs a peer: after its modules are loaded, before its threads start."""
     global _is_peer
     _is_peer = True
-    # A peer makes many objects and hardly any cycles.
+    # A peer allocates many objects but creates few reference cycles, so collect less often.
     gc.freeze()
     gc.set_threshold(10_000)
     try:
@@ -38,16 +38,16 @@ def tune_for_peer() -> None:
 
 
 def _run_in_batches() -> None:
-    """Have this thread, and those it starts, wait for the end of a worker's turn and then get a long one.
+    """Make this thread and its children wait for long time slices instead of preempting workers.
 
-    Linux before 6.12 ignores the length. Sources: sched(7), `SCHED_BATCH`; sched_setattr(2); the kernel's
-    "EEVDF Scheduler".
+    Linux before 6.12 ignores the slice length. Sources: sched(7), `SCHED_BATCH`; sched_setattr(2); the
+    kernel's "EEVDF Scheduler".
     """
     import ctypes
     import struct
 
     if not hasattr(os, "SCHED_BATCH") or os.sched_getscheduler(0) not in (os.SCHED_OTHER, os.SCHED_BATCH):
-        return  # Another system, or the operator chose a policy.
+        return  # Not Linux, or the operator chose another policy.
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     number = _SCHED_SETATTR.get(os.uname().machine)
     if number is None or sys.maxsize < 2**32:
@@ -61,14 +61,14 @@ def _run_in_batches() -> None:
 
 
 def follow_lag(lag: float) -> None:
-    """In a peer's process, let threads ask less often for the interpreter while its holder cannot run."""
+    """In a peer's process, raise the GIL switch interval while the GIL's holder is kept off the CPU."""
     if _is_peer:
-        sys.setswitchinterval(max(_SWITCH_SECONDS, lag / 2))  # not all of it, or it would cause itself
+        sys.setswitchinterval(max(_SWITCH_SECONDS, lag / 2))  # the full lag would cause a feedback loop
 
 
 # --- in the process of a user's program ----------------------------------------------------
 
-_INTERVAL = 0.0001  # seconds; Python's own is 0.005
+_INTERVAL = 0.0001  # seconds; Python's default is 0.005
 
 _lock = threading.Lock()
 _inside = 0
@@ -77,11 +77,11 @@ _before = 0.0
 
 @contextmanager
 def quick_turns() -> Iterator[None]:
-    """Switch threads more often while the block loads modules, in whichever threads that is.
+    """Shorten the GIL switch interval while the block imports modules. Safe to nest across threads.
 
-    Loading a module makes some ten short system calls. Python gives its interpreter away at each, and a
-    thread that computes keeps it for 5 ms: beside three of them it took 8 seconds until a peer was open.
-    The interval holds for all threads of the program, so it is put back as soon as possible.
+    An import makes about ten short system calls. Each releases the GIL, and a CPU-bound thread then holds it
+    for 5 ms: next to three such threads, opening a peer took 8 seconds. The interval affects the whole
+    program, so it is restored as soon as possible.
     """
     global _inside, _before
     with _lock:
@@ -99,7 +99,7 @@ def quick_turns() -> Iterator[None]:
 
 
 def _forked() -> None:
-    """A forked child has none of the threads that were inside."""
+    """Reset the state in a forked child, which has none of the threads that were in `quick_turns`."""
     global _lock, _inside
     _lock = threading.Lock()
     if _inside:

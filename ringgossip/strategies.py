@@ -1,15 +1,14 @@
-"""The strategies that `strategy:` may name: how a node spreads what it publishes, a row of numbers each.
+"""The values of `strategy:`, which decide how a node distributes what it publishes.
 
-Every strategy rests on the same gossip. Its row only says who is told at once, how
-many copies are urgent, and how often what has too few copies is offered again. `auto`
-chooses a row by the kind of data and of node: see `protocol/policy/weights.py`.
+All strategies use the same gossip. A strategy's `Plan` only sets which peers are notified at once, how many
+copies are urgent, and how often under-replicated artifacts are offered again. `auto` picks a plan by the kind
+of artifact and node; see `protocol/policy/weights.py`.
 
-A program adds a strategy of its own before it starts or opens a peer:
+To add a strategy, register it before you start or open a peer:
 
+    from ringgossip.strategies import Plan, register_strategy
 
     register_strategy(Plan("careful", fanout=1, interval=20.0, copies=4))
-
-Source: reference, "Sync Strategies"; field notes, section 1.
 """
 
 from dataclasses import dataclass
@@ -22,14 +21,14 @@ NEVER = float("inf")
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """One row. `interval` in seconds, `copies` beside our own."""
+    """The parameters of one strategy. `interval` is in seconds; `copies` excludes the origin's own."""
 
     name: str
-    fanout: int  # peers that are linked and told at once; gossip tells the others a moment later
-    interval: float  # main cycle: what is below its copies by then is offered again
-    copies: int  # write-through: urgent until so many others hold it, even if `copies:` says fewer
-    persistent_first: bool = False  # ephemeral peers are told only when no other is left
-    everyone: bool = False  # every eligible peer is told at once, whatever `fanout` says
+    fanout: int  # peers that are dialed and notified at once; gossip reaches the others shortly after
+    interval: float  # how often under-replicated artifacts are offered again
+    copies: int  # write-through: urgent until this many other nodes hold it, even if `copies:` is lower
+    persistent_first: bool = False  # notify ephemeral peers only when no persistent peer is left
+    everyone: bool = False  # notify every eligible peer at once, ignoring `fanout`
 
 
 PLANS: Final[dict[str, Plan]] = {
@@ -40,17 +39,17 @@ PLANS: Final[dict[str, Plan]] = {
         # Two copies: one more machine may vanish in the same minute.
         Plan("ephemeral", 3, 30.0, 2, True, False),
         Plan("broadcast", 3, 60.0, 0, False, True),
-        # What coordinators do with kinds that they do not take; no word for users.
+        # Internal: used by coordinators for the kinds that they do not receive.
         Plan("skip", 0, NEVER, 0, False, False),
     )
 }
 
 
-_OURS: Final = tuple(PLANS)
+_BUILT_IN: Final = tuple(PLANS)
 
 
 def register_strategy(plan: Plan) -> None:
-    """Add a strategy, before a peer starts; the same row may be added again. Raises `UsageError`."""
+    """Register a strategy before a peer starts. Idempotent for an equal `Plan`. Raises `UsageError`."""
     if PLANS.get(plan.name) == plan:
         return
     if plan.name in PLANS or plan.name == "auto" or not plan.name.isidentifier():
@@ -62,9 +61,9 @@ def register_strategy(plan: Plan) -> None:
 
 def added_strategies() -> tuple[Plan, ...]:
     """Return the strategies that programs have added."""
-    return tuple(plan for plan in PLANS.values() if plan.name not in _OURS)
+    return tuple(plan for plan in PLANS.values() if plan.name not in _BUILT_IN)
 
 
 def strategy_words() -> tuple[str, ...]:
-    """Return what `strategy:` may say."""
+    """Return the valid values of `strategy:`."""
     return (*(name for name in PLANS if name != "skip"), "auto")

@@ -1,16 +1,15 @@
-"""Format text for people: sizes, rates, times and lists, and names that others chose."""
+"""Format sizes, rates, durations, lists and untrusted names for display."""
 
 from collections.abc import Sequence
 
-# --- text that others chose -------------------------------------------------------------------
-#
-# A name or path may hold characters that a terminal or a browser obeys.
-# U+202E, for example, makes everything after it read backwards, and an escape code can clear the screen.
-# Whatever prints such text for people passes it through here; JSON is exact.
+# --- untrusted text -------------------------------------------------------------------------------
+# A name or path may contain control characters that a terminal or browser interprets. For example, U+202E
+# reverses the text after it, and an escape code can clear the screen. All human-readable output passes such
+# text through these functions. JSON output is left exact.
 
 
 def printable(text: str) -> str:
-    """Return `text` in one line, with every character escaped that is not printable: `\\u202e`, `\\n`."""
+    """Return `text` as one line, with non-printable characters escaped: `\\u202e`, `\\n`."""
     if text.isprintable():
         return text
     return "".join(
@@ -19,12 +18,12 @@ def printable(text: str) -> str:
 
 
 def printable_lines(text: str) -> str:
-    """Do the same with each line of a longer text."""
+    """Apply `printable` to each line of `text`, keeping the line breaks."""
     return text if text.isprintable() else "\n".join(map(printable, text.split("\n")))
 
 
 def printable_html(text: str) -> str:
-    """Return `text` as it may stand in a web page, between tags or in an attribute."""
+    """Escape `text` for use in an HTML element or attribute."""
     from html import escape
 
     return escape(printable_lines(text))
@@ -34,7 +33,7 @@ def printable_html(text: str) -> str:
 
 
 def bytes_text(count: float) -> str:
-    """Return a number of bytes for a person: `512 B`, `1.5 KiB`, `64.0 MiB`."""
+    """Format a size: `512 B`, `1.5 KiB`, `64.0 MiB`."""
     if count < 1024:
         return f"{count:.0f} B"
     for unit in ("KiB", "MiB", "GiB", "TiB"):
@@ -45,12 +44,12 @@ def bytes_text(count: float) -> str:
 
 
 def rate_text(bytes_per_second: float) -> str:
-    """Return a rate for a person, in the MB/s of cable and disk makers."""
+    """Format a rate in decimal MB/s."""
     return f"{bytes_per_second / 1e6:.1f} MB/s"
 
 
 def seconds_text(seconds: float) -> str:
-    """Return a length of time for a person: `0.25 s`, `12.3 s`, `3 min 05 s`, `2 h 03 min`."""
+    """Format a duration: `0.25 s`, `12.3 s`, `3 min 05 s`, `2 h 03 min`."""
     if seconds < 9.995:
         return f"{seconds:.2f} s"
     if seconds < 59.95:
@@ -65,18 +64,18 @@ def seconds_text(seconds: float) -> str:
 
 
 def estimate_text(seconds: float) -> str:
-    """Return a time that was only estimated: `about 40 s`, `about 3 min 05 s`."""
+    """Format an estimated duration: `about 40 s`, `about 3 min 05 s`."""
     return f"about {max(1, round(seconds))} s" if seconds < 59.5 else f"about {seconds_text(seconds)}"
 
 
 def nodes_text(names: Sequence[str], most: int = 5) -> str:
-    """Return names of nodes for a cell of a table: `a`, `3 nodes: a, b, c`, `12 nodes`."""
+    """Format node names for a table cell: `a`, `3 nodes: a, b, c`, `12 nodes`."""
     if len(names) <= 1:
         return "".join(names)
     return f"{len(names)} nodes" + (f": {', '.join(names)}" if len(names) <= most else "")
 
 
 def names_text(names: Sequence[str], most: int = 5) -> str:
-    """Return names as a sentence lists them: `a`, `a, b and c`, `a, b, c, d, e and 4 more`."""
+    """Format names for a sentence: `a`, `a, b and c`, `a, b, c, d, e and 4 more`."""
     named = [*names[:most], *([f"{len(names) - most} more"] if len(names) > most else [])]
     return " and ".join([", ".join(named[:-1]), named[-1]] if len(named) > 1 else named)

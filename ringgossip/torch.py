@@ -1,4 +1,4 @@
-"""Weights for other machines: `save` publishes them while training goes on, `latest` yields newer versions.
+"""Share PyTorch weights: `save` publishes in the background, and `latest` yields each new version.
 
     from ringgossip.torch import latest, save
 
@@ -7,11 +7,10 @@
     for version in latest(peer, "policy.pth"):
         model.load_state_dict(version.state_dict)
 
-`peer` is what `open_peer`, `run_in_thread` or `connect` gave. PyTorch is imported at the first call.
+`peer` is the result of `open_peer`, `run_in_thread` or `connect`. PyTorch is imported at the first call.
 
-`save` copies the tensors into the memory of the CPU before it returns: what the program does to
-them afterwards is not saved. Writing, syncing and publishing happen in a thread, for each file
-one after the other.
+`save` copies the tensors to CPU memory before it returns, so later changes to them are not saved. A thread
+per file then writes, fsyncs and publishes the versions in order.
 """
 
 import copy
@@ -45,9 +44,9 @@ from ringgossip.log import log
 __all__ = ["Latest", "Saving", "Version", "latest", "save"]
 
 FOLDER: Final = "saved"  # in the peer's data folder
-_MOST_UNDER_WAY: Final = 2  # copies of a state in memory: one is written, one waits
+_MAX_PENDING: Final = 2  # copies of a state in memory: one being written, one queued
 # How often to check for another author with lower version numbers, as an older peer can have.
-_LOOK_SECONDS: Final = 5.0
+_POLL_SECONDS: Final = 5.0
 _ANSI_STYLE: Final = re.compile(r"\x1b\[[0-9;]*m")
 
 
@@ -55,9 +54,9 @@ _ANSI_STYLE: Final = re.compile(r"\x1b\[[0-9;]*m")
 
 
 class Saving(Future[Receipt]):
-    """A save under way: `result()` waits for the receipt, and raises what went wrong.
+    """A save in progress. `result()` waits for the receipt, or raises the save's error.
 
-    What nobody asked for is raised by the next `save`.
+    If the caller never retrieves an error, the next `save` raises it.
     """
 
     asked = False
@@ -68,7 +67,7 @@ class Saving(Future[Receipt]):
         return super().result()
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
-        """Return what went wrong, or None; wait for it at most `timeout` seconds."""
+        """Return the save's error, or None; wait at most `timeout` seconds."""
         problem = super().exception(timeout)
         self.asked = True
         return problem
@@ -86,13 +85,14 @@ def save(
     timeout: float = 60.0,
     folder: str | os.PathLike[str] | None = None,
 ) -> Saving:
-    """Write `state_dict`, sync it to disk and publish it as the model `name`, in the background.
+    """Write `state_dict`, fsync it and publish it as the model `name`, in the background.
 
-    It may be anything that `torch.save` takes. Its tensors are copied before this returns, and may be
-    changed then. With `copies`, the receipt comes when so many other nodes have it, or after `timeout`
-    seconds. The file stays in `folder`, by default `saved/` in the data folder of the peer.
-    While two saves of a name are under way, a third one waits here.
-    Raises `UsageError` for a name, and what went wrong with an earlier save if nobody asked for it.
+    `state_dict` may be anything that `torch.save` accepts. Its tensors are copied before this returns, so you
+    may modify them afterwards. With `copies`, the receipt is ready once that many other nodes hold the
+    version, or after `timeout` seconds. The file is kept in `folder` (default: `saved/` in the peer's data
+    folder). This call blocks while two saves of the same name are pending.
+
+    Raises `UsageError` for an invalid name, and the error of an earlier save if it was never retrieved.
     """
     require_artifact_name(name)
     if name.endswith("/"):
@@ -111,7 +111,7 @@ def save(
         copies=copies,
         timeout=timeout,
     )
-    _raise_what_nobody_asked()
+    _raise_unretrieved_error()
     line = _enter(path)
     saving = Saving()
     try:
@@ -133,11 +133,11 @@ def save(
 
 @dataclass(slots=True)
 class _Line:
-    """The saves of one file, one after the other; there is one while somebody needs it."""
+    """The queue of saves for one file. It exists only while saves are pending."""
 
     worker: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(1, "ringgossip save"))
-    room: threading.Semaphore = field(default_factory=lambda: threading.Semaphore(_MOST_UNDER_WAY))
-    saves: int = 0  # under way, or about to be
+    room: threading.Semaphore = field(default_factory=lambda: threading.Semaphore(_MAX_PENDING))
+    saves: int = 0  # pending, including those not yet submitted
 
 
 _lines: dict[Path, _Line] = {}
@@ -153,7 +153,7 @@ def _enter(path: Path) -> _Line:
 
 
 def _leave(path: Path, line: _Line) -> None:
-    """End the thread of a file that nobody saves any more: programs may save under a new name each time."""
+    """Stop a file's thread after its last save, because programs may use a new name for every save."""
     with _lock:
         line.saves -= 1
         if not line.saves:
@@ -161,26 +161,26 @@ def _leave(path: Path, line: _Line) -> None:
             line.worker.shutdown(wait=False)
 
 
-def _raise_what_nobody_asked() -> None:
+def _raise_unretrieved_error() -> None:
     while _failed:
         ended = _failed.popleft()
         if not ended.asked and (problem := ended.exception()) is not None:
             raise problem
 
 
-def _begin_anew() -> None:
-    """A forked child has none of our threads."""
+def _reset_after_fork() -> None:
+    """Reset the state in a forked child, which has none of our threads."""
     global _lock
     _lock = threading.Lock()
     _lines.clear()
     _failed.clear()
 
 
-os.register_at_fork(after_in_child=_begin_anew)
+os.register_at_fork(after_in_child=_reset_after_fork)
 
 
 def _save(saving: Saving, line: _Line, state: list[Any], path: Path, publish: "partial[Receipt]") -> None:
-    """Write and publish one version, in the thread of its file; `state` is emptied when it is written."""
+    """Write and publish one version in the file's thread. Empties `state`, to free the copy early."""
     try:
         if not saving.set_running_or_notify_cancel():
             return
@@ -196,23 +196,23 @@ def _save(saving: Saving, line: _Line, state: list[Any], path: Path, publish: "p
 
 
 def _write(state: Any, path: Path) -> None:
-    """Write a whole file, durably, in place of what is there."""
+    """Write `state` to a temporary file, fsync it and rename it to `path`."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    beside = path.with_name(f".{path.name}.new")
+    temporary = path.with_name(f".{path.name}.new")
     try:
         if path.suffix == ".safetensors":
             from safetensors.torch import save_file
 
-            save_file(state, beside)
+            save_file(state, temporary)
         else:
             import torch
 
-            torch.save(state, beside)
-        with beside.open("rb") as file:
+            torch.save(state, temporary)
+        with temporary.open("rb") as file:
             os.fsync(file.fileno())
-        beside.replace(path)
+        temporary.replace(path)
     except BaseException:
-        beside.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
         raise
 
 
@@ -223,7 +223,8 @@ def _copied(state: Any) -> Any:
     """
     import torch
 
-    tensors: dict[int, tuple[Any, Any]] = {}  # id -> original, which keeps that id in use, and copy
+    # id -> (original, copy); holding the original keeps its id unique
+    tensors: dict[int, tuple[Any, Any]] = {}
     storages: dict[Any, Any] = {}
 
     class Pickler(pickle.Pickler):
@@ -240,7 +241,7 @@ def _copied(state: Any) -> Any:
     try:
         return _Unpickler(pickled, {key: made for key, (_, made) in tensors.items()}).load()
     finally:
-        # A class is only freed by the cycle collector, and this one refers to both.
+        # Free the tensors now: the local class refers to both dicts and lives until the next GC cycle.
         tensors.clear()
         storages.clear()
 
@@ -291,7 +292,7 @@ def _copied_for_safetensors(state: Any, name: str) -> dict[str, Any]:
 
 
 def _blocking(peer: Any) -> Client | BackgroundPeer:
-    """Return the same peer with methods that block, for any thread."""
+    """Return a handle to `peer` with blocking methods, usable from any thread."""
     if isinstance(peer, Client | BackgroundPeer):
         return peer
     if isinstance(peer, Peer):
@@ -306,14 +307,14 @@ def _blocking(peer: Any) -> Client | BackgroundPeer:
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """One version of what was saved, loaded."""
+    """One loaded version of a model."""
 
     state_dict: Any
     artifact: Artifact
 
 
 class Latest:
-    """Yields each newer version. Over a peer of `open_peer` iterate with `async for`."""
+    """Iterates over new versions of a model. Use `async for` with a peer from `open_peer`."""
 
     def __init__(self, peer: Any, name: str, map_location: Any, timeout: float | None) -> None:
         self._peer = peer
@@ -365,11 +366,11 @@ class Latest:
         return await in_thread(partial(self._load, found)) or await anext(self)
 
     def _search(self) -> Generator[dict[str, Any], Artifact | None, Artifact | None]:
-        """Yield what to ask `wait_for`, until a newer version is here or the time is over."""
+        """Yield arguments for `wait_for` and receive its results, until a newer version or the timeout."""
         seen = self._seen
         end = None if self._timeout is None else time.monotonic() + self._timeout
         while True:
-            left = _LOOK_SECONDS if end is None else max(0.0, min(_LOOK_SECONDS, end - time.monotonic()))
+            left = _POLL_SECONDS if end is None else max(0.0, min(_POLL_SECONDS, end - time.monotonic()))
             found = yield {"newer_than": None if seen is None else seen.sequence, "timeout": left}
             if found is None and seen is not None:
                 found = yield {"timeout": 0.0}
@@ -379,11 +380,11 @@ class Latest:
                 return found
 
     def _load(self, artifact: Artifact) -> Version | None:
-        """Load a version; None if a newer one has taken its place."""
+        """Load a version. Return None if a newer one has replaced the file meanwhile."""
         self._seen = artifact
         path = Path(str(artifact.path))
         try:
-            # The path leads to whatever is newest, also between the times that PyTorch opens it.
+            # A newer version may replace the file at any time, even between PyTorch's opens of it.
             with path.open("rb", buffering=0) as file:
                 opened = os.fstat(file.fileno())
                 try:
@@ -397,7 +398,7 @@ class Latest:
         except FileNotFoundError:
             return None
         except Exception as problem:  # torch and safetensors raise many types for a bad file
-            # All of it: torch's first line is general advice, and the cause comes later.
+            # Keep the whole message: torch's first line is general advice, and the cause comes later.
             reason = " ".join(_ANSI_STYLE.sub("", str(problem)).split()) or type(problem).__name__
             raise OperationFailed(
                 f"{artifact.text}, version {artifact.sequence}, cannot be loaded: {reason}"
@@ -411,23 +412,25 @@ def _read(path: Path, map_location: Any) -> Any:
         return load_file(path, device=str("cpu" if map_location is None else map_location))
     import torch
 
-    # Old formats cannot be mapped.
+    # The legacy non-zip format cannot be memory-mapped.
     return torch.load(path, map_location=map_location, weights_only=True, mmap=zipfile.is_zipfile(path))
 
 
 def _root(file: Readable, artifact: Artifact) -> str:
-    """Return the root that this file has as a version of the artifact."""
+    """Hash `file` with the artifact's chunk size and return its root in hex."""
     size, chunk_size = artifact.size, KINDS[artifact.kind].chunk_size
     return Manifest(size, chunk_size, hash_stream(file, size, chunk_size)).root.hex()
 
 
 def latest(peer: Any, name: str, *, map_location: Any = "cpu", timeout: float | None = None) -> Latest:
-    """Yield the newest version of the model `name`, then each newer one as soon as it is here.
+    """Yield the newest version of the model `name`, then each newer one as it arrives.
 
-    Who is busy when several come gets the last of them. Each is loaded with `weights_only=True`
-    and mapped into memory: processes of one machine share it, and it stays whole while a newer one comes.
-    Ends when nothing newer came for `timeout` seconds; `next()` may be asked again then, so with
-    `timeout=0` a loop takes what is there and never waits.
-    Raises `OperationFailed` for a version that cannot be loaded; the next one may be asked for.
+    If several versions arrive while you are busy, you get only the last. Each is loaded with
+    `weights_only=True` and memory-mapped, so processes on one machine share it and it stays valid when a
+    newer version arrives.
+
+    Iteration stops after `timeout` seconds without a new version, and can be resumed later. With `timeout=0`,
+    a loop takes what is available and never waits. Raises `OperationFailed` for a version that cannot be
+    loaded; you can continue with the next one.
     """
     return Latest(peer, name, map_location, timeout)

@@ -1,7 +1,7 @@
-"""The configuration of a peer: every key with its unit, its default and who set it.
+"""A peer's configuration: every key with its unit, its default and the source of its value.
 
-`settings` holds what a peer reads and is light; `load_config` loads pyyaml and
-pydantic only when a file is really read.
+`settings` defines the values and is cheap to import. `load_config` imports PyYAML and pydantic only when it
+is called.
 """
 
 from ringgossip.config.loading import load_config

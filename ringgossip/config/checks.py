@@ -1,9 +1,10 @@
-"""Reads a word of a configuration, and checks what several kinds of users' files share.
+"""Scalar parsing and value checks shared by the configuration file formats.
 
-A word is a number, true or false, nothing, or text. The rules are YAML's, without the
-guesses of YAML 1.1 that surprise people: `1:30` is text and no base-60 number,
-`2024-01-01` is text, `010` is text (eight to some, ten to others), `1e9` is a number.
-A check returns what is meant, or raises `ValueError` with what is wrong.
+A scalar is a number, a boolean, null or text. The rules are YAML's, without the surprising conversions of
+YAML 1.1: `1:30` is text (not base 60), `2024-01-01` is text, `010` is text (it could mean 8 or 10), and `1e9`
+is a number.
+
+A check returns the parsed value, or raises `ValueError` with the reason.
 """
 
 import difflib
@@ -17,25 +18,25 @@ FLOAT = re.compile(r"[-+]?(?:(?:0|[1-9][0-9_]*)(?:\.[0-9_]*)?|\.[0-9]+)(?:[eE][-
 BOOL = re.compile(r"(?:yes|no|true|false|on|off)\Z", re.IGNORECASE)
 NULL = re.compile(r"(?:~|null|)\Z", re.IGNORECASE)
 
-_LONGEST_INT = 30  # digits; more are a float, so that no text makes Python compute for long
+_LONGEST_INT = 30  # digits; longer numbers are parsed as floats, to bound the parsing time
 
 # The units in which sizes may be written, in upper case.
 SIZES = {"B": 1, "KIB": 2**10, "MIB": 2**20, "GIB": 2**30, "KB": 10**3, "MB": 10**6, "GB": 10**9}
 
 
 def read_bool(text: str) -> bool:
-    """Return what a text that matches `BOOL` means."""
+    """Parse text that matches `BOOL`."""
     return text.lower() in ("yes", "true", "on")
 
 
 def read_number(text: str) -> int | float:
-    """Return what a text that matches `INT` or `FLOAT` means."""
+    """Parse text that matches `INT` or `FLOAT`."""
     digits = text.replace("_", "")
     return int(digits) if INT.match(text) and len(text) <= _LONGEST_INT else float(digits)
 
 
 def unquoted(value: Any) -> Any:
-    """Return the number or the truth value that a text would be without its quotes; all else as it is.
+    """Convert a quoted number or boolean to its value; return anything else unchanged.
 
     For keys that take no text: spreadsheets, templates and shells write `'100'` where 100 is meant.
     """
@@ -48,20 +49,20 @@ def unquoted(value: Any) -> Any:
 
 
 def did_you_mean(word: str, known: Iterable[str]) -> str:
-    """Return `; did you mean 'x'?` or nothing."""
+    """Return `; did you mean 'x'?` for the closest match, or an empty string."""
     close = difflib.get_close_matches(str(word)[:100], list(known), n=1)
     return f"; did you mean {close[0]!r}?" if close else ""
 
 
 def text(value: Any) -> str:
-    """Check for text."""
+    """Return `value` stripped. Raises `ValueError` unless it is non-empty text."""
     if not isinstance(value, str) or not value.strip():
         raise ValueError(f"must be text, not {value!r}")
     return value.strip()
 
 
 def truth(value: Any) -> bool:
-    """Check for true or false."""
+    """Return `value` as a boolean, or raise `ValueError`."""
     value = unquoted(value)
     if not isinstance(value, bool):
         raise ValueError(f"must be true or false, not {value!r}")
@@ -69,7 +70,7 @@ def truth(value: Any) -> bool:
 
 
 def read_size(value: Any) -> Any:
-    """Return the number of bytes that `64 MiB` means, or of a rate `5 MB/s`; all else as `unquoted` does."""
+    """Convert a size (`64 MiB`) or rate (`5 MB/s`) to bytes; pass anything else to `unquoted`."""
     if isinstance(value, str):
         value = value.removesuffix("/s")
         number, unit = value.rstrip("BKMGiIbkmg").strip(), value.lstrip("0123456789._ ").upper()

@@ -1,4 +1,4 @@
-"""Read configuration from the environment: keys of node.yaml, default places and providers' ports."""
+"""Read configuration from the environment: node.yaml keys, default folders and providers' port mappings."""
 
 import difflib
 import os
@@ -11,16 +11,16 @@ from ringgossip.config.settings import BLOCKS, is_socks, knobs
 from ringgossip.errors import UsageError
 from ringgossip.identity import Address
 
-# --- default places ---------------------------------------------------------------------------
+# --- default locations ----------------------------------------------------------------------------
 
-# Where the manual has credentials copied to.
+# The folder that the manual recommends for credentials.
 USUAL_CREDENTIALS = Path("/etc/ringgossip")
 
 
 def existing_config(path: Path | None) -> Path | None:
-    """Return the file to read: `path`, or the node.yaml of this folder; None if neither is there.
+    """Return `path`, or by default the working directory's node.yaml if it exists, else None.
 
-    Raises `UsageError` if `path` was named and there is no such file.
+    Raises `UsageError` if `path` was given and does not exist.
     """
     if path is None:
         here = Path("node.yaml")
@@ -31,14 +31,14 @@ def existing_config(path: Path | None) -> Path | None:
 
 
 def default_data() -> Path:
-    """Return where a peer without a node.yaml keeps its data unless told otherwise."""
+    """Return the default data folder of a peer that has no node.yaml."""
     if os.geteuid() == 0:
         return Path("/var/lib/ringgossip")
     return Path(os.environ.get("XDG_DATA_HOME") or Path.home() / ".local/share") / "ringgossip"
 
 
 def local_data() -> Path | None:
-    """Return the data folder of this machine's peer: RINGGOSSIP_DATA, or the default if a peer was there."""
+    """Return the local peer's data folder: RINGGOSSIP_DATA, or the default folder if it has a store."""
     named = os.environ.get("RINGGOSSIP_DATA", "").strip()
     if named:
         return Path(named)
@@ -46,28 +46,25 @@ def local_data() -> Path | None:
 
 
 # --- rented containers ------------------------------------------------------------------------
-#
-# Find the public address of a rented container's port in the variables of Vast and RunPod.
-#
-# Both map each port that was asked for to another one of a public address that several machines may share.
-# For port 7946 they set
+# Vast and RunPod map each requested container port to a port on a public address that several machines may
+# share, and report the mapping in environment variables. For port 7946 they set:
 #
 #     Vast      PUBLIC_IPADDR      VAST_TCP_PORT_7946     VAST_UDP_PORT_7946
-#     RunPod    RUNPOD_PUBLIC_IP   RUNPOD_TCP_PORT_7946   (no UDP from outside)
+#     RunPod    RUNPOD_PUBLIC_IP   RUNPOD_TCP_PORT_7946   (no inbound UDP)
 #
-# Source: docs.vast.ai, "Networking & Ports"; docs.runpod.io, "Expose ports".
+# Sources: docs.vast.ai, "Networking & Ports"; docs.runpod.io, "Expose ports".
 
 
 @dataclass(frozen=True, slots=True)
 class Provider:
-    """Whose container this is, and how its ports are mapped."""
+    """A container provider and the variables that describe its port mappings."""
 
     name: str
-    signs: tuple[str, ...]  # variables that only such containers have
+    signs: tuple[str, ...]  # variables that identify this provider's containers
     address: str  # the variable with the public address
-    tcp: str  # what the variable of a port begins with
-    udp: str  # empty: no datagram gets in
-    how: str  # how to have a port mapped
+    tcp: str  # prefix of the variables for TCP ports
+    udp: str  # prefix for UDP ports; empty if there is no inbound UDP
+    how: str  # advice for the user on how to map a port
 
 
 PROVIDERS = (
@@ -91,12 +88,12 @@ PROVIDERS = (
 
 
 def provider_here(environment: Mapping[str, str]) -> Provider | None:
-    """Return whose container this is, or None."""
+    """Return the provider of the container that we run in, or None."""
     return next((one for one in PROVIDERS if any(environment.get(sign) for sign in one.signs)), None)
 
 
 def public_address(environment: Mapping[str, str], port: int) -> Address | None:
-    """Return where others reach a TCP port of this container; None if it is not mapped."""
+    """Return the public address of a TCP port of this container, or None if it is not mapped."""
     provider = provider_here(environment)
     if provider is None:
         return None
@@ -104,7 +101,7 @@ def public_address(environment: Mapping[str, str], port: int) -> Address | None:
 
 
 def public_datagrams(environment: Mapping[str, str], port: int) -> Address | None:
-    """Return where others reach a UDP port of this container; None if it is not mapped."""
+    """Return the public address of a UDP port of this container, or None if it is not mapped."""
     provider = provider_here(environment)
     if provider is None or not provider.udp:
         return None
@@ -125,23 +122,25 @@ def _mapped(environment: Mapping[str, str], provider: Provider, prefix: str, por
 
 
 # --- keys as variables ------------------------------------------------------------------------
+# Every key has a variable, `RINGGOSSIP_<KEY>`. Simple lists are comma-separated. A block or a list of blocks
+# is written as one line of YAML:
 #
-# Every key has one: `RINGGOSSIP_<KEY>`. Lists of words are separated by commas; a key that holds a block or a
-# list of blocks is written as in node.yaml, on one line: `RINGGOSSIP_SHARE='[{kind: models, folder:
-# /srv/models}]'`. The names that users of the reference already export are read under their own prefix and
-# ours. The file wins over all of them, they win over defaults. A variable that sets nothing and looks
-# misspelt is named in a notice, and is no error.
+#     RINGGOSSIP_SHARE='[{kind: models, folder: /srv/models}]'
+#
+# The older sync daemon's variables are read too, with the prefix `RINGRIFT_` or `RINGGOSSIP_`. The file
+# overrides variables, and variables override defaults. An unknown variable that looks misspelt causes a
+# notice, not an error.
 
 _LISTS = ("advertise", "seeds", "want", "receive", "priority_nodes", "status_names")
 _YAML = (*BLOCKS, "share", "keep", "retention", "ssh", "exclude", "copies_per_kind")
 _KEYS = tuple(dict.fromkeys(knob.key.partition(".")[0] for knob in knobs()))
 
 
-# Names of the reference, without prefix.
-_REFERENCE_NAMES = {
+# The older sync daemon's variables, without prefix, and the keys that they set.
+_LEGACY_NAMES = {
     "NODE_ID": "node",
     "DATA_SYNC_INTERVAL": "interval_seconds",
-    # 30 s in the reference, whose ephemeral nodes are the ones with a cycle of 30 s.
+    # The older daemon's default for this is 30 s, the interval of its ephemeral nodes.
     "FAST_SYNC_INTERVAL": "ephemeral_interval_seconds",
     "SYNC_TIMEOUT": "sync_timeout_seconds",
     "MIN_SYNC_INTERVAL": "min_interval_seconds",
@@ -150,13 +149,13 @@ _REFERENCE_NAMES = {
     "SYNC_PARALLEL": "parallel",
 }
 
-# Names that other programs read too: a value that is none for us sets nothing.
+# Variables that other programs read too. A value that we cannot use is ignored.
 _SHARED_NAMES = {"proxy": ("all_proxy", "ALL_PROXY")}
 
-# Holds a token, by which a peer joins.
+# Holds a join token.
 TOKEN_VARIABLE = "RINGGOSSIP_JOIN"
 
-# Read elsewhere: by the facade, by a peer that joins or writes its log, and by our tests.
+# Variables that are not keys, but are read by the facade, joining, logging and our tests.
 _ELSEWHERE = ("CONFIG", "JOIN", "LOG", "OTHER_PYTHONS")
 
 
@@ -170,7 +169,7 @@ class FromEnvironment:
 
     @property
     def value(self) -> Any:
-        """What the text means; a number stays text, which the schema reads. Raises `ConfigError`."""
+        """The parsed value. Numbers stay text for the schema to parse. Raises `ConfigError`."""
         if self.key in _LISTS:
             return [word.strip() for word in self.text.split(",") if word.strip()]
         if self.key in _YAML:
@@ -182,20 +181,20 @@ class FromEnvironment:
                 raise refusal(where, document.problems)
             return document.value
         if self.key == "ephemeral":
-            # Shells and container files write 1 and 0 for it.
+            # Shells and container files often write booleans as 1 and 0.
             return {"1": True, "0": False}.get(self.text, self.text)
         return self.text
 
 
 def variables_of(key: str) -> tuple[str, ...]:
-    """Return the variables that may set `key`; the first that is set counts. May be none."""
+    """Return the variables that can set `key`, in order of precedence. Empty for an unknown key."""
     if key not in _KEYS:
         return ()
-    reference = [name for name, theirs in _REFERENCE_NAMES.items() if theirs == key]
+    legacy = [name for name, theirs in _LEGACY_NAMES.items() if theirs == key]
     return (
         f"RINGGOSSIP_{key.upper()}",
-        *(f"RINGGOSSIP_{name}" for name in reference),
-        *(f"RINGRIFT_{name}" for name in reference),
+        *(f"RINGGOSSIP_{name}" for name in legacy),
+        *(f"RINGRIFT_{name}" for name in legacy),
         *_SHARED_NAMES.get(key, ()),
     )
 
@@ -213,9 +212,9 @@ def from_environment(environment: Mapping[str, str]) -> dict[str, FromEnvironmen
 
 
 def token_in_environment() -> str:
-    """Take the token out of this process's environment, which children inherit; return it, or nothing.
+    """Remove the join token from the environment, so that children do not inherit it, and return it.
 
-    It is remembered for the next peer of this process.
+    Later calls in this process return the same token. Returns an empty string if there is none.
     """
     global _taken
     _taken = os.environ.pop(TOKEN_VARIABLE, "").strip() or _taken
@@ -226,17 +225,17 @@ _taken = ""
 
 
 def slips(environment: Mapping[str, str]) -> tuple[str, ...]:
-    """Return a line for every variable that sets nothing and whose name is close to one that would."""
+    """Return a notice for each variable that is ignored: misspelt names and unusable proxies."""
     found = [
         f"environment {variable}: is no SOCKS5 proxy, and is not used"
         for variable in _SHARED_NAMES["proxy"]
         if (text := environment.get(variable, "").strip()) and not is_socks(text)
     ]
-    theirs = [f"RINGRIFT_{name}" for name in _REFERENCE_NAMES]
-    ours = [f"RINGGOSSIP_{name}" for name in (*map(str.upper, _KEYS), *_REFERENCE_NAMES, *_ELSEWHERE)]
+    theirs = [f"RINGRIFT_{name}" for name in _LEGACY_NAMES]
+    ours = [f"RINGGOSSIP_{name}" for name in (*map(str.upper, _KEYS), *_LEGACY_NAMES, *_ELSEWHERE)]
     for variable in sorted(environment):
         prefix, _, name = variable.partition("_")
-        # Other programs of the reference have variables of their own, and many.
+        # Other programs use many RINGRIFT_ variables, so require a closer match for those.
         known, nearness = (ours, 0.6) if prefix == "RINGGOSSIP" else (theirs, 0.8)
         if prefix not in ("RINGGOSSIP", "RINGRIFT") or variable in known:
             continue

@@ -1,4 +1,4 @@
-"""Read a `distributed_hosts.yaml` unchanged, and turn it into the node.yaml of one host."""
+"""Read the older sync daemon's `distributed_hosts.yaml`, and derive one host's node.yaml from it."""
 
 import difflib
 import json
@@ -19,22 +19,20 @@ if TYPE_CHECKING:
     from ringgossip.config.yaml_nodes import Document, KeyPath, Problem
 
 # --- the file ---------------------------------------------------------------------------------
+# Each section has a table of the keys that we use. It maps a key to a field of `ClusterRules` and to a check
+# that returns the value in our units or raises `ValueError`.
 #
-# Only keys that mean something here, in one table per section: key of the file, field of `ClusterRules`, and
-# a function that returns the value in our units or raises `ValueError`. A key that means nothing here becomes
-# a notice, never an error and never a guess: the file has other readers. A key that we do read and whose
-# value makes no sense is an error with its line, like everywhere. Bytes and seconds are the silent units:
-# what the file calls mbps is megabytes a second there and bytes a second here.
-#
-# Source: field notes, section 4.
+# Other programs read the same file, so an unknown key causes a notice, never an error or a guess. An invalid
+# value of a known key is an error with its line number. Our units are bytes and seconds: the file's "mbps"
+# values, which are megabytes per second, are converted to bytes per second.
 
-# The file says mbps and means megabytes a second.
+# In this file, "mbps" means megabytes per second.
 MEGABYTE = 1e6
 
 SECTIONS = ("auto_sync", "sync_routing", "consolidation", "hosts")
 
 Check = Callable[[Any], Any]
-# Keys of the file that we know and have no use for.
+# Known keys that we ignore, and why.
 HOST_SILENT = {
     "is_container": "a peer that can only dial out serves as well",
     "selfplay_enabled": "the role says what a node takes",
@@ -42,7 +40,7 @@ HOST_SILENT = {
     "data_server_port": "`chunks:` in node.yaml serves files, over HTTPS",
 }
 
-_PROXY_PORT = 1055  # as Tailscale's own examples have it
+_PROXY_PORT = 1055  # the port in Tailscale's own examples
 
 CONSOLIDATION_SILENT = {
     "min_games_to_consolidate": "not needed: a game is collected as soon as it is here",
@@ -57,14 +55,14 @@ _OWN_DISKS = ("local", "ssd", "nvme", "hdd", "disk", "external", "ephemeral", "r
 
 @dataclass(frozen=True, slots=True)
 class Notice:
-    """A key that means nothing here, or less than its author may think."""
+    """A warning about a key that is ignored, or has less effect than its author may expect."""
 
     line: int
     key: str
     text: str
 
     def __str__(self) -> str:
-        """Return `line 12: key: what about it`."""
+        """Return `line 12: key: text`."""
         return f"line {self.line}: {self.key}: {self.text}"
 
 
@@ -73,24 +71,25 @@ class HostRules:
     """One host of the file."""
 
     name: str
-    role: str = "selfplay"  # in our words
+    role: str = "selfplay"  # mapped to one of `settings.ROLES`
     state: str = "ready"
     ephemeral: bool = False
     bandwidth: float | None = None
     addresses: tuple[Address, ...] = ()  # tailscale_ip, then ssh_host
     reachable: bool = True  # accepts connections, as far as the file knows
-    ssh: Mapping[str, Any] = field(default_factory=dict, hash=False)  # how to log in there, in our words
-    proxy_port: int | None = None  # of the SOCKS5 proxy on the host itself that leads into its Tailscale
+    # SSH login, with the keys of `settings.SshHost`
+    ssh: Mapping[str, Any] = field(default_factory=dict, hash=False)
+    proxy_port: int | None = None  # port of the host's local SOCKS5 proxy into Tailscale
     receives: bool = True  # False: skip_sync_receive
     shares_disk: bool = False  # storage_type says that it is a network disk
     storage_paths: Mapping[str, str] = field(default_factory=dict, hash=False)
-    external_storage: bool | None = None  # use_external_storage; None: not said
-    their_role: str = ""  # in the words of the file
-    collects: bool | None = None  # consolidation_enabled; None: not said
+    external_storage: bool | None = None  # use_external_storage; None if not set
+    their_role: str = ""  # the role as written in the file
+    collects: bool | None = None  # consolidation_enabled; None if not set
 
     @property
     def provider(self) -> str:
-        """The prefix of its name."""
+        """The provider, taken from the prefix of the host's name."""
         return provider_of(self.name)
 
 
@@ -104,7 +103,7 @@ class ExternalStorage:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterRules:
-    """The whole file. `lines` says where each key stands that the file says: the rest are its defaults."""
+    """The parsed file. `lines` maps each field that the file sets to its line; the others are defaults."""
 
     file: str
     enabled: bool = True
@@ -133,7 +132,7 @@ class ClusterRules:
     notices: tuple[Notice, ...] = ()
 
     def collects(self, name: str) -> bool:
-        """Tell whether this host brings all games together: a training node, if the file wants it at all."""
+        """Return whether this host collects all games. By default, training nodes do if it is enabled."""
         host = self.hosts[name]
         if not self.collect or host.collects is not None:
             return self.collect and bool(host.collects)
@@ -143,12 +142,11 @@ class ClusterRules:
         )
 
     def storage_group(self, name: str) -> str | None:
-        """Return what the hosts share that share a disk with `name`; None: it shares none.
+        """Return the name of the group of hosts that share a disk with `name`, or None.
 
-        Hosts of one provider whose `storage_type` is a network disk, with the
-        same `storage_paths` where the file says any. If that is wrong for some
-        host it costs nothing but a look: a file counts as shared only where it
-        can be read.
+        A group is the hosts of one provider whose `storage_type` is a network disk and whose `storage_paths`,
+        if any, are equal. A wrong guess costs only a file check, because a file counts as shared only where
+        it is readable.
         """
         host = self.hosts[name]
         if not (self.skip_shared_disks and host.shares_disk):
@@ -156,7 +154,7 @@ class ClusterRules:
         return "-".join(("nfs", host.provider, *sorted(set(host.storage_paths.values()))))[:128]
 
 
-# --- what a value may be: each returns it in our units, or raises `ValueError` ------------
+# --- value checks: each returns the value in our units, or raises `ValueError` --------------------
 
 
 def _between(least: float, most: float, whole: bool = False) -> Check:
@@ -191,7 +189,7 @@ def _gigabytes(value: Any) -> int:
 
 
 def role_of(word: str) -> str | None:
-    """Return the role in our words, None if it is none."""
+    """Map a role from the file to one of ours, or return None."""
     roles = ("training", "coordinator", "selfplay", "backbone", "proxy")
     return next((role for role in roles if role in word.lower()), None)
 
@@ -231,7 +229,7 @@ def _external(value: Any) -> tuple[ExternalStorage, ...]:
 
 
 def _entry(entry: Any, name: str) -> tuple[str, tuple[str, ...]]:
-    """Return a name and the kinds whose `receive_...` is true; a kind that is not named is not received."""
+    """Return an entry's name and the kinds whose `receive_<kind>` is true (default: false)."""
     if not isinstance(entry, dict) or not isinstance(entry.get(name), str):
         raise ValueError(f"each entry needs a `{name}`")
     return entry[name], tuple(kind for kind in KINDS if truth(entry.get(f"receive_{kind}", False)))
@@ -243,9 +241,9 @@ def _paths(value: Any) -> dict[str, str]:
     return {str(kind): str(folder) for kind, folder in value.items()}
 
 
-# --- which keys there are -------------------------------------------------------------------
+# --- known keys -----------------------------------------------------------------------------------
 
-# Key in the file -> field of `ClusterRules`, and what it may be.
+# Key in the file -> (field of `ClusterRules`, check).
 AUTO_SYNC: dict[str, tuple[str, Check]] = {
     "enabled": ("enabled", truth),
     "strategy": ("strategy", _strategy),
@@ -299,16 +297,16 @@ HOST: dict[str, Check] = {
 
 
 def is_hosts_file(value: Any) -> bool:
-    """Tell whether a YAML document is a cluster file of the reference and no node.yaml."""
-    # A node.yaml may have a `consolidation:` too, and its `node` may stand in the environment.
+    """Return whether a YAML document is a `distributed_hosts.yaml` rather than a node.yaml."""
+    # A node.yaml may have `consolidation:` too, and its `node` may come from the environment.
     sections = [key for key in SECTIONS if key != "consolidation"]
     return isinstance(value, dict) and "node" not in value and any(key in value for key in sections)
 
 
 def read_hosts_file(path: Path, document: "Document | None" = None) -> ClusterRules:
-    """Read the file at `path`, or what was read from it already.
+    """Parse the file at `path`, or `document` if the caller has already read it.
 
-    Raises `ConfigError` with one line for every value that makes no sense.
+    Raises `ConfigError` with one line per invalid value.
     """
     from ringgossip.config.yaml_nodes import read_document
 
@@ -316,22 +314,22 @@ def read_hosts_file(path: Path, document: "Document | None" = None) -> ClusterRu
 
 
 def read_consolidation(path: Path, document: "Document", host: HostRules) -> ClusterRules:
-    """Return what the `consolidation:` of a node.yaml says, as if `host` stood in a cluster file with it.
+    """Parse the `consolidation:` block of a node.yaml, as if in a hosts file that lists only `host`.
 
-    What is wrong is added to the problems of the document.
+    Errors are added to `document.problems`.
     """
     return _Reader(path, document).consolidation(host)
 
 
 class _Reader:
-    """Goes through one document; collects problems and notices."""
+    """Parses one document and collects its errors and notices."""
 
     def __init__(self, path: Path, document: "Document") -> None:
         self._path = path
         self._document = document
         self._problems: list[Problem] = list(document.problems)
         self._notices: list[Notice] = []
-        # Key that means nothing -> where it stands first, how often, and why.
+        # Ignored key -> (first occurrence, count, reason).
         self._silent: dict[str, tuple[KeyPath, int, str]] = {}
         self._lines: dict[str, int] = {}
 
@@ -367,7 +365,7 @@ class _Reader:
         from ringgossip.config.yaml_nodes import dotted
 
         for key, (path, count, why) in self._silent.items():
-            # Forty hosts with the same key deserve one notice.
+            # Emit one notice per key, however many hosts have it.
             where = dotted(path) if count == 1 else f"{path[0]}.*.{key}"
             times = f" (at {count} hosts)" if count > 1 else ""
             text = f"means nothing here: {why}{times}" if why else f"means nothing here{times}"
@@ -490,18 +488,18 @@ class _Reader:
         return False
 
     def _ssh(self, found: Mapping[str, Any]) -> dict[str, Any]:
-        """Return how to log in; nothing without `ssh_host`."""
+        """Return the SSH login settings, which are empty without `ssh_host`."""
         user, _, host = found.get("ssh_host", "").rpartition("@")
-        said = {
+        login = {
             "host": host,
             "port": found.get("ssh_port"),
             "user": found.get("ssh_user") or user,
             "key": found.get("ssh_key"),
         }
-        return {key: value for key, value in said.items() if value} if host else {}
+        return {key: value for key, value in login.items() if value} if host else {}
 
     def _proxy_port(self, found: Mapping[str, Any]) -> int | None:
-        """Return the port, also where the file says one of the two keys only."""
+        """Return the SOCKS5 port. Either `socks5_port` or `needs_userspace_tailscale` enables it."""
         port: int | None = found.get("socks5_port")
         if not found.get("needs_userspace_tailscale", port is not None):
             return None
@@ -512,14 +510,14 @@ class _Reader:
         for key in ("tailscale_ip", "ssh_host"):
             if key in found:
                 try:
-                    # An IPv6 address stands here without brackets.
+                    # The file writes IPv6 addresses without brackets.
                     text = f"[{found[key]}]" if found[key].count(":") > 1 else found[key].rpartition("@")[2]
                     addresses.append(Address.parse(text, DEFAULT_PORT))
                 except UsageError as error:
                     self._notice(("hosts", name, key), f"left out: {error}")
         return tuple(dict.fromkeys(addresses))
 
-    # --- what fits together ----------------------------------------------------------------------
+    # --- checks across keys -----------------------------------------------------------------------
 
     def _check_disk(self, found: dict[str, Any]) -> None:
         usual = ClusterRules(file="")
@@ -533,7 +531,7 @@ class _Reader:
     def _nodes(
         self, names: Iterable[str], path: "KeyPath", hosts: Mapping[str, HostRules]
     ) -> tuple[str, ...]:
-        """Return those of `names` that a node can have; one that is no host of this file may still be one."""
+        """Return the valid node names in `names`. Names that are not hosts of this file cause a notice."""
         good = []
         for name in names:
             if name not in hosts:
@@ -541,10 +539,10 @@ class _Reader:
             try:
                 good.append(check_node_name(name))
             except UsageError:
-                pass  # told already: no host of this file has such a name
+                pass  # already reported above
         return tuple(good)
 
-    # --- telling -----------------------------------------------------------------------------------
+    # --- errors and notices -----------------------------------------------------------------------
 
     def _read(self, path: "KeyPath", value: Any, check: Check, field: str) -> dict[str, Any]:
         try:
@@ -577,32 +575,28 @@ class _Reader:
         self._silent[key] = (first, count + 1, why)
 
 
-# --- one node of it ---------------------------------------------------------------------------
-#
-# Turns a `distributed_hosts.yaml` into the node.yaml of one host, each key with its line.
-#
-# Printed by `ringgossip config import`, and read directly by `ringgossip peer --config distributed_hosts.yaml
-# --node NAME`: both take the same list of settings, so what is printed is what runs.
-#
-# Source: field notes, sections 1 and 4; reference, "Bandwidth Allocation".
+# --- one host's settings --------------------------------------------------------------------------
+# Each derived setting remembers the line that it came from. `ringgossip config import` prints these settings,
+# and `ringgossip peer --config distributed_hosts.yaml --node NAME` uses the same list directly, so what is
+# printed is what runs.
 
-# MB/s; from the reference, which says that they belong to this file.
+# The older sync daemon's per-provider limits in MB/s, which apply to every hosts file.
 PROVIDERS = {"runpod": 100, "nebius": 100, "vast": 50, "vultr": 75, "hetzner": 25}
 
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """One key of node.yaml. `line` of the users' file; None: it does not say so, `why` tells who does."""
+    """One node.yaml setting. `line` is its source line in the hosts file; if None, `why` names the source."""
 
     key: str  # dotted for blocks
-    value: Any  # as YAML holds it
+    value: Any  # a plain YAML value
     line: int | None
     why: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeRules:
-    """What the file means for one node."""
+    """The settings that the file implies for one node."""
 
     node: str
     file: str
@@ -611,7 +605,7 @@ class NodeRules:
 
 
 def rules_for(rules: ClusterRules, node: str) -> NodeRules:
-    """Return the settings of `node`. Raises `ConfigError` if it is no host of the file."""
+    """Return the settings of `node`. Raises `ConfigError` if the file has no such host."""
     host = rules.hosts.get(node)
     if host is None:
         close = difflib.get_close_matches(node, rules.hosts, n=1)
@@ -656,21 +650,21 @@ class _Writer:
         logins = [{"node": each.name, **each.ssh} for each in self._others() if each.ssh]
         if logins:
             self._add("ssh", logins, rules.lines.get("hosts"), "for when no other way works")
-        self._said("strategy", "strategy", rules.strategy)
+        self._add_if_set("strategy", "strategy", rules.strategy)
         self._what_it_takes()
         if rules.enabled:
-            self._said("copies", "replication_target", rules.replication_target)
+            self._add_if_set("copies", "replication_target", rules.replication_target)
         if rules.excluded:
             self._add("exclude", {name: list(kinds) for name, kinds in rules.excluded.items() if kinds},
                       self._line("excluded_hosts", "exclude_hosts"))  # fmt: skip
-        self._said("priority_nodes", "priority_hosts", list(rules.priority_hosts))
-        self._said("min_games_to_sync", "min_games_to_sync", rules.min_games_to_sync)
-        self._said("disk.stop_percent", "max_disk_usage_percent", rules.max_disk_usage_percent)
-        self._said("disk.resume_percent", "target_disk_usage_percent", rules.target_disk_usage_percent)
-        self._usual("disk.floor_percent", "min_free_disk_percent", rules.min_free_disk_percent)
-        self._said("interval_seconds", "interval_seconds", rules.interval_seconds)
-        self._said("gossip_interval_seconds", "gossip_interval_seconds", rules.gossip_interval_seconds)
-        self._said("max_concurrent_syncs", "max_concurrent_syncs", rules.max_concurrent_syncs)
+        self._add_if_set("priority_nodes", "priority_hosts", list(rules.priority_hosts))
+        self._add_if_set("min_games_to_sync", "min_games_to_sync", rules.min_games_to_sync)
+        self._add_if_set("disk.stop_percent", "max_disk_usage_percent", rules.max_disk_usage_percent)
+        self._add_if_set("disk.resume_percent", "target_disk_usage_percent", rules.target_disk_usage_percent)
+        self._add_with_default("disk.floor_percent", "min_free_disk_percent", rules.min_free_disk_percent)
+        self._add_if_set("interval_seconds", "interval_seconds", rules.interval_seconds)
+        self._add_if_set("gossip_interval_seconds", "gossip_interval_seconds", rules.gossip_interval_seconds)
+        self._add_if_set("max_concurrent_syncs", "max_concurrent_syncs", rules.max_concurrent_syncs)
         self.collect()
         self._bandwidth()
 
@@ -691,11 +685,12 @@ class _Writer:
             self._add("receive", list(kinds), rules.lines.get("external_storage"), "its external storage")
             barred = [kind for kind in kinds if kind in rules.excluded.get(host.name, ())]
             if barred:
-                self._tell("external_storage", "sync_routing.allowed_external_storage",
-                           f"{host.name} is excluded from {', '.join(barred)} all the same")  # fmt: skip
+                self._add_notice("external_storage", "sync_routing.allowed_external_storage",
+                               f"{host.name} is excluded from {', '.join(barred)} all the same")  # fmt: skip
         elif host.external_storage:
             key = f"hosts.{host.name}.use_external_storage"
-            self._tell(key, key, "allows nothing without an entry in sync_routing.allowed_external_storage")
+            text = "allows nothing without an entry in sync_routing.allowed_external_storage"
+            self._add_notice(key, key, text)
 
     def collect(self) -> None:
         rules, host = self._rules, self._host
@@ -705,18 +700,18 @@ class _Writer:
             f"hosts.{host.name}.consolidation_enabled", "collect_excluded", "collect_roles", "collect"
         )
         self._add("collect.enabled", rules.collects(host.name), line)
-        self._said("collect.min_free_bytes", "collect_free_bytes", rules.collect_free_bytes)
+        self._add_if_set("collect.min_free_bytes", "collect_free_bytes", rules.collect_free_bytes)
         if rules.collect_at_once is not None:
-            self._said("collect.games_at_once", "collect_at_once", min(rules.collect_at_once, 10_000))
+            self._add_if_set("collect.games_at_once", "collect_at_once", min(rules.collect_at_once, 10_000))
 
     def _seeds(self) -> list[str]:
         ready = [each for each in self._others() if each.reachable]
-        # Where ssh alone leads anywhere, somebody must be found by it.
+        # If no host is directly reachable, use those that are reachable by SSH.
         ready = ready or [each for each in self._others() if each.ssh]
         return [str(address) for each in ready for address in each.addresses][:1000]
 
     def _others(self) -> list[HostRules]:
-        """Return the hosts that should run a peer, but for this one."""
+        """Return the other hosts that should be running a peer."""
         hosts = self._rules.hosts.values()
         return [each for each in hosts if each.name != self._host.name and each.state == "ready"]
 
@@ -744,7 +739,7 @@ class _Writer:
         if limits.globs:
             self._add("bandwidth.globs", dict(limits.globs), rules.lines.get("bandwidth_overrides"))
         self._add("bandwidth.providers", dict(limits.providers), None, "the reference's table")
-        self._usual("bandwidth.peer_bytes_per_second", "bandwidth_limit", rules.bandwidth_limit)
+        self._add_with_default("bandwidth.peer_bytes_per_second", "bandwidth_limit", rules.bandwidth_limit)
 
     # --- adding --------------------------------------------------------------------------
 
@@ -759,17 +754,17 @@ class _Writer:
         if line is not None:
             self._add(key, value, line)
 
-    def _said(self, key: str, field: str, value: Any) -> None:
-        """Add what the file says; where it is silent, our default is the file's too."""
+    def _add_if_set(self, key: str, field: str, value: Any) -> None:
+        """Add a setting only if the file sets it. For settings whose default equals ours."""
         if field in self._rules.lines:
             self._add(key, value, self._rules.lines[field])
 
-    def _usual(self, key: str, field: str, value: Any) -> None:
-        """Add what the file says, or its default, which is not ours."""
+    def _add_with_default(self, key: str, field: str, value: Any) -> None:
+        """Add a setting even if the file omits it. For settings whose default differs from ours."""
         line = self._rules.lines.get(field)
         self._add(key, value, line, "" if line is not None else f"the default of {self._rules.file}")
 
-    def _tell(self, field: str, key: str, text: str) -> None:
+    def _add_notice(self, field: str, key: str, text: str) -> None:
         self.notices.append(Notice(self._rules.lines.get(field, 1), key, text))
 
 
@@ -780,7 +775,7 @@ _GUESSED = frozenset({"yes", "no", "true", "false", "on", "off", "null"})
 
 
 def node_yaml(node: NodeRules, cluster: str, data: Path | str, credentials: Path | str) -> str:
-    """Return the text of the node.yaml; what the file cannot say stands in its first lines."""
+    """Return the text of the node.yaml. It starts with the keys that a hosts file cannot provide."""
     lines = [f"# {node.file} as node {node.node} understands it. Bytes and seconds are the units."]
     for key, value, why in (
         ("cluster", cluster, "as given to `ringgossip init`"),
@@ -814,7 +809,7 @@ def _entry_lines(key: str, setting: Setting, file: str) -> Iterable[str]:
 
 
 def _flow(value: Any) -> str:
-    """Return a value as it stands on one line of YAML."""
+    """Format a value as one line of flow-style YAML."""
     if isinstance(value, str):
         return value if _BARE.match(value) and value.lower() not in _GUESSED else json.dumps(value)
     if isinstance(value, dict):

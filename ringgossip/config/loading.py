@@ -1,9 +1,8 @@
-"""Reads the configuration of a peer, checks it, and remembers who set each key.
+"""Load and validate a peer's configuration, and record the source of each key.
 
-It stands in a node.yaml, in the environment, or in both: the file wins over the
-environment, which wins over the default. All errors come at once, one line each:
-`file:line:column: key: what is wrong`. Relative paths in the file are relative to
-its folder; in the environment, to where the process runs.
+Values come from a node.yaml, the environment, or both. The file overrides the environment, which overrides
+the defaults. All errors are reported together, one per line: `file:line:column: key: problem`. Relative paths
+in the file are relative to its folder; those in the environment are relative to the working directory.
 """
 
 import os
@@ -42,7 +41,7 @@ if TYPE_CHECKING:
     from ringgossip.config.schema import NodeFile
     from ringgossip.config.yaml_nodes import Document, KeyPath
 
-# A peer cannot do without them, and there is no default.
+# Required keys, which have no default.
 _REQUIRED = ("cluster", "node", "data", "credentials")
 
 
@@ -55,38 +54,39 @@ def load_config(
     credentials: Path | str | None = None,
     token: Mapping[str, str] | None = None,
 ) -> PeerConfig:
-    """Return the configuration in the file at `path`, completed by `environment` and defaults.
+    """Load the configuration from `path`, filling in from `environment` and the defaults.
 
-    The file is a node.yaml, or a `distributed_hosts.yaml` of which `node` is a
-    host; the latter needs `data` and `credentials` beside it. With None there is
-    no file, and the environment says everything. What is given here wins over both;
-    only what a `token` says, written as in the environment, is weaker than either.
-    `environment` is the process's own if not given.
-    Raises `ConfigError` with one line for every problem in the file and in the
-    environment. A variable that looks misspelt is one of the notices.
+    `path` is a node.yaml, or a `distributed_hosts.yaml` that lists `node` as a host; the latter also needs
+    `data` and `credentials`. If `path` is None, only the environment is read. `environment` defaults to
+    `os.environ`.
+
+    Precedence, highest first: the keyword arguments, the file, the environment, and `token` (the settings
+    from a join token, formatted like environment variables).
+
+    Raises `ConfigError` with one line per problem. A variable that looks misspelt is reported in `notices`.
     """
     from ringgossip.config.hosts_file import is_hosts_file
     from ringgossip.config.yaml_nodes import Document, read_document
 
     environment = os.environ if environment is None else environment
-    around = from_environment(environment)
+    from_env = from_environment(environment)
     for key, text in (token or {}).items():
-        around.setdefault(key, FromEnvironment(key, TOKEN_VARIABLE, text))
+        from_env.setdefault(key, FromEnvironment(key, TOKEN_VARIABLE, text))
     said = {
         key: value for key, value in (("node", node), ("data", data), ("credentials", credentials)) if value
     }
     for key in said:
-        around.pop(key, None)
+        from_env.pop(key, None)
     usual: dict[str, str] = {}
     if path is None:
-        usual = _complete(said, around)
-        _require(said.keys() | around.keys())
+        usual = _complete(said, from_env)
+        _require(said.keys() | from_env.keys())
         path, document = Path("node.yaml"), Document()
     else:
         path = Path(path)
         document = read_document(path)
     load = _load_hosts if is_hosts_file(document.value) else _load_node
-    settings = load(path, document, said, around)
+    settings = load(path, document, said, from_env)
     settings = replace(
         settings,
         origins={**settings.origins, **usual},
@@ -95,18 +95,18 @@ def load_config(
     return _advertise_mapped_port(settings, environment)
 
 
-def _complete(said: dict[str, Path | str], around: dict[str, FromEnvironment]) -> dict[str, str]:
-    """Without a file, let the certificate say who we are, and choose the usual folders.
+def _complete(said: dict[str, Path | str], from_env: dict[str, FromEnvironment]) -> dict[str, str]:
+    """Without a file, take the cluster and node names from the certificate and use the default folders.
 
-    Returns where each key that was added comes from.
+    Returns the source of each added key.
     """
     from ringgossip.identity.authority import NODE_CERTIFICATE
     from ringgossip.identity.certificate import NodeCertificate
     from ringgossip.identity.files import first_pem
 
     found: dict[str, tuple[str, str]] = {}
-    folder = said.get("credentials") or (around["credentials"].text if "credentials" in around else None)
-    # Where a node.yaml lies beside the usual credentials, it says more than we could guess.
+    folder = said.get("credentials") or (from_env["credentials"].text if "credentials" in from_env else None)
+    # If the default credentials folder has a node.yaml, do not guess: that file should be used.
     if folder is None and not (USUAL_CREDENTIALS / "node.yaml").exists():
         folder = USUAL_CREDENTIALS
         found["credentials"] = (str(folder), "default")
@@ -114,18 +114,18 @@ def _complete(said: dict[str, Path | str], around: dict[str, FromEnvironment]) -
         pem = (Path(folder or os.devnull).expanduser() / NODE_CERTIFICATE).read_bytes()
         certificate = NodeCertificate.parse(first_pem(pem))
     except (OSError, ValueError, PeerMisbehaved):
-        return {}  # What is wrong with it, or that there is none, is told by whoever needs it.
+        return {}  # A missing or invalid certificate is reported later, when it is needed.
     found["cluster"] = (certificate.cluster, "the certificate")
     found["node"] = (certificate.name, "the certificate")
     found["data"] = (str(default_data()), "default")
-    added = {key: text for key, text in found.items() if key not in said and key not in around}
+    added = {key: text for key, text in found.items() if key not in said and key not in from_env}
     for key, (text, origin) in added.items():
-        around[key] = FromEnvironment(key, origin, text)
+        from_env[key] = FromEnvironment(key, origin, text)
     return {key: origin for key, (_, origin) in added.items()}
 
 
 def _advertise_mapped_port(settings: PeerConfig, environment: Mapping[str, str]) -> PeerConfig:
-    """Tell others the address to which Vast or RunPod maps our port, unless somebody says another."""
+    """Advertise the public address that Vast or RunPod maps our port to, unless `advertise` is set."""
     provider = provider_here(environment)
     outside = public_address(environment, settings.listen.port)
     if settings.advertise or provider is None or outside is None:
@@ -135,7 +135,7 @@ def _advertise_mapped_port(settings: PeerConfig, environment: Mapping[str, str])
 
 
 def _require(given: Set[str]) -> None:
-    """Raise `ConfigError` for what is missing where there is no file."""
+    """Raise `ConfigError` if required keys are missing when there is no file."""
     missing = [variables_of(key)[0] for key in _REQUIRED if key not in given]
     if missing:
         raise ConfigError(
@@ -145,7 +145,7 @@ def _require(given: Set[str]) -> None:
 
 
 def _load_node(
-    path: Path, document: "Document", said: Mapping[str, Any], around: Mapping[str, FromEnvironment]
+    path: Path, document: "Document", said: Mapping[str, Any], from_env: Mapping[str, FromEnvironment]
 ) -> PeerConfig:
     from pydantic import ValidationError
 
@@ -157,13 +157,13 @@ def _load_node(
         given = {}
     if not isinstance(given, dict):
         raise ConfigError(f"{path}:1:1: must be keys and values, for example `node: gpu-1`")
-    # A key with nothing behind it says nothing, except where null itself says "none".
+    # Treat a key with an empty value as unset, unless null is a meaningful value for it.
     silent = [key for key, value in given.items() if value is None and not _null_says_none(key)]
     merged = {key: value for key, value in given.items() if key not in silent}
     merged |= {key: _here(key, value) for key, value in said.items()}
-    theirs = _consolidation(path, document, merged, around)
+    theirs = _consolidation(path, document, merged, from_env)
     outside = dict.fromkeys(said, "the command line")
-    for key, found in around.items():
+    for key, found in from_env.items():
         if key not in merged and (value := found.value) is not None:
             merged[key] = _here(key, value)
             outside[key] = f"environment {found.variable}"
@@ -180,30 +180,30 @@ def _load_node(
 
 @dataclass(frozen=True, slots=True)
 class _Translated:
-    """What became of keys that we know by other names: who set each of ours, and what to tell."""
+    """The sources and notices that result from translating `consolidation:` to `collect:`."""
 
     origins: dict[str, str] = field(default_factory=dict)
     notices: tuple[str, ...] = ()
 
 
 def _consolidation(
-    path: Path, document: "Document", merged: dict[str, Any], around: Mapping[str, FromEnvironment]
+    path: Path, document: "Document", merged: dict[str, Any], from_env: Mapping[str, FromEnvironment]
 ) -> _Translated:
-    """Put what a `consolidation:` says in `merged`, as `collect:`; what stands in a `collect:` wins."""
+    """Translate `consolidation:` in `merged` to `collect:`. Keys of an explicit `collect:` win."""
     from ringgossip.config.hosts_file import HostRules, collecting_rules, read_consolidation
 
     if "consolidation" not in merged:
         return _Translated()
     del merged["consolidation"]
     node, role = (
-        str(merged.get(key, around[key].text if key in around else usual))
+        str(merged.get(key, from_env[key].text if key in from_env else usual))
         for key, usual in (("node", ""), ("role", "selfplay"))
     )
     rules = read_consolidation(path, document, HostRules(name=node, role=role, their_role=role))
     collect = merged.get("collect", {})
     if not isinstance(collect, dict):
         collect = {"enabled": collect}
-    # Whoever writes a `collect:` wants it.
+    # A `collect:` block is enabled by default.
     said = {"enabled": True, **collect} if "collect" in merged else {}
     settings = [each for each in collecting_rules(rules, node) if each.key.partition(".")[2] not in said]
     if settings or said:
@@ -218,7 +218,7 @@ def _consolidation(
 
 
 def _here(key: str, value: Any) -> Any:
-    """Return a value from outside the file: its paths are relative to where the process runs."""
+    """Resolve the paths in a value from outside the file against the working directory."""
     if isinstance(value, list):
         return [_here(key, entry) for entry in value]
     if isinstance(value, dict) and key != "metadata":
@@ -230,22 +230,22 @@ def _here(key: str, value: Any) -> Any:
 
 
 def host_config(path: Path, document: "Document", node: str) -> PeerConfig:
-    """Return what a cluster file that was read means for one host, wherever its data may lie."""
+    """Return one host's configuration from a parsed hosts file, with placeholders for its folders."""
     said = {"node": node, "data": "/", "credentials": "/", "cluster": "cluster"}
     return _load_hosts(path, document, said, {})
 
 
 def _load_hosts(
-    path: Path, document: "Document", said: Mapping[str, Any], around: Mapping[str, FromEnvironment]
+    path: Path, document: "Document", said: Mapping[str, Any], from_env: Mapping[str, FromEnvironment]
 ) -> PeerConfig:
-    """Return what a cluster file means for one of its hosts."""
+    """Return the configuration of one host of a `distributed_hosts.yaml`."""
     from pydantic import ValidationError
 
     from ringgossip.config.hosts_file import read_hosts_file, rules_for
     from ringgossip.config.schema import NodeFile
     from ringgossip.config.yaml_nodes import dotted
 
-    outside = dict(said) | {key: found.value for key, found in around.items() if key not in said}
+    outside = dict(said) | {key: found.value for key, found in from_env.items() if key not in said}
     for key, word in (("node", "NAME"), ("data", "DIR"), ("credentials", "DIR")):
         if key not in outside:
             raise ConfigError(
@@ -267,7 +267,7 @@ def _load_hosts(
     for setting in found.settings:
         if setting.line is None:
             put(setting.key, setting.value, setting.why)
-    for key, value in around.items():
+    for key, value in from_env.items():
         put(key, _here(key, value.value), f"environment {value.variable}")
     for setting in found.settings:
         if setting.line is not None:
@@ -299,13 +299,13 @@ def _null_says_none(key: str) -> bool:
 def _settings(
     path: Path, parsed: "NodeFile", merged: Mapping[str, Any], origins: dict[str, str]
 ) -> PeerConfig:
-    """Return the settings; a key nobody set is left to the dataclass's default."""
+    """Build the `PeerConfig`. Unset keys get the dataclass defaults."""
     values = {key: getattr(parsed, key) for key in merged if getattr(parsed, key, None) is not None}
 
     def said(block: Any) -> dict[str, Any]:
         return {key: value for key, value in block if value is not None}
 
-    # An explicit null is a value where it means "none".
+    # Keep explicit nulls: the remaining ones mean "none".
     values |= {key: None for key, value in merged.items() if value is None}
     for key in ("advertise", "seeds", "want", "receive"):
         if values.get(key) is not None:
@@ -351,7 +351,7 @@ def _origins(
 def _refusal(
     path: Path, document: "Document", outside: Mapping[str, str], errors: "list[ErrorDetails]"
 ) -> ConfigError:
-    """Return an error with a line for each mistake; `outside` says who set a key if not the file."""
+    """Return an error with one line per problem. `outside` names the sources of keys not from the file."""
     from ringgossip.config.yaml_nodes import Problem, dotted, refusal
 
     problems, elsewhere = list(document.problems), []
@@ -369,7 +369,7 @@ def _refusal(
 
 
 def _sentence(error: "ErrorDetails", where: "KeyPath") -> str:
-    """Return what is wrong with a key of node.yaml, and where it belongs if that is known."""
+    """Describe a validation error, and say where a misplaced key belongs if that is known."""
     from ringgossip.config.schema import block_fields, block_of, sentence
 
     at_top = len(where) == 1
@@ -388,11 +388,10 @@ def load_config_apart(
     credentials: str | None = None,
     token: Mapping[str, str] | None = None,
 ) -> PeerConfig:
-    """Return what `load_config` returns, and raise what it raises, without keeping in memory what reads it.
+    """Like `load_config`, but parse in a short-lived forked child to save memory.
 
-    That happens in a child that ends at once: pydantic and PyYAML stay resident for as
-    long as a process lives, 5 MiB of the 60 that a standalone peer may take (targets,
-    section 4). For a program that has no threads yet: only then is it safe to fork.
+    pydantic and PyYAML would otherwise stay resident and take 5 MiB of a standalone peer's 60 MiB budget.
+    Call this only before the program starts threads, while forking is safe.
     """
     return begin_loading(path, node=node, data=data, credentials=credentials, token=token)()
 
@@ -405,7 +404,7 @@ def begin_loading(
     credentials: str | None = None,
     token: Mapping[str, str] | None = None,
 ) -> Callable[[], PeerConfig]:
-    """Begin to read in a child; the function that is returned waits for it, and does the rest."""
+    """Start loading in a forked child. Return a function that waits for the configuration."""
     import pickle
 
     read = partial(load_config, path, node=node, data=data, credentials=credentials, token=token)
@@ -416,32 +415,32 @@ def begin_loading(
         if packed:
             config: PeerConfig = pickle.loads(packed)
             return config
-        # Whatever is wrong is told from here, where everybody can hear it.
+        # The child failed: load again here, so that the error is raised in this process.
         return read()
 
     return end_loading
 
 
 def _start_child(read: Callable[[], bytes]) -> Callable[[], bytes]:
-    """Return what waits for what was read, or for nothing if it could not be."""
-    answer, told = os.pipe()
+    """Run `read` in a forked child. Return a function that waits for its bytes (empty on failure)."""
+    read_end, write_end = os.pipe()
     try:
         child = os.fork()
     except OSError:
-        os.close(answer)
-        os.close(told)
+        os.close(read_end)
+        os.close(write_end)
         return lambda: b""
     if not child:
         try:
-            with os.fdopen(told, "wb") as pipe:
+            with os.fdopen(write_end, "wb") as pipe:
                 pipe.write(read())
         except BaseException:
             os._exit(1)
         os._exit(0)
-    os.close(told)
+    os.close(write_end)
 
     def collect() -> bytes:
-        with os.fdopen(answer, "rb") as pipe:
+        with os.fdopen(read_end, "rb") as pipe:
             packed = pipe.read()
         _, status = os.waitpid(child, 0)
         return packed if status == 0 else b""

@@ -1,7 +1,7 @@
-"""Checks each key of node.yaml, with pydantic models, so that all errors come at once.
+"""Validate each key of node.yaml with pydantic models, which report all errors at once.
 
-Loads pydantic: import this module only when a file is read. Validators raise
-`ValueError` (`UsageError` is one); `loading` adds file, line and column.
+This module imports pydantic, so import it only when loading a configuration. Validators raise `ValueError`
+(including `UsageError`); `loading` adds the file, line and column.
 """
 
 import os
@@ -97,7 +97,7 @@ def _ssh_word(value: Any) -> str:
 
 
 def _path_there(value: Any) -> Path:
-    """Return a path on another machine."""
+    """Validate a path on another machine, which must be absolute."""
     path = Path(_text(value))
     if not path.is_absolute():
         raise ValueError(f"must be a whole path, for example /data/ringgossip, not {str(path)!r}")
@@ -125,7 +125,7 @@ def _path(value: Any, info: ValidationInfo) -> Path:
 
 
 def _bytes(value: Any) -> float:
-    """Read a number of bytes, or a number with a unit: `64 MiB`; of a rate, `5 MB/s`."""
+    """Parse a number of bytes, a size such as `64 MiB`, or a rate such as `5 MB/s`."""
     value = read_size(value)
     if isinstance(value, bool) or not isinstance(value, int | float) or not 1 <= value < 2**63:
         raise ValueError(f"must be a number of bytes above 0, for example 67108864 or 64 MiB, not {value!r}")
@@ -153,7 +153,7 @@ def _kinds(value: Any) -> list[str]:
     return list(dict.fromkeys(kinds))
 
 
-_NUMBERS = ("num_players", "quality")  # of the metadata that every artifact may have
+_NUMBERS = ("num_players", "quality")  # the numeric keys of the standard artifact metadata
 
 
 def _metadata(value: Any) -> dict[str, str | int | float | bool]:
@@ -167,25 +167,25 @@ def _metadata(value: Any) -> dict[str, str | int | float | bool]:
 
 
 _HOST_NAME = re.compile(r"[\w.-]{1,253}")
-_MOST_ENTRIES = 1000  # of one map: a cluster has tens of nodes
+_MAX_ENTRIES = 1000  # per map or list; a cluster has tens of nodes
 
 
 def _map(value: Any, example: str) -> dict[str, Any]:
-    if not isinstance(value, dict) or len(value) > _MOST_ENTRIES:
-        raise ValueError(f"must be at most {_MOST_ENTRIES} names and values, for example {example}")
+    if not isinstance(value, dict) or len(value) > _MAX_ENTRIES:
+        raise ValueError(f"must be at most {_MAX_ENTRIES} names and values, for example {example}")
     return value
 
 
 def _node_names(value: Any) -> tuple[str, ...]:
     words = [value] if isinstance(value, str) else value
-    if not isinstance(words, list) or len(words) > _MOST_ENTRIES:
+    if not isinstance(words, list) or len(words) > _MAX_ENTRIES:
         raise ValueError("must be a list of node names, for example [gpu-1, gpu-2]")
     return tuple(dict.fromkeys(check_node_name(_text(word)) for word in words))
 
 
 def _host_names(value: Any) -> tuple[str, ...]:
     words = [value] if isinstance(value, str) else value
-    if not isinstance(words, list) or len(words) > _MOST_ENTRIES:
+    if not isinstance(words, list) or len(words) > _MAX_ENTRIES:
         raise ValueError("must be a list of host names, for example [gpu-1.example]")
     for word in words:
         if not _HOST_NAME.fullmatch(_text(word)):
@@ -215,14 +215,14 @@ def _copies_per_kind(value: Any) -> tuple[tuple[str, int], ...]:
 
 
 def _listed(value: Any) -> Any:
-    """Return a list where one entry was written without the brackets."""
+    """Accept a single entry or a comma-separated string where a list is expected."""
     if isinstance(value, str):
         return [word.strip() for word in value.split(",") if word.strip()]
     return [value] if isinstance(value, dict) else value
 
 
 def _switched(value: Any) -> Any:
-    """Return the block that `true` or `false` stands for."""
+    """Expand `true` or `false` to a block with only `enabled`."""
     return value if isinstance(value, dict) else {"enabled": value}
 
 
@@ -305,7 +305,7 @@ class StreamsBlock(Block):
 
 
 class MemoryBlock(Block):
-    # Below two chunks of 1 MiB nothing could ever be on its way while another is being stored.
+    # At least two 1 MiB chunks, so that one can be in flight while another is being stored.
     in_flight_bytes: Annotated[_WholeBytes, Field(ge=2 * 1024 * 1024)] | None = None
 
 
@@ -320,7 +320,7 @@ class CollectTableBlock(Block):
 
 
 class CollectBlock(Block):
-    enabled: Switch = True  # Whoever writes the block wants it.
+    enabled: Switch = True  # Writing the block enables it.
     min_free_bytes: _FloorBytes | None = None
     games_at_once: Annotated[Whole, Field(ge=1, le=10_000)] | None = None
     max_game_bytes: Annotated[_WholeBytes, Field(ge=10**6, le=10**9)] | None = None
@@ -370,7 +370,7 @@ class TerminationBlock(Block):
     @field_validator("url", "endpoint")
     @classmethod
     def _plain_http(cls, url: str | None) -> str | None:
-        # The notices of cloud providers are served by the machine's own host, without TLS.
+        # Cloud providers serve termination notices from the machine's own host, without TLS.
         if url is not None and not url.startswith("http://"):
             raise ValueError(f"{url!r} must start with http://")
         return url
@@ -382,7 +382,7 @@ class TerminationBlock(Block):
 
 
 class NodeFile(Block):
-    """node.yaml as it may be written; None: not said, the default of `settings` holds."""
+    """The schema of node.yaml. None means unset, so the default in `settings` applies."""
 
     cluster: Annotated[Text, AfterValidator(check_cluster_name)]
     node: Annotated[Text, AfterValidator(check_node_name)]
@@ -435,12 +435,12 @@ class NodeFile(Block):
 
 
 def block_of(key: str) -> str:
-    """Return the block below which a key may stand, or nothing."""
+    """Return the name of the first block that has this key, or an empty string."""
     return next((str(name) for name, block in _BLOCKS.items() if key in block.model_fields), "")
 
 
 def block_fields(path: tuple[str | int, ...]) -> list[str]:
-    """Return the keys that may stand beside the last key of `path`."""
+    """Return the valid keys of the block that contains the last key of `path`."""
     block = _BLOCKS.get(path[0]) if len(path) > 1 else NodeFile
     return [entry.alias or name for name, entry in (block or NodeFile).model_fields.items()]
 
@@ -462,7 +462,7 @@ _BLOCKS: dict[str | int, type[Block]] = {
 }
 
 
-_NOT_SAID = {
+_MESSAGES = {
     "bool_type": "must be true or false",
     "int_type": "must be a whole number",
     "float_type": "must be a number",
@@ -475,7 +475,7 @@ _NOT_SAID = {
 
 
 def sentence(error: "ErrorDetails", known: Iterable[str]) -> str:
-    """Return what is wrong in our own words: pydantic speaks of its types. `known` keys may stand there."""
+    """Describe a pydantic error in terms of node.yaml. `known` are the valid keys at that position."""
     kind = error["type"]
     if kind == "missing":
         return "is missing"
@@ -485,4 +485,4 @@ def sentence(error: "ErrorDetails", known: Iterable[str]) -> str:
         return str(error["ctx"]["error"])
     given = repr(error["input"])
     given = given if len(given) <= 60 else given[:57] + "..."
-    return f"{_NOT_SAID.get(kind) or error['msg'].replace('Input should', 'must')}, not {given}"
+    return f"{_MESSAGES.get(kind) or error['msg'].replace('Input should', 'must')}, not {given}"

@@ -1,13 +1,12 @@
-"""Every key of node.yaml, as a peer reads it at its start, and the words that may stand there.
+"""The keys of node.yaml as dataclasses, with their defaults and allowed values.
 
-A field's metadata says its unit and its meaning, so that `ringgossip config`
-and this file cannot drift apart. Seconds and bytes are the silent units. Maps are
-tuples of pairs, so that their order is the file's and settings can be compared and
-hashed. The checks here hold for a `PeerConfig` made by a program too; a file is
-checked again key by key (`schema`), because a file deserves line numbers.
+Each field's metadata holds its unit and description, which `ringgossip config` prints. Units are seconds and
+bytes unless stated otherwise. Maps are tuples of pairs, so that they keep the file's order and can be
+compared and hashed.
 
-Kinds are rows of `ringgossip/kinds.py`, strategies of `ringgossip/strategies.py`.
-Source: field notes, sections 1 and 4.
+The checks here also apply to a `PeerConfig` built in code. A file is additionally validated key by key
+(`schema`), so that errors have line numbers. Kinds are defined in `ringgossip/kinds.py`, and strategies in
+`ringgossip/strategies.py`.
 """
 
 from collections.abc import Iterator, Mapping
@@ -26,23 +25,22 @@ if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
 # --- the proxy --------------------------------------------------------------------------------
-#
-# The SOCKS5 proxy through which a node reaches others: `socks5://127.0.0.1:1055`.
+# The SOCKS5 proxy for outbound connections, such as `socks5://127.0.0.1:1055`.
 
-# `socks5h` says that the proxy looks names up, which is what we always ask for.
+# `socks5h` means that the proxy resolves host names, which we request with either scheme.
 _SCHEMES = ("socks5", "socks5h")
 _LONGEST = 255  # bytes of a name or password (RFC 1929)
 
 
 def is_socks(text: str) -> bool:
-    """Tell whether a text names a proxy of our kind."""
+    """Return whether `text` is a SOCKS5 URL."""
     scheme, colon, _ = text.partition("://")
     return bool(colon) and scheme.lower() in _SCHEMES
 
 
 @dataclass(frozen=True, slots=True)
 class Proxy:
-    """Where it is, and who we say that we are; most proxies want no name."""
+    """A SOCKS5 proxy's address and optional login."""
 
     address: Address
     user: str = ""
@@ -50,7 +48,7 @@ class Proxy:
 
     @classmethod
     def parse(cls, text: str) -> "Proxy":
-        """Read `socks5://[USER:PASSWORD@]HOST:PORT`; raises `UsageError`, which tells no password."""
+        """Parse `socks5://[USER:PASSWORD@]HOST:PORT`. Raises `UsageError`, without the password."""
         example = "write socks5://HOST:PORT, for example socks5://127.0.0.1:1055"
         if not is_socks(text):
             raise UsageError(f"is no SOCKS5 proxy: {example}")
@@ -70,20 +68,20 @@ class Proxy:
         return cls(address, user, password)
 
     def __str__(self) -> str:
-        """Return what `parse` reads, with the password hidden."""
+        """Return the URL, with the password masked."""
         secret = ":***" if self.password else ""
         return f"socks5://{f'{self.user}{secret}@' if self.user else ''}{self.address}"
 
 
 # --- the keys ---------------------------------------------------------------------------------
 
-# A backbone or proxy host keeps what it is chosen to keep, and asks for nothing of its own.
+# A backbone or proxy node stores the replicas assigned to it, and requests nothing for itself.
 ROLES = ("selfplay", "training", "coordinator", "backbone", "proxy")
 # Only a ready node receives.
 STATES = ("ready", "offline", "retired", "terminated", "archived", "setup", "suspended")
 # From the least urgent to the most.
 PRIORITIES = ("background", "low", "normal", "high", "critical")
-# Providers whose notices of termination are understood.
+# Providers whose termination notices we can read.
 CLOUDS = ("aws", "gcp", "azure")
 CONGESTION_CONTROLS = ("bbr", "system")
 MAX_STREAMS_PER_PEER = 64
@@ -95,7 +93,7 @@ LONGEST_PATIENCE = 60.0
 
 
 def provider_of(node: str) -> str:
-    """Return the provider that a node's name tells: its prefix before the first `-`."""
+    """Return the provider implied by a node's name: the prefix before the first `-`."""
     return node.partition("-")[0]
 
 
@@ -112,7 +110,7 @@ class ShareFolder:
     folder: Path = field(metadata=about("where the files appear"))
     match: str = field(default="*", metadata=about("glob that a file's path below the folder must match"))
     settle_seconds: float = field(
-        # A guess: longer than the pauses of a writer on a slow disk, shorter than a person's patience.
+        # A guess: longer than a writer's pauses on a slow disk, but not a noticeable wait.
         default=5.0,
         metadata=about("a file not renamed into place must stay still this long", "seconds"),
     )
@@ -157,7 +155,7 @@ class ShareFolder:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SshHost:
-    """How to log in at another node, when no other way leads to its peer."""
+    """The SSH login for another node, used when no other route reaches its peer."""
 
     node: str = field(metadata=about("its name in the cluster"))
     host: str = field(default="", metadata=about("host name or alias of ssh; none: the node's name"))
@@ -170,7 +168,7 @@ class SshHost:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Bandwidth:
-    """Limits of this node in total, and of what it exchanges with each other node. None: no limit."""
+    """Bandwidth limits for this node in total and per peer. None means no limit."""
 
     send_bytes_per_second: float | None = field(default=None, metadata=about("total sent", "bytes/second"))
     receive_bytes_per_second: float | None = field(
@@ -190,7 +188,7 @@ class Bandwidth:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Budget:
-    """Bytes that may leave this node, for nodes that pay for them. None: no budget."""
+    """Egress budgets, for nodes that pay for outbound traffic. None means no budget."""
 
     send_bytes_per_day: int | None = field(default=None, metadata=about("sent in one UTC day", "bytes"))
     send_bytes_per_month: int | None = field(default=None, metadata=about("sent in one UTC month", "bytes"))
@@ -198,12 +196,12 @@ class Budget:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Forward:
-    """How far this node connects two others that have no way to each other."""
+    """Limits on relaying between two nodes that cannot reach each other."""
 
     enabled: bool = field(default=True, metadata=about("connect others, and pass on what they say"))
     bytes_per_second: float | None = field(default=None, metadata=about("passed on at most", "bytes/second"))
     bytes_per_day: int = field(
-        # A guess: ten times the largest database met so far.
+        # A guess: ten times the largest database seen so far.
         default=10**12,
         metadata=about("passed on in one UTC day at most", "bytes"),
     )
@@ -228,7 +226,7 @@ class Streams:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Memory:
-    """What the process may hold at most."""
+    """Memory limits of the peer's process."""
 
     in_flight_bytes: int = field(
         default=64 * 1024 * 1024, metadata=about("chunks asked for or held in memory", "bytes")
@@ -237,11 +235,10 @@ class Memory:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DiskRules:
-    """When this node stops receiving because its disk fills. Raises `UsageError` for a rule without a gap.
+    """When a node stops receiving because its disk is filling up. Raises `UsageError` for invalid values.
 
-    Percent alone once blocked a cluster for five days with 228 GB free, so a
-    full share stops only together with little free space. Source: field notes,
-    section 1 (disk) and incident 7.
+    Receiving stops only if the disk is above `stop_percent` and also has less than `min_free_bytes` free. A
+    percentage alone once blocked a cluster for five days with 228 GB free.
     """
 
     stop_percent: float = field(
@@ -249,7 +246,7 @@ class DiskRules:
     )
     resume_percent: float = field(default=60.0, metadata=about("used at most this: receive again", "%"))
     min_free_bytes: int = field(
-        # A guess: the largest database met so far has 89 GB.
+        # A guess: the largest database seen so far is 89 GB.
         default=100 * 10**9,
         metadata=about("what `little free` means", "bytes"),
     )
@@ -272,7 +269,7 @@ class DiskRules:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Keep:
-    """How much of one kind stays in the store; the user's own files never count. None: no limit."""
+    """Limits on the replicas of one kind in the store. Source files never count. None means no limit."""
 
     kind: str = field(metadata=about(", ".join(KINDS)))
     newest: int | None = field(default=None, metadata=about("artifacts kept, the newest", "artifacts"))
@@ -298,7 +295,7 @@ class RetentionRule:
             raise UsageError(f"newest must be at least 1, not {self.newest}")
 
 
-MAX_VERSIONS = 1000  # of one artifact that its author can ask holders to keep
+MAX_VERSIONS = 1000  # the most versions of one artifact that its author can ask holders to keep
 MAX_LIFETIME = 100 * 366 * 86400
 
 
@@ -312,10 +309,10 @@ def check_terms(versions: int | None, lifetime: float | None) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Scrub:
-    """How the copies that lie on our disk are read again, since disks forget without telling."""
+    """Background re-verification of stored copies, which detects silent disk corruption."""
 
     bytes_per_second: int = field(
-        # A guess: a day for 700 GB, and less than a hundredth of a core.
+        # A guess: 700 GB per day, at less than 1 % of a core.
         default=8 * 1024 * 1024,
         metadata=about("read at most, less while chunks move; 0: never", "bytes/second"),
     )
@@ -326,7 +323,7 @@ class Scrub:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CollectTable:
-    """Rows that are collected like games, with all that refers to them."""
+    """A table whose rows are collected like games, together with all rows that refer to them."""
 
     root: str = field(metadata=about("the table to which the others refer"))
     by: tuple[str, ...] = field(
@@ -336,14 +333,14 @@ class CollectTable:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Collect:
-    """One database of all games that come here."""
+    """Settings for merging all games that this node receives into one database."""
 
     enabled: bool = field(default=False, metadata=about("bring the games of all databases together"))
     min_free_bytes: int = field(
         default=2 * 2**30, metadata=about("less than this free: pause, and say so", "bytes")
     )
     games_at_once: int = field(
-        # A guess: 6 MB of lean games, for which a reader that sets marks waits some tenths of a second.
+        # A guess: 6 MB of small games. A reader that writes marks then waits a few tenths of a second.
         default=250,
         metadata=about("the most in one transaction", "games"),
     )
@@ -353,7 +350,7 @@ class Collect:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Termination:
-    """How a provider tells that the machine goes away; each notice starts a drain."""
+    """Where to poll for the provider's termination notice, which starts a drain."""
 
     file: Path | None = field(default=None, metadata=about("a file that appears"))
     url: str | None = field(default=None, metadata=about("an http URL that answers 200"))
@@ -374,15 +371,15 @@ class Termination:
 
 @dataclass(frozen=True, slots=True)
 class Limit:
-    """A limit and the rule it comes from. `rate` in bytes a second, each direction; None: no limit."""
+    """A bandwidth limit and its source. `rate` is bytes per second in each direction; None: no limit."""
 
     rate: float | None
-    key: str  # of node.yaml
-    rule: str  # a sentence
+    key: str  # the node.yaml key that sets it
+    rule: str  # an explanation for the user
 
 
 def peer_limit(name: str, provider: str, bandwidth: Bandwidth) -> Limit:
-    """Return what we may exchange with the node `name`. `provider` is what its card says."""
+    """Return the bandwidth limit for the node `name`. `provider` comes from its node metadata."""
     for host, rate in bandwidth.hosts:
         if host == name:
             return Limit(rate, "bandwidth.hosts", "its own limit")
@@ -390,7 +387,7 @@ def peer_limit(name: str, provider: str, bandwidth: Bandwidth) -> Limit:
         if fnmatchcase(name, pattern):
             return Limit(rate, "bandwidth.globs", f"it matches {pattern!r}")
     for who, rate in bandwidth.providers:
-        # The words of a provider differ in case between files and names.
+        # Files and node names spell providers in different cases.
         if who.lower() == provider.lower():
             return Limit(rate, "bandwidth.providers", f"the limit of provider {who}")
     key = "bandwidth.peer_bytes_per_second"
@@ -400,12 +397,12 @@ def peer_limit(name: str, provider: str, bandwidth: Bandwidth) -> Limit:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PeerConfig:
-    """Everything that one peer is told at its start. Made by a program or by `load_config`.
+    """The complete configuration of one peer. Construct it directly or with `load_config`.
 
-    Raises `UsageError` for values that no peer could run with.
+    Raises `UsageError` for invalid values.
     """
 
-    # --- who we are
+    # --- identity ---------------------------------------------------------------------------------
     cluster: str = field(metadata=about("name of the cluster, as given to `init`"))
     node: str = field(metadata=about("name of this node, as given to `enroll`"))
     role: str = field(default="selfplay", metadata=about(f"one of {', '.join(ROLES)}"))
@@ -420,11 +417,11 @@ class PeerConfig:
         default=None, metadata=about("where that disk is mounted; none: the mount that `data` lies on")
     )
 
-    # --- where things lie
+    # --- folders ----------------------------------------------------------------------------------
     data: Path = field(metadata=about("folder of replicas, partial files and the index; made if missing"))
     credentials: Path = field(metadata=about("folder that `enroll` wrote"))
 
-    # --- how we are reached
+    # --- network ----------------------------------------------------------------------------------
     listen: Address = field(
         default=Address("0.0.0.0", DEFAULT_PORT),
         metadata=about("address of TCP and UDP; port 0: any free one"),
@@ -446,7 +443,7 @@ class PeerConfig:
         ),
     )
 
-    # --- what we hold and give
+    # --- replication ------------------------------------------------------------------------------
     strategy: str = field(default="auto", metadata=about(", ".join(strategy_words())))
     share: tuple[ShareFolder, ...] = field(default=(), metadata=about("folders to publish from"))
     want: tuple[str, ...] | None = field(
@@ -474,8 +471,8 @@ class PeerConfig:
         default=(), metadata=about("how long our artifacts stay in the cluster; none: for ever")
     )
 
-    # --- how fast
-    # Their defaults change no strategy: then its own row says the interval.
+    # --- intervals and limits ---------------------------------------------------------------------
+    # While these keep their defaults, each strategy uses its own interval.
     interval_seconds: float = field(default=PLANS["hybrid"].interval, metadata=about("main cycle", "seconds"))
     ephemeral_interval_seconds: float = field(
         default=PLANS["ephemeral"].interval,
@@ -490,7 +487,7 @@ class PeerConfig:
     sync_timeout_seconds: float = field(
         default=300.0, metadata=about("how long a `sync` tries before it reports", "seconds")
     )
-    # The users' file says 12, their environment 6; 12 is the explicit one.
+    # The older sync daemon has 12 in its hosts file and 6 in its environment; 12 is the explicit value.
     max_concurrent_syncs: int = field(
         default=12,
         metadata=about("pulled at the same time; what is more urgent may go beside them", "artifacts"),
@@ -514,12 +511,12 @@ class PeerConfig:
 
     collect: Collect = field(default=Collect(), metadata=about("one database of all games"))
 
-    # --- how the machine ends
+    # --- termination ------------------------------------------------------------------------------
     termination: Termination = field(
         default=Termination(), metadata=about("where the provider says that the machine goes away")
     )
 
-    # --- who may look at us
+    # --- HTTP endpoints ---------------------------------------------------------------------------
     status: Address | None = field(default=None, metadata=about("HTTP status, health and metrics; none: off"))
     status_names: tuple[str, ...] = field(
         default=(), metadata=about("further host names under which `status` answers")
@@ -564,11 +561,11 @@ class PeerConfig:
         return dict(self.copies_per_kind).get(kind, self.copies)
 
     def origin(self, key: str) -> str:
-        """Return who set `key` (dotted for blocks, `bandwidth.send_bytes_per_second`)."""
+        """Return the source of `key`, which is dotted for blocks: `bandwidth.send_bytes_per_second`."""
         return self.origins.get(key, "default" if self.origins else "the program")
 
 
-# The keys that stand below another key.
+# The keys whose values are blocks of further keys.
 BLOCKS: "dict[str, type[DataclassInstance]]" = {
     "disk": DiskRules,
     "bandwidth": Bandwidth,

@@ -1,9 +1,9 @@
-"""Reads a YAML file into plain values, each with its line and column.
+"""Read a YAML file into plain values, recording the line and column of each.
 
-PyYAML's own constructor accepts a key twice and forgets positions, so we walk
-its nodes. What a plain word means stands in `checks`.
+PyYAML's constructor accepts duplicate keys and discards positions, so we walk its node tree instead. `checks`
+defines how scalars are parsed.
 
-Loads pyyaml: import this module only when a file is read.
+This module imports PyYAML, so import it only when loading a configuration.
 """
 
 import codecs
@@ -17,22 +17,23 @@ import yaml
 from ringgossip.config.checks import BOOL, FLOAT, INT, NULL, read_bool, read_number
 from ringgossip.errors import ConfigError
 
-# A file of a person. These limits hold before anything is built from it.
+# Limits for a hand-written file, enforced while it is read.
 LARGEST_FILE = 1024 * 1024
 MOST_VALUES = 20_000
 DEEPEST = 50
 
-# What YAML allows beside UTF-8, by the byte-order mark; Notepad and PowerShell write UTF-16.
+# The other encodings that YAML allows, by byte-order mark. Notepad and PowerShell write UTF-16.
 _MARKED = (
-    (codecs.BOM_UTF32_LE, "utf-32"),  # begins with the mark of UTF-16
+    (codecs.BOM_UTF32_LE, "utf-32"),  # first, because it starts with the UTF-16 mark
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
 
-_CURLY = tuple("\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb")  # what word processors make of quotes
+# typographic quotes, as word processors insert them
+_CURLY = tuple("\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb")
 
-# A key's way from the top: names of keys and indices in lists.
+# The path from the document's root to a value: keys and list indexes.
 KeyPath = tuple[str | int, ...]
 
 
@@ -46,7 +47,7 @@ class Place:
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """One thing that is wrong, with the place where a person mends it."""
+    """One error, with its position in the file."""
 
     place: Place
     key: str
@@ -66,7 +67,7 @@ def refusal(file: str, problems: Iterable[Problem]) -> ConfigError:
 
 @dataclass(slots=True)
 class Document:
-    """A file's values, where each key and value stands, and what was wrong with the YAML itself."""
+    """A parsed file: its values, the position of each key and value, and its YAML-level errors."""
 
     value: Any = None
     keys: dict[KeyPath, Place] = field(default_factory=dict)
@@ -74,14 +75,14 @@ class Document:
     problems: list[Problem] = field(default_factory=list)
 
     def place_of(self, path: KeyPath) -> Place:
-        """Return where the value at `path` stands, or what holds it if it is not there."""
+        """Return the position of the value at `path`, or of its nearest existing parent."""
         while path and path not in self.values:
             path = path[:-1]
         return self.values.get(path, Place(1, 1))
 
 
 def dotted(path: KeyPath) -> str:
-    """Return `path` as people write it, `share[0].kind`, on one line whatever the keys are."""
+    """Format `path` as `share[0].kind`, escaping it if it is long or not printable."""
     text = ""
     for step in path:
         text += f"[{step}]" if isinstance(step, int) else f".{step}" if text else step
@@ -89,7 +90,7 @@ def dotted(path: KeyPath) -> str:
 
 
 class _Loader(yaml.SafeLoader):
-    """Only for composing nodes; its table of guesses is our own."""
+    """A loader that only composes nodes, with our own implicit resolvers."""
 
 
 _Loader.yaml_implicit_resolvers = {}
@@ -105,9 +106,9 @@ for _kind, _shape, _first in (
 
 
 def read_document(path: Path) -> Document:
-    """Read the file at `path`; what is wrong inside it is in `problems`.
+    """Read the file at `path`. Recoverable errors are collected in `problems`.
 
-    Raises `ConfigError` when it cannot be read or is no YAML at all.
+    Raises `ConfigError` if the file is unreadable or is not valid YAML.
     """
     try:
         with path.open("rb") as file:
@@ -120,7 +121,7 @@ def read_document(path: Path) -> Document:
 
 
 def decoded(raw: bytes, path: Path) -> str:
-    """Return the text of a file of a person; raises `ConfigError` if it is none."""
+    """Decode a file by its byte-order mark, or as UTF-8. Raises `ConfigError` if that fails."""
     encoding = next((name for mark, name in _MARKED if raw.startswith(mark)), "utf-8-sig")
     try:
         return raw.decode(encoding)
@@ -132,7 +133,7 @@ def decoded(raw: bytes, path: Path) -> str:
 
 
 def read_text(text: str, path: str) -> Document:
-    """Read YAML that is here already; `path` is what complaints call it."""
+    """Parse YAML from `text`. `path` is the name to use in error messages."""
     document = Document()
     try:
         root = yaml.compose(text, Loader=_Loader)
@@ -151,7 +152,7 @@ def read_text(text: str, path: str) -> Document:
     return document
 
 
-# What PyYAML says of the mistakes that people make, and what to do; True: look where the construct began.
+# Advice for common mistakes: (PyYAML's message, whether to point at the construct's start, advice).
 _ADVICE = (
     ("found character '\\t'", False, "a tab stands here: indent with spaces"),
     ("found character '`'", False, "remove the ``` lines, they are not part of the file"),
@@ -168,7 +169,7 @@ _ADVICE = (
 
 
 def _broken(error: yaml.MarkedYAMLError, text: str, path: str) -> str:
-    """Return a line that says where the YAML is broken, and what to do about it if we know."""
+    """Return an error line with the position of a YAML syntax error, and advice if we have any."""
     said = error.problem or error.context or ""
     began, advice = next(((began, text) for part, began, text in _ADVICE if part in said), (False, said))
     mark = (error.context_mark if began else error.problem_mark) or error.problem_mark or error.context_mark
@@ -177,7 +178,7 @@ def _broken(error: yaml.MarkedYAMLError, text: str, path: str) -> str:
     line, column = mark.line, mark.column
     lines = text.splitlines()
     for near in (line - 1, line):
-        # The value before it goes on in the next line then, which is where PyYAML stumbles.
+        # A no-break space makes the value continue on the next line, where PyYAML reports the error.
         if 0 <= near < len(lines) and "\u00a0" in lines[near]:
             line, column = near, lines[near].index("\u00a0")
             advice = "a no-break space stands here, as copied from a web page: write an ordinary one"
@@ -186,7 +187,7 @@ def _broken(error: yaml.MarkedYAMLError, text: str, path: str) -> str:
 
 
 class _TooMuch(Exception):
-    """The file stands for more values than a person ever writes."""
+    """The file has too many values or is nested too deeply."""
 
     def __init__(self, place: Place, text: str) -> None:
         super().__init__(text)
@@ -197,7 +198,7 @@ _DEEP = "is nested too deeply"
 
 
 def _deep_place(text: str) -> Place:
-    """Return where it gets too deep: events come without recursion, nodes do not."""
+    """Return where the nesting gets too deep. Uses the event API, which does not recurse."""
     depth = 0
     for event in yaml.parse(text, Loader=_Loader):
         depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
@@ -208,20 +209,20 @@ def _deep_place(text: str) -> Place:
 
 
 class _Walk:
-    """Turns nodes into values, and notes where each stands."""
+    """Converts YAML nodes to values and records their positions."""
 
     def __init__(self, document: Document) -> None:
         self._document = document
         self._left = MOST_VALUES
 
     def value(self, node: yaml.Node, path: KeyPath) -> Any:
-        # An alias stands for its whole subtree: without a count, a few lines unfold to billions of values.
+        # Count values, because nested aliases can expand a few lines to billions of them.
         self._left -= 1
         place = _place(node)
         if self._left < 0:
             raise _TooMuch(place, "holds too many values")
         if len(path) >= DEEPEST:
-            # Of itself, by an alias.
+            # An alias can make a value contain itself.
             raise _TooMuch(place, _DEEP)
         self._document.values[path] = place
         if isinstance(node, yaml.MappingNode):

@@ -1,1 +1,1 @@
-"""The wire format: the only package that reads bytes from strangers."""
+"""The wire format: encode messages, and parse and validate untrusted bytes from the network."""

@@ -1,4 +1,4 @@
-"""Turn messages into bytes and frames and back, and check what arrives against its limits."""
+"""Encode, decode and frame messages, and check received messages against their limits."""
 
 import types
 from collections.abc import Callable
@@ -13,27 +13,25 @@ from ringgossip.errors import PeerMisbehaved
 from ringgossip.wire.messages import MESSAGES, TAGS, Bytes, Items, Message, Text, Whole
 
 # --- messages ---------------------------------------------------------------------------------
+# A message is the msgpack array `[tag, field, ...]`. Its limits are declared in the annotations in
+# `messages`, from which one decoder per message is compiled at first use. Decoding has these steps:
 #
-# A message is the msgpack array `[tag, field, ...]`. Its limits stand in the annotations of `messages`; from
-# them one decoder is compiled per message, at first use. What happens to bytes from another machine, in this
-# order:
+# 1. Read only the tag. An unknown tag yields `UnknownMessage`, which is not an error.
+# 2. Reject input that is longer than the message's maximum size, before unpacking anything.
+# 3. For a long message, count its values first. One byte can encode an array, so a megabyte of input could
+#    expand to a hundred megabytes of objects.
+# 4. Unpack, with no maps, extension types or hooks, and with bounded arrays.
+# 5. Check each field's type and limits, and escape non-printable characters in text. Extra fields come from a
+#    newer peer and are ignored.
 #
-# 1. The tag is read by itself. An unknown one is `UnknownMessage`: skipped, no error.
-# 2. What is longer than this message can be is refused before anything is unpacked.
-# 3. A long message is counted through: one byte can claim an array of thousands,
-#    so a megabyte of them would be a hundred megabytes of objects.
-# 4. It is unpacked: no maps, no extension types, no hooks, arrays bounded.
-# 5. Every field is held against its type and limits; what is not printable in a text
-#    is escaped. Fields beyond the known ones are ignored: they are a newer peer's.
-#
-# Whatever fails raises `PeerMisbehaved` with one reason, and nothing else is raised. Bytes fields hold what
-# others packed (records, cards) and are copied, never unpacked here.
+# Any failure raises `PeerMisbehaved` with the reason, and no other exception. Bytes fields with nested
+# encodings (records, node metadata) are copied, never unpacked here.
 
-# How much more than it knows a peer reads over in silence: fields that newer peers add.
+# Headroom for unknown fields that newer peers append.
 SPARE_BYTES = 4096
 SPARE_VALUES = 64
 
-# Below this no bomb fits: unpacking is cheaper than counting first.
+# Input this short cannot expand dangerously, so it is unpacked without counting first.
 _SHORT_BYTES = 2048
 _MAX_DEPTH = 6
 
@@ -51,8 +49,8 @@ def encode(message: Message) -> bytes:
 
 
 def decode(data: bytes | memoryview) -> Message | UnknownMessage:
-    """Return the message in `data`, all of it, or raise `PeerMisbehaved` with the reason."""
-    # A short array and a small tag, as nearly all have them, need no more than this look.
+    """Decode `data`, which must be exactly one message. Raises `PeerMisbehaved` with the reason."""
+    # Fast path for the usual encoding: a fixarray with a one-byte tag.
     tag = data[1] if len(data) > 1 and 0x90 < data[0] < 0xA0 and data[1] < 0x80 else _tag(data)
     decoder = _DECODERS[tag]
     if decoder is None:
@@ -61,7 +59,7 @@ def decode(data: bytes | memoryview) -> Message | UnknownMessage:
 
 
 def _tag(data: bytes | memoryview) -> int:
-    """Read the array's header and the tag in it; tags are small whole numbers."""
+    """Parse the array header and return the tag, an unsigned integer of at most 16 bits."""
     if len(data) >= 2:
         first = data[0]
         at = 1 if 0x91 <= first <= 0x9F else 3 if first == 0xDC else 0
@@ -74,12 +72,12 @@ def _tag(data: bytes | memoryview) -> int:
     raise PeerMisbehaved("message does not begin with a tag")
 
 
-# --- what an annotation allows ----------------------------------------------------
+# --- field schemas from annotations ---------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """What one field may be: a scalar within limits, a tuple of one shape, or a row of several."""
+    """The schema of one field: a bounded scalar, a variable-length tuple or a fixed-length tuple."""
 
     type: type
     limits: Bytes | Text | Whole | Items | None
@@ -88,14 +86,14 @@ class Shape:
 
     @property
     def most_values(self) -> int:
-        """How many msgpack values this can be at most, itself included."""
+        """The maximum number of msgpack values in this field, including the field itself."""
         if isinstance(self.limits, Items):
             return 1 + self.limits.max * self.parts[0].most_values
         return 1 + sum(part.most_values for part in self.parts)
 
     @property
     def most_bytes(self) -> int:
-        """How many bytes this can be at most; headers are counted at their longest."""
+        """The maximum encoded size in bytes, assuming the longest headers."""
         if isinstance(self.limits, Items):
             return 5 + self.limits.max * self.parts[0].most_bytes
         if isinstance(self.limits, Bytes | Text):
@@ -104,13 +102,13 @@ class Shape:
 
     @property
     def most_items(self) -> int:
-        """The length of the longest array in this."""
+        """The maximum length of any array in this field."""
         own = self.limits.max if isinstance(self.limits, Items) else len(self.parts)
         return max([own, *(part.most_items for part in self.parts)])
 
 
 def shape_of(hint: Any, limits: Any = None) -> Shape:
-    """Read an annotation; raises `TypeError` for one without the limits it needs."""
+    """Convert an annotation to a `Shape`. Raises `TypeError` if it lacks the required limits."""
     origin = get_origin(hint)
     if origin is Annotated:
         inner, *notes = get_args(hint)
@@ -138,13 +136,13 @@ def shape_of(hint: Any, limits: Any = None) -> Shape:
 
 
 def shapes_of(message: type[Message]) -> dict[str, Shape]:
-    """Return what each field of a message may be, in order."""
+    """Return the schema of each field of a message, in order."""
     hints = get_type_hints(message, include_extras=True)
     return {field.name: shape_of(hints[field.name]) for field in fields(message)}
 
 
 def _wrong(shape: Shape, value: str, depth: int = 0) -> str:
-    """Return the Python expression that is true when `value` breaks its limits."""
+    """Return a Python expression that is true when `value` violates `shape`."""
     limits = shape.limits
     tests = [f"type({value}) is not {shape.type.__name__}"]
     if isinstance(limits, Whole):
@@ -165,7 +163,7 @@ def _wrong(shape: Shape, value: str, depth: int = 0) -> str:
         tests.append(f"len({value}) > {limits.max}")
         tests.append(f"any([{_wrong(shape.parts[0], item, depth + 1)} for {item} in {value}])")
     elif shape.type is float:
-        # Whoever makes the message may write 1 for 1.0.
+        # The sender may have encoded 1.0 as the integer 1.
         tests = [f"type({value}) not in (float, int)", f"not isfinite({value})"]
     elif shape.type is tuple:
         tests.append(f"len({value}) != {len(shape.parts)}")
@@ -178,7 +176,7 @@ def _wrong(shape: Shape, value: str, depth: int = 0) -> str:
 
 
 class Decoder:
-    """Reads one kind of message. Its check of the fields is compiled Python, made from the annotations."""
+    """Decodes one message type, with field checks compiled from its annotations."""
 
     def __init__(self, message: type[Message]) -> None:
         shapes = shapes_of(message)
@@ -198,7 +196,7 @@ class Decoder:
                 raise PeerMisbehaved(f"{self.name} of {size} bytes, at most {self.most_bytes} are allowed")
             count_through(data, self.most_values, self.name)
         try:
-            # Written out: handing limits on in a dict takes longer than unpacking a probe.
+            # Explicit keywords: passing the limits as **kwargs takes longer than unpacking a probe.
             values = unpackb(data, use_list=False, max_array_len=self._longest, max_map_len=0, max_ext_len=0)
         except (ValueError, msgpack.UnpackException) as error:
             reason = " ".join(str(error).split()) or type(error).__name__
@@ -207,7 +205,7 @@ class Decoder:
 
 
 def _compile(message: type[Message], shapes: dict[str, Shape]) -> Callable[[tuple[Any, ...]], Message]:
-    """Return a function from the unpacked array to the message, with every check written out in line."""
+    """Compile a function that builds the message from its unpacked array, with all checks inlined."""
     name = message.__name__
     required = [f.name for f in fields(message) if f.default is MISSING and f.default_factory is MISSING]
     if required != list(shapes)[: len(required)]:
@@ -220,7 +218,7 @@ def _compile(message: type[Message], shapes: dict[str, Shape]) -> Callable[[tupl
             lines += [f" if _length == {number}: return message({arguments})"]
         lines += [f" {field} = values[{number}]", f" if {_wrong(shape, field)}: fail({number - 1}, {field})"]
         if isinstance(shape.limits, Text):
-            # Reasons and words end up on terminals and in logs, where a sign can do harm or forge a line.
+            # Text ends up in terminals and logs, where a control character could do harm or forge a line.
             plain = f"ascii({field})[1:-1][:{shape.limits.max}]"
             lines += [f" if {field} and not {field}.isprintable(): {field} = {plain}"]
     lines += [f" return message({', '.join(shapes)})"]
@@ -240,7 +238,7 @@ def _compile(message: type[Message], shapes: dict[str, Shape]) -> Callable[[tupl
 
 
 def _complaint(shape: Shape, value: Any) -> str:
-    """Say in words what is wrong with a value that was found wrong."""
+    """Describe how `value` violates `shape`, for an error message."""
     allowed = (float, int) if shape.type is float else (shape.type,)
     if type(value) not in allowed:
         return f"is {type(value).__name__}, not {shape.type.__name__}"
@@ -262,8 +260,8 @@ _PACKER = msgpack.Packer()
 
 def _encoder(message: type[Message]) -> Callable[[Any], bytes]:
     values = "".join(f", message.{field.name}" for field in fields(message))
-    # One packer for all: making one takes longer than packing. It calls nothing back, so no thread
-    # can come in between.
+    # Share one packer, because creating one takes longer than packing. It never calls back into Python, so no
+    # other thread can interrupt it.
     space: dict[str, Any] = {"pack": _PACKER.pack}
     exec(f"def encode(message): return pack(({TAGS[message]}{values},))", space)
     encoder: Callable[[Any], bytes] = space["encode"]
@@ -271,7 +269,7 @@ def _encoder(message: type[Message]) -> Callable[[Any], bytes]:
 
 
 class _Decoders(dict[int, "Decoder | None"]):
-    """Tag -> decoder, made at first use. Unknown tags are not kept: strangers could choose many."""
+    """Tag -> decoder, compiled at first use. Unknown tags are not cached: a peer could send many."""
 
     def __missing__(self, tag: int) -> Decoder | None:
         message = MESSAGES.get(tag)
@@ -295,7 +293,7 @@ _ENCODERS = _Encoders()
 
 
 def _sizes() -> list[int]:
-    """Return for each first byte of a msgpack value its size; -n: n bytes of length follow; 0: special."""
+    """Return the size of a msgpack value by its first byte. -n: an n-byte length follows; 0: other."""
     sizes = [1] * 0x80 + [0] * 0x20 + [1 + n for n in range(0x20)] + [0] * 0x20 + [1] * 0x20
     sizes[0xC0] = sizes[0xC2] = sizes[0xC3] = 1
     for first, size in {0xC4: -1, 0xC5: -2, 0xC6: -4, 0xD9: -1, 0xDA: -2, 0xDB: -4}.items():
@@ -310,13 +308,13 @@ _SIZES = _sizes()
 
 
 def count_through(data: bytes | memoryview, most_values: int, name: str) -> None:
-    """Raise `PeerMisbehaved` if `data` is more than `most_values` values or nested more than 6 deep.
+    """Raise `PeerMisbehaved` if `data` has more than `most_values` values or nests more than 6 deep.
 
-    Takes no memory. Whether the bytes are whole is left to the unpacker.
+    Uses constant memory. Detecting truncated input is left to the unpacker.
     """
     at, end, claimed = 0, len(data), 1
-    left = 1  # values that the innermost open array still lacks
-    outer: list[int] = []  # the same of the arrays around it
+    left = 1  # values left in the innermost open array
+    outer: list[int] = []  # values left in each enclosing array
     while at < end:
         while not left:
             if not outer:
@@ -345,25 +343,23 @@ def count_through(data: bytes | memoryview, most_values: int, name: str) -> None
 
 
 # --- frames -----------------------------------------------------------------------------------
+# Framing multiplexes messages and chunk bodies on one stream.
 #
-# Framing: messages and chunk bodies on one stream.
+# A frame is a 4-byte big-endian length followed by one encoded message of at most 1 MiB. A `ChunkPiece` frame
+# is followed by the raw bytes that it announces (at most 16 MiB), and then the next frame.
 #
-# A frame is 4 bytes of length, big endian, and that many bytes: one packed message of at most 1 MiB. After a
-# frame whose message announces a body (`ChunkPiece`) that many raw bytes follow, at most 16 MiB, and then the
-# next frame.
-#
-# `FrameReader` never touches a socket, and copies no body it need not: frames are received into its own
-# buffer, bodies by the link straight to where they belong.
+# `FrameReader` does no I/O and avoids copying bodies: frames are received into its own buffer, and the link
+# receives bodies directly into their destination.
 #
 #     while True:
 #         frame = reader.next_frame()
-#         if frame is None:                                  # NEED_HEADER or NEED_FRAME
+#         if frame is None:                                  # incomplete header or frame
 #             reader.received(sock.recv_into(reader.writable()))
 #             continue
 #         message = codec.decode(frame)
 #         if isinstance(message, ChunkPiece):
-#             reader.expect_body(message.length)             # BODY
-#             early = reader.take_body()                     # came along with the header
+#             reader.expect_body(message.length)
+#             early = reader.take_body()                     # received together with the frame
 #             target[: len(early)] = early
 #             while reader.body_left:
 #                 reader.body_received(sock.recv_into(target[-reader.body_left :]))
@@ -372,7 +368,7 @@ HEADER_BYTES = 4
 MAX_FRAME_BYTES = 1 << 20
 MAX_BODY_BYTES = 1 << 24
 
-# One TLS record: more than a record is never received at once.
+# The size of one TLS record, which is the most that one read returns.
 _BUFFER_BYTES = 16 * 1024
 
 
@@ -384,62 +380,62 @@ def pack_frame(message: bytes) -> bytes:
 
 
 class FrameReader:
-    """Cuts one direction of a link into frames and bodies. Memory: 16 KiB, or the frame under way."""
+    """Splits an incoming stream into frames and bodies. Buffers 16 KiB, or the current frame if larger."""
 
     __slots__ = ("_body_left", "_buffer", "_end", "_need", "_start", "limit")
 
     def __init__(self, limit: int = MAX_FRAME_BYTES) -> None:
-        """`limit` is the longest frame to accept; it may be changed between frames."""
+        """Create a reader. `limit` is the maximum frame size, and may be changed between frames."""
         self.limit = limit
         self._buffer = memoryview(bytearray(_BUFFER_BYTES))
-        self._start = 0  # the bytes from here to `_end` were received and not yet given out
+        self._start = 0  # `_buffer[_start:_end]` is received but not yet consumed
         self._end = 0
-        self._need = 0  # length of the frame under way; 0 while its header is incomplete
+        self._need = 0  # length of the current frame; 0 while its header is incomplete
         self._body_left = 0
 
     @property
     def body_left(self) -> int:
-        """How many bytes of the announced body were neither taken nor received yet."""
+        """The number of bytes of the current body that have not been taken or received yet."""
         return self._body_left
 
     @property
     def between_frames(self) -> bool:
-        """True where a stream may end: no frame and no body is half here."""
+        """Whether the stream may end cleanly here, with no partial frame or body."""
         return self._start == self._end and not self._need and not self._body_left
 
     def writable(self) -> memoryview:
-        """Return where to receive next; never empty. Frames given out before become invalid.
+        """Return the non-empty buffer to receive into next. Invalidates frames returned earlier.
 
-        Not while a body is under way: its bytes go to where they belong.
+        Must not be called during a body, whose bytes go directly to their destination.
         """
         if self._body_left:
             raise RuntimeError("a body is under way: receive it into its own buffer")
         held = self._end - self._start
         room = max(_BUFFER_BYTES, self._need)
         if room != len(self._buffer) and held <= room:
-            # Not resized: whoever still looks at an old frame must not make us fail.
+            # Allocate a new buffer: resizing fails while the caller holds a view of an old frame.
             fresh = memoryview(bytearray(room))
             fresh[:held] = self._buffer[self._start : self._end]
             self._buffer, self._start, self._end = fresh, 0, held
         elif not held:
             self._start = self._end = 0
         elif self._start and len(self._buffer) - self._end < _BUFFER_BYTES // 4:
-            # Before the room is so small that a frame takes many tiny reads.
+            # Compact the buffer before the free space is so small that a frame takes many reads.
             self._buffer[:held] = bytes(self._buffer[self._start : self._end])
             self._start, self._end = 0, held
         return self._buffer[self._end :]
 
     def received(self, count: int) -> None:
-        """Note that `count` bytes were put where `writable` said."""
+        """Record that `count` bytes were written to the buffer from `writable`."""
         if not 0 <= count <= len(self._buffer) - self._end:
             raise RuntimeError(f"{count} bytes cannot have been received")
         self._end += count
 
     def next_frame(self) -> memoryview | None:
-        """Return the next whole frame, valid until `writable` is called; None: receive more.
+        """Return the next complete frame, or None if more bytes are needed.
 
-        Raises `PeerMisbehaved` for a length of 0 or above the limit, before there
-        is memory for it. The stream is lost then.
+        The frame is valid until the next call of `writable`. Raises `PeerMisbehaved`, before allocating, if
+        the length is 0 or above the limit; the stream is then unusable.
         """
         if self._body_left:
             raise RuntimeError("a body is under way: take or receive it first")
@@ -461,7 +457,7 @@ class FrameReader:
         return frame
 
     def expect_body(self, length: int) -> None:
-        """Say that `length` raw bytes follow the frame just read; `PeerMisbehaved` if over 16 MiB."""
+        """Declare that `length` raw bytes follow the last frame. Raises `PeerMisbehaved` above 16 MiB."""
         if self._need or self._body_left:
             raise RuntimeError("a body follows a whole frame")
         if not 0 < length <= MAX_BODY_BYTES:
@@ -469,7 +465,7 @@ class FrameReader:
         self._body_left = length
 
     def take_body(self) -> memoryview:
-        """Return what of the body has already been received with frames; valid until `writable` is called."""
+        """Return the body bytes that are already buffered. Valid until the next call of `writable`."""
         count = min(self._body_left, self._end - self._start)
         early = self._buffer[self._start : self._start + count]
         self._start += count
@@ -477,7 +473,7 @@ class FrameReader:
         return early
 
     def body_received(self, count: int) -> None:
-        """Note that `count` more bytes of the body went straight to their place."""
+        """Record that `count` more body bytes were received directly into their destination."""
         if self._start != self._end:
             raise RuntimeError("take what is already here first")
         if not 0 <= count <= self._body_left:

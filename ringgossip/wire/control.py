@@ -1,14 +1,14 @@
-"""The protocol between a peer and the programs of its own machine: one JSON object a line.
+"""The control protocol between a peer and local programs: one JSON object per line.
 
-A connection to the control socket carries one conversation at a time:
+A connection to the control socket carries one call at a time:
 
     -> {"call": "publish", "with": {"kind": "models", "path": "/srv/a.pth"}}
-    <- {"progress": {...}}   any number of them; an empty one says "still at it"
-    <- {"part": [...]}       any number of them: long lists, and streams of events
+    <- {"progress": {...}}   zero or more; an empty one is a keepalive
+    <- {"part": [...]}       zero or more, for long lists and event streams
     <- {"result": ...}   or  {"error": {"kind": "ArtifactRefused", "text": "..."}}
 
-A program that hangs up takes its call back. Errors cross by the name of their
-class in `errors`. The client imports this module, so it loads nothing heavy.
+Disconnecting cancels the call. Errors are identified by their class name in `errors`. The client imports this
+module, so keep its imports cheap.
 """
 
 import json
@@ -20,9 +20,9 @@ from ringgossip.errors import OperationFailed, PeerMisbehaved, RinggossipError
 
 MAX_REQUEST = 64 * 1024
 MAX_ANSWER = 4 * 1024 * 1024
-# A call that takes longer says so this often; a program may give up after some of them.
+# Seconds between keepalives during a long call. A client may time out after missing several.
 STILL_AT_IT = 5.0
-# What `ringgossip link` says before the bytes of a peer; a login shell may have said something already.
+# Printed by `ringgossip link` before the peer's bytes, so that output from a login shell can be skipped.
 LINK_GREETING = b"ringgossip link\n"
 
 _encode = json.JSONEncoder(ensure_ascii=True, separators=(",", ":"), check_circular=False).encode
@@ -34,7 +34,7 @@ def pack(message: Mapping[str, Any]) -> bytes:
 
 
 def unpack(line: bytes) -> dict[str, Any]:
-    """Return the object in one line; raise `PeerMisbehaved` if there is none."""
+    """Parse one line. Raises `PeerMisbehaved` unless it is a JSON object."""
     try:
         message = json.loads(line)
     except (ValueError, RecursionError) as error:
@@ -45,7 +45,7 @@ def unpack(line: bytes) -> dict[str, Any]:
 
 
 class Lines:
-    """Cuts a stream into lines of at most `limit` bytes."""
+    """Splits a stream into lines of at most `limit` bytes."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
@@ -53,7 +53,7 @@ class Lines:
         self._searched = 0
 
     def feed(self, data: bytes) -> None:
-        """Take what came."""
+        """Append received bytes to the buffer."""
         self._buffer += data
 
     def next(self) -> bytes | None:
@@ -71,12 +71,12 @@ class Lines:
 
     @property
     def size(self) -> int:
-        """How many bytes came that were not taken."""
+        """The number of buffered bytes."""
         return len(self._buffer)
 
 
 def pack_error(error: RinggossipError) -> dict[str, str]:
-    """Return an error as it crosses the socket."""
+    """Encode an error as its message and its nearest base class in `errors`."""
     kind = type(error)
     while getattr(errors, kind.__name__, None) is not kind:
         kind = kind.__mro__[1]
@@ -84,7 +84,7 @@ def pack_error(error: RinggossipError) -> dict[str, str]:
 
 
 def unpack_error(packed: Mapping[str, Any]) -> RinggossipError:
-    """Return the error that crossed; one of a class we do not know is an `OperationFailed`."""
+    """Decode an error. An unknown class becomes `OperationFailed`."""
     kind = getattr(errors, str(packed.get("kind")), None)
     if not isinstance(kind, type) or not issubclass(kind, RinggossipError):
         kind = OperationFailed

@@ -1,4 +1,4 @@
-"""The types of a message's fields, with limits that are checked before memory is taken."""
+"""Message field types, annotated with the limits that `codec` enforces."""
 
 from typing import Annotated
 
@@ -7,7 +7,7 @@ from ringgossip.frozen import frozen
 
 @frozen
 class Bytes:
-    """Limits of a bytes field; `multiple` says that flat items of that size are joined."""
+    """Limits of a bytes field. `multiple` is the item size if the field concatenates fixed-size items."""
 
     max: int
     min: int = 0
@@ -31,7 +31,7 @@ class Whole:
 
 @frozen
 class Items:
-    """How many items a tuple field may have."""
+    """The maximum number of items in a tuple field."""
 
     max: int
 
@@ -42,11 +42,11 @@ Short = Annotated[bytes, Bytes(8, 8)]
 Count = Annotated[int, Whole()]
 Request = Annotated[int, Whole(2**32 - 1)]
 Packed = Annotated[bytes, Bytes(1000)]  # one record
-Card = Annotated[bytes, Bytes(1200)]  # one member's signed card
+Card = Annotated[bytes, Bytes(1200)]  # one member's signed node metadata
 Certificate = Annotated[bytes, Bytes(1024)]  # DER
 Indices = Annotated[tuple[Count, ...], Items(1024)]
 
 
 @frozen
 class Message:
-    """The root of all messages."""
+    """The base class of all messages."""

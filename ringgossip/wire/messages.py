@@ -1,14 +1,12 @@
-"""Every message, with its tag and its limits, in one table.
+"""All peer-to-peer messages, with their tags and limits.
 
-A message is a frozen dataclass; on the wire it is the msgpack array
-`[tag, field, ...]`. Fields are plain: int, float, bool, str, bytes, tuples of
-these, and `None` where a field is optional. Limits stand in the annotations
-and are checked by `codec` before memory is taken. Lists of hashes travel as flat
-bytes; records, cards and certificates as the bytes that their author packed.
+A message is a frozen dataclass, encoded as the msgpack array `[tag, field, ...]`. Fields are int, float,
+bool, str, bytes, tuples of these, or `None` if optional. `codec` enforces the limits in the annotations.
+Lists of hashes are sent as concatenated bytes. Records, node metadata (`Card`) and certificates are sent
+exactly as their author encoded them.
 
-A new message gets a new tag; a new field goes to the end with a default. Tags
-are never used again for something else. Peers skip and count tags they do not
-know, and ignore fields beyond those they know.
+To extend the protocol, give a new message a new tag, and append a new field with a default. Never reuse a
+tag. Peers skip and count unknown tags, and ignore unknown trailing fields.
 """
 
 from typing import Annotated
@@ -35,12 +33,12 @@ from ringgossip.wire.proof import KeysUnknown as KeysUnknown
 
 PROTOCOL_VERSION = 1
 
-# What a datagram is filled up to: 1232 bytes with its seal, which pass whole through an MTU of 1280
-# (the least that IPv6 allows, and Tailscale's) with the headers of IPv6 and UDP.
+# Datagrams are filled up to this size, which is 1232 bytes after encryption. With IPv6 and UDP headers that
+# fits an MTU of 1280, the IPv6 minimum and Tailscale's MTU.
 MAX_DATAGRAM_PLAINTEXT = 1183
 
 
-# --- links: first words -----------------------------------------------------------
+# --- link setup -----------------------------------------------------------------------------------
 
 
 @frozen
@@ -55,7 +53,7 @@ class Hello(Message):
 
 @frozen
 class DialMe(Message):
-    """The sender wants a link and cannot open one: please dial it (datagram)."""
+    """A datagram that asks the receiver to dial the sender, which cannot open the link itself."""
 
 
 @frozen
@@ -66,13 +64,14 @@ class CatalogRoot(Message):
 
 
 # --- membership -------------------------------------------------------------------------
+# A member key is the first half of a peer id.
 #
-# A key is the first half of a peer id. A pulse (32 bytes, big endian) is what a
-# member says of itself all the time: boot 8, incarnation 4, version of its card 4,
-# digest of its member list 8, root of its catalog 8 (zeros: not known yet).
-# An update (25 bytes) is a statement about a member: key 8, boot 8, incarnation 4,
-# state 1 (alive, suspect, dead, left), and 4 bytes more: in news the first half of
-# the accuser's key, in a list of members the version of the card.
+# A heartbeat (`Pulse`, 32 bytes, big endian) is a member's own state, sent with every ping and ack: boot 8,
+# incarnation 4, node metadata version 4, member-list digest 8, catalog root 8 (zeros if not known yet).
+#
+# An update (25 bytes) describes one member: key 8, boot 8, incarnation 4, state 1 (alive, suspect, dead,
+# left), and 4 more bytes. In gossip these are the first half of the accuser's key; in a member list they are
+# the node metadata version.
 
 MemberKey = Annotated[bytes, Bytes(8, 8)]
 Pulse = Annotated[bytes, Bytes(32, 32)]
@@ -81,7 +80,7 @@ Updates = Annotated[bytes, Bytes(25 * 52, multiple=25)]
 
 @frozen
 class Ping(Message):
-    """Asks whether `target` is there. Either lane."""
+    """A probe of `target`, sent as a datagram or over a link."""
 
     number: Request
     target: MemberKey
@@ -91,7 +90,7 @@ class Ping(Message):
 
 @frozen
 class Ack(Message):
-    """The answer to the ping of that number, where it came from."""
+    """The reply to the ping with this number, sent back to where the ping came from."""
 
     number: Request
     pulse: Pulse
@@ -100,7 +99,7 @@ class Ack(Message):
 
 @frozen
 class PingRequest(Message):
-    """Please ping `target` for me."""
+    """Asks the receiver to probe `target` on the sender's behalf (an indirect probe)."""
 
     number: Request
     target: MemberKey
@@ -108,7 +107,7 @@ class PingRequest(Message):
 
 @frozen
 class Vouch(Message):
-    """The target of that ping request answered, with this pulse."""
+    """Reply to `PingRequest`: the target answered with this heartbeat."""
 
     number: Request
     pulse: Pulse
@@ -116,14 +115,14 @@ class Vouch(Message):
 
 @frozen
 class Nack(Message):
-    """The target of that ping request has not answered; but I am here."""
+    """Reply to `PingRequest`: the target did not answer. Shows that the sender itself is reachable."""
 
     number: Request
 
 
 @frozen
 class Gossip(Message):
-    """News of members: updates, changed cards, and certificates of newcomers."""
+    """Membership gossip: state updates, changed node metadata, and certificates of new members."""
 
     updates: Updates
     cards: Annotated[tuple[Card, ...], Items(64)]
@@ -132,9 +131,9 @@ class Gossip(Message):
 
 @frozen
 class MembersPage(Message):
-    """All members whose keys lie from `low` to `high`, as the sender sees them.
+    """The sender's view of all members with keys from `low` to `high`.
 
-    Answered with `Cards` for what we know better, and `CardsWanted` for what we lack.
+    The receiver replies with `Cards` for what it has newer, and `CardsWanted` for what it lacks.
     """
 
     low: MemberKey
@@ -144,7 +143,7 @@ class MembersPage(Message):
 
 @frozen
 class CardsWanted(Message):
-    """Keys, joined: of the first the card is enough, of strangers the certificate is needed too."""
+    """Requests node metadata by concatenated member keys; for `strangers`, the certificate too."""
 
     known: Annotated[bytes, Bytes(8 * 5000, multiple=8)]
     strangers: Annotated[bytes, Bytes(8 * 5000, multiple=8)]
@@ -152,7 +151,7 @@ class CardsWanted(Message):
 
 @frozen
 class Cards(Message):
-    """Cards and certificates that the other side lacks, and states that it holds older."""
+    """Node metadata and certificates that the receiver lacks, and states that are newer than its own."""
 
     cards: Annotated[tuple[Card, ...], Items(100)]
     certificates: Annotated[tuple[Certificate, ...], Items(100)]
@@ -161,7 +160,10 @@ class Cards(Message):
 
 @frozen
 class BodyLane(Message):
-    """For links: the dialler opens a second connection for bodies; its name, a key each way."""
+    """Link-level: the dialer announces a bulk connection for chunks, with its token and two keys.
+
+    Each key encrypts one direction.
+    """
 
     token: Annotated[bytes, Bytes(16, 16)]
     dialler_key: Annotated[bytes, Bytes(32, 32)]
@@ -194,14 +196,14 @@ class RoundTrip(Message):
 
 @frozen
 class News(Message):
-    """Records that are new to the teller; either lane."""
+    """Gossip of records that the sender learned recently, sent as a datagram or over a link."""
 
     records: Annotated[tuple[Packed, ...], Items(64)]
 
 
 @frozen
 class NewsKnown(Message):
-    """Feedback: these record hashes (first 8 bytes each) were no news to us."""
+    """Feedback to `News`: the sender already had these records (the first 8 bytes of each hash)."""
 
     hashes: Annotated[bytes, Bytes(64 * 8, multiple=8)]
 
@@ -211,16 +213,16 @@ class NewsKnown(Message):
 
 @frozen
 class NewGossipKey(Message):
-    """An order of the authority, with the key in it; said to members that were enrolled and know it."""
+    """The authority's order for a new gossip key. Sent only to enrolled members that support it."""
 
     order: Annotated[bytes, Bytes(MAX_ORDER_BYTES)]
 
 
 @frozen
 class SetRoots(Message):
-    """The roots of sets that `CatalogRoot` does not cover, since not every version has them.
+    """The roots of the catalog sets that `CatalogRoot` omits because not every release has them.
 
-    Said only to members whose abilities name these sets.
+    Sent only to members whose abilities include these sets.
     """
 
     roots: Annotated[tuple[tuple[Annotated[str, Text(32)], Short], ...], Items(64)]
@@ -228,10 +230,10 @@ class SetRoots(Message):
 
 @frozen
 class DigestStep(Message):
-    """One payload of a walk over the digests of one set; the last seven fields are content.walk's.
+    """One payload of a Merkle walk over one set. The last seven fields are `content.digest.Payload`.
 
-    Every step of the opener is answered by one or more of the other side with the
-    same `walk` and `step`, all but the last with `more`.
+    Each step from the initiator (`opener`) gets one or more replies with the same `walk` and `step`. All but
+    the last reply set `more`.
     """
 
     walk: Request
@@ -250,7 +252,7 @@ class DigestStep(Message):
 
 @frozen
 class RecordsWanted(Message):
-    """Key hashes, joined, of records that we lack or hold older."""
+    """Requests records that the sender lacks or has an older version of, by concatenated key hashes."""
 
     set: Annotated[str, Text(32)]
     keys: Annotated[bytes, Bytes(32 * 1000, multiple=32)]
@@ -258,21 +260,21 @@ class RecordsWanted(Message):
 
 @frozen
 class Records(Message):
-    """Records somebody asked for, or that the walk showed the other side to lack."""
+    """Records that the receiver requested, or that a walk showed it to lack."""
 
     records: Annotated[tuple[Packed, ...], Items(500)]
 
 
 @frozen
 class CertificatesWanted(Message):
-    """Peer ids, joined, whose certificates we need to judge records or cards."""
+    """Requests certificates, by concatenated peer ids, to verify records or node metadata."""
 
     peers: Annotated[bytes, Bytes(16 * 200, multiple=16)]
 
 
 @frozen
 class Certificates(Message):
-    """Certificates, each proven by the authority's signature in it."""
+    """Certificates. The receiver verifies the authority's signature on each."""
 
     certificates: Annotated[tuple[Certificate, ...], Items(200)]
 
@@ -282,10 +284,10 @@ class Certificates(Message):
 
 @frozen
 class Holding(Message):
-    """Versions of which the sender now has, or no longer has, a verified and synced copy.
+    """Versions of which the sender gained or lost a verified, fsynced copy.
 
-    Each entry is a key hash (32), the sequence (8, big endian) and the root (32).
-    With `xor`, what the sender holds after it, as in `HoldingsDigest`.
+    Each entry is a key hash (32 bytes), the sequence (8, big endian) and the root (32). If `xor` is set,
+    `count` and `xor` summarise the sender's holdings after this change, as in `HoldingsDigest`.
     """
 
     added: Annotated[bytes, Bytes(72 * 4000, multiple=72)]
@@ -296,7 +298,7 @@ class Holding(Message):
 
 @frozen
 class HoldingsDigest(Message):
-    """How many versions the sender holds, and the exclusive or of the hashes of their entries."""
+    """A summary of the sender's holdings: their count and the XOR of their entries' hashes."""
 
     count: Count
     xor: Annotated[bytes, Bytes(16, 16)]
@@ -304,19 +306,19 @@ class HoldingsDigest(Message):
 
 @frozen
 class HoldingsWanted(Message):
-    """Tell me all your holdings; our books differ."""
+    """Requests the receiver's full list of holdings, because the sender's view of them differs."""
 
 
 @frozen
 class HoldingsList(Message):
-    """All holdings of the sender, in parts; `first` empties the book, `last` closes it."""
+    """One part of the sender's full list of holdings. `first` starts a new list and `last` ends it."""
 
     first: bool
     last: bool
     entries: Annotated[bytes, Bytes(72 * 4000, multiple=72)]
 
 
-# --- replication: holding things for others, and what users ask for (links only) ------------------
+# --- replication and user requests (links only) ---------------------------------------------------
 
 # An entry (72 bytes) names a version as in `Holding`: key hash, sequence, root.
 
@@ -336,11 +338,11 @@ class VersionsWanted(Message):
 
 @frozen
 class Offer(Message):
-    """Please hold these versions; each is answered by `OfferAnswered`, and at the end by `Holding`.
+    """Asks the receiver to store these versions. Answered by `OfferAnswered`, then `Holding` when done.
 
-    `asked`: a user wants it, so that it counts as wanted whatever the role says.
-    `priority` is a place in `config.words.PRIORITIES`; `rate` limits all of them
-    together, in bytes a second, 0: no limit.
+    `asked` means that a user requested it, so the versions are wanted whatever the receiver's role.
+    `priority` is an index into `config.settings.PRIORITIES`. `rate` limits their combined transfer, in bytes
+    per second (0: no limit).
     """
 
     entries: Entries
@@ -351,7 +353,7 @@ class Offer(Message):
 
 @frozen
 class OfferAnswered(Message):
-    """`code` is empty: they are being pulled; `present`: held already; `failed: why`; else a rule's."""
+    """Reply to `Offer`. `code` is empty (downloading), `present`, `failed: REASON` or a rule's code."""
 
     entries: Entries
     code: Annotated[str, Text(200)]
@@ -359,7 +361,7 @@ class OfferAnswered(Message):
 
 @frozen
 class SignalTold(Message):
-    """A program said that this happened at `node`: a word of `events.SIGNALS`."""
+    """Forwards a signal that a program reported about `node`. `kind` is a key of `events.SIGNALS`."""
 
     kind: Annotated[str, Text(64)]
     node: Annotated[str, Text(128)]
@@ -368,9 +370,9 @@ class SignalTold(Message):
 
 @frozen
 class PledgeWanted(Message):
-    """Asks to keep these for ten minutes: the sender would let its own copies go.
+    """Asks the receiver to keep these versions for ten minutes, so that the sender can evict its copies.
 
-    `exact`: a later version does not stand for one of these.
+    With `exact`, a later version does not count as a substitute.
     """
 
     entries: Entries
@@ -379,7 +381,7 @@ class PledgeWanted(Message):
 
 @frozen
 class Pledged(Message):
-    """These are kept (`granted`), or are not to be counted on."""
+    """Reply to `PledgeWanted`: whether the sender promises to keep these versions."""
 
     entries: Entries
     granted: bool
@@ -387,14 +389,14 @@ class Pledged(Message):
 
 @frozen
 class VerifyWanted(Message):
-    """Asks to hash all of this very version now, and then to pledge it. Answered by `Verified`."""
+    """Asks the receiver to re-hash this exact version now, then promise to keep it. Reply: `Verified`."""
 
     entry: Entry
 
 
 @frozen
 class Verified(Message):
-    """The copy is intact and is kept for ten minutes (`granted`), or is not to be counted on."""
+    """Reply to `VerifyWanted`. If `granted`, the copy is intact and will be kept for ten minutes."""
 
     entry: Entry
     granted: bool
@@ -402,7 +404,7 @@ class Verified(Message):
 
 @frozen
 class SyncWanted(Message):
-    """Asks for the whole versions held of this kind; empty: of every kind. Answered by `SyncDone`."""
+    """Requests the receiver's complete versions of a kind (empty: all kinds). Reply: `SyncDone`."""
 
     request: Request
     kind: Annotated[str, Text(32)]
@@ -419,14 +421,14 @@ class SyncDone(Message):
 
 @frozen
 class PlaceWanted(Message):
-    """Asks where a copy of this very version lies on the shared disk. Answered by `Placed`."""
+    """Requests the path of this exact version on the shared disk. Reply: `Placed`."""
 
     entry: Entry
 
 
 @frozen
 class Placed(Message):
-    """`place` is relative to the root of the shared disk, wherever that is mounted; empty: not on it."""
+    """Reply to `PlaceWanted`. `place` is relative to the shared disk's root, or empty if not stored there."""
 
     entry: Entry
     place: Annotated[str, Text(4096)]
@@ -439,12 +441,12 @@ class WallClock(Message):
     seconds: Count
 
 
-# --- how members are doing (links only, and only while somebody looks) ----------------------------
+# --- status reports (links only, on demand) -------------------------------------------------------
 
-# Kind, how many artifacts of it, and how many bytes.
+# (kind, number of artifacts, bytes)
 Amounts = Annotated[tuple[tuple[Annotated[str, Text(32)], Count, Count], ...], Items(64)]
 
-# An artifact on its way: its name, bytes here, bytes in all, bytes a second, and who gives them.
+# A download in progress: (artifact, bytes done, total bytes, bytes per second, source nodes).
 Arriving = tuple[
     Annotated[str, Text(512)],
     Count,
@@ -456,10 +458,10 @@ Arriving = tuple[
 
 @frozen
 class ReportWanted(Message):
-    """Asks what the receiver holds, lacks and transfers. Answered by `Report`.
+    """Requests what the receiver holds, lacks and transfers. Reply: `Report`.
 
-    `others` are keys, joined, of members that the asker has no link with: what those say who
-    are linked with the receiver is passed on.
+    `others` are the concatenated keys of members that the requester has no link to. The receiver relays the
+    reports of those that it is linked to.
     """
 
     others: Annotated[bytes, Bytes(8 * 64, multiple=8)] = b""
@@ -467,12 +469,12 @@ class ReportWanted(Message):
 
 @frozen
 class Report(Message):
-    """How the sender is doing.
+    """A node's replication status.
 
-    `lacked` is what it wants and has not got, in bytes that are still to come. `arriving` names
-    the largest of that which is being pulled. `received` and `sent` are bytes of chunks since
-    it started, at most of the last day. `trouble`: what somebody should do there. `of`: the key of
-    the member that said so, if that is not the sender.
+    `lacked` is what the node wants but does not have yet, counted in remaining bytes. `arriving` lists its
+    largest current downloads. `received` and `sent` are chunk bytes since it started, over at most the last
+    day. `trouble` describes a problem that needs an operator. `of` is the reporting member's key if the
+    report was relayed.
     """
 
     held: Amounts
@@ -485,12 +487,12 @@ class Report(Message):
     of: Annotated[bytes, Bytes(8)] = b""
 
 
-# --- can a member be reached? ---------------------------------------------------------------------
+# --- reachability checks --------------------------------------------------------------------------
 
 
 @frozen
 class Echo(Message):
-    """A datagram that is sent back as long as it came, with `answer` set; answers are not answered."""
+    """A datagram that the receiver returns at the same size with `answer` set. Answers get no reply."""
 
     number: Request
     answer: bool
@@ -499,7 +501,10 @@ class Echo(Message):
 
 @frozen
 class KnockWanted(Message):
-    """Please connect to `address`, one of those on my card, show this token, and say what came of it."""
+    """Requests a dial-back: connect to `address`, present `token` and report the result.
+
+    `address` must be in the sender's node metadata.
+    """
 
     request: Request
     address: Annotated[str, Text(300)]
@@ -508,19 +513,19 @@ class KnockWanted(Message):
 
 @frozen
 class Knocked(Message):
-    """What came of it: `reason` is empty if who asked was found. `clock`: Unix seconds at the sender."""
+    """The result of a dial-back. `reason` is empty on success; `clock` is the sender's Unix time."""
 
     request: Request
     reason: Annotated[str, Text(200)]
     clock: Count
 
 
-# --- a third member connects two that do not reach each other -------------------------------------
+# --- relayed links, for two members that cannot reach each other ----------------------------------
 
 
 @frozen
 class BridgeWanted(Message):
-    """Please connect me with `peer`; a second connection between us that begins with `token` is for that."""
+    """Asks the receiver to relay a link to `peer`, over a second connection that starts with `token`."""
 
     peer: Peer
     token: Annotated[bytes, Bytes(16, 16)]
@@ -528,21 +533,22 @@ class BridgeWanted(Message):
 
 @frozen
 class BridgeOffered(Message):
-    """`peer` wants a link with you; a second connection between us that begins with `token` leads there."""
+    """From a relay: `peer` wants a link, over a second connection to the relay that starts with `token`."""
 
     peer: Peer
     token: Annotated[bytes, Bytes(16, 16)]
 
 
-# --- words through a third member -----------------------------------------------------------------
+# --- relayed messages -----------------------------------------------------------------------------
 
 
 @frozen
 class Relayed(Message):
-    """A word about holdings from `sender` to `to`; whoever gets it from `sender` passes it on to `to`, once.
+    """A holdings message from `sender` to `to`, forwarded by at most one other member.
 
-    `body` is packed: `Holding`, `HoldingsDigest`, `HoldingsWanted` or `HoldingsList`. The signature is
-    the sender's, over all of this, the cluster and the recipient's boot; (`boot`, `number`) only rises.
+    `body` is an encoded `Holding`, `HoldingsDigest`, `HoldingsWanted` or `HoldingsList`. The sender's
+    signature covers all other fields, the cluster name and the recipient's boot. (`boot`, `number`) strictly
+    increases, which prevents replay.
     """
 
     sender: Peer
@@ -560,7 +566,7 @@ Bases = Annotated[bytes, Bytes(64 * 32, multiple=32)]
 
 @frozen
 class Interest(Message):
-    """The sender pulls this root (or no longer does): answer with `Have` and tell progress."""
+    """The sender starts or stops downloading this root. Reply with `Have`, then report progress."""
 
     root: Hash
     wanted: bool
@@ -581,7 +587,7 @@ class Have(Message):
 
 @frozen
 class HaveMore(Message):
-    """Chunks the sender verified since its last word about this root."""
+    """Chunks of this root that the sender has verified since its last `Have` or `HaveMore`."""
 
     root: Hash
     indices: Indices
@@ -589,9 +595,9 @@ class HaveMore(Message):
 
 @frozen
 class GetPages(Message):
-    """Manifest pages wanted: levels and indices side by side.
+    """Requests manifest pages. `levels` and `indices` are parallel arrays.
 
-    `bases`: the hash of the page that the asker has in each of these places, zeros for none.
+    `bases` has, for each page, the hash of the requester's older page at that position (zeros for none).
     """
 
     request: Request
@@ -603,7 +609,7 @@ class GetPages(Message):
 
 @frozen
 class Page(Message):
-    """One manifest page; with `changes` only what differs from the asker's (`content.manifest`)."""
+    """One manifest page. With `changes`, `data` is a delta (`content.manifest.page_changes`)."""
 
     request: Request
     root: Hash
@@ -615,13 +621,14 @@ class Page(Message):
 
 @frozen
 class GetChunks(Message):
-    """Chunks wanted; each comes as a body of its own, in this order if nothing hinders.
+    """Requests chunks. Each is sent as a separate body, normally in this order.
 
-    `priority` is the place of a word among `config.settings.PRIORITIES`. With `compressed` a body may be
-    a zstd frame: it is one if it is shorter than its chunk. Its dictionary may be the chunk that the asker
-    has in that place of an older version: `bases` has the hash of each, zeros for none.
+    `priority` is an index into `config.settings.PRIORITIES`. With `compressed`, a body may be a zstd frame;
+    it is one exactly if it is shorter than its chunk. The frame may be a delta against the requester's older
+    chunk at the same index: `bases` has the hash of each such chunk (zeros for none).
 
-    `referred`: how often this holder has sent the asker to others for this content, who brought too little.
+    `referred` counts how often this holder has referred the requester to other peers that then delivered too
+    little of this content.
     """
 
     request: Request
@@ -633,7 +640,7 @@ class GetChunks(Message):
     referred: Annotated[int, Whole(2)] = 0
 
     def base_of(self, index: int) -> bytes:
-        """Return the hash of the older chunk that the asker has in that place, empty for none."""
+        """Return the hash of the requester's delta base for chunk `index`, or empty if it has none."""
         at = 32 * self.indices.index(index) if index in self.indices else len(self.bases)
         base = self.bases[at : at + 32]
         return base if any(base) else b""
@@ -641,9 +648,9 @@ class GetChunks(Message):
 
 @frozen
 class ChunkPiece(Message):
-    """Header of a piece of a chunk's body: `length` raw bytes follow on the stream.
+    """The header of one piece of a chunk body; `length` raw bytes follow on the stream.
 
-    Made and read by links alone; machines see `body_arrives`.
+    Only the link layer sees this message. State machines get `body_arrives` instead.
     """
 
     request: Request
@@ -655,7 +662,7 @@ class ChunkPiece(Message):
 
 @frozen
 class CancelChunks(Message):
-    """Chunks of a request that are no longer needed, if not yet begun."""
+    """Cancels these chunks of a request, unless they are already being sent."""
 
     request: Request
     indices: Annotated[tuple[Count, ...], Items(64)]
@@ -663,7 +670,7 @@ class CancelChunks(Message):
 
 @frozen
 class Busy(Message):
-    """Ask again after so many seconds: all serving slots are taken, or for another `reason`."""
+    """Retry after `retry_after` seconds. Unless `reason` says otherwise, all upload slots are in use."""
 
     request: Request
     retry_after: float
@@ -672,9 +679,9 @@ class Busy(Message):
 
 @frozen
 class NoChunks(Message):
-    """What was asked for under `request` is not to be had here; `indices` empty means all of it.
+    """The sender cannot serve these chunks of `request`; empty `indices` means all of them.
 
-    `others`: ids of peers that have it or get it now, to be asked instead.
+    `others` are the concatenated ids of peers to try instead, which have the content or are downloading it.
     """
 
     request: Request
@@ -685,7 +692,7 @@ class NoChunks(Message):
 
 
 def merged(first: Message, second: Message) -> Message | None:
-    """Return one message that says what these two say, if there is one: many files then cost few."""
+    """Merge two messages into one if possible, so that many small files need few messages."""
     if isinstance(first, News) and isinstance(second, News) and len(first.records + second.records) <= 64:
         return News(first.records + second.records)
     if isinstance(first, Holding) and isinstance(second, Holding):
@@ -695,7 +702,7 @@ def merged(first: Message, second: Message) -> Message | None:
     return None
 
 
-# Tag -> message. Membership owns 10 to 19.
+# Tag -> message. Tags 10 to 19 are reserved for membership.
 MESSAGES: dict[int, type[Message]] = {
     1: Hello,
     2: DialMe,

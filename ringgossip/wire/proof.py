@@ -1,19 +1,18 @@
-"""Both ends of a link prove that they share a gossip key, before anything else is said.
+"""The handshake in which both ends of a new link prove that they share a gossip key.
 
-A certificate says that the authority once let a node in; the gossip key says
-that it still belongs here: a cluster changes its key to leave a node outside.
+A certificate shows that the authority once admitted a node. The gossip key shows that the node still belongs
+to the cluster, because rotating the key is a way to exclude a node.
 
-    dialler                                  acceptor
+    dialer                                   acceptor
     KeysOffered(nonce, ids)            ──▶
                                        ◀──   KeyProven(nonce, id, proof)  or  KeysUnknown()
     KeyProven(nonce, id, proof)        ──▶
 
-The acceptor takes the key it seals with if the dialler has that too, else the
-first they share, so that every step of a change of keys leaves links alone. A
-proof is an HMAC under a subkey, over who proves it to whom (the certificates
-that TLS has verified), in which role, and both nonces: it cannot be used on
-another link, by another member, or turned round.
-Source: ISO/IEC 9798-4, mutual authentication in three passes; RFC 5869 (HKDF).
+The acceptor picks its current key if the dialer has it, else the first shared key, so links work during every
+step of a key rotation. A proof is an HMAC, under a subkey, of the prover's role, both certificates (as
+verified by TLS) and both nonces. It cannot be replayed on another link, used by another member or reflected.
+
+Sources: ISO/IEC 9798-4, three-pass mutual authentication; RFC 5869 (HKDF).
 """
 
 import hashlib
@@ -38,7 +37,7 @@ Nonce = Annotated[bytes, Bytes(NONCE_BYTES, NONCE_BYTES)]
 
 @frozen
 class KeysOffered(Message):
-    """The dialler's first words: a fresh nonce, and the ids of all its gossip keys, joined."""
+    """The dialer's first message: a fresh nonce and the concatenated ids of all its gossip keys."""
 
     nonce: Nonce
     keys: Annotated[bytes, Bytes(KEY_ID_BYTES * MAX_KEYS, KEY_ID_BYTES, KEY_ID_BYTES)]
@@ -46,7 +45,7 @@ class KeysOffered(Message):
 
 @frozen
 class KeyProven(Message):
-    """The sender has the key of this id; first from the acceptor, then from the dialler."""
+    """Proves that the sender has the key with this id. The acceptor sends it first, then the dialer."""
 
     nonce: Nonce
     key: Annotated[bytes, Bytes(KEY_ID_BYTES, KEY_ID_BYTES)]
@@ -55,15 +54,15 @@ class KeyProven(Message):
 
 @frozen
 class KeysUnknown(Message):
-    """We share no gossip key, or what you proved was another: this link ends."""
+    """The peers share no gossip key, or the proof was wrong. The link is closed."""
 
 
 class NoSharedKey(Exception):
-    """The other side is a member by its certificate, but not by its gossip key."""
+    """The peer has a valid certificate but shares no gossip key with us."""
 
 
 class KeyTalk:
-    """One end's part of the talk. `ours` and `theirs` are the certificates in DER, `nonce` is fresh."""
+    """One side of the handshake. `ours` and `theirs` are DER certificates; `nonce` must be fresh."""
 
     def __init__(self, cluster: str, keys: KeyRing, ours: bytes, theirs: bytes, nonce: bytes) -> None:
         if len(nonce) != NONCE_BYTES:
@@ -73,12 +72,12 @@ class KeyTalk:
         self._ours = hashlib.sha256(ours).digest()
         self._theirs = hashlib.sha256(theirs).digest()
         self._nonce = nonce
-        self._expected = b""  # the acceptor: what must come
+        self._expected = b""  # on the acceptor: the proof expected from the dialer
 
-    # --- the side that dialled ------------------------------------------------------------
+    # --- the dialer -------------------------------------------------------------------------------
 
     def offer(self) -> KeysOffered:
-        """Return the first words."""
+        """Return the first message."""
         return KeysOffered(self._nonce, b"".join(self._keys.ids()))
 
     def answer(self, message: Message) -> KeyProven:
@@ -96,10 +95,10 @@ class KeyTalk:
         proof = self._proof(key, b"dialler", self._ours + self._theirs, nonces)
         return KeyProven(self._nonce, message.key, proof)
 
-    # --- the side that was dialled ---------------------------------------------------------
+    # --- the acceptor -----------------------------------------------------------------------------
 
     def prove(self, message: Message) -> KeyProven:
-        """Answer an offer; raises `NoSharedKey` (say `KeysUnknown` then) or `PeerMisbehaved`."""
+        """Answer an offer. Raises `NoSharedKey` (the caller then sends `KeysUnknown`) or `PeerMisbehaved`."""
         if not isinstance(message, KeysOffered):
             raise PeerMisbehaved(f"began with {type(message).__name__} instead of its gossip keys")
         offered = [message.keys[at : at + KEY_ID_BYTES] for at in range(0, len(message.keys), KEY_ID_BYTES)]

@@ -1,27 +1,24 @@
-"""Encrypt datagrams, and accept only those that are whole, from a member and not replayed.
+"""Authenticated encryption ("sealing") of datagrams, with replay protection.
 
-A packet:
+Packet format:
 
-    version 1 | key id 2 | sender 16 | boot nonce 8 | counter 6 | sealed text | tag 16
+    version 1 | key id 2 | sender 16 | boot nonce 8 | counter 6 | ciphertext | tag 16
 
-AES-256-GCM under a subkey of the gossip key for this sender and boot (HKDF), so
-a counter is a nonce that never repeats, also when a machine forgets how far it
-had counted: its next boot draws a new boot nonce. So does a machine that runs on
-from a snapshot, when its clock tells (`net/datagrams.py`). The cluster's name and the
-whole header are authenticated.
+The cipher is AES-256-GCM, with a subkey derived by HKDF from the gossip key, the sender and its boot nonce.
+The counter is the GCM nonce. It is never reused with a subkey, because a node draws a new boot nonce at every
+start, and when its clock shows that it was resumed from a snapshot (`net/datagrams.py`). The cluster name and
+the whole header are authenticated.
 
-Messages are packed to fit 1232 bytes (`messages.MAX_DATAGRAM_PLAINTEXT`), so that no
-packet is fragmented. Up to 1400 are sealed and opened: older peers fill packets
-further, and what one peer says of itself may be longer than 1232 bytes and cannot be cut.
+Packets are filled up to 1232 bytes (`messages.MAX_DATAGRAM_PLAINTEXT`) to avoid fragmentation. Up to 1400
+bytes are allowed, because older peers send larger packets and one node's metadata may exceed 1232 bytes and
+cannot be split.
 
-Replays: one window of 1024 counters for each sender and boot. Only a packet
-whose tag is right makes or moves one, so strangers, who can but repeat what they
-recorded, get as many windows as members ever booted. 16,384 are kept, and the
-one that heard nothing new for longest goes first; a member that talks keeps its
-own. What a recording can still do, is to be heard once more by a peer that was
-restarted; therefore every message that travels in datagrams must be harmless
-when it comes late.
-Source: RFC 5869 (HKDF), RFC 4303 section 3.4.3 (window), RFC 9001 section 9.
+Replay protection is a sliding window of 1024 counters per sender and boot. Only an authentic packet creates
+or advances a window, so an attacker that replays packets can create at most one window per real boot. The
+16,384 most recently active windows are kept. A peer that has restarted accepts a recorded packet once more,
+so every datagram message must be harmless if it arrives late.
+
+Sources: RFC 5869 (HKDF), RFC 4303 section 3.4.3 (window), RFC 9001 section 9.
 """
 
 from collections import OrderedDict
@@ -36,7 +33,7 @@ from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import PEER_ID_BYTES, PeerId
 from ringgossip.identity.keyring import KEY_ID_BYTES, KeyRing
 
-MAX_PACKET_BYTES = 1400  # what peers accept; see `messages.MAX_DATAGRAM_PLAINTEXT` for what they fill
+MAX_PACKET_BYTES = 1400  # the limit on receipt; senders fill to `messages.MAX_DATAGRAM_PLAINTEXT`
 BOOT_NONCE_BYTES = 8
 COUNTER_BYTES = 6
 TAG_BYTES = 16
@@ -62,19 +59,19 @@ _WINDOW_MASK = (1 << WINDOW) - 1
 
 @dataclass(frozen=True, slots=True)
 class Opened:
-    """A packet that a member sealed. `boot` is the nonce that the sender drew when it started."""
+    """A decrypted packet. `boot` is the nonce that the sender drew when it started."""
 
     sender: PeerId
     boot: bytes
     plaintext: bytes
-    key_ended: bool = False  # it was sealed with a key that counts no more: the sender was away
+    key_ended: bool = False  # it used a rotated-out key, so the sender missed a key rotation
 
 
 class Sealer:
-    """Seals what one peer says during one boot."""
+    """Encrypts one peer's outgoing datagrams."""
 
     def __init__(self, cluster: str, keys: KeyRing, peer_id: PeerId, boot_nonce: bytes) -> None:
-        """Take 8 bytes drawn anew at every start: with an old nonce, counters would repeat."""
+        """`boot_nonce` must be 8 new random bytes at every start, or GCM nonces would be reused."""
         if len(peer_id) != PEER_ID_BYTES or len(boot_nonce) != BOOT_NONCE_BYTES:
             raise ValueError("a sealer needs a peer id of 16 bytes and a boot nonce of 8")
         self._keys = keys
@@ -87,7 +84,7 @@ class Sealer:
         self._subkey: AESGCM | None = None
 
     def begin_anew(self, boot_nonce: bytes) -> None:
-        """Count from the beginning, under another nonce than ever before."""
+        """Reset the counter and switch to `boot_nonce`, which must never have been used before."""
         self._who = self._peer_id + boot_nonce
         self._counter = 0
         self._subkey = None
@@ -111,7 +108,7 @@ class Sealer:
 
 
 class Opener:
-    """Opens what members sealed, each packet once."""
+    """Decrypts incoming datagrams and rejects replays."""
 
     def __init__(self, cluster: str, keys: KeyRing, max_windows: int = MAX_WINDOWS) -> None:
         self._keys = keys
@@ -121,10 +118,10 @@ class Opener:
         self._subkeys: OrderedDict[bytes, tuple[bytes, AESGCM]] = OrderedDict()
 
     def open(self, packet: bytes) -> Opened:
-        """Return who said what, or raise `PeerMisbehaved` with the reason.
+        """Decrypt a packet, or raise `PeerMisbehaved` with the reason.
 
-        The sender is only as certain as the gossip key is secret: every member
-        could seal in another's name. What must be certain is signed.
+        Any holder of the gossip key can forge the sender id, so data that needs an authenticated author must
+        be signed.
         """
         if len(packet) > MAX_PACKET_BYTES:
             raise PeerMisbehaved(f"datagram of {len(packet)} bytes, at most {MAX_PACKET_BYTES} are allowed")
@@ -140,14 +137,14 @@ class Opener:
             raise PeerMisbehaved("datagram was heard before, or is far too late")
         head = packet[:_COUNTER]
         cached = self._subkeys.get(head)
-        # The same key, not only the same id: a key may be replaced by another of its id.
+        # Compare the key itself, because it may have been replaced by another key with the same id.
         subkey = cached[1] if cached is not None and cached[0] is key else _subkey(key, who)
         try:
             nonce = _NONCE_PAD + packet[_COUNTER:_TEXT]
             plaintext = subkey.decrypt(nonce, packet[_TEXT:], self._bound + packet[:_TEXT])
         except InvalidTag:
             raise PeerMisbehaved("datagram is damaged, or sealed for another cluster") from None
-        # Nothing is remembered of a packet before this line: strangers must not fill our tables.
+        # Store state only after authentication, so that forged packets cannot fill these tables.
         if cached is None or cached[0] is not key:
             self._subkeys[head] = (key, subkey)
             if len(self._subkeys) > MAX_SUBKEYS:
@@ -164,7 +161,7 @@ class Opener:
 
 
 class _Window:
-    """Which of the last 1024 counters of one sender and boot were heard: bit i is `highest - i`."""
+    """The replay window of one sender and boot: bit i is set if counter `highest - i` was received."""
 
     __slots__ = ("bits", "highest")
 
@@ -181,13 +178,13 @@ class _Window:
         if age >= 0:
             self.bits |= 1 << age
             return
-        # A leap of 2^47 would be a shift of 2^47 bits.
+        # Avoid shifting by a huge jump, such as 2^47 bits.
         self.bits = (self.bits << -age | 1) & _WINDOW_MASK if -age < WINDOW else 1
         self.highest = counter
 
 
 def _bound(cluster: str) -> bytes:
-    """Return what is authenticated with every packet although it does not travel."""
+    """Return the associated data that is authenticated with every packet but not sent."""
     return _DOMAIN + cluster.encode() + b"\0"
 
 
