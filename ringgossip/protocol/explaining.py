@@ -100,7 +100,7 @@ class Explainer:
         said: list[str] = []
         if ended:
             said.append(f"No node wants it any more: {reason.removeprefix(f'{record.key.text}: ')}.")
-            said.append("Its files stay where they are, unless a `keep:` lets them go.")
+            said.append("Its files stay where they are, unless a `keep:` rule removes them.")
         else:
             if name == origin:
                 code = "origin"
@@ -108,7 +108,7 @@ class Explainer:
             else:
                 said.append(self._state(record, peer, _of_the_node(reason, name), held, wanted, all_gone))
             if left and held:
-                said.append(f"But {name} is gone ({left}): nobody gets it from there.")
+                said.append(f"But {name} is gone ({left}): its copy is unavailable.")
             said.append(self._transfer.progress_of(key, now) if own and not all_gone else "")
             said += [held_back, all_gone or self._other_holders(record, holders, peer)]
             said.append(self._survivor(record))
@@ -118,7 +118,7 @@ class Explainer:
             elif not own and not left and (held or wanted):
                 said.append(self._limit(peer, name))
             if coming and not own:
-                said.append("" if all_gone else f"When it will be there, {name} can tell: ask there.")
+                said.append("" if all_gone else f"For the progress, ask {name} itself.")
 
         sources = [*self._placement.sources(record), *([self._me] if self._me in holders else [])]
         urgency = self._rules.weights.urgency(record, [each for each in sources if each != peer], now)
@@ -235,7 +235,7 @@ class Explainer:
         names = [f"{name} ({departures[name]})" if departures[name] else name for name in sorted(departures)]
         also = " also" if peer in holders else ""
         return (
-            f"Version {record.sequence} is{also} on {names_text(names)}." if names else "Nobody else has it."
+            f"Version {record.sequence} is{also} on {names_text(names)}." if names else "No others have it."
         )
 
     def _survivor(self, record: Record) -> str:
@@ -244,7 +244,7 @@ class Explainer:
         if current is None:
             return "It is lost until a holder returns."
         return (
-            f"Version {current.sequence} counts in its place." if current.sequence < record.sequence else ""
+            f"Version {current.sequence} is used instead." if current.sequence < record.sequence else ""
         )
 
     def _limit(self, peer: PeerId, name: str) -> str:
@@ -299,7 +299,7 @@ def _copies(origin: str, count: int, wanted: int) -> str:
 # This list is not persisted. After a restart it is rebuilt from the catalog and from the persisted requests
 # and disk failure counts (`policy/persisted_flags.py`), so their limits bound it too.
 
-_TURN = "others go first"
+_TURN = "queued behind other downloads"
 
 
 class Waiting:

@@ -1570,7 +1570,7 @@ class PeerCore:
         except PeerMisbehaved as error:
             raise UsageError(f"this is not an order of the cluster's authority: {error}") from None
         if not order.retires:
-            raise UsageError(f"this is a certificate of {order.name}, no order that retires a name")
+            raise UsageError(f"this is a certificate of {order.name}, not a retirement order")
         return order, self._settle(self._certificate_arrived(order, now), now)
 
     def new_gossip_key(self, order: bytes, now: float) -> tuple[list[str], list[Effect]]:

@@ -133,7 +133,7 @@ class Reachability:
         except UsageError as error:
             raise PeerMisbehaved(str(error)) from None
         if member is None or address not in member.facts.addresses:
-            return [Send(sender, Knocked(wanted.request, "its card does not name this address", 0), LINK)]
+            return [Send(sender, Knocked(wanted.request, "this address is not advertised", 0), LINK)]
         recent = [at for at in self._knocks.pop(sender, []) if now - at < KNOCKS_WITHIN]
         if len(recent) < MOST_KNOCKS:
             recent.append(now)
@@ -141,7 +141,7 @@ class Reachability:
         if len(self._knocks) > _MAX_MEMBERS:
             del self._knocks[next(iter(self._knocks))]
         if recent[-1] != now:
-            return [Send(sender, Knocked(wanted.request, "it was asked too often just now", 0), LINK)]
+            return [Send(sender, Knocked(wanted.request, "too many recent requests", 0), LINK)]
         return [Knock(address, sender, wanted.request, wanted.token)]
 
     def answer(self, token: bytes) -> bytes:

@@ -423,7 +423,7 @@ def troubles(nodes: Sequence[NodeView]) -> list[tuple[str, str]]:
 
     Losing an ephemeral node is expected, and is not listed.
     """
-    retire = "lost; start it again, or `ringgossip retire` it if it is gone for good"
+    retire = "lost; start it again, or `ringgossip retire` it if it will never return"
     keep = "lost; start it again if you can. What it published stays available from its other holders"
     lost = [node for node in nodes if node.state == "dead" and not node.facts.ephemeral]
     return [
@@ -454,9 +454,9 @@ def verdict(nodes: Sequence[NodeView]) -> str:
     if silent:
         parts.append(f"{names_text(silent, 3)} {_verb(silent, 'does', 'do')} not answer")
     if old:
-        parts.append(f"{names_text(old, 3)} cannot tell: an older version runs there")
+        parts.append(f"{names_text(old, 3)} cannot report: an older version runs there")
     if far:
-        parts.append(f"{len(far)} {_verb(far, 'was', 'were')} not asked, for want of a link")
+        parts.append(f"{len(far)} {_verb(far, 'was', 'were')} not asked (no link)")
     if lost:
         parts.append(f"{names_text(lost, 3)} {_verb(lost, 'is', 'are')} lost")
     return "; ".join(parts)

@@ -424,7 +424,7 @@ def _read(name: str, value: object) -> object:
         return _checked(value, known[name])
     inside = [each for each in known if each.startswith(f"{name}.")]
     if inside:
-        raise ValueError(f"is a group of settings: say one of them, for example {inside[0]!r}")
+        raise ValueError(f"is a group of settings: name one of them, for example {inside[0]!r}")
     # The group may be missing or wrong, so suggest settings with the same last component.
     same = [each for each in known if each.rpartition(".")[2] == name.rpartition(".")[2]]
     if same:
@@ -458,7 +458,7 @@ def _checked(value: object, hint: Any) -> object:
             if not isinstance(value, list | tuple):
                 raise ValueError(f"must be a list, not {value!r}")
             return tuple(_checked(each, inner) for each in value)
-    raise ValueError("is a rule of single nodes: say it where these are described")
+    raise ValueError("is a per-node rule: set it in the description of the nodes")
 
 
 def _word(value: object, words: Words) -> object:

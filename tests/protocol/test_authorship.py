@@ -157,7 +157,7 @@ def test_the_last_number_ends_no_name_unless_the_last_stamp_is_taken_too() -> No
     desk.catalog.admit(desk.origin.record(manifest_of(2, "b"), stamp=MAX_STAMP, **last))
     (refused,) = desk.author.publish(desk.draft(2), 0.0)
     assert isinstance(refused, PublishRefused)
-    assert "has had its last number: `ringgossip revoke` alice, and enroll it again" in refused.reason
+    assert "has run out of sequence numbers: `ringgossip revoke` alice, and enroll it again" in refused.reason
     ended = replace(desk.draft(3), withdrawn=True)
     assert isinstance(desk.author.publish(ended, 0.0)[0], PublishRefused)
     desk.persist(desk.author.publish(desk.draft(4, name="n.pth"), 0.0))

@@ -139,7 +139,7 @@ def test_of_who_went_it_is_said_that_it_went_and_nobody_is_promised_what_lies_th
     alone = [one for one in found if not one.holders]
     assert alone and {one.hindrance for one in alone if one.node != "play"} == {"absent"}
     for one in found:
-        assert ("play is gone (left): nobody gets it from there" in one.sentence) == (one.node == "play")
+        assert ("play is gone (left): its copy is unavailable" in one.sentence) == (one.node == "play")
         assert "play" not in one.holders
         assert one.node == "play" or "play (left)" in one.sentence
     assert all("It is lost until a holder returns." in one.sentence for one in alone)

@@ -95,7 +95,7 @@ def test_a_forged_card_changes_nothing_and_is_complained_about_once_in_a_while()
     forged = carol.packed[:64] + carol.packed[64:].replace(b"selfplay", b"training")
     message = Gossip(b"", (forged,), ())
     [told] = lab.hear(message, lab.cards["bob"], 1.0)
-    assert told == Tell(PeerProtocolError("bob", "the card of 'carol' is signed by somebody else"))
+    assert told == Tell(PeerProtocolError("bob", "the metadata of 'carol' is not signed by that node"))
     assert lab.hear(message, lab.cards["bob"], 2.0) == []
     member = lab.machine.member(carol.peer)
     assert member is not None and member.facts.role == "selfplay"

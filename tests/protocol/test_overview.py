@@ -81,7 +81,7 @@ MANY = [whole(f"gpu-{number}") for number in range(37)]
         ),
         (
             [whole("a"), NodeView("b", "suspect"), NodeView("c", "alive", silence="old")],
-            "3 nodes, 1 holds everything; b does not answer; c cannot tell: an older version runs there",
+            "3 nodes, 1 holds everything; b does not answer; c cannot report: an older version runs there",
             "good",
         ),
     ],
@@ -130,7 +130,8 @@ def test_any_member_can_tell_what_comes_to_another_and_from_whom() -> None:
     world.run(4.0)
     seen = look(world, 2)
     assert seen.verdict.startswith("4 nodes, 2 hold everything; taker lacks ")
-    assert " of models, arriving from giver, " in seen.verdict and " s left; old cannot tell" in seen.verdict
+    assert " of models, arriving from giver, " in seen.verdict
+    assert " s left; old cannot report" in seen.verdict
     assert world.run_until(lambda: look(world, 2).mood == "good", 60.0) is not None
     world.crash(0)
     assert world.run_until(lambda: "giver is lost" in look(world, 2).verdict, 60.0) is not None

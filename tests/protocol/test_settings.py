@@ -57,7 +57,7 @@ def test_a_value_is_read_as_people_write_it(name: str, said: object, meant: obje
         ("gossip.fanuot", 5, "is not a setting; did you mean 'gossip.fanout'?"),
         ("probe_interval", 1, "is not a setting; did you mean 'membership.probe_interval'?"),
         ("membership.fanout", 1, "is not a setting; did you mean 'gossip.fanout' or 'rumors.fanout'?"),
-        ("gossip", {"fanout": 5}, "is a group of settings: say one of them, for example 'gossip.interval'"),
+        ("gossip", {"fanout": 5}, "is a group of settings: name one of them, for example 'gossip.interval'"),
         ("", 1, "is not a setting"),
         (7, 1, "is not a setting"),
         ("gossip.fanout", 2.5, "must be a whole number from 0 to 1,000,000,000, not 2.5"),
@@ -74,7 +74,7 @@ def test_a_value_is_read_as_people_write_it(name: str, said: object, meant: obje
         (
             "rules.exclude",
             [["gpu-1", ["games"]]],
-            "is a rule of single nodes: say it where these are described",
+            "is a per-node rule: set it in the description of the nodes",
         ),
         ("rules.disk.stop_percent", 5, "resume_percent 60 must be above 0 and at most stop_percent 5"),
     ],

@@ -137,7 +137,7 @@ class Authorship:
             order = self._catalog.ended(self._notary.certificate)
             if order is not None and order.retires:
                 renewal = self._notary.certificate.renewal
-                reason = f"the authority has ended the credentials of {key.origin}: {renewal}"
+                reason = f"the authority has revoked the credentials of {key.origin}: {renewal}"
                 out.append(PublishRefused(draft.ticket, reason))
                 continue
             if not draft.withdrawn and not allows(self._notary.certificate.may, draft.kind, draft.name):
@@ -147,7 +147,7 @@ class Authorship:
                 out.append(PublishRefused(draft.ticket, reason))
                 continue
             if not self._catalog.room_for(key):
-                reason = f"{key.origin} has as many artifacts as one origin may have"
+                reason = f"{key.origin} has reached the maximum number of artifacts per node"
                 out.append(PublishRefused(draft.ticket, reason))
                 continue
             stamp = self._catalog.stamp_after(draft.kind, draft.name)
@@ -158,7 +158,7 @@ class Authorship:
             if not self._catalog.would_follow(key, stamp, self._notary.certificate.generation):
                 # The counters are exhausted, which only deliberate misuse of our key can cause.
                 remedy = f"`ringgossip revoke` {key.origin}, and enroll it again"
-                reason = f"{key.text} has had its last number: {remedy}"
+                reason = f"{key.text} has run out of sequence numbers: {remedy}"
                 out.append(PublishRefused(draft.ticket, reason))
                 continue
             try:

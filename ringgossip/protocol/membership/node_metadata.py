@@ -161,7 +161,7 @@ def make_card(
     """Build and sign this node's metadata. Raise `UsageError` if it is invalid or too large."""
     ours = notary.certificate
     if not 0 <= boot <= MAX_BOOT or not 0 <= version <= MAX_VERSION or len(nonce) != NONCE_BYTES:
-        raise UsageError(f"no card can be made for boot {boot}, version {version}")
+        raise UsageError(f"cannot sign node metadata: invalid boot {boot}, version {version} or nonce")
     addresses = [[address.host, address.port] for address in facts.addresses]
     disk = None if facts.disk_used is None else float(facts.disk_used)
     codes = dict(facts.refuses)
@@ -177,29 +177,29 @@ def make_card(
     packed = notary.sign(_signed(cluster, body)) + body
     if len(packed) > MAX_CARD_BYTES:
         raise UsageError(
-            f"what this node says of itself is {len(packed)} bytes, at most {MAX_CARD_BYTES} are "
+            f"this node's metadata is {len(packed)} bytes, at most {MAX_CARD_BYTES} are "
             "allowed: use fewer or shorter addresses"
         )
     try:
         return read_card(packed)
     except PeerMisbehaved as error:
-        raise UsageError(f"other members would refuse what this node says of itself: {error}") from None
+        raise UsageError(f"other members would refuse this node's metadata: {error}") from None
 
 
 @lru_cache(maxsize=4096)
 def read_card(packed: bytes) -> Card:
     """Parse metadata without verifying it. Raise `PeerMisbehaved` if it is malformed."""
     if not SIGNATURE_BYTES < len(packed) <= MAX_CARD_BYTES:
-        raise PeerMisbehaved(f"its card has {len(packed)} bytes, at most {MAX_CARD_BYTES} are allowed")
+        raise PeerMisbehaved(f"its metadata has an invalid size: {len(packed)} bytes (max {MAX_CARD_BYTES})")
     try:
         fields = msgpack.unpackb(
             memoryview(packed)[SIGNATURE_BYTES:],
             use_list=False, raw=False, max_array_len=64, max_map_len=0, max_ext_len=0,
         )  # fmt: skip
     except (ValueError, msgpack.UnpackException) as error:
-        raise PeerMisbehaved(f"its card is damaged: {error!s:.80}") from None
+        raise PeerMisbehaved(f"its metadata is corrupt: {error!s:.80}") from None
     if type(fields) is not tuple or len(fields) < _OLD_FIELDS or fields[0] != _FORMAT:
-        raise PeerMisbehaved("its card is written in a way that is not known here")
+        raise PeerMisbehaved("its metadata has an unknown format")
     older = ("ready", (), None, None)[max(0, len(fields) - _OLD_FIELDS) :]
     (name, peer, boot, nonce, version, addresses, role, ephemeral, provider, group, disk, training,
      patience, software, state, refuses, wants, free) = (fields + older)[1:_FIELDS]  # fmt: skip
@@ -223,7 +223,7 @@ def read_card(packed: bytes) -> Card:
         and type(abilities) is tuple and all(_is_text(word) for word in abilities)
         and _is_text(host)
     ):  # fmt: skip
-        raise PeerMisbehaved("its card says something impossible")
+        raise PeerMisbehaved("its metadata has an invalid field")
     facts = MemberFacts(
         tuple(_read_address(address) for address in addresses), role, ephemeral, provider, group, disk,
         training, min(patience, LONGEST_PATIENCE), software, state,
@@ -240,12 +240,12 @@ def read_card(packed: bytes) -> Card:
 def fault_of(card: Card, certificate: NodeCertificate, notary: Notary, cluster: str) -> str | None:
     """Verify `card` against `certificate`; return the problem, or None. Takes about 100 us."""
     if certificate.peer_id != card.peer or certificate.name != card.name:
-        return f"the card of {card.name!r} does not fit its certificate"
+        return f"the metadata of {card.name!r} does not match its certificate"
     if card.joined != (certificate.grant is not None):
-        return f"the card of {card.name!r} is wrong about how it became a member"
+        return f"the metadata and certificate of {card.name!r} disagree on whether it joined by a token"
     signature, body = card.packed[:SIGNATURE_BYTES], card.packed[SIGNATURE_BYTES:]
     if not notary.verify(certificate, signature, _signed(cluster, body)):
-        return f"the card of {card.name!r} is signed by somebody else"
+        return f"the metadata of {card.name!r} is not signed by that node"
     return None
 
 
@@ -274,4 +274,4 @@ def _read_address(value: Any) -> Address:
         and type(value[1]) is int and 0 <= value[1] <= 65535
     ):  # fmt: skip
         return Address(value[0], value[1])
-    raise PeerMisbehaved("its card has an impossible address")
+    raise PeerMisbehaved("its metadata has an invalid address")

@@ -383,8 +383,8 @@ class Rules:
         member = self._member(peer)
         if member is None or (peer not in self._gone and member.state in ("dead", "left")):
             if member is None:
-                return No("status", "it is unknown")
-            return No("status", f"{member.name} {'said goodbye' if member.state == 'left' else 'is lost'}")
+                return No("status", "it is not a known member")
+            return No("status", f"{member.name} {'has left' if member.state == 'left' else 'is lost'}")
         census = self.census(self.catalog.set_of(record))
         verdict = census.wanting(peer, record.key.hash, record.origin, asked)
         if isinstance(verdict, Wanted) and verdict.why == "holder" and self.is_spared(peer, record):

@@ -185,7 +185,7 @@ class Census:
         home = self._by_name.get(origin)
         shares_disk = own.storage_group is not None and home is not None and home.place == own.place
         if shares_disk and not (asked and home is own):  # an author may lack its own version
-            return No("storage_group", f"{own.name} reads the disk of {origin}, where the file lies")
+            return No("storage_group", f"{own.name} reads the disk of {origin}, where the file is stored")
         if asked:
             return Wanted("asked", f"{own.name} was asked to get it, by a user there or another peer")
         if self.kind in row_of(own):
@@ -214,7 +214,7 @@ class Census:
             others = f"was not chosen to hold a copy: {names} {'gets' if len(holders) == 1 else 'get'} it"
         return No(
             "not_wanted",
-            f"{own.name} takes no {self.kind} by itself, and {others}",
+            f"{own.name} does not pull {self.kind} automatically, and {others}",
         )
 
     def _puller(self, own: Candidate, key: bytes) -> Candidate:

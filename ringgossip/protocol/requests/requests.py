@@ -208,7 +208,7 @@ class Requests:
             request.errors.append(f"no node {name} is known: `ringgossip members` names them")
             return []
         if source == self._me:
-            request.errors.append(f"{name} is this node: what it has is here")
+            request.errors.append(f"{name} is this node: name another node as the source")
             return []
         if source not in self._membership.alive():
             return self._begin_pull(request, (), now)
@@ -296,7 +296,7 @@ class Requests:
                 if code and asked.everywhere and asked.source_node is None:
                     continue
                 if self._rows >= _MAX_ROWS:
-                    request.errors.append("this asks for too much at once: name a kind, a board or targets")
+                    request.errors.append("the sync is too large: limit it to a kind, a board or targets")
                     return out
                 row = Row(record, target)
                 request.rows.append(row)
@@ -473,7 +473,7 @@ class Requests:
                 self._close(request, row, TIMED_OUT)
         if request.awaited:
             source = request.asked.source_node
-            request.errors.append(f"{len(request.awaited)} records of {source} did not come")
+            request.errors.append(f"{len(request.awaited)} records of {source} did not arrive in time")
             request.awaited.clear()
         request.listing.clear()
         return out
