@@ -538,7 +538,7 @@ def signal(name: str, fields: Mapping[str, object]) -> Signal:
         raise ValueError(f"{name!r} is not a signal: use one of {', '.join(SIGNALS)}")
     node = next((fields[word] for word in _NODE_FIELDS if fields.get(word)), None)
     if not isinstance(node, str):
-        raise ValueError(f"{name} is about a node: say node_id")
+        raise ValueError(f"{name} is about a node: pass node_id")
     config_key = fields.get("config_key") or ""
     return kind(node, config_key if isinstance(config_key, str) else "")
 

@@ -143,7 +143,7 @@ class _LocalPeer:
         path = self._configuration()
         if path is None and not _configured_by_environment():
             raise UsageError(
-                "which peer? set RINGGOSSIP_DATA to the data folder of a running one, "
+                "no peer is configured: set RINGGOSSIP_DATA to the data folder of a running one, "
                 "or RINGGOSSIP_CONFIG to the configuration of one to run here, or RINGGOSSIP_JOIN to a token"
             )
         from ringgossip.node.joining import Joining

@@ -101,12 +101,14 @@ def register_kind(kind: Kind) -> None:
     taken = _words()
     for word in (kind.name, *kind.aliases):
         if word in taken or word == "all":
-            raise UsageError(f"there is a kind {taken.get(word, word)!r} already that is called {word!r}")
+            raise UsageError(f"the name {word!r} is already used by kind {taken.get(word, word)!r}")
     if len(KINDS) >= MOST_KINDS:
         raise UsageError(f"there can be at most {MOST_KINDS} kinds")
     for strategy in (kind.strategy, kind.ephemeral_strategy):
         if strategy not in PLANS:
-            raise UsageError(f"kind {kind.name}: {strategy!r} is no strategy: use one of {', '.join(PLANS)}")
+            raise UsageError(
+                f"kind {kind.name}: {strategy!r} is not a strategy: use one of {', '.join(PLANS)}"
+            )
     if kind.checks == "__main__":
         raise UsageError(f"put the checks of {kind.name} into a module of their own: peers import it")
     KINDS[kind.name] = kind

@@ -53,9 +53,9 @@ def register_strategy(plan: Plan) -> None:
     if PLANS.get(plan.name) == plan:
         return
     if plan.name in PLANS or plan.name == "auto" or not plan.name.isidentifier():
-        raise UsageError(f"{plan.name!r} cannot name a new strategy: it is taken, or no plain word")
+        raise UsageError(f"{plan.name!r} cannot name a new strategy: it is taken or not an identifier")
     if plan.fanout < 0 or plan.copies < 0 or not plan.interval > 0:
-        raise UsageError(f"strategy {plan.name}: fanout and copies are 0 or more, the interval is above 0")
+        raise UsageError(f"strategy {plan.name}: fanout and copies must be 0 or more, and interval above 0")
     PLANS[plan.name] = plan
 
 

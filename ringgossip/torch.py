@@ -299,7 +299,7 @@ def _blocking(peer: Any) -> Client | BackgroundPeer:
         return peer.blocking()
     if iscoroutinefunction(getattr(peer, "publish", None)):
         raise UsageError("this peer runs in your loop: save from a thread, with `ringgossip.connect(DATA)`")
-    raise UsageError(f"{peer!r} is no peer: give what open_peer, run_in_thread or connect gave")
+    raise UsageError(f"{peer!r} is not a peer: pass the result of open_peer, run_in_thread or connect")
 
 
 # --- loading ---------------------------------------------------------------------------------

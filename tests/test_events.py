@@ -59,8 +59,8 @@ def test_a_signal_is_about_a_node_whatever_the_field_is_called(word: str) -> Non
     ("name", "fields", "complaint"),
     [
         ("TRAINING", {"node_id": "a"}, "'TRAINING' is not a signal: use one of TRAINING_STARTED"),
-        ("NODE_RECOVERED", {}, "NODE_RECOVERED is about a node: say node_id"),
-        ("NODE_RECOVERED", {"node_id": 7}, "NODE_RECOVERED is about a node: say node_id"),
+        ("NODE_RECOVERED", {}, "NODE_RECOVERED is about a node: pass node_id"),
+        ("NODE_RECOVERED", {"node_id": 7}, "NODE_RECOVERED is about a node: pass node_id"),
     ],
 )
 def test_a_signal_that_says_nothing_is_refused(name: str, fields: dict[str, object], complaint: str) -> None:

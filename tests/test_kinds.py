@@ -64,11 +64,11 @@ def test_a_kind_that_is_added_is_known_by_all_its_words() -> None:
     ("kind", "why"),
     [
         (Kind("Re plays"), "cannot name a kind"),
-        (Kind("games"), "there is a kind 'games' already that is called 'games'"),
-        (Kind("boards", aliases=("game",)), "there is a kind 'games' already that is called 'game'"),
+        (Kind("games"), "the name 'games' is already used by kind 'games'"),
+        (Kind("boards", aliases=("game",)), "the name 'game' is already used by kind 'games'"),
         (Kind("all"), "'all'"),
         (Kind("replays", checks="__main__"), "a module of their own"),
-        (Kind("replays", strategy="braodcast"), "'braodcast' is no strategy"),
+        (Kind("replays", strategy="braodcast"), "'braodcast' is not a strategy"),
     ],
 )
 def test_a_row_that_cannot_be_is_refused_with_its_reason(kind: Kind, why: str) -> None:

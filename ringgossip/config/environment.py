@@ -227,7 +227,7 @@ _taken = ""
 def slips(environment: Mapping[str, str]) -> tuple[str, ...]:
     """Return a notice for each variable that is ignored: misspelt names and unusable proxies."""
     found = [
-        f"environment {variable}: is no SOCKS5 proxy, and is not used"
+        f"environment {variable}: is not a SOCKS5 proxy, and is ignored"
         for variable in _SHARED_NAMES["proxy"]
         if (text := environment.get(variable, "").strip()) and not is_socks(text)
     ]

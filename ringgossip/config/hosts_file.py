@@ -34,7 +34,7 @@ SECTIONS = ("auto_sync", "sync_routing", "consolidation", "hosts")
 Check = Callable[[Any], Any]
 # Known keys that we ignore, and why.
 HOST_SILENT = {
-    "is_container": "a peer that can only dial out serves as well",
+    "is_container": "a peer that can only dial out can still serve data",
     "selfplay_enabled": "the role says what a node takes",
     "training_enabled": "the role says what a node takes",
     "data_server_port": "`chunks:` in node.yaml serves files, over HTTPS",
@@ -466,7 +466,7 @@ class _Reader:
         role = role_of(word)
         if role is not None:
             return role
-        self._notice(("hosts", name, "role"), f"{word!r} is no role here: the node counts as selfplay")
+        self._notice(("hosts", name, "role"), f"{word!r} is not a known role: the node counts as selfplay")
         return "selfplay"
 
     def _state(self, name: str, word: str) -> str:
@@ -483,7 +483,7 @@ class _Reader:
         if word.lower() in _SHARED_DISKS:
             return True
         self._notice(
-            ("hosts", name, "storage_type"), f"{word!r} is unknown: the node shares its disk with nobody"
+            ("hosts", name, "storage_type"), f"{word!r} is unknown: the node is assumed not to share a disk"
         )
         return False
 
@@ -535,7 +535,7 @@ class _Reader:
         good = []
         for name in names:
             if name not in hosts:
-                self._notice(path, f"{name!r} is no host of this file")
+                self._notice(path, f"{name!r} is not a host in this file")
             try:
                 good.append(check_node_name(name))
             except UsageError:
@@ -649,7 +649,7 @@ class _Writer:
             self._of_host("proxy", proxy, "socks5_port", "needs_userspace_tailscale")
         logins = [{"node": each.name, **each.ssh} for each in self._others() if each.ssh]
         if logins:
-            self._add("ssh", logins, rules.lines.get("hosts"), "for when no other way works")
+            self._add("ssh", logins, rules.lines.get("hosts"), "used when no other route works")
         self._add_if_set("strategy", "strategy", rules.strategy)
         self._what_it_takes()
         if rules.enabled:
@@ -738,7 +738,7 @@ class _Writer:
             self._add("bandwidth.hosts", dict(limits.hosts), rules.lines.get(first))
         if limits.globs:
             self._add("bandwidth.globs", dict(limits.globs), rules.lines.get("bandwidth_overrides"))
-        self._add("bandwidth.providers", dict(limits.providers), None, "the reference's table")
+        self._add("bandwidth.providers", dict(limits.providers), None, "built-in provider limits")
         self._add_with_default("bandwidth.peer_bytes_per_second", "bandwidth_limit", rules.bandwidth_limit)
 
     # --- adding --------------------------------------------------------------------------
@@ -779,7 +779,7 @@ def node_yaml(node: NodeRules, cluster: str, data: Path | str, credentials: Path
     lines = [f"# {node.file} as node {node.node} understands it. Bytes and seconds are the units."]
     for key, value, why in (
         ("cluster", cluster, "as given to `ringgossip init`"),
-        ("data", str(data), "replicas and the index; not in the users' file"),
+        ("data", str(data), "replicas and the index; not in the hosts file"),
         ("credentials", str(credentials), "what `ringgossip enroll` wrote"),
     ):
         lines.append(f"{key}: {_flow(value)}  # {why}")

@@ -212,7 +212,7 @@ def _consolidation(
     if rules.collect and not said and not rules.collects(node) and node not in rules.collect_excluded:
         notices.append(
             f"{path.name}: line {rules.lines['collect']}: consolidation.enabled: nodes of the role {role} do "
-            "not collect games by it: write `collect: true` if this one shall"
+            "not collect games by it: write `collect: true` to collect on this node"
         )
     return _Translated({each.key: f"{path.name}:{each.line}" for each in settings}, tuple(notices))
 
@@ -249,7 +249,7 @@ def _load_hosts(
     for key, word in (("node", "NAME"), ("data", "DIR"), ("credentials", "DIR")):
         if key not in outside:
             raise ConfigError(
-                f"{path}: this file describes a cluster, so say beside it --{key} {word} "
+                f"{path}: this file describes a cluster, so also pass --{key} {word} "
                 f"(or set {variables_of(key)[0]})"
             )
     merged: dict[str, Any] = {}

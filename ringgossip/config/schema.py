@@ -51,7 +51,7 @@ _VARIABLE = re.compile(r"\$(?:\w+|\{\w+\})")
 
 def _text(value: Any) -> str:
     if isinstance(value, list | dict):
-        raise ValueError(f"must be one text, not {value!r}")
+        raise ValueError(f"must be a single string, not {value!r}")
     if not isinstance(value, str):
         raise ValueError(f"must be text, not {value!r}; put it in quotes")
     if not value.strip():
@@ -92,7 +92,7 @@ def _proxy(value: Any) -> Proxy:
 def _ssh_word(value: Any) -> str:
     word = _text(value)
     if word.startswith("-") or any(map(str.isspace, word)):
-        raise ValueError(f"{word!r} is no name that ssh takes")
+        raise ValueError(f"{word!r} is not a valid name for ssh")
     return word
 
 
@@ -100,17 +100,17 @@ def _path_there(value: Any) -> Path:
     """Validate a path on another machine, which must be absolute."""
     path = Path(_text(value))
     if not path.is_absolute():
-        raise ValueError(f"must be a whole path, for example /data/ringgossip, not {str(path)!r}")
+        raise ValueError(f"must be an absolute path, for example /data/ringgossip, not {str(path)!r}")
     return path
 
 
 def _path(value: Any, info: ValidationInfo) -> Path:
     text = _text(value)
     if "\0" in text:
-        raise ValueError("a path has no NUL in it")
+        raise ValueError("a path must not contain NUL")
     if _WINDOWS_PATH.match(text):
         raise ValueError(
-            f"{text!r} is a path of Windows: write one of this machine, for example /data/ringgossip"
+            f"{text!r} is a Windows path: write a path on this machine, for example /data/ringgossip"
         )
     text = os.path.expandvars(text)
     unset = _VARIABLE.search(text)
@@ -189,7 +189,7 @@ def _host_names(value: Any) -> tuple[str, ...]:
         raise ValueError("must be a list of host names, for example [gpu-1.example]")
     for word in words:
         if not _HOST_NAME.fullmatch(_text(word)):
-            raise ValueError(f"{word!r} is no host name: write it without scheme and port, as gpu-1.example")
+            raise ValueError(f"{word!r} is not a host name: omit scheme and port, as in gpu-1.example")
     return tuple(dict.fromkeys(words))
 
 

@@ -51,7 +51,7 @@ class Proxy:
         """Parse `socks5://[USER:PASSWORD@]HOST:PORT`. Raises `UsageError`, without the password."""
         example = "write socks5://HOST:PORT, for example socks5://127.0.0.1:1055"
         if not is_socks(text):
-            raise UsageError(f"is no SOCKS5 proxy: {example}")
+            raise UsageError(f"is not a SOCKS5 proxy: {example}")
         try:
             parts = urlsplit(text)
             host, port = parts.hostname, parts.port or 1080
@@ -163,7 +163,7 @@ class SshHost:
     user: str = field(default="", metadata=about("user there"))
     key: Path | None = field(default=None, metadata=about("private key"))
     data: Path | None = field(default=None, metadata=about("the peer's data folder there; none: as here"))
-    command: str = field(default="ringgossip", metadata=about("how a shell there starts ringgossip"))
+    command: str = field(default="ringgossip", metadata=about("shell command that runs ringgossip there"))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -198,12 +198,12 @@ class Budget:
 class Forward:
     """Limits on relaying between two nodes that cannot reach each other."""
 
-    enabled: bool = field(default=True, metadata=about("connect others, and pass on what they say"))
-    bytes_per_second: float | None = field(default=None, metadata=about("passed on at most", "bytes/second"))
+    enabled: bool = field(default=True, metadata=about("relay links and messages between other nodes"))
+    bytes_per_second: float | None = field(default=None, metadata=about("max relayed", "bytes/second"))
     bytes_per_day: int = field(
         # A guess: ten times the largest database seen so far.
         default=10**12,
-        metadata=about("passed on in one UTC day at most", "bytes"),
+        metadata=about("max relayed in one UTC day", "bytes"),
     )
 
 
@@ -229,7 +229,7 @@ class Memory:
     """Memory limits of the peer's process."""
 
     in_flight_bytes: int = field(
-        default=64 * 1024 * 1024, metadata=about("chunks asked for or held in memory", "bytes")
+        default=64 * 1024 * 1024, metadata=about("chunks requested or held in memory", "bytes")
     )
 
 
@@ -242,19 +242,19 @@ class DiskRules:
     """
 
     stop_percent: float = field(
-        default=70.0, metadata=about("used above this, and little free: receive no games or npz", "%")
+        default=70.0, metadata=about("stop games and npz above this, if below min_free_bytes", "%")
     )
-    resume_percent: float = field(default=60.0, metadata=about("used at most this: receive again", "%"))
+    resume_percent: float = field(default=60.0, metadata=about("resume receiving at this usage", "%"))
     min_free_bytes: int = field(
         # A guess: the largest database seen so far is 89 GB.
         default=100 * 10**9,
-        metadata=about("what `little free` means", "bytes"),
+        metadata=about("stop_percent applies only with less free space than this", "bytes"),
     )
     floor_percent: float = field(
-        default=0.0, metadata=about("less than this free: receive no games or npz, however much is free", "%")
+        default=0.0, metadata=about("always stop games and npz below this free share", "%")
     )
     floor_bytes: int = field(
-        default=2 * 2**30, metadata=about("less than this free: receive nothing at all", "bytes")
+        default=2 * 2**30, metadata=about("receive nothing below this free space", "bytes")
     )
 
     def __post_init__(self) -> None:
@@ -273,7 +273,7 @@ class Keep:
 
     kind: str = field(metadata=about(", ".join(KINDS)))
     newest: int | None = field(default=None, metadata=about("artifacts kept, the newest", "artifacts"))
-    seconds: float | None = field(default=None, metadata=about("age at which a copy may go", "seconds"))
+    seconds: float | None = field(default=None, metadata=about("age at which to evict a copy", "seconds"))
     bytes: int | None = field(default=None, metadata=about("size of all copies together", "bytes"))
 
 
@@ -314,10 +314,10 @@ class Scrub:
     bytes_per_second: int = field(
         # A guess: 700 GB per day, at less than 1 % of a core.
         default=8 * 1024 * 1024,
-        metadata=about("read at most, less while chunks move; 0: never", "bytes/second"),
+        metadata=about("max read rate, lower during transfers; 0: off", "bytes/second"),
     )
     rest_seconds: float = field(
-        default=6 * 3600.0, metadata=about("pause when all copies were read", "seconds")
+        default=6 * 3600.0, metadata=about("pause between passes", "seconds")
     )
 
 
@@ -335,14 +335,14 @@ class CollectTable:
 class Collect:
     """Settings for merging all games that this node receives into one database."""
 
-    enabled: bool = field(default=False, metadata=about("bring the games of all databases together"))
+    enabled: bool = field(default=False, metadata=about("merge the games of all databases"))
     min_free_bytes: int = field(
-        default=2 * 2**30, metadata=about("less than this free: pause, and say so", "bytes")
+        default=2 * 2**30, metadata=about("pause and warn below this free space", "bytes")
     )
     games_at_once: int = field(
         # A guess: 6 MB of small games. A reader that writes marks then waits a few tenths of a second.
         default=250,
-        metadata=about("the most in one transaction", "games"),
+        metadata=about("max per transaction", "games"),
     )
     tables: tuple[CollectTable, ...] = field(default=(), metadata=about("what is collected beside games"))
     max_game_bytes: int = field(default=64 * 2**20, metadata=about("a larger game is skipped", "bytes"))
@@ -360,13 +360,13 @@ class Termination:
     endpoint: str | None = field(
         default=None, metadata=about("where that service is, if not at its documented address")
     )
-    every_seconds: float = field(default=5.0, metadata=about("how often to look", "seconds"))
+    every_seconds: float = field(default=5.0, metadata=about("polling interval", "seconds"))
 
     def __post_init__(self) -> None:
         if self.provider is not None and self.provider not in CLOUDS:
             raise UsageError(f"provider: {self.provider!r} is none of {', '.join(CLOUDS)}")
         if self.endpoint is not None and self.provider is None:
-            raise UsageError(f"endpoint: say whose it is, for example provider: {CLOUDS[0]}")
+            raise UsageError(f"endpoint: needs a provider, for example provider: {CLOUDS[0]}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -392,7 +392,7 @@ def peer_limit(name: str, provider: str, bandwidth: Bandwidth) -> Limit:
             return Limit(rate, "bandwidth.providers", f"the limit of provider {who}")
     key = "bandwidth.peer_bytes_per_second"
     rate_of_all = bandwidth.peer_bytes_per_second
-    return Limit(rate_of_all, key, "no limit" if rate_of_all is None else "the limit for everybody")
+    return Limit(rate_of_all, key, "no limit" if rate_of_all is None else "the default per-peer limit")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -408,13 +408,13 @@ class PeerConfig:
     role: str = field(default="selfplay", metadata=about(f"one of {', '.join(ROLES)}"))
     state: str = field(default="ready", metadata=about("ready takes part; any other word receives nothing"))
     ephemeral: bool = field(default=False, metadata=about("may vanish at any time; SIGTERM drains"))
-    provider: str = field(default="", metadata=about("who rents it out; else the name's prefix before '-'"))
+    provider: str = field(default="", metadata=about("hosting provider; else the name's prefix before '-'"))
     storage_group: str | None = field(
         default=None, metadata=about("peers with the same value share a disk (NFS)")
     )
 
     shared_folder: Path | None = field(
-        default=None, metadata=about("where that disk is mounted; none: the mount that `data` lies on")
+        default=None, metadata=about("where that disk is mounted; none: the mount that holds `data`")
     )
 
     # --- folders ----------------------------------------------------------------------------------
@@ -427,9 +427,9 @@ class PeerConfig:
         metadata=about("address of TCP and UDP; port 0: any free one"),
     )
     advertise: tuple[Address, ...] = field(
-        default=(), metadata=about("addresses told to others, where ports are mapped")
+        default=(), metadata=about("addresses advertised to peers, if ports are mapped")
     )
-    seeds: tuple[Address, ...] = field(default=(), metadata=about("peers to ask first"))
+    seeds: tuple[Address, ...] = field(default=(), metadata=about("peers to contact at startup"))
     proxy: Proxy | None = field(
         default=None, metadata=about("SOCKS5 proxy, the only way into a Tailscale that runs in user space")
     )
@@ -439,7 +439,7 @@ class PeerConfig:
     patience: float = field(
         default=15.0,
         metadata=about(
-            "nobody declares a peer in a thread of its program dead earlier; at most 60", "seconds"
+            "how long an embedded peer may stall before it is declared dead; at most 60", "seconds"
         ),
     )
 
@@ -460,7 +460,7 @@ class PeerConfig:
         default=(), metadata=about("nodes that receive nothing, or none of these kinds")
     )
     priority_nodes: tuple[str, ...] = field(
-        default=(), metadata=about("nodes that weigh more and count as training nodes")
+        default=(), metadata=about("nodes that get a higher weight and count as training nodes")
     )
     min_games_to_sync: int = field(
         default=10, metadata=about("a database with fewer games is not pushed, only offered", "games")
@@ -473,10 +473,12 @@ class PeerConfig:
 
     # --- intervals and limits ---------------------------------------------------------------------
     # While these keep their defaults, each strategy uses its own interval.
-    interval_seconds: float = field(default=PLANS["hybrid"].interval, metadata=about("main cycle", "seconds"))
+    interval_seconds: float = field(
+        default=PLANS["hybrid"].interval, metadata=about("retry interval for missing copies", "seconds")
+    )
     ephemeral_interval_seconds: float = field(
         default=PLANS["ephemeral"].interval,
-        metadata=about("main cycle of what an ephemeral node holds", "seconds"),
+        metadata=about("the same for an ephemeral node's artifacts", "seconds"),
     )
     min_interval_seconds: float = field(
         default=2.0, metadata=about("shortest time between two publications of a shared file", "seconds")
@@ -490,30 +492,30 @@ class PeerConfig:
     # The older sync daemon has 12 in its hosts file and 6 in its environment; 12 is the explicit value.
     max_concurrent_syncs: int = field(
         default=12,
-        metadata=about("pulled at the same time; what is more urgent may go beside them", "artifacts"),
+        metadata=about("concurrent downloads; more urgent ones may exceed this", "artifacts"),
     )
     batch_size: int | None = field(
         default=None, metadata=about("chunks one request asks for; none: about a MiB", "chunks")
     )
-    parallel: int = field(default=4, metadata=about("holders asked to link at once for one pull", "holders"))
+    parallel: int = field(default=4, metadata=about("holders dialed at once for one download", "holders"))
     drain_seconds: float = field(
         # docker kills 10 s after SIGTERM.
         default=8.0,
         metadata=about("deadline of the drain at SIGTERM", "seconds"),
     )
     bandwidth: Bandwidth = field(default=Bandwidth(), metadata=about("limits; none: no limit"))
-    budget: Budget = field(default=Budget(), metadata=about("bytes that may leave; none: no budget"))
-    forward: Forward = field(default=Forward(), metadata=about("how far we connect others"))
+    budget: Budget = field(default=Budget(), metadata=about("egress budgets; none: no budget"))
+    forward: Forward = field(default=Forward(), metadata=about("limits on relaying for other nodes"))
     streams: Streams = field(default=Streams(), metadata=about("connections that carry chunks"))
-    memory: Memory = field(default=Memory(), metadata=about("what the process may hold"))
+    memory: Memory = field(default=Memory(), metadata=about("memory limits"))
 
-    scrub: Scrub = field(default=Scrub(), metadata=about("how stored copies are read again"))
+    scrub: Scrub = field(default=Scrub(), metadata=about("background verification of stored copies"))
 
     collect: Collect = field(default=Collect(), metadata=about("one database of all games"))
 
     # --- termination ------------------------------------------------------------------------------
     termination: Termination = field(
-        default=Termination(), metadata=about("where the provider says that the machine goes away")
+        default=Termination(), metadata=about("where to poll for a termination notice")
     )
 
     # --- HTTP endpoints ---------------------------------------------------------------------------

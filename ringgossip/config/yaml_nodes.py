@@ -154,13 +154,13 @@ def read_text(text: str, path: str) -> Document:
 
 # Advice for common mistakes: (PyYAML's message, whether to point at the construct's start, advice).
 _ADVICE = (
-    ("found character '\\t'", False, "a tab stands here: indent with spaces"),
+    ("found character '\\t'", False, "found a tab: indent with spaces"),
     ("found character '`'", False, "remove the ``` lines, they are not part of the file"),
     ("that cannot start any token", False, "put this value in quotes"),
     ("expected <block end>", False, "this line is indented differently from those it belongs to"),
     ("could not find expected ':'", True, "write `key: value`, with a space after the colon"),
-    ("mapping values are not allowed", False, "a second `: ` stands in this line: put the value in quotes"),
-    ("unknown escape character", False, "a backslash in double quotes begins a code: use single quotes"),
+    ("mapping values are not allowed", False, "this line has a second `: `: put the value in quotes"),
+    ("unknown escape character", False, "a backslash in double quotes is an escape: use single quotes"),
     ("expected alphabetic or numeric character", True, "put a value that begins with * or & in quotes"),
     ("undefined alias", False, "put a value that begins with * in quotes"),
     ("unexpected end of stream", True, "the quote that opens here is never closed"),
@@ -181,7 +181,7 @@ def _broken(error: yaml.MarkedYAMLError, text: str, path: str) -> str:
         # A no-break space makes the value continue on the next line, where PyYAML reports the error.
         if 0 <= near < len(lines) and "\u00a0" in lines[near]:
             line, column = near, lines[near].index("\u00a0")
-            advice = "a no-break space stands here, as copied from a web page: write an ordinary one"
+            advice = "found a no-break space, perhaps copied from a web page: use an ordinary space"
             break
     return f"{path}:{line + 1}:{column + 1}: is not valid YAML: {advice}"
 
@@ -242,7 +242,7 @@ class _Walk:
             here = (*path, key)
             if key in found:
                 first = self._document.keys[here].line
-                self._problem(place, here, f"stands here a second time (first on line {first}); keep one")
+                self._problem(place, here, f"appears a second time (first on line {first}); keep one")
                 continue
             self._document.keys[here] = place
             found[key] = self.value(value_node, here)
@@ -260,7 +260,7 @@ class _Walk:
             return read_bool(text)
         if kind in ("int", "float") and FLOAT.match(text):
             return read_number(text)
-        self._problem(_place(node), path, f"{text!r} is no {node.tag.rpartition(':')[2]}")
+        self._problem(_place(node), path, f"{text!r} is not a valid {node.tag.rpartition(':')[2]}")
         return None
 
     def _problem(self, place: Place, path: KeyPath, text: str) -> None:

@@ -64,7 +64,7 @@ def chunk_size_problem(chunk_size: int) -> str | None:
     """Return why `chunk_size` cannot be used, or None when it can."""
     if MIN_CHUNK_SIZE <= chunk_size <= MAX_CHUNK_SIZE and chunk_size & (chunk_size - 1) == 0:
         return None
-    return f"chunk size {chunk_size} is no power of two from 4096 to 16777216"
+    return f"chunk size {chunk_size} is not a power of two from 4096 to 16777216"
 
 
 def check_chunk_size(chunk_size: int) -> int:
@@ -108,7 +108,7 @@ def hash_stream(source: Readable | Callable[[memoryview], int | None], size: int
                 got = read_into(buffer[filled:wanted])
                 if not got:
                     raise ArtifactRefused(
-                        f"the file ended {remaining - filled} bytes early: it was cut while it was read; "
+                        f"the file ended {remaining - filled} bytes early: it was truncated during the read; "
                         "publish it when its writer has finished"
                     )
                 filled += got
@@ -197,7 +197,7 @@ def decompress(frame: memoryview, length: int, base: memoryview | None = None) -
     A wrong `base` may go unnoticed here; the caller's hash check catches it.
     """
     if zstd is None:
-        raise PeerMisbehaved("sent a compressed chunk that nobody asked for")
+        raise PeerMisbehaved("sent a compressed chunk that was not requested")
     try:
         announced = zstd.get_frame_info(frame).decompressed_size
         if announced != length:

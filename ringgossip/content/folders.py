@@ -150,10 +150,10 @@ def read_listing(packed: bytes, size: int, chunk_size: int) -> Listing:
     except (ValueError, TypeError, RecursionError, msgpack.UnpackException) as error:
         raise ArtifactRefused(f"the listing of its files cannot be read: {type(error).__name__}") from None
     if type(rows) is not tuple:
-        raise ArtifactRefused("the listing of its files is no list")
+        raise ArtifactRefused("the listing of its files is not a list")
     listing = Listing([_entry(row) for row in rows], chunk_size)
     if listing.packed != packed:
-        raise ArtifactRefused("the listing of its files is not in its one form")
+        raise ArtifactRefused("the listing of its files is not in canonical form")
     if listing.size != size:
         raise ArtifactRefused(f"its files have {listing.size} bytes with their listing, and not {size}")
     return listing
@@ -173,7 +173,7 @@ def _entry(row: Any) -> Entry:
             return Entry(path, target=target)
         case (str(path), int(size), bool(executable)) if type(size) is int and size >= 0:
             return Entry(path, size, executable)
-    raise ArtifactRefused("the listing of its files has something else in it")
+    raise ArtifactRefused("the listing of its files has an invalid entry")
 
 
 # --- validation -----------------------------------------------------------------------------------
@@ -200,7 +200,7 @@ def _check(entries: tuple[Entry, ...]) -> None:
         above = entry.path.rpartition("/")[0]
         while above and above not in clear:
             if (other := known.get(fold_name(above))) is not None:
-                raise ArtifactRefused(f"{entry.path!r} cannot lie in {other!r}")
+                raise ArtifactRefused(f"{entry.path!r} conflicts with the entry {other!r}")
             clear.add(above)
             above = above.rpartition("/")[0]
 
@@ -221,10 +221,10 @@ def _path_problem(path: str) -> str | None:
         return "has a backslash"
     parts = path.split("/")
     if len(parts) > MAX_DEPTH:
-        return f"lies more than {MAX_DEPTH} folders deep"
+        return f"is more than {MAX_DEPTH} folders deep"
     for part in parts:
         if part in ("", ".", ".."):
-            return "is no path below the folder"
+            return "is not a path below the folder"
         if len(part) > MAX_PART_BYTES or len(part.encode()) > MAX_PART_BYTES:
             return f"has a name of more than {MAX_PART_BYTES} bytes"
     return None

@@ -215,7 +215,7 @@ def make_record(
     """
     for label, value in metadata.items():
         if not isinstance(label, str) or not isinstance(value, str | int | float | bool | None):
-            raise UsageError(f"metadata {label!r} must be text, a number, true, false or nothing")
+            raise UsageError(f"metadata {label!r} must be text, a number, true, false or None")
     try:
         packed_metadata: bytes = msgpack.packb(dict(sorted(metadata.items())))
         fields: tuple[Any, ...] = (
@@ -279,15 +279,15 @@ def unpack_record(packed: bytes) -> Record:
         raise PeerMisbehaved(f"a record of {len(packed)} bytes: at most {MAX_RECORD_BYTES} are allowed")
     outer = _unpack(packed, "record")
     if not isinstance(outer, tuple) or len(outer) < 2:
-        raise PeerMisbehaved("a record is no array of body and signature")
+        raise PeerMisbehaved("a record is not an array of body and signature")
     body, signature = outer[:2]
     if len(outer) > 2 or type(body) is not bytes or type(signature) is not bytes:
-        raise PeerMisbehaved("a record is no array of body and signature")
+        raise PeerMisbehaved("a record is not an array of body and signature")
     if len(signature) != SIGNATURE_BYTES:
         raise PeerMisbehaved(f"a record's signature has {len(signature)} bytes")
     fields = _unpack(body, "record's body")
     if not isinstance(fields, tuple) or len(fields) < _FIELDS:
-        raise PeerMisbehaved(f"a record's body is no array of {_FIELDS} fields")
+        raise PeerMisbehaved(f"a record's body is not an array of {_FIELDS} fields")
     problem = _problem(fields)
     if problem is not None:
         raise PeerMisbehaved(f"a record breaks a rule: {problem}")
@@ -324,7 +324,7 @@ def _unpack(data: bytes, what: str) -> Any:
     try:
         return msgpack.unpackb(data, use_list=False, strict_map_key=False)
     except (ValueError, TypeError, RecursionError, msgpack.UnpackException) as error:
-        raise PeerMisbehaved(f"a {what} is no msgpack: {type(error).__name__}") from None
+        raise PeerMisbehaved(f"a {what} is not valid msgpack: {type(error).__name__}") from None
 
 
 def _record(fields: tuple[Any, ...], body: bytes, signature: bytes) -> Record:
@@ -385,7 +385,7 @@ def _problem(fields: tuple[Any, ...]) -> str | None:
         if type(value) is not bytes or len(value) != length:
             return f"{label} is not {length} bytes"
     if size == 0 and root != root_hash(0, chunk_size, b""):
-        return "the root of an empty file is another one"
+        return "the root is wrong for an empty file"
     if type(packed_metadata) is not bytes or len(packed_metadata) > MAX_METADATA_BYTES:
         return f"metadata is more than {MAX_METADATA_BYTES} bytes"
     return _metadata_problem(packed_metadata)
@@ -397,7 +397,7 @@ def _unknown_kind(kind: str) -> str | None:
 
 def _key_problem(kind: str, origin: str, name: str) -> str | None:
     if not is_kind_name(kind):  # Peers may know kinds that we do not; the catalog skips those.
-        return f"{kind[:20]!r} is no name of a kind"
+        return f"{kind[:20]!r} is not a valid kind name"
     try:
         check_node_name(origin)
     except UsageError:
@@ -410,17 +410,17 @@ def _metadata_problem(packed: bytes) -> str | None:
     try:
         pairs = msgpack.unpackb(packed, object_pairs_hook=list)
     except (ValueError, TypeError, RecursionError, msgpack.UnpackException):
-        return "metadata is no msgpack"
+        return "metadata is not valid msgpack"
     # An array can also decode to a list of pairs, so check the first byte for a map.
     if not isinstance(pairs, list) or not (0x80 <= packed[0] <= 0x8F or packed[0] in (0xDE, 0xDF)):
-        return "metadata is no map"
+        return "metadata is not a map"
     labels = set()
     for label, value in pairs:
         if type(label) is not str or label in labels:
-            return "metadata has a label that is no text or comes twice"
+            return "metadata has a duplicate or non-text key"
         labels.add(label)
         if type(value) not in (str, int, float, bool, type(None)):
-            return f"metadata {label!r} is no plain value"
+            return f"metadata {label!r} is not a scalar value"
         if type(value) is float and not math.isfinite(value):
-            return f"metadata {label!r} is no finite number"
+            return f"metadata {label!r} is not a finite number"
     return None

@@ -163,7 +163,7 @@ def retire(folder: Path, node: str, *, replaced: bool = False) -> tuple[bytes, i
             if replaced:
                 generation -= 1
             if not generation:
-                raise CredentialsError(f"{node} was enrolled once only: no credentials of it were replaced")
+                raise CredentialsError(f"{node} was enrolled only once: it has no replaced credentials")
             start = time.time() - EARLIER
             order = authority.sign_retirement(node, generation, start, start + AUTHORITY_VALIDITY)
             return order, generation
@@ -310,7 +310,7 @@ def _authority(folder: Path) -> Iterator[_Authority]:
         except (PeerMisbehaved, ValueError) as error:
             raise CredentialsError(f"{folder / AUTHORITY_CERTIFICATE} {damaged}") from error
         if certificate.public_key_bytes != key.public_key().public_bytes_raw():
-            raise CredentialsError(f"{folder / AUTHORITY_KEY} does not fit its certificate: {remedy}")
+            raise CredentialsError(f"{folder / AUTHORITY_KEY} does not match its certificate: {remedy}")
         gossip_keys = read_file(folder / GOSSIP_KEYS, secret=True, remedy=remedy)
         yield _Authority(folder, key, certificate, gossip_keys, _read_ledger(folder, key))
     finally:
@@ -322,7 +322,7 @@ def _refuse_foreign(target: Path, folder: Path, authority: AuthorityCertificate,
     if not target.exists():
         return
     if not target.is_dir():
-        raise CredentialsError(f"{target} is not a folder: give -o another place")
+        raise CredentialsError(f"{target} is not a folder: give -o another folder")
     if target.resolve() == folder.resolve():
         raise CredentialsError(f"{target} holds the authority's key: give -o another folder")
     ours = (NODE_CERTIFICATE, NODE_KEY, AUTHORITY_KEY, AUTHORITY_CERTIFICATE, GOSSIP_KEYS)

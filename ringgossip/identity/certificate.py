@@ -64,7 +64,7 @@ def read_rights(texts: Iterable[str]) -> Rights:
         close = difflib.get_close_matches(kind, KINDS, n=1)
         if not is_kind_name(kind) or (kind not in KINDS and close):
             hint = f"; did you mean {close[0]!r}?" if close else f": write {', '.join(KINDS)}"
-            raise UsageError(f"{right!r} is no right to publish: there is no kind {kind!r}{hint}")
+            raise UsageError(f"{right!r} is not a valid right: there is no kind {kind!r}{hint}")
         if colon and not pattern:
             raise UsageError(f"{right!r} allows no name: write {kind}, or {kind}:draft-* for some names")
         if len(right) > _MAX_RIGHT_LENGTH:
@@ -162,7 +162,7 @@ class Grant:
         parts = _parts(der)
         items = _unpacked(parts.extension)
         if not parts.may_sign or len(items) < 1 or type(items[0]) is not str:
-            raise PeerMisbehaved("certificate holds something that is no grant of a token")
+            raise PeerMisbehaved("certificate contains an invalid token grant")
         return cls(
             der=der,
             token=parts.only(NameOID.ORGANIZATIONAL_UNIT_NAME, "token"),
@@ -186,11 +186,11 @@ class Grant:
     def fault_of(self, certificate: "NodeCertificate", consent: bytes) -> str | None:
         """Return how a certificate signed with the token's key violates this grant, or None."""
         if certificate.name != self.name_of(certificate.public_key_bytes):
-            return "its name is not the one that belongs to its key"
+            return "its name is not derived from its key"
         if (certificate.not_before, certificate.not_after) != (self.not_before, self.not_after):
-            return "it is valid at another time than its token"
+            return "its validity period differs from its token's"
         if not certificate.verify_signature(consent, self.joining_words(certificate.generation)):
-            return "the node that it names did not ask for it"
+            return "it lacks the named node's own signature"
         return None
 
 
@@ -317,7 +317,7 @@ class AuthorityCertificate:
         if parts.issuer_der != grant.subject_der or not _issued(grant.public_key_bytes, parts):
             return f"certificate of {certificate.name!r} is not signed with the key of its token"
         fault = grant.fault_of(certificate, _joined(parts.extension)[0])
-        return None if fault is None else f"certificate of {certificate.name!r} is false: {fault}"
+        return None if fault is None else f"certificate of {certificate.name!r} is invalid: {fault}"
 
     def _signed(self, parts: "_Parts") -> bool:
         return parts.issuer_der == self.subject_der and _issued(self.public_key_bytes, parts)
@@ -390,7 +390,7 @@ def _parts(der: bytes) -> _Parts:
         # guarantee it.
         content = parsed.tbs_certificate_bytes + _AFTER_BODY + parsed.signature
         if len(parsed.signature) != SIGNATURE_BYTES or not der.endswith(content):
-            raise ValueError("it is not in the one form that the authority writes")
+            raise ValueError("its encoding is not canonical")
         key = parsed.public_key()
         if not isinstance(key, Ed25519PublicKey):
             raise ValueError("its key is not Ed25519")

@@ -110,7 +110,7 @@ class Credentials:
                 raise CredentialsError(f"no credentials in {folder}: {again}")
         except PermissionError:
             raise CredentialsError(
-                f"{folder} may not be looked into by this user: run the peer as its owner, or change its mode"
+                f"{folder} is not accessible to this user: run the peer as its owner, or change its mode"
             ) from None
         authority = _certificate(AuthorityCertificate.parse, folder / AUTHORITY_CERTIFICATE, again)
         certificate = _certificate(NodeCertificate.parse, folder / NODE_CERTIFICATE, again)
@@ -119,7 +119,7 @@ class Credentials:
             again = "join again with a new token"
         reason = authority.verify(certificate)
         if reason is None and certificate.retires:
-            reason = "it is an order that retires a name, no node's certificate"
+            reason = "it is a retirement order, not a node certificate"
         if reason is not None:
             raise CredentialsError(f"{folder / NODE_CERTIFICATE}: {reason}: {again}")
         if expired(certificate, wall()):
@@ -186,7 +186,7 @@ class Credentials:
         if reason is not None:
             raise PeerMisbehaved(reason)
         if certificate.retires:
-            raise PeerMisbehaved("showed an order of the authority, which is no node's certificate")
+            raise PeerMisbehaved("presented a retirement order instead of a node certificate")
         if expired(certificate, time.time() if wall_now is None else wall_now):
             raise PeerMisbehaved(f"certificate of {certificate.name!r} has expired, or begins in the future")
         return certificate
@@ -224,7 +224,7 @@ _VERIFY_CODES = {
 }
 
 _TLS_REASONS = {
-    "CALLBACK_FAILED": "it did not show that it knows this cluster: it is a stranger, "
+    "CALLBACK_FAILED": "it did not show that it knows this cluster: it is not a member, "
     "or runs version 0.1.0 where UDP is blocked: then upgrade it",
     "HTTP_REQUEST": "it spoke plain HTTP, not TLS",
     "WRONG_VERSION_NUMBER": "it spoke plain text, not TLS",

@@ -122,11 +122,11 @@ def make_token(
     prefix = _prefix_of(names)
     if not 0 < validity <= LONGEST_VALIDITY:
         raise UsageError(
-            f"a token is valid for at most {LONGEST_VALIDITY / DAY:.0f} days: give --expires less"
+            f"a token is valid for at most {LONGEST_VALIDITY / DAY:.0f} days: use a shorter --expires"
         )
     if not seeds:
         raise UsageError(
-            "whom does a new machine ask first? name running peers with --seeds HOST:PORT,HOST:PORT"
+            "a token needs seed addresses: name running peers with --seeds HOST:PORT,HOST:PORT"
         )
     for seed in seeds:
         Address.parse(seed)
@@ -149,8 +149,8 @@ def read_token(text: str) -> Token:
         raise UsageError(f"there is no token: {_AGAIN}")
     if not text.startswith(_PREFIX):
         if is_token(text):
-            raise UsageError("this token was made by a later version of ringgossip: update this machine's")
-        raise UsageError(f"this is no token, which begins with {_PREFIX}: {_AGAIN}")
+            raise UsageError("this token was made by a later version of ringgossip: upgrade this machine")
+        raise UsageError(f"this is not a token (tokens begin with {_PREFIX}): {_AGAIN}")
     payload = text.removeprefix(_PREFIX)
     data = _decoded(payload)
     body = data[_HEAD_BYTES:]
@@ -167,7 +167,7 @@ def read_token(text: str) -> Token:
     except (ValueError, TypeError, PeerMisbehaved, msgpack.UnpackException):
         # `from None`, because the original exception may quote the token.
         raise UsageError(
-            "this token holds what no token can hold: make a new one with `ringgossip token`"
+            "this token has invalid contents: make a new one with `ringgossip token`"
         ) from None
 
 
@@ -200,7 +200,7 @@ def _decoded(text: str) -> bytes:
     try:
         return base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
     except (ValueError, binascii.Error):
-        raise UsageError(f"this token has a character that no token has: {_AGAIN}") from None
+        raise UsageError(f"this token contains an invalid character: {_AGAIN}") from None
 
 
 def _checksum(body: bytes) -> bytes:
@@ -334,7 +334,7 @@ def _refuse_foreign(last: NodeCertificate, token: Token, key: Ed25519PrivateKey,
     name = token.grant.name_of(key.public_key().public_bytes_raw())
     if last.name != name:
         raise CredentialsError(
-            f"{folder} belongs to node {last.name}, and this token lets in only {token.names}: {elsewhere}, "
+            f"{folder} belongs to node {last.name}, but this token admits only {token.names}: {elsewhere}, "
             "or make a token for such names"
         )
 

@@ -79,7 +79,7 @@ def load_web_identity(data: Path, authority: AuthorityCertificate, names: Sequen
     except (ssl.SSLError, OSError) as error:
         reason = getattr(error, "reason", None) or error.strerror or str(error)
         raise CredentialsError(
-            f"{folder}: {CERTIFICATE} and {KEY} are of no use ({reason}): {again}"
+            f"{folder}: {CERTIFICATE} and {KEY} cannot be loaded ({reason}): {again}"
         ) from error
     return WebIdentity(context, token)
 

@@ -246,13 +246,13 @@ def _complaint(shape: Shape, value: Any) -> str:
     if isinstance(limits, Whole) or shape.type is float:
         return f"is {value!r:.30}, out of its range"
     if isinstance(limits, Bytes) and limits.min <= len(value) <= limits.max:
-        return f"has {len(value)} bytes, no multiple of {limits.multiple}"
+        return f"has {len(value)} bytes, not a multiple of {limits.multiple}"
     if isinstance(limits, Bytes | Text):
         size = len(value.encode()) if isinstance(value, str) else len(value)
         return f"has {size} bytes, {getattr(limits, 'min', 0)} to {limits.max} are allowed"
     if isinstance(limits, Items) and len(value) > limits.max:
         return f"has {len(value)} items, at most {limits.max} are allowed"
-    return "has an item that is not what it should be"
+    return "has an invalid item"
 
 
 _PACKER = msgpack.Packer()
@@ -409,7 +409,7 @@ class FrameReader:
         Must not be called during a body, whose bytes go directly to their destination.
         """
         if self._body_left:
-            raise RuntimeError("a body is under way: receive it into its own buffer")
+            raise RuntimeError("a body is being received: receive it into its own buffer")
         held = self._end - self._start
         room = max(_BUFFER_BYTES, self._need)
         if room != len(self._buffer) and held <= room:
@@ -438,7 +438,7 @@ class FrameReader:
         the length is 0 or above the limit; the stream is then unusable.
         """
         if self._body_left:
-            raise RuntimeError("a body is under way: take or receive it first")
+            raise RuntimeError("a body is being received: take or receive it first")
         held = self._end - self._start
         if not self._need:
             if held < HEADER_BYTES:

@@ -38,9 +38,9 @@ def unpack(line: bytes) -> dict[str, Any]:
     try:
         message = json.loads(line)
     except (ValueError, RecursionError) as error:
-        raise PeerMisbehaved(f"a line is no JSON: {type(error).__name__}") from None
+        raise PeerMisbehaved(f"a line is not JSON: {type(error).__name__}") from None
     if not isinstance(message, dict):
-        raise PeerMisbehaved("a line is no JSON object")
+        raise PeerMisbehaved("a line is not JSON object")
     return message
 
 

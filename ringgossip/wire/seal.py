@@ -134,7 +134,7 @@ class Opener:
         counter = int.from_bytes(packet[_COUNTER:_TEXT], "big")
         window = self._windows.get(who)
         if window is not None and window.heard(counter):
-            raise PeerMisbehaved("datagram was heard before, or is far too late")
+            raise PeerMisbehaved("datagram is a replay, or is too old")
         head = packet[:_COUNTER]
         cached = self._subkeys.get(head)
         # Compare the key itself, because it may have been replaced by another key with the same id.

@@ -49,7 +49,7 @@ def test_the_cluster_is_that_of_the_credentials(tmp_path: Path, hosts: str, caps
     assert told["examples"] == []
     assert told["notices"] == [
         "distributed_hosts.yaml: line 3: hosts.gpu-1.is_container: means nothing here: a peer that can only "
-        "dial out serves as well"
+        "dial out can still serve data"
     ]
     assert main(["config", "--config", hosts, *beside, "--origin", "--json"]) == 0
     shown = json.loads(capsys.readouterr().out)

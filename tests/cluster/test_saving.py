@@ -135,7 +135,7 @@ def test_errors_of_the_background_reach_the_program(pair: tuple[Node, Node], tmp
     for name in ("../up.pth", "folder/"):
         with pytest.raises(UsageError, match="name"):
             save(client, {}, name)
-    with pytest.raises(UsageError, match="is no peer"):
+    with pytest.raises(UsageError, match="is not a peer"):
         save(tmp_path, {}, "a.pth")
 
 

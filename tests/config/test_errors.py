@@ -48,7 +48,7 @@ def complaints(tmp_path: Path, text: str | bytes, **environment: str) -> list[st
         ("provider: “vast”", "5:11: provider: “ is not a quotation mark in YAML: write ' or \""),
         (
             "shared_folder: C:\\data",
-            "5:16: shared_folder: 'C:\\\\data' is a path of Windows: write one of this machine, "
+            "5:16: shared_folder: 'C:\\\\data' is a Windows path: write a path on this machine, "
             "for example /data/ringgossip",
         ),
         (
@@ -80,11 +80,11 @@ def complaints(tmp_path: Path, text: str | bytes, **environment: str) -> list[st
         ("interval_seconds: 0", "5:19: interval_seconds: must be greater than 0, not 0"),
         (
             "role: training\nrole: selfplay",
-            "6:1: role: stands here a second time (first on line 5); keep one",
+            "6:1: role: appears a second time (first on line 5); keep one",
         ),
         (
             "bandwidth: {send_bytes_per_second: 1, send_bytes_per_second: 2}",
-            "5:39: bandwidth.send_bytes_per_second: stands here a second time (first on line 5); keep one",
+            "5:39: bandwidth.send_bytes_per_second: appears a second time (first on line 5); keep one",
         ),
         (
             "disk: {stop_percent: 50}",
@@ -121,7 +121,7 @@ def complaints(tmp_path: Path, text: str | bytes, **environment: str) -> list[st
         ),
         (
             "termination: {endpoint: 'http://127.0.0.1:1'}",
-            "5:14: termination: endpoint: say whose it is, for example provider: aws",
+            "5:14: termination: endpoint: needs a provider, for example provider: aws",
         ),
         (
             "budget: {send_bytes_per_day: -1}",
@@ -200,26 +200,26 @@ def test_what_is_no_configuration_is_one_line(tmp_path: Path, text: str | bytes,
 @pytest.mark.parametrize(
     ("text", "place", "advice"),
     [
-        ("seeds:\n\t- a:1", "6:1", "a tab stands here: indent with spaces"),
+        ("seeds:\n\t- a:1", "6:1", "found a tab: indent with spaces"),
         (
             "disk:\n  stop_percent: 80\n floor_bytes: 3",
             "7:2",
             "this line is indented differently from those it belongs to",
         ),
         ("role:training\nstate: ready", "5:1", "write `key: value`, with a space after the colon"),
-        ("provider: a: b", "5:12", "a second `: ` stands in this line: put the value in quotes"),
+        ("provider: a: b", "5:12", "this line has a second `: `: put the value in quotes"),
         ("provider: 'vast", "5:11", "the quote that opens here is never closed"),
         (
             'data: "C:\\data"',
             "5:11",
-            "a backslash in double quotes begins a code: use single quotes",
+            "a backslash in double quotes is an escape: use single quotes",
         ),
         ("keep: [{kind: *.pth}]", "5:15", "put a value that begins with * or & in quotes"),
         ("```", "5:1", "remove the ``` lines, they are not part of the file"),
         (
             "role:\u00a0training\nstate: ready",
             "5:6",
-            "a no-break space stands here, as copied from a web page: write an ordinary one",
+            "found a no-break space, perhaps copied from a web page: use an ordinary space",
         ),
     ],
 )

@@ -217,7 +217,7 @@ def test_no_disk_is_shared_where_the_file_does_not_skip_shared_disks(tmp_path: P
         ("hosts: {a: {rol: x}}", "line 2: hosts.a.rol: means nothing here: did you mean 'role'?"),
         (
             "hosts: {a: {role: juggler}}",
-            "line 2: hosts.a.role: 'juggler' is no role here: the node counts as selfplay",
+            "line 2: hosts.a.role: 'juggler' is not a known role: the node counts as selfplay",
         ),
         (
             "hosts: {a: {status: active}}",
@@ -226,11 +226,11 @@ def test_no_disk_is_shared_where_the_file_does_not_skip_shared_disks(tmp_path: P
         ),
         (
             "hosts: {a: {storage_type: tape}}",
-            "line 2: hosts.a.storage_type: 'tape' is unknown: the node shares its disk with nobody",
+            "line 2: hosts.a.storage_type: 'tape' is unknown: the node is assumed not to share a disk",
         ),
         (
             "sync_routing: {priority_hosts: [b]}",
-            "line 2: sync_routing.priority_hosts: 'b' is no host of this file",
+            "line 2: sync_routing.priority_hosts: 'b' is not a host in this file",
         ),
     ],
 )
@@ -258,7 +258,7 @@ def test_a_host_whose_name_no_node_can_have_is_left_out(tmp_path: Path) -> None:
         ("hosts: {a: {bandwidth_mbps: fast}}",
          "1:29: hosts.a.bandwidth_mbps: must be a number from 0.001 to 1e+06, not 'fast'"),
         ("hosts: {a: 3}", "1:12: hosts.a: must be a block of keys and values"),
-        ("hosts: {a: {}, a: {}}", "1:16: hosts.a: stands here a second time (first on line 1); keep one"),
+        ("hosts: {a: {}, a: {}}", "1:16: hosts.a: appears a second time (first on line 1); keep one"),
         ("sync_routing: {excluded_hosts: [{receive_games: true}]}",
          "1:32: sync_routing.excluded_hosts: each entry needs a `name`"),
         ("sync_routing: {excluded_hosts: [{name: a, receive_games: maybe}]}",

@@ -234,7 +234,7 @@ def test_what_the_file_cannot_say_is_asked_for(tmp_path: Path, given: dict[str, 
     path.write_text(CLUSTER)
     with pytest.raises(ConfigError) as refusal:
         load_config(path, {}, **given)  # type: ignore[arg-type]
-    assert str(refusal.value) == f"{path}: this file describes a cluster, so say beside it {missing}"
+    assert str(refusal.value) == f"{path}: this file describes a cluster, so also pass {missing}"
 
 
 def test_a_bad_variable_is_named_as_such(tmp_path: Path) -> None:

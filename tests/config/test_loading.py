@@ -142,7 +142,7 @@ def test_the_proxy_may_stand_in_the_file_or_in_the_environment(tmp_path: Path, v
 def test_a_proxy_of_another_kind_that_all_programs_are_told_of_is_left_alone(tmp_path: Path) -> None:
     config = load(tmp_path, SMALL, {"ALL_PROXY": "http://anna:secret@127.0.0.1:3128"})
     assert config.proxy is None
-    assert config.notices == ("environment ALL_PROXY: is no SOCKS5 proxy, and is not used",)
+    assert config.notices == ("environment ALL_PROXY: is not a SOCKS5 proxy, and is ignored",)
 
 
 @pytest.mark.parametrize(
@@ -184,7 +184,7 @@ def test_a_variable_can_hold_a_block_as_it_stands_in_the_file(
     ("text", "said"),
     [
         ("[{kind: models}]", "share[0].folder: is missing"),
-        ("[{kind: a, kind: b}]", "1:12: [0].kind: stands here a second time (first on line 1); keep one"),
+        ("[{kind: a, kind: b}]", "1:12: [0].kind: appears a second time (first on line 1); keep one"),
         ("[{kind: models", "1:15: is not valid YAML: expected ',' or '}', but got '<stream end>'"),
     ],
 )

@@ -145,7 +145,7 @@ def test_without_zstd_chunks_stay_as_they_are(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(chunks, "zstd", None)
     assert not chunks.can_compress()
     assert compress(memoryview(words(64 * KIB))) is None
-    with pytest.raises(PeerMisbehaved, match="nobody asked for"):
+    with pytest.raises(PeerMisbehaved, match="not requested"):
         decompress(memoryview(GOOD), 64 * KIB)
 
 

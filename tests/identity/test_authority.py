@@ -163,7 +163,7 @@ def test_an_order_retires_a_name_as_far_as_it_was_given_out_and_admits_nobody(tm
     again = NodeCertificate.parse(retire(folder, "gpu-1")[0])
     assert (again.name, again.generation) == (order.name, order.generation)
     (tmp_path / "gpu-1" / "node.crt").write_bytes(pem_of(der))
-    with pytest.raises(CredentialsError, match="an order that retires a name"):
+    with pytest.raises(CredentialsError, match="a retirement order"):
         Credentials.load(tmp_path / "gpu-1")
 
 
@@ -171,7 +171,7 @@ def test_only_what_was_replaced_may_end_and_a_joined_name_ends_for_good(tmp_path
     folder = tmp_path / "cluster"
     create_cluster(folder, "ringrift")
     enroll(folder, "gpu-1")
-    with pytest.raises(CredentialsError, match="enrolled once only"):
+    with pytest.raises(CredentialsError, match="enrolled only once"):
         retire(folder, "gpu-1", replaced=True)
     enroll(folder, "gpu-1")
     assert retire(folder, "gpu-1", replaced=True)[1] == 1

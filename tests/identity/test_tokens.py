@@ -96,7 +96,7 @@ def test_what_is_appended_is_found(text: str, more: str) -> None:
     ("said", "cause"),
     [
         ("", "there is no token"),
-        ("tskey-auth-123", "this is no token, which begins with ringgossip1_"),
+        ("tskey-auth-123", "this is not a token (tokens begin with ringgossip1_)"),
         ("ringgossip2_abcd", "later version of ringgossip"),
     ],
 )
@@ -210,7 +210,7 @@ def test_the_folder_of_somebody_else_is_left_alone(cluster, token: Token, tmp_pa
     enrolled = enroll(cluster.folder, "dora", tmp_path / "dora")
     for wrong, folder, cause in (
         (foreign, tmp_path / "mine", "another cluster"),
-        (others, tmp_path / "mine", r"lets in only gpu-\*"),
+        (others, tmp_path / "mine", r"admits only gpu-\*"),
         (token, enrolled, "belongs to node dora"),
     ):
         before = {file.name: file.read_bytes() for file in folder.iterdir()}
@@ -247,7 +247,7 @@ def test_nobody_replaces_a_node_without_its_key(cluster, token: Token) -> None:
     victim = Ed25519PrivateKey.generate()
     assert cluster.authority.verify(join_in_memory(token, victim)) is None
     forged = join_in_memory(token, Others(victim))  # type: ignore[arg-type]
-    assert "did not ask for it" in str(cluster.authority.verify(forged))
+    assert "lacks the named node's own signature" in str(cluster.authority.verify(forged))
 
 
 def test_nobody_takes_another_name_or_more_time(
@@ -256,12 +256,12 @@ def test_nobody_takes_another_name_or_more_time(
     monkeypatch.setattr(Grant, "name_of", lambda self, key: "alice")
     named = join_in_memory(token)
     monkeypatch.undo()
-    assert "belongs to its key" in str(cluster.authority.verify(named))
+    assert "not derived from its key" in str(cluster.authority.verify(named))
     builder = tokens.certificate_builder
     monkeypatch.setattr(
         tokens, "certificate_builder", lambda *them: builder(*them[:-1], token.grant.not_after + 9 * DAY)
     )
-    assert "at another time than its token" in str(cluster.authority.verify(join_in_memory(token)))
+    assert "validity period differs from its token" in str(cluster.authority.verify(join_in_memory(token)))
 
 
 def test_a_grant_passes_for_no_certificate_of_a_node_in_any_version(token: Token) -> None:

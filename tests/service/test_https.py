@@ -346,7 +346,7 @@ async def test_a_certificate_of_ones_own_is_used_and_ours_keeps_its_key(config: 
             pass
     (folder / "token").write_text("")
     (folder / "certificate.pem").write_text("nothing")
-    with pytest.raises(CredentialsError, match=r"certificate.pem and key.pem are of no use"):
+    with pytest.raises(CredentialsError, match=r"certificate.pem and key.pem cannot be loaded"):
         async with open_peer(settings):
             pass
 

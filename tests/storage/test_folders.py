@@ -111,7 +111,7 @@ def test_what_is_signed_as_a_folder_and_is_none_never_becomes_visible(tmp_path: 
             manifest = manifest_of(data)
             record = record_of(manifest, "ckpt/")
             fill(two, record, manifest, data)
-            with pytest.raises(ArtifactRefused, match=r"not that of a folder|no path below"):
+            with pytest.raises(ArtifactRefused, match=r"not that of a folder|not a path below"):
                 two.finalise(record)
             two.abandon(record.root, keep=False)
             assert list((tmp_path / "two/partial").iterdir()) == []
@@ -124,7 +124,7 @@ def test_a_folder_of_live_databases_is_refused_when_it_arrives(tmp_path: Path) -
     record = record_of(manifest, "all/", kind="games")
     with Store.open(tmp_path / "two") as two:
         fill(two, record, manifest, data)
-        with pytest.raises(ArtifactRefused, match="one by one"):
+        with pytest.raises(ArtifactRefused, match="as single files"):
             two.finalise(record)
 
 

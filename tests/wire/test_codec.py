@@ -252,7 +252,7 @@ def wire(message: type[Message], *fields: Any) -> bytes:
         (wire(Interest, bytes(31), True), "Interest.root has 31 bytes, 32 to 32 are allowed"),
         (wire(Interest, "x" * 32, True), "Interest.root is str, not bytes"),
         (wire(Interest, bytes(32)), "Interest has 1 fields, at least 2 are needed"),
-        (wire(NewsKnown, bytes(9)), "NewsKnown.hashes has 9 bytes, no multiple of 8"),
+        (wire(NewsKnown, bytes(9)), "NewsKnown.hashes has 9 bytes, not a multiple of 8"),
         (wire(News, [bytes(1)] * 65), "News.records has 65 items, at most 64 are allowed"),
         (wire(News, [bytes(1001)]), "News.records has an item"),
         (wire(News, {}), "News.records is dict, not tuple"),

@@ -65,17 +65,17 @@ def test_nothing_of_the_text_shows_and_no_two_packets_are_alike() -> None:
 def test_a_packet_is_heard_once() -> None:
     door, packet = opener(), sealer().seal(b"hello")
     door.open(packet)
-    assert "heard before" in refused(door, packet)
+    assert "is a replay" in refused(door, packet)
 
 
 def test_packets_out_of_order_are_heard_within_the_window() -> None:
     door, alice = opener(), sealer()
     packets = [alice.seal(b"%d" % n) for n in range(WINDOW + 1)]
     door.open(packets[-1])
-    assert "too late" in refused(door, packets[0])
+    assert "too old" in refused(door, packets[0])
     for packet in reversed(packets[1:-1]):
         door.open(packet)
-    assert all("heard before" in refused(door, packet) for packet in packets)
+    assert all("is a replay" in refused(door, packet) for packet in packets)
 
 
 @settings(deadline=None)
@@ -99,7 +99,7 @@ def test_a_restarted_peer_counts_anew_under_its_new_boot() -> None:
     packet = sealer().seal(b"before")
     door.open(packet)
     assert door.open(sealer(boot=b"new boot").seal(b"after")).boot == b"new boot"
-    assert "heard before" in refused(door, packet)
+    assert "is a replay" in refused(door, packet)
 
 
 def test_a_wrong_gossip_key_is_told_apart_from_damage() -> None:
@@ -163,7 +163,7 @@ def test_a_gossip_key_is_changed_without_losing_a_packet() -> None:
     theirs.use(key_id(NEW))
     theirs.remove(key_id(OLD))
     assert "unknown gossip key" in refused(door, late)
-    assert "heard before" in refused(door, packet)
+    assert "is a replay" in refused(door, packet)
 
 
 def test_a_key_that_replaces_one_of_the_same_id_is_another_key() -> None:
@@ -196,7 +196,7 @@ def test_tables_are_bounded_and_whoever_talks_is_not_forgotten() -> None:
         door.open(packets[-1])
         door.open(sealer(BOB, boot=b"boot%4d" % number).seal(b""))
     assert len(door._windows) == 10
-    assert all("heard before" in refused(door, packet) for packet in packets)
+    assert all("is a replay" in refused(door, packet) for packet in packets)
 
 
 def test_a_nonce_of_the_wrong_size_is_our_own_error() -> None:

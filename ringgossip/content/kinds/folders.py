@@ -48,14 +48,14 @@ def inspect_folder(kind: str, top: Path, listing: Listing, unchanged: Collection
             warnings += inspect_if_zip(top / path)
     if len(warnings) > _MAX_WARNINGS:
         more = len(warnings) - _MAX_WARNINGS
-        warnings = [*warnings[:_MAX_WARNINGS], f"{more} more of its files have such notes"]
+        warnings = [*warnings[:_MAX_WARNINGS], f"{more} more of its files have warnings"]
     return Inspection(facts, tuple(warnings))
 
 
 def check_arrived_folder(kind: str, top: Path, listing: Listing) -> str | None:
     """Return why a downloaded folder must not become visible, or None."""
     if KINDS[kind].live:
-        return f"{kind} come one by one, not as a folder"
+        return f"{kind} must be published as single files, not as a folder"
     if (reason := _missing(top, listing)) is not None:
         return reason
     for path in _checked(kind, listing):
@@ -90,6 +90,6 @@ def _shards(index: Path) -> list[str]:
     except OSError as problem:
         raise ArtifactRefused(f"{index} cannot be read: {problem.strerror}") from None
     except (ValueError, RecursionError):
-        raise ArtifactRefused(f"{index} is no whole JSON: publish it when it is written") from None
+        raise ArtifactRefused(f"{index} is not complete JSON: publish it when it is written") from None
     shards = found.get("weight_map") if isinstance(found, dict) else None
     return sorted(set(map(str, shards.values()))) if isinstance(shards, dict) else []

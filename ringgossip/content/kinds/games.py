@@ -81,7 +81,7 @@ def check_sqlite_integrity(path: str | os.PathLike[str]) -> Verdict:
     except (sqlite3.Error, ArtifactRefused) as problem:
         return Verdict(False, f"{path}: {problem}")
     if found == ["ok"]:
-        return Verdict(True, "every page, row and index is whole")
+        return Verdict(True, "every page, row and index is intact")
     return Verdict(False, f"{path}: {found[0] if found else 'no answer'}")
 
 
@@ -109,7 +109,7 @@ def is_database_safe_to_sync(path: str | os.PathLike[str]) -> Verdict:
         return Verdict(False, f"{path} cannot be read: {problem.strerror}")
     except (sqlite3.Error, ArtifactRefused) as problem:
         return Verdict(False, f"{path}: {problem}")
-    return Verdict(True, "nobody writes it, and nothing but the file belongs to it")
+    return Verdict(True, "it has no writer and no sidecar files with data")
 
 
 def verify_game_count(path: str | os.PathLike[str], expected: int) -> CountVerdict:
@@ -135,7 +135,7 @@ def count_games(database: sqlite3.Connection) -> GameCounts:
     total = int(database.execute("SELECT count(*) FROM games").fetchone()[0])
     columns = {row[1] for row in database.execute("PRAGMA table_info(games)")}
     if "game_status" not in columns:
-        return GameCounts(total, None, "its games have no game_status, so completed ones are not told apart")
+        return GameCounts(total, None, "its games have no game_status, so completed games are not counted")
     query = "SELECT count(*) FROM games WHERE game_status IN (?, ?)"
     return GameCounts(total, int(database.execute(query, COMPLETED).fetchone()[0]))
 
@@ -211,7 +211,7 @@ def _reading_uri(path: Path) -> str:
     path = path.resolve()  # sidecars are next to the real file, not next to a symlink
     shared = Path(f"{path}-shm").exists()
     if _size(path, "-wal") and not shared:
-        raise ArtifactRefused("its -wal has lost its -shm: publish it, a snapshot recovers a copy")
+        raise ArtifactRefused("it has a -wal but no -shm: publish it, which recovers it in a snapshot")
     at_rest = not shared and not _size(path, "-journal") and not _open_in_this_process(path)
     options = "immutable=1" if at_rest and _is_wal_mode(path) else LIVE_READING
     return f"{uri_of(path)}?mode=ro&{options}"

@@ -89,7 +89,7 @@ def _data_bytes(header: str) -> int | None:
         raise ArtifactRefused("its header does not say descr, fortran_order and shape")
     shape = fields["shape"]
     if not isinstance(fields["fortran_order"], bool) or not _is_shape(shape):
-        raise ArtifactRefused("its header has no possible shape")
+        raise ArtifactRefused("its header has an invalid shape")
     item_bytes = _item_bytes(fields["descr"], MAX_DEPTH)
     return None if item_bytes is None else item_bytes * math.prod(shape)
 
@@ -108,12 +108,12 @@ def _check_arrays(file: BinaryIO, members: list[Member], limit: int) -> list[str
         raise ArtifactRefused("it holds no arrays")
     warnings = []
     if len({member.name for member in members}) < len(members):
-        raise ArtifactRefused("two of its arrays have one name")
+        raise ArtifactRefused("two of its arrays have the same name")
     for member in members[:limit]:
         if not member.readable:
             continue  # numpy also reads bzip2 and LZMA; `check_members` warns that these are unchecked
         if not member.name.endswith(".npy"):
-            warnings.append(f"member {member.name[:80]!r} is no array")
+            warnings.append(f"member {member.name[:80]!r} is not an array")
             continue
         try:
             needed, note = needed_bytes(read_head(file, member, MAX_HEADER_BYTES + 12))

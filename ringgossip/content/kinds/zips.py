@@ -234,7 +234,7 @@ def _resolve_offsets(file: BinaryIO, entries: list[Member], directory_start: int
     for entry in entries:
         offset = entry.data_offset
         if offset < free_from or offset + _LOCAL.size > directory_start:
-            raise ArtifactRefused(f"member {entry.name[:80]!r} overlaps another or lies outside the archive")
+            raise ArtifactRefused(f"member {entry.name[:80]!r} overlaps another or is outside the archive")
         file.seek(offset)
         local = _LOCAL.unpack(file.read(_LOCAL.size))
         data = offset + _LOCAL.size + local[9] + local[10]

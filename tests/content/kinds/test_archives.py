@@ -200,8 +200,8 @@ GOOD = "{'descr': '<f4', 'fortran_order': False, 'shape': (2,), }"
         (header(GOOD) + bytes(9), "its header needs"),
         (header(GOOD.replace("(2,)", "(1 << 62,)")) + bytes(8), "cannot be read"),
         (header(GOOD.replace("(2,)", "(4611686018427387904, 4611686018427387904)")), "its header needs"),
-        (header(GOOD.replace("(2,)", "(-2,)")) + bytes(8), "no possible shape"),
-        (header(GOOD.replace("(2,)", "(" + "1," * 100 + ")")) + bytes(4), "no possible shape"),
+        (header(GOOD.replace("(2,)", "(-2,)")) + bytes(8), "an invalid shape"),
+        (header(GOOD.replace("(2,)", "(" + "1," * 100 + ")")) + bytes(4), "an invalid shape"),
         (header(GOOD.replace("'<f4'", "__import__('os')._exit(3)")) + bytes(8), "cannot be read"),
         (header(GOOD.replace("'<f4'", "'<f4junk'")) + bytes(8), "type"),
         (header("(" * 5000) + bytes(8), "cannot be read"),
@@ -227,7 +227,7 @@ def test_an_npz_with_two_arrays_of_one_name_or_none_is_refused(tmp_path: Path) -
         archive.writestr("a.npy", array)
         with pytest.warns(UserWarning, match="Duplicate"):
             archive.writestr("a.npy", array)
-    with pytest.raises(ArtifactRefused, match="one name"):
+    with pytest.raises(ArtifactRefused, match="the same name"):
         npz.inspect_source(tmp_path / "twice.npz")
 
 
