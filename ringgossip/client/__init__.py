@@ -3,10 +3,9 @@
     client = ringgossip.connect("/data/ringgossip")
     client.publish("models", "model.pth", copies=2)
 
-One client may be used by many threads, pickled, and used on both sides of a
-fork: connections are opened when they are needed, kept for the next call, and
-never shared with a child. Importing this module is cheap by design: trainers
-do it in every worker process.
+A client is thread-safe, picklable and fork-safe: connections are opened on demand,
+pooled for later calls, and never shared with a child process. This module must stay
+fast to import, because trainers import it in every worker process.
 """
 
 import os
@@ -27,17 +26,17 @@ if TYPE_CHECKING:
     from ringgossip.collecting.reading import Collected
     from ringgossip.events import Event
 
-_MOST_IDLE = 4
+_MAX_IDLE = 4
 
 Progress = Callable[[str, int, int], None]
 
 
 def connect(data: str | os.PathLike[str] | None = None, *, patience: float = SILENCE) -> "Client":
-    """Return a client of the peer that runs on this data folder.
+    """Return a client for the peer that runs on the data folder `data`.
 
-    By default that is RINGGOSSIP_DATA, or where a peer that joined by a token keeps its data.
-    `patience`: how many seconds a peer may be silent before a call raises `TimedOut`.
-    Raises `PeerGone` if none runs there now, `UsageError` if it is not said where.
+    `data` defaults to RINGGOSSIP_DATA, or else to the data folder of a peer that joined with a token.
+    A call raises `TimedOut` if the peer sends nothing for `patience` seconds.
+    Raises `PeerGone` if no peer runs there, and `UsageError` if no data folder is given or found.
     """
     if data is None:
         from ringgossip.config.environment import local_data
@@ -51,7 +50,7 @@ def connect(data: str | os.PathLike[str] | None = None, *, patience: float = SIL
 
 
 class Client:
-    """Calls of a running peer. Every call raises `PeerGone` when it is not there (any more)."""
+    """A blocking client for a local peer. Every call raises `PeerGone` if the peer is not running."""
 
     _connect: type[Connection] = Connection
 
@@ -59,9 +58,9 @@ class Client:
         self._data = os.path.abspath(data)  # noqa: PTH100 - pathlib alone costs a fifth of the import
         self._patience = patience
         self._idle: list[Connection] = []
-        self._about: dict[str, str] = {}  # said with each call
+        self._about: dict[str, str] = {}  # extra fields sent with every call
 
-    # --- the verbs --------------------------------------------------------------------
+    # --- public API -------------------------------------------------------------------------------
 
     def publish(
         self,
@@ -79,17 +78,17 @@ class Client:
         keep_versions: int | None = None,
         expires: float | None = None,
     ) -> Receipt:
-        """Publish a file; with `copies`, wait up to `timeout` seconds until so many others hold it.
+        """Publish a file, then wait up to `timeout` seconds until `copies` other nodes hold it.
 
-        Fewer than wanted is no error: the receipt says who does. `progress` hears
-        (phase, done, total): `snapshot` and `hash` in bytes, then `copies`.
+        Too few copies is not an error: the receipt lists the holders. `progress` is called with
+        (phase, done, total): the phases `snapshot` and `hash` count bytes, then `copies` counts nodes.
         `keep_versions` and `expires` (in seconds) take precedence over `retention:` for this version.
         """
         # Sent only when given: a running peer of an older release refuses arguments that it does not know.
         terms = {"keep_versions": keep_versions, "expires": expires}
 
-        def heard(said: Mapping[str, Any]) -> None:
-            steps = said.get("progress")
+        def on_reply(reply: Mapping[str, Any]) -> None:
+            steps = reply.get("progress")
             if progress is not None and steps:
                 progress(steps["phase"], steps["done"], steps["total"])
 
@@ -107,17 +106,17 @@ class Client:
                 "timeout": timeout,
                 **{term: value for term, value in terms.items() if value is not None},
             },
-            heard,
+            on_reply,
         )
         return Receipt.read(result)
 
     def artifacts(self, kind: str | None = None, *, unlisted: bool = False, **filters: Any) -> list[Artifact]:
-        """Return what is listed, complete here or not; filters compare with its metadata.
+        """Return the listed artifacts, including those with no local copy. `filters` match their metadata.
 
-        `unlisted`: also what was withdrawn, or published by a node that is retired.
+        With `unlisted`, also return artifacts that were withdrawn or whose origin is retired.
         """
-        asked = {"kind": kind, "filters": filters, "unlisted": unlisted}
-        return [Artifact.read(entry) for entry in self._list("artifacts", asked)]
+        given = {"kind": kind, "filters": filters, "unlisted": unlisted}
+        return [Artifact.read(entry) for entry in self._list("artifacts", given)]
 
     def collected(
         self,
@@ -127,10 +126,10 @@ class Client:
         table: str = "games",
         by: Iterable[Any] = (),
     ) -> "Collected":
-        """Return the one database of all games of this board and number of players.
+        """Return the merged database of all games for this board type and number of players.
 
-        Of another collected `table`: the one with these values of the columns in its `by`.
-        Raises `OperationFailed` where `collect:` is off.
+        For another collected `table`, pass the values of its partition columns as `by`.
+        Raises `OperationFailed` if `collect:` is off.
         """
         from ringgossip.collecting.reading import pick
 
@@ -146,9 +145,10 @@ class Client:
         version: int | None = None,
         timeout: float = 60.0,
     ) -> Artifact:
-        """Return the artifact once a verified copy is here; raise `TimedOut` after `timeout` seconds.
+        """Wait for a verified local copy of an artifact; raise `TimedOut` after `timeout` seconds.
 
-        Without `origin` the latest of all nodes that may publish this name; with `version` exactly that one.
+        Without `origin`, return the latest version from any node that may publish this name.
+        With `version`, return exactly that version.
         """
         options = {"origin": origin, "newer_than": newer_than, "timeout": timeout}
         if version is not None:  # a peer before 0.3.0 refuses the argument
@@ -156,7 +156,7 @@ class Client:
         return Artifact.read(self._call("wait_for", {"kind": kind, "name": name, **options}))
 
     def versions(self, kind: str, name: str, *, origin: str | None = None) -> list[Version]:
-        """Return the versions of a name that living members hold, of all authors, the latest first."""
+        """Return the versions of `name` that live members hold, from all authors, newest first."""
         given = {"kind": kind, "name": name, "origin": origin}
         return [Version.read(entry) for entry in self._list("versions", given)]
 
@@ -170,9 +170,9 @@ class Client:
         copies: int = 0,
         timeout: float = 60.0,
     ) -> Receipt:
-        """Publish the content of version `to` as the next version; wait for `copies` as `publish` does.
+        """Republish the content of version `to` as the next version; wait for `copies` as `publish` does.
 
-        `origin` is the author of that version; it is needed only if several have the number.
+        `origin` is the author of that version. It is needed only if several authors have a version `to`.
         """
         options = {"origin": origin, "copies": copies, "timeout": timeout}
         return Receipt.read(self._call("rollback", {"kind": kind, "name": name, "to": to, **options}))
@@ -185,10 +185,10 @@ class Client:
         progress: Progress | None = None,
         **options: Any,
     ) -> dict[str, Any]:
-        """Bring artifacts to nodes (None or ["all"]: all that may have them); options as for `Peer.sync`.
+        """Replicate artifacts to `targets` (None or ["all"]: all eligible nodes); options as in `Peer.sync`.
 
         Returns `success`, `nodes_synced`, `bytes_transferred`, `duration_seconds`, `errors` and
-        `details`, whose `items` say of each (artifact, target) what became of it.
+        `details`, whose `items` give the outcome for each (artifact, target) pair.
         """
         given = {"data_type": data_type, "targets": _listed(targets), **options}
         given["exclude_nodes"] = _listed(options.get("exclude_nodes"))
@@ -203,7 +203,8 @@ class Client:
         *,
         timeout: float | None = None,
     ) -> dict[str, Any]:
-        """Pull what `source_node` holds, before everything else; returns what `sync` returns."""
+        """Download the artifacts of `source_node` at the highest priority; return the result as `sync` does.
+        """
         options = {"source_node": source_node, "config_key": config_key, "timeout": timeout}
         return self._with_items(
             "trigger_priority_sync", {"reason": reason, "data_type": data_type, **options}, None
@@ -212,22 +213,25 @@ class Client:
     def _with_items(self, call: str, given: Mapping[str, Any], progress: Progress | None) -> dict[str, Any]:
         items: list[dict[str, Any]] = []
 
-        def heard(said: Mapping[str, Any]) -> None:
-            items.extend(said.get("part", ()))
-            steps = said.get("progress")
+        def on_reply(reply: Mapping[str, Any]) -> None:
+            items.extend(reply.get("part", ()))
+            steps = reply.get("progress")
             if progress is not None and steps:
                 progress(steps["phase"], steps["done"], steps["total"])
 
-        result: dict[str, Any] = self._call(call, given, heard)
+        result: dict[str, Any] = self._call(call, given, on_reply)
         result["details"]["items"] = items
         return result
 
     def withdraw(self, artifact: str, *, timeout: float = 60.0) -> Artifact:
-        """End an artifact that this node published, `kind/origin/name`; no file is touched anywhere."""
+        """Unlist an artifact (`kind/origin/name`) that this node published. No file is deleted anywhere."""
         return Artifact.read(self._call("withdraw", {"artifact": artifact, "timeout": timeout}))
 
     def pin(self, artifact: str, *, timeout: float = 60.0) -> Artifact:
-        """Exempt an artifact from expiry and `keep:` on this node; on its author, from expiry everywhere."""
+        """Exempt an artifact from expiry and `keep:` on this node.
+
+        Pinning it on its author's node exempts it from expiry on all nodes.
+        """
         return Artifact.read(self._call("pin", {"artifact": artifact, "timeout": timeout}))
 
     def unpin(self, artifact: str, *, timeout: float = 60.0) -> Artifact:
@@ -245,7 +249,7 @@ class Client:
         dry_run: bool = False,
         timeout: float = 3600.0,
     ) -> dict[str, Any]:
-        """Publish a file or folder, have `copies` lasting nodes verify it, then delete it.
+        """Publish a file or folder, wait until `copies` non-ephemeral nodes verify it, then delete it.
 
         Raises `OperationFailed` or `TimedOut`, and keeps the file, if it changes, has a writer, will expire
         (unless `force`), or too few nodes verify it. Returns `artifact`, `sequence`, `holders` and `deleted`.
@@ -257,68 +261,71 @@ class Client:
         return result
 
     def gc(self, *, dry_run: bool = False, force: bool = False) -> dict[str, Any]:
-        """Remove copies of unlisted artifacts, and `damaged/`; returns `usage`, `removed` and `kept`.
+        """Delete local copies of unlisted artifacts and empty `damaged/`; return `usage`, `removed`, `kept`.
 
-        A copy that no other node pledges to keep needs `force`.
+        A copy that no other node promises to keep is deleted only with `force`.
         """
         rows: list[Any] = []
         given = {"dry_run": dry_run, "force": force}
-        result = self._call("gc", given, lambda said: rows.extend(said.get("part", ())))
+        result = self._call("gc", given, lambda reply: rows.extend(reply.get("part", ())))
         return gc_result(result, rows)
 
     def new_gossip_key(self, order: bytes) -> list[str]:
-        """Hand over an order of the authority for a new gossip key; returns who is too old for it."""
+        """Submit the authority's signed order to rotate the gossip key.
+
+        Returns the names of the members whose software is too old to support rotation.
+        """
         result: dict[str, Any] = self._call("new_gossip_key", {"order": order.hex()})
         return list(result["waits_for"])
 
     def retire(self, order: bytes) -> dict[str, Any]:
-        """Hand over an order of the authority that retires a node; returns `node` and `generation`."""
+        """Submit the authority's signed order to retire a node; return `node` and `generation`."""
         result: dict[str, Any] = self._call("retire", {"order": order.hex()})
         return result
 
     def drain(self, deadline: float | None = None) -> dict[str, Any]:
-        """Bring what only this node holds to others; returns `complete`, `copied`, `below`."""
+        """Copy the artifacts that only this node holds to others; return `complete`, `copied` and `below`."""
         below: list[dict[str, Any]] = []
         result: dict[str, Any] = self._call(
-            "drain", {"deadline": deadline}, lambda said: below.extend(said.get("part", ()))
+            "drain", {"deadline": deadline}, lambda reply: below.extend(reply.get("part", ()))
         )
         return {**result, "below": below}
 
     def notify(self, name: str, /, **fields: Any) -> None:
-        """Tell what happened at a node: `notify("TRAINING_STARTED", node_id="gpu-3")`."""
+        """Report an application event to the peer, e.g. `notify("TRAINING_STARTED", node_id="gpu-3")`."""
         self._call("notify", {"name": name, "fields": fields})
 
     def members(self) -> list[dict[str, Any]]:
-        """Return everybody the peer knows, itself included."""
+        """Return all members that the peer knows, including itself."""
         return self._list("members", {})
 
     def transfers(self) -> list[dict[str, Any]]:
-        """Return what the peer is pulling now."""
+        """Return the downloads in progress."""
         return self._list("transfers", {})
 
     def reachability(self, *, timeout: float = 8.0) -> list[dict[str, Any]]:
-        """Return what other members say of the way to this peer; see `Peer.reachability`."""
+        """Ask other members whether they can connect to this peer; see `Peer.reachability`."""
         result: dict[str, Any] = self._call("reachability", {"timeout": timeout})
         members: list[dict[str, Any]] = result["members"]
         return members
 
     def uploads(self) -> list[dict[str, Any]]:
-        """Return whom the peer is sending something now: `to`, `artifacts`, `bytes_per_second`."""
+        """Return the uploads in progress, each with `to`, `artifacts` and `bytes_per_second`."""
         return self._list("uploads", {})
 
     def explain(self, artifact: str, node: str) -> dict[str, Any]:
-        """Return why a node has, lacks or will get an artifact (`kind/origin/name`): `code`, `sentence`."""
+        """Explain why a node has or lacks an artifact (`kind/origin/name`); return `code` and `sentence`."""
         result: dict[str, Any] = self._call("explain", {"artifact": artifact, "node": node})
         return result
 
     def cluster(self) -> dict[str, Any]:
-        """Return how the whole cluster is: `verdict`, `nodes`, `transfers`, `trouble` and more."""
+        """Return the status of the whole cluster: `verdict`, `nodes`, `transfers`, `trouble` and more."""
         nodes: list[dict[str, Any]] = []
-        result: dict[str, Any] = self._call("cluster", {}, lambda said: nodes.extend(said.get("part", ())))
+        result: dict[str, Any] = self._call("cluster", {}, lambda reply: nodes.extend(reply.get("part", ())))
         return {**result, "nodes": nodes}
 
     def status(self) -> dict[str, Any]:
-        """Return the peer's whole state."""
+        """Return the peer's full status, as printed by `ringgossip status --json`."""
         result: dict[str, Any] = self._call("status", {})
         return result
 
@@ -328,9 +335,9 @@ class Client:
         return result
 
     def listen(self, timeout: float | None = None, *, opening: bool = False) -> "Listener":
-        """Return an iterator of the events from now on; it ends when none came for `timeout` seconds.
+        """Return an iterator over future events. It ends after `timeout` seconds without an event.
 
-        With `opening` also of those that were told while the peer was being opened, if that was just now.
+        With `opening`, also yield the events emitted during startup, if the peer has only just started.
         """
         connection = Connection(self._data)
         try:
@@ -352,11 +359,11 @@ class Client:
         return Path(self._data)
 
     def greet(self) -> None:
-        """Open a connection for the first call; raise `PeerGone` if no peer runs there."""
+        """Open a connection for the first call; raise `PeerGone` if no peer is running."""
         self._idle.append(self._connect(self._data))
 
     def close(self) -> None:
-        """Close the connections that are kept; the client may be used again."""
+        """Close the pooled connections. The client remains usable."""
         while self._idle:
             self._idle.pop().close()
 
@@ -377,17 +384,17 @@ class Client:
     def __setstate__(self, state: Mapping[str, Any]) -> None:
         self.__init__(state["data"], patience=state["patience"])  # type: ignore[misc]
 
-    # --- one call ------------------------------------------------------------------------
+    # --- making a call ----------------------------------------------------------------------------
 
     def _list(self, call: str, arguments: Mapping[str, Any]) -> list[dict[str, Any]]:
         parts: list[dict[str, Any]] = []
-        self._call(call, arguments, lambda said: parts.extend(said.get("part", ())))
+        self._call(call, arguments, lambda reply: parts.extend(reply.get("part", ())))
         return parts
 
     def _call(
-        self, call: str, arguments: Mapping[str, Any], hear: Callable[[Mapping[str, Any]], None] | None = None
+        self, call: str, arguments: Mapping[str, Any], hook: Callable[[Mapping[str, Any]], None] | None = None
     ) -> Any:
-        conversation = self.converse(call, arguments, hear)
+        conversation = self.converse(call, arguments, hook)
         try:
             while True:
                 next(conversation).wait(self._patience)
@@ -397,12 +404,13 @@ class Client:
             conversation.close()
 
     def converse(
-        self, call: str, arguments: Mapping[str, Any], hear: Callable[[Mapping[str, Any]], None] | None = None
+        self, call: str, arguments: Mapping[str, Any], hook: Callable[[Mapping[str, Any]], None] | None = None
     ) -> Generator[Connection, None, Any]:
-        """Make a call without waiting: yield its connection whenever something must come there first."""
+        """Make a call without blocking: yield the connection whenever the caller must wait to read from it.
+        """
         given = {key: value for key, value in arguments.items() if value is not None}
         while True:
-            # Lists give and take in one step, so threads need no lock, and a fork finds none held.
+            # `list.pop` and `list.append` are atomic, so there is no lock that a fork could inherit held.
             try:
                 connection, kept = self._idle.pop(), True
             except IndexError:
@@ -418,18 +426,18 @@ class Client:
                     if "result" in message or "error" in message:
                         break
                     kept = False
-                    if hear is not None:
-                        hear(message)
+                    if hook is not None:
+                        hook(message)
             except PeerGone:
                 connection.close()
-                # A kept connection ends when the peer needs its place or was started anew: ask again.
+                # The peer closes idle connections to free slots and on restart: retry if this one was pooled.
                 if not kept:
                     raise
                 continue
             except BaseException:
                 connection.close()
                 raise
-            if len(self._idle) < _MOST_IDLE:
+            if len(self._idle) < _MAX_IDLE:
                 self._idle.append(connection)
             else:
                 connection.close()
@@ -439,7 +447,7 @@ class Client:
 
 
 class Listener:
-    """An iterator of events; close it, or leave its `with`, to stop listening."""
+    """An iterator of events. To stop listening, close it or leave its `with` block."""
 
     def __init__(self, connection: "Connection", timeout: float | None, patience: float) -> None:
         self._connection = connection
@@ -467,7 +475,7 @@ class Listener:
         return event
 
     def next_here(self) -> "Event | None":
-        """Return the next event if it is here; raise `StopIteration` after the last."""
+        """Return the next buffered event, or None; raise `StopIteration` after the last event."""
         while not self._waiting:
             if self._closed:
                 raise StopIteration
@@ -484,7 +492,7 @@ class Listener:
         return self._waiting.pop(0)
 
     def fill(self) -> None:
-        """Take what has come; raise `PeerGone` at the end."""
+        """Read available data into the buffer; raise `PeerGone` if the peer closed the connection."""
         try:
             self._connection.fill()
         except PeerGone:
@@ -492,11 +500,11 @@ class Listener:
                 raise
 
     def fileno(self) -> int:
-        """Return the descriptor, for whoever waits for many."""
+        """Return the file descriptor, for use with `select` or an event loop."""
         return self._connection.fileno()
 
     def hang_up(self) -> None:
-        """Let the iterator end, also for a thread or task that waits for an event."""
+        """End the iteration, and wake any thread or task that is waiting for an event."""
         self._closed = True
         self._connection.hang_up()
 
@@ -513,17 +521,17 @@ class Listener:
 
 
 def gc_result(result: Mapping[str, Any], rows: list[Any]) -> dict[str, Any]:
-    """Join the result of `gc` with its rows, which come in parts."""
+    """Merge the result of `gc` with its rows, which are streamed separately."""
     return {**result, **{key: [row for of, row in rows if of == key] for key in ("removed", "kept")}}
 
 
 def _listed(names: Iterable[str] | None) -> list[str] | None:
-    """Return names as a list; one name alone is one name, not its letters."""
+    """Return `names` as a list; a single string counts as one name."""
     return None if names is None else [names] if isinstance(names, str) else list(names)
 
 
 def unpack_event(packed: Mapping[str, Any]) -> "Event | None":
-    """Return the event, or None for one of a newer version that we do not know."""
+    """Decode an event; return None for an unknown event from a newer release."""
     from ringgossip import events
 
     kind = getattr(events, str(packed.get("event")), None)

@@ -12,20 +12,20 @@ from ringgossip.text import printable
 from ringgossip.wire.control import MAX_ANSWER, MAX_REQUEST, STILL_AT_IT, Lines, pack, unpack
 
 _READ = 64 * 1024
-# A peer says every 5 s that it is still at it; one that says nothing for six times as long is stuck.
+# A peer sends a keepalive every 5 s during a call. After six missed keepalives it is considered stuck.
 SILENCE = 6 * STILL_AT_IT
 
 
 class Broken(PeerGone):
-    """The connection broke, as opposed to a peer that says itself that it is closed."""
+    """The connection broke. A plain `PeerGone` means that the peer itself reported that it is closed."""
 
 
 class NobodyListens(Broken):
-    """There is no peer to ask: nothing was sent."""
+    """No peer listens on the socket. The request was not sent, so it is safe to retry."""
 
 
 class Connection:
-    """One connection to the control socket, for one conversation at a time."""
+    """A connection to the control socket. It carries one call at a time."""
 
     def __init__(self, data: str) -> None:
         self._data = data
@@ -43,13 +43,13 @@ class Connection:
             raise
         except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError, UnicodeDecodeError):
             self.close()
-            raise NobodyListens(_nobody(data)) from None
+            raise NobodyListens(_no_peer_message(data)) from None
         except OSError as error:
             self.close()
             raise NobodyListens(f"cannot talk to the peer on {data}: {error.strerror or error}") from None
 
     def fileno(self) -> int:
-        """Return the descriptor, for whoever waits for many."""
+        """Return the file descriptor, for use with `select` or an event loop."""
         return self._socket.fileno()
 
     def send(self, message: Mapping[str, Any]) -> None:
@@ -69,7 +69,7 @@ class Connection:
         return self._socket.recv(_READ, socket.MSG_DONTWAIT)
 
     def message(self) -> dict[str, Any] | None:
-        """Return the next message if it is here."""
+        """Return the next buffered message, or None."""
         try:
             line = self._lines.next()
             return None if line is None else unpack(line)
@@ -77,7 +77,7 @@ class Connection:
             raise OperationFailed(f"{self._data}/socket leads to no peer: {error}") from None
 
     def fill(self) -> None:
-        """Take what has come; raise `PeerGone` at the end."""
+        """Read available data into the buffer; raise `PeerGone` if the peer closed the connection."""
         try:
             data = self._read()
         except BlockingIOError:
@@ -89,25 +89,25 @@ class Connection:
         self._lines.feed(data)
 
     def wait(self, patience: float | None) -> None:
-        """Wait until something comes; raise `TimedOut` after `patience` seconds."""
+        """Wait until the socket is readable; raise `TimedOut` after `patience` seconds."""
         poll = select.poll()
         poll.register(self._socket, select.POLLIN)
         if not poll.poll(None if patience is None else patience * 1000):
             raise TimedOut(f"the peer on {self._data} has said nothing for {patience:g} s: is it paused?")
 
     def receive(self, patience: float | None) -> dict[str, Any]:
-        """Return the next message; raise `TimedOut` after `patience` seconds, `PeerGone` at the end."""
+        """Return the next message; raise `TimedOut` after `patience` seconds, or `PeerGone` at EOF."""
         while (message := self.message()) is None:
             self.wait(patience)
             self.fill()
         return message
 
     def hang_up(self) -> None:
-        """End the conversation; whoever waits here wakes."""
+        """Shut down the socket, which wakes any thread that is waiting on it."""
         try:
             self._socket.shutdown(socket.SHUT_RDWR)
         except OSError:
-            pass  # It has ended already.
+            pass  # already disconnected
 
     def close(self) -> None:
         self._socket.close()
@@ -118,7 +118,7 @@ _connections: WeakSet[Connection] = WeakSet()
 
 
 def _close_in_child() -> None:
-    # They are our parent's conversations. While a child keeps a copy, the peer never sees them end.
+    # While a forked child holds copies of the parent's sockets, the peer never sees them close.
     for connection in list(_connections):
         connection.close()
 
@@ -132,7 +132,7 @@ def _address(data: str) -> str:
         with open(f"{data}/socket", encoding="utf-8") as naming:  # noqa: PTH123
             return naming.read(4096).strip()
     except FileNotFoundError:
-        # The disk was full: only the socket itself, or a link to it, is there.
+        # On a full disk the peer cannot write the `socket` file. Use the socket itself, or its symlink.
         beside = f"{data}/control.sock"
         if not os.path.lexists(beside):
             raise
@@ -140,15 +140,15 @@ def _address(data: str) -> str:
 
 
 def _check_listener(connected: socket.socket, address: str, data: str) -> None:
-    """Raise `OperationFailed` if another user listens there, who would read what we ask and answer it.
+    """Raise `OperationFailed` if another user owns the socket, and so could read and answer our requests.
 
-    Root may also ask the peer of whoever owns the data folder.
+    A socket owned by root is accepted. Root may also connect to a peer run by the data folder's owner.
     """
     peercred = getattr(socket, "SO_PEERCRED", None)
     if peercred is None:
-        user = os.stat(address).st_uid  # noqa: PTH116  Not Linux: whoever made the socket.
+        user = os.stat(address).st_uid  # noqa: PTH116  Not Linux: use the owner of the socket file.
     else:
-        # struct ucred: process, user, group
+        # struct ucred: pid, uid, gid
         user = memoryview(connected.getsockopt(socket.SOL_SOCKET, peercred, 12)).cast("I")[1]
     ours = os.geteuid()
     if user not in (ours, 0) and (ours or user != os.stat(data).st_uid):  # noqa: PTH116
@@ -158,7 +158,7 @@ def _check_listener(connected: socket.socket, address: str, data: str) -> None:
         )
 
 
-def _nobody(data: str) -> str:
+def _no_peer_message(data: str) -> str:
     if not os.path.isdir(data):  # noqa: PTH112
         return f"there is no folder {data}: give the `data:` folder of a running peer"
     process = who_has(data)
@@ -173,19 +173,19 @@ def _nobody(data: str) -> str:
 
 
 def last_words(data: str) -> str:
-    """Return why the last peer ended by itself, one printable line; empty where it was told to, or killed."""
+    """Return why the last peer stopped itself, as one printable line; empty after a normal stop or a kill."""
     try:
-        with open(f"{data}/stopped", encoding="utf-8") as words:  # noqa: PTH123
-            said = words.read(1000).strip()
+        with open(f"{data}/stopped", encoding="utf-8") as file:  # noqa: PTH123
+            reason = file.read(1000).strip()
     except (OSError, UnicodeDecodeError):
         return ""
-    return printable(" ".join(said.split()))
+    return printable(" ".join(reason.split()))
 
 
 def who_has(data: str) -> str:
-    """Return the process that holds the lock of a data folder; empty where none does, or nothing tells.
+    """Return the pid that holds the lock of a data folder; empty if there is none or it cannot be determined.
 
-    Not by trying: a peer that starts at this very moment would be refused.
+    Reads /proc/locks, because trying to take the lock would fail a peer that starts at the same moment.
     """
     try:
         with open(f"{data}/lock", encoding="ascii") as lock:  # noqa: PTH123

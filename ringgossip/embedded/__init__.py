@@ -1,5 +1,5 @@
-"""A peer embedded in a program: it runs in a process of its own, while the program runs.
+"""The embedded peer: a child process that runs for as long as a program uses it.
 
-The program loads `peer`, `requests`, `attachment` and `loops`. The
-peer's process loads `child` and `serving`.
+The program imports `peer`, `requests`, `attachment` and `loops`. The
+peer's process imports `child` and `serving`.
 """

@@ -1,13 +1,13 @@
-"""A program's attachment to its embedded peer: start it or join it, notice its end, detach.
+"""A program's attachment to its embedded peer: start or join the peer, detect its exit, and detach.
 
-A thread reads the connection that keeps the peer running. It wakes only for log
-lines and for the peer's end, so a busy program loses no time to it. If the process
-dies, calls under way raise `PeerGone`, one line is logged, and the peer is started
-again. A peer that stopped for a reason leaves that in its data folder, and is not
-started again.
+A thread reads the connection that keeps the peer alive. The thread wakes only for log
+records and for the peer's exit, so it does not slow down a busy program. If the peer's
+process dies, calls in progress raise `PeerGone`, one line is logged, and the peer is
+restarted. A peer that stopped itself because of an error writes the reason to its data
+folder, and is not restarted.
 
-A forked child can use the same peer. It has none of our connections, and its exit
-does not end the peer.
+A forked child can use the same peer. The child inherits none of our connections, and
+its exit does not stop the peer.
 """
 
 import atexit
@@ -52,19 +52,17 @@ from ringgossip.strategies import added_strategies
 from ringgossip.wire.control import Lines, unpack, unpack_error
 
 # --- the connection ---------------------------------------------------------------------------
+# A connection for programs with busy threads: it holds the GIL during short system calls.
 #
-# A connection for programs with busy threads: it keeps the interpreter during short system calls.
-#
-# Python gives its interpreter away around every call on a socket. Beside three busy threads it gets it back
-# after 15 ms, three times for each question, while a peer answers in a fraction of a millisecond. So the
-# first few milliseconds of a conversation go through `ctypes.PyDLL`, which does not give it away; that is no
-# longer than any Python thread may run before the next one has its turn. Whatever takes longer waits as
-# usual.
+# Python releases the GIL around every socket call. With three busy threads it takes 15 ms to get the GIL
+# back, three times per request, although the peer answers in a fraction of a millisecond. So the first few
+# milliseconds of a request go through `ctypes.PyDLL`, which keeps the GIL. That is less than the switch
+# interval for which any Python thread may hold it. Slower requests then wait as usual.
 
-_KEEPS = 0.004  # seconds for each question; `sys.getswitchinterval()` is 0.005
+_HOLD_GIL_SECONDS = 0.004  # per request; `sys.getswitchinterval()` is 0.005
 _READ = 64 * 1024
 _POLLIN = 1
-# Of Linux; where it is another, the interpreter ignores SIGPIPE anyway.
+# This value is specific to Linux. Elsewhere we rely on Python ignoring SIGPIPE.
 _MSG_NOSIGNAL = 0x4000 if os.uname().sysname == "Linux" else 0
 
 
@@ -81,12 +79,12 @@ _libc.poll.argtypes = [ctypes.POINTER(_PollFd), ctypes.c_ulong, ctypes.c_int]
 
 
 class QuickConnection(Connection):
-    """Like its parent, for whoever cannot wait to get the interpreter back."""
+    """A `Connection` that holds the GIL during the first milliseconds of each request."""
 
-    _keeps_until = 0.0
+    _hold_gil_until = 0.0
 
     def send(self, message: Mapping[str, Any]) -> None:
-        self._keeps_until = monotonic() + _KEEPS
+        self._hold_gil_until = monotonic() + _HOLD_GIL_SECONDS
         super().send(message)
 
     def _write(self, line: bytes) -> None:
@@ -103,8 +101,8 @@ class QuickConnection(Connection):
         raise BlockingIOError if code in (errno.EAGAIN, errno.EINTR) else OSError(code, os.strerror(code))
 
     def wait(self, patience: float | None) -> None:
-        # An answer may come in several parts.
-        left = self._keeps_until - monotonic()
+        # An answer may arrive in several parts; they share one time budget.
+        left = self._hold_gil_until - monotonic()
         if left > 0:
             answer = _PollFd(self.fileno(), _POLLIN, 0)
             if _libc.poll(ctypes.byref(answer), 1, ceil(1000 * left)) > 0:
@@ -113,33 +111,30 @@ class QuickConnection(Connection):
 
 
 # --- starting the process ---------------------------------------------------------------------
-#
-# Start the process in which an embedded peer runs.
-#
-# This works in any program: with threads, in a notebook, in a worker of a pool. The child is a new
-# interpreter that is told where our modules are. It never imports the program's `__main__`, so that needs no
-# guard. It has a session of its own, so Ctrl-C reaches only the program. A frozen program has no interpreter
-# to start; there the peer runs in a thread.
+# This works in any program: with threads, in a notebook, or in a pool worker. The child is a fresh
+# interpreter that receives our module path. It never imports the program's `__main__`, so the program needs
+# no `if __name__` guard. It runs in its own session, so Ctrl-C reaches only the program. A frozen executable
+# has no interpreter to start, so its peer runs in a thread.
 
-PARENT = "parent"  # the name under which the peer counts us until we have attached
-_MOST_ANSWER = 16 * 1024 * 1024
+PARENT = "parent"  # placeholder attachment that keeps the peer alive until we have attached
+_MAX_ANSWER = 16 * 1024 * 1024
 
 
 class Started(NamedTuple):
-    """A peer that runs. It waits for its first program while `child` is open."""
+    """A running peer. It waits for its first program to attach for as long as the `child` socket is open."""
 
     data: str
-    joined: bool  # another peer ran there already, and the process has ended
-    settings: str  # its configuration, packed
+    joined: bool  # a peer was already running on this folder, so the new process has exited
+    settings: str  # the peer's configuration, pickled and base64-encoded
     child: socket.socket
     process: "Process | None"
 
 
 class Process:
-    """The peer's process; a thread waits for it, so that it is never left as a zombie."""
+    """The peer's process. A thread reaps it, so that it never becomes a zombie."""
 
     def __init__(self, process: "subprocess.Popen[bytes]", errors: IO[bytes]) -> None:
-        self.ending = "runs"  # how it ended, with the last line that it wrote to standard error
+        self.ending = "runs"  # how the process exited, with the last line of its stderr
         self.crashed = False
         self._process = process
         self._waiting = threading.Thread(
@@ -154,23 +149,23 @@ class Process:
         with errors:
             errors.seek(max(0, errors.seek(0, os.SEEK_END) - 4096))
             lines = errors.read().decode("utf-8", "replace").split("\n")
-        said = next((line.strip() for line in reversed(lines) if line.strip()), "")
-        self.ending = f"{how}: {said}" if said else how
+        reply = next((line.strip() for line in reversed(lines) if line.strip()), "")
+        self.ending = f"{how}: {reply}" if reply else how
 
     def wait(self, seconds: float | None = None) -> bool:
-        """Wait until it has ended; return whether it has."""
+        """Wait up to `seconds` for the process to exit; return whether it did."""
         self._waiting.join(seconds)
         return not self._waiting.is_alive()
 
     def kill(self) -> None:
-        """End it at once; what is on disk is safe at every instant."""
+        """Kill the process. This is safe at any time, because its files are crash-consistent."""
         self._process.kill()
 
 
 def start_peer(config: PeerConfig | Path | None, token: str = "") -> Started:
-    """Return when a peer runs; raise what opening it raises, `PeerGone` if its process was killed before.
+    """Start a peer and wait until it runs. Re-raise its startup error, or `PeerGone` if the process dies.
 
-    `config` None: what the environment says, and what the `token` by which the peer joins.
+    If `config` is None, the configuration comes from the environment and from the join `token`.
     """
     python = find_python()
     label = os.path.abspath(config) if isinstance(config, Path) else ""  # noqa: PTH100
@@ -198,19 +193,20 @@ def start_peer(config: PeerConfig | Path | None, token: str = "") -> Started:
             ours.sendall(json.dumps(order).encode() + b"\n")
         answer = _answer(ours, process)
     except BaseException:
-        # The child sees this, and ends.
+        # The child exits when it sees the socket close.
         ours.close()
         raise
     return Started(answer["data"], answer["joined"], answer["settings"], ours, process)
 
 
 def _start_process(python: str, label: str, parent: socket.socket) -> Process:
-    # -P: a folder that happens to hold a `json.py` must not be imported from.
+    # -P keeps the script's folder off `sys.path`, so that its files cannot shadow modules such as `json`.
     command = [python, "-P", child.__file__, label]
-    # For crashes of the interpreter. Our own standard error may be a pipe that somebody reads to its end.
+    # Capture stderr to report interpreter crashes. The child must not inherit our stderr: that may be a pipe
+    # whose reader waits for EOF.
     memory = os.memfd_create("ringgossip") if hasattr(os, "memfd_create") else os.open(os.devnull, os.O_RDWR)
     errors = os.fdopen(memory, "r+b", buffering=0)
-    # The token of another peer is none of its business, and ours comes over the socket.
+    # The environment may hold another peer's token. This peer's token is sent over the socket.
     environment = {name: text for name, text in os.environ.items() if name != TOKEN_VARIABLE}
     try:
         process = subprocess.Popen(
@@ -246,8 +242,8 @@ def _start_thread(order: Mapping[str, Any], parent: socket.socket) -> None:
 
 
 def _answer(child_end: socket.socket, process: Process | None) -> Mapping[str, Any]:
-    """Wait for the one answer; pass on what is logged until then."""
-    lines = Lines(_MOST_ANSWER)
+    """Wait for the child's startup result, and forward its log records meanwhile."""
+    lines = Lines(_MAX_ANSWER)
     while True:
         line = lines.next()
         if line is None:
@@ -268,14 +264,14 @@ def _answer(child_end: socket.socket, process: Process | None) -> Mapping[str, A
         log_here(message["part"])
 
 
-# --- which interpreter, and which modules ------------------------------------------------
+# --- finding the interpreter and modules ----------------------------------------------------------
 
 
 def find_python() -> str | None:
     """Return the interpreter to start, or None in a frozen program.
 
     In a program that embeds Python, for example a web server, `sys.executable` may be that program.
-    Then the interpreter is looked for where its library is installed.
+    In that case, search for the interpreter under `sys.exec_prefix`.
     """
     if getattr(sys, "frozen", False) or not os.path.isfile(child.__file__):  # noqa: PTH113
         return None
@@ -288,7 +284,7 @@ def find_python() -> str | None:
 
 
 def module_path() -> list[str]:
-    """Return our `sys.path` with the script's own folder last: a `queue.py` there is not for the peer."""
+    """Return `sys.path` with the script's folder last, so that a `queue.py` there cannot shadow a module."""
     main = getattr(sys.modules.get("__main__"), "__file__", None)
     script = os.path.dirname(os.path.abspath(main)) if main else os.getcwd()  # noqa: PTH100, PTH109, PTH120
     path = [os.path.abspath(entry) for entry in sys.path]  # noqa: PTH100
@@ -297,20 +293,20 @@ def module_path() -> list[str]:
     return path
 
 
-# --- what the peer logs ------------------------------------------------------------------
+# --- log forwarding -------------------------------------------------------------------------------
 
 
 def log_here(records: Iterable[Mapping[str, Any]]) -> None:
-    """Pass records of the peer's process to `logging`."""
-    for told in records:
-        logger = logging.getLogger(told["logger"])
-        if logger.isEnabledFor(told["level"]):
+    """Pass log records from the peer's process to this process's `logging`."""
+    for raw in records:
+        logger = logging.getLogger(raw["logger"])
+        if logger.isEnabledFor(raw["level"]):
             record = logger.makeRecord(
-                told["logger"], told["level"], told["file"], told["line"], "%s", (told["text"],), None,
-                told["function"],
+                raw["logger"], raw["level"], raw["file"], raw["line"], "%s", (raw["text"],), None,
+                raw["function"],
             )  # fmt: skip
-            record.created, record.exc_text = told["created"], told["traceback"] or None
-            # A handler of the program that fails must not end the thread that watches the peer.
+            record.created, record.exc_text = raw["created"], raw["traceback"] or None
+            # A failing log handler of the program must not kill the thread that watches the peer.
             with contextlib.suppress(Exception):
                 logger.handle(record)
 
@@ -321,7 +317,7 @@ _DATA = re.compile(r"""^data:[ \t]+["']?(?P<folder>[^"'#\n]+?)["']?[ \t]*(#.*)?$
 
 
 def guess_data(config: Path) -> str:
-    """Return the data folder that a node.yaml seems to name, or an empty string."""
+    """Guess the data folder from a node.yaml with a regex, without parsing it; return "" on failure."""
     try:
         found = _DATA.search(config.read_text(encoding="utf-8"))
     except (OSError, UnicodeDecodeError):
@@ -330,7 +326,7 @@ def guess_data(config: Path) -> str:
 
 
 def file_version(config: Path) -> str:
-    """Return a text that changes when the file does; empty if there is none."""
+    """Return a fingerprint that changes whenever the file does; empty if the file is missing."""
     try:
         status = config.stat()
     except OSError:
@@ -343,14 +339,14 @@ def file_version(config: Path) -> str:
 T = TypeVar("T")
 
 
-_ATTEMPTS = 10  # the peer that was found may be ending, several times in a row
-_MOST_DEATHS = 3  # of processes that died before they had a peer
-_NOTICE_SECONDS = 2.0  # between a broken connection and the news why the peer ended
-_STEADY = 10.0  # a peer that died sooner is started again only for a call: it may die each time
-_END_SECONDS = 20.0  # for the end of a peer, beside its drain
+_ATTEMPTS = 10  # the peer that we find may be shutting down, several times in a row
+_MAX_STARTUP_CRASHES = 3
+_NOTICE_SECONDS = 2.0  # how long to wait for the peer's exit reason after a connection breaks
+_MIN_UPTIME = 10.0  # a peer that dies sooner is restarted only by the next call, to avoid a crash loop
+_END_SECONDS = 20.0  # shutdown timeout of a peer, in addition to its drain time
 
 _RESTARTED = "the next call starts it again"
-_BY_ITSELF = "it runs by itself, so start it again"
+_STANDALONE = "it runs by itself, so start it again"
 
 _numbers = count(1)
 
@@ -366,7 +362,7 @@ class _QuickClient(Client):
 
 
 class Attachment:
-    """Thread-safe."""
+    """One program's use of an embedded peer, which keeps that peer running. Thread-safe."""
 
     def __init__(
         self,
@@ -374,26 +370,26 @@ class Attachment:
         token: str = "",
         stopped: Callable[[], None] | None = None,
     ) -> None:
-        """`config` None: what the environment says, and the `token` by which the peer joins.
+        """If `config` is None, the configuration comes from the environment and from the join `token`.
 
-        `stopped` is called, from another thread, when the peer stops for a reason.
+        `stopped` is called, from another thread, when the peer stops itself because of an error.
         """
         self._stopped = stopped
         self._token = token
-        self._settings = ""  # as the peer's process has read them
+        self._settings = ""  # the configuration as loaded by the peer's process, pickled
         self.config = config if config is None or isinstance(config, PeerConfig) else config.absolute()
         self._data = os.path.abspath(config.data) if isinstance(config, PeerConfig) else ""  # noqa: PTH100
         self._client: Client = _QuickClient(self._data)
         self.about: Mapping[str, Any] = {}  # name, address and pid of the peer
         self.stop_reason = ""
         self.closed = self.peer_closed = False
-        self.generation = 0  # how often we have attached
+        self.generation = 0  # incremented on every attach
         self._ending = f"the peer has ended; {_RESTARTED}"
-        self._forget()
+        self._reset()
         _all.add(self)
 
-    def _forget(self) -> None:
-        """Be attached to nothing: at the beginning, and in a forked child, which has none of our threads."""
+    def _reset(self) -> None:
+        """Reset to the detached state. Also called in a forked child, which inherits none of our threads."""
         self._lock = threading.Lock()
         self._key = f"{os.getpid()}-{next(_numbers)}"
         self._connection: Connection | None = None
@@ -406,16 +402,16 @@ class Attachment:
         """The peer's data folder."""
         return self._data
 
-    # --- the beginning --------------------------------------------------------------------
+    # --- startup ----------------------------------------------------------------------------------
 
     def open(self) -> None:
-        """Start a peer or join the one that runs; raise what opening one raises."""
+        """Start a peer, or attach to the running one. Re-raise the peer's startup errors."""
         with self._lock, quick_turns():
             self._open()
 
     def _open(self) -> None:
         if not self._data and isinstance(self.config, Path):
-            # Another worker may have its peer already: then there is no need to start a process.
+            # Another worker may have started this peer already, which saves starting a process.
             self._data, version = guess_data(self.config), file_version(self.config)
             if self._data and self._attach(version=version):
                 return
@@ -428,14 +424,14 @@ class Attachment:
                 started = start_peer(self.config, self._token)
             except PeerGone:
                 deaths += 1
-                if deaths == _MOST_DEATHS:
+                if deaths == _MAX_STARTUP_CRASHES:
                     raise
                 continue
             self._data, self._settings = os.path.abspath(started.data), started.settings  # noqa: PTH100
             with started.child:
                 if self._attach(None if started.joined else started.process):
                     if not started.joined:
-                        # It counted us as its parent until now.
+                        # We are attached now, so drop the placeholder attachment.
                         with contextlib.suppress(RinggossipError):
                             self._client._call("detach", {"program": PARENT})
                     return
@@ -444,7 +440,7 @@ class Attachment:
     def _attach(self, process: Process | None = None, version: str | None = None) -> bool:
         """Attach to the peer that runs on our data folder; return False if none does.
 
-        With `version`, only to one that has read this version of our configuration.
+        With `version`, attach only if the peer loaded this version of our configuration file.
         """
         with _claiming:
             other = _claimed.setdefault(self._data, self)
@@ -457,14 +453,14 @@ class Attachment:
         try:
             connection = Connection(self._data)
             connection.send({"call": "attach", "with": {"program": self._key}})
-            said = connection.receive(SILENCE)
-            if "error" in said:
-                raise unpack_error(said["error"])
-            if version not in (None, said["progress"].get("config")):
+            reply = connection.receive(SILENCE)
+            if "error" in reply:
+                raise unpack_error(reply["error"])
+            if version not in (None, reply["progress"].get("config")):
                 raise PeerGone("that is another peer")
             client = _QuickClient(self._data, self._key)
-            if said["progress"]["pid"] == os.getpid():
-                client._connect = Connection  # It answers in a thread, and needs the interpreter for that.
+            if reply["progress"]["pid"] == os.getpid():
+                client._connect = Connection  # The peer is a thread here, and needs the GIL to answer.
             client.greet()
         except BaseException as problem:
             if connection is not None:
@@ -475,7 +471,7 @@ class Attachment:
             if type(problem) is OperationFailed:
                 raise self._in_use() from None
             raise
-        self.about, self._client = said["progress"], client
+        self.about, self._client = reply["progress"], client
         self._connection, self._process = connection, process
         self._watching = threading.Thread(
             target=self._watch, args=(connection, process), name="ringgossip log", daemon=True
@@ -485,7 +481,7 @@ class Attachment:
         return True
 
     def _in_use(self) -> StoreError:
-        """Return the error for a peer of an older version, to which no program can attach."""
+        """Return the error for a peer of an older release, which does not support attaching."""
         with Client(self._data) as client:
             pid = client.status()["pid"]
         return StoreError(f"{self._data} is in use by process {pid}: stop it, or choose another `data:`")
@@ -496,7 +492,7 @@ class Attachment:
                 del _claimed[self._data]
 
     def settings(self) -> PeerConfig:
-        """Return what the peer was told at its start; a file is read again if another program began it."""
+        """Return the peer's startup configuration. If another program started the peer, reread the file."""
         if isinstance(self.config, PeerConfig):
             return self.config
         if self._settings:
@@ -506,10 +502,10 @@ class Attachment:
 
         return Joining(self._token, self.config, starts=False).load(load_config)
 
-    # --- while it runs ----------------------------------------------------------------------
+    # --- while the peer runs ----------------------------------------------------------------------
 
     def _watch(self, connection: Connection, process: Process | None) -> None:
-        """Pass on what the peer logs, until it has ended or we have detached."""
+        """Forward the peer's log records until the peer exits or we detach."""
         began, generation = time.monotonic(), self.generation
         with contextlib.suppress(RinggossipError):
             while True:
@@ -522,14 +518,14 @@ class Attachment:
         self.stop_reason = last_words(self._data)
         if not self.stop_reason:
             how = "ended" if process is None else process.ending
-            then = _BY_ITSELF if self.about["standalone"] else _RESTARTED
+            then = _STANDALONE if self.about["standalone"] else _RESTARTED
             self._ending = f"the peer's process {self.about['pid']} {how}; {then}"
             log.error("%s", self._ending)
-            if process is not None and process.crashed and time.monotonic() - began > _STEADY:
-                # A program that only shares folders makes no calls.
-                threading.Thread(target=self._restart_unasked, args=(generation,), daemon=True).start()
+            if process is not None and process.crashed and time.monotonic() - began > _MIN_UPTIME:
+                # Restart now: a program that only shares folders makes no call that would trigger it.
+                threading.Thread(target=self._auto_restart, args=(generation,), daemon=True).start()
         elif self._stopped is not None:
-            with contextlib.suppress(RuntimeError):  # The program's loop may have ended too.
+            with contextlib.suppress(RuntimeError):  # The program's event loop may be closed already.
                 self._stopped()
 
     def ask(self, request: Request[T]) -> T:
@@ -545,72 +541,72 @@ class Attachment:
             conversation.close()
 
     def converse(self, request: Request[T]) -> Generator[Connection, None, T]:
-        """Make a call without waiting; see `Client.converse`. Raises `NobodyListens` if it was not made."""
+        """Make a call without blocking; see `Client.converse`. Raises `NobodyListens` if it was not sent."""
         if self.closed:
             raise PeerGone("this peer was closed")
         parts: list[Any] = []
 
-        def hear(said: Mapping[str, Any]) -> None:
-            parts.extend(said.get("part", ()))
-            steps = said.get("progress")
+        def on_reply(reply: Mapping[str, Any]) -> None:
+            parts.extend(reply.get("part", ()))
+            steps = reply.get("progress")
             if request.progress is not None and steps:
                 request.progress(steps["phase"], steps["done"], steps["total"])
 
-        result = yield from self._client.converse(request.call, request.arguments, hear)
+        result = yield from self._client.converse(request.call, request.arguments, on_reply)
         return request.read(result, parts)
 
     def listen(self, opening: bool = False) -> Listener:
-        """Return an iterator of the events from now on."""
+        """Return an iterator over future events."""
         if self.closed:
             raise PeerGone("this peer was closed")
         return self._client.listen(opening=opening)
 
     def explain(self, error: Broken) -> PeerGone:
-        """Return the error for a call that the end of the peer has interrupted."""
+        """Return the error to raise for a call whose connection broke, with the peer's exit reason if any."""
         watching = self._watching
         if self.closed or watching is None:
             return error
         watching.join(_NOTICE_SECONDS)
         if watching.is_alive():
-            return error  # The peer runs; only this connection broke.
+            return error  # The peer is still running; only this connection broke.
         return PeerGone(f"this peer has stopped: {self.stop_reason}" if self.stop_reason else self._ending)
 
     def restart(self, generation: int) -> None:
-        """Start a peer again that died in that `generation`; raise `PeerGone` if it stopped for a reason."""
+        """Restart the peer that died in `generation`; raise `PeerGone` if it stopped itself on an error."""
         with self._lock:
             if self.closed:
                 raise PeerGone("this peer was closed")
             if self.generation != generation:
-                return  # Another thread was faster.
+                return  # Another thread has restarted it already.
             if self._watching is not None:
-                # Then we know whether there was a reason.
+                # The watcher thread sets `stop_reason` before it exits.
                 self._watching.join(_END_SECONDS)
             if self.stop_reason:
                 raise PeerGone(f"this peer has stopped: {self.stop_reason}")
             self._release()
             if self.about["standalone"]:
-                # Its owner will start it; a peer of ours would be in the way.
+                # The operator restarts a standalone peer; an embedded one would lock it out of the folder.
                 if not self._attach():
-                    raise PeerGone(f"the `ringgossip peer` on {self._data} has ended; {_BY_ITSELF}")
+                    raise PeerGone(f"the `ringgossip peer` on {self._data} has ended; {_STANDALONE}")
             else:
                 self._open()
 
-    def _restart_unasked(self, generation: int) -> None:
+    def _auto_restart(self, generation: int) -> None:
         try:
             self.restart(generation)
         except RinggossipError as error:
             if not self.closed:
                 log.error("the peer is not started again: %s", error)
 
-    # --- the end ------------------------------------------------------------------------------
+    # --- shutdown ---------------------------------------------------------------------------------
 
     def finish_first(self, work: "Future[Any]") -> None:
-        """Have the peer end only when `work` is done."""
+        """Delay the peer's shutdown until `work` is done."""
         self._unfinished.add(work)
         work.add_done_callback(self._unfinished.discard)
 
     def close_peer(self, graceful: bool = True) -> None:
-        """Let the peer leave the cluster now. If other programs use it too, only detach from it."""
+        """Make the peer leave the cluster now. If other programs use it too, only detach from it."""
         if graceful:
             wait([*self._unfinished])
         self.peer_closed = True
@@ -619,7 +615,7 @@ class Attachment:
                 self.close()
 
     def close(self) -> None:
-        """Detach. If no other program uses the peer, return when it has left the cluster and ended."""
+        """Detach. If no other program uses the peer, wait until it has left the cluster and exited."""
         wait([*self._unfinished])
         with self._lock:
             self.closed = True
@@ -634,7 +630,7 @@ class Attachment:
                 ends = self._client._call("detach", {"program": self._key})["ends"]
             self._client.close()
             if ends and self._watching is not None:
-                # The connection breaks when the process has ended.
+                # The connection closes when the process exits.
                 self._watching.join(_END_SECONDS + self.about["drains"])
                 if process is not None and not process.wait(_END_SECONDS):
                     log.error("the peer's process %s does not end: it is killed", self.about["pid"])
@@ -644,7 +640,7 @@ class Attachment:
 
 
 _all: WeakSet[Attachment] = WeakSet()
-_claimed: dict[str, Attachment] = {}  # the one attachment of this process to each data folder
+_claimed: dict[str, Attachment] = {}  # by data folder; a process may attach to each folder only once
 _claiming = threading.Lock()
 
 
@@ -653,11 +649,11 @@ def _forked() -> None:
     _claiming = threading.Lock()
     _claimed.clear()
     for attachment in list(_all):
-        attachment._forget()
+        attachment._reset()
 
 
 def _close_all() -> None:
-    """Detach at the program's exit. Later, when objects are deleted, our threads do not run any more."""
+    """Detach at program exit. Finalizers would be too late, because our threads no longer run by then."""
     for attachment in list(_all):
         attachment.close()
 

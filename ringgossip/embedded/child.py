@@ -1,8 +1,8 @@
-"""The script that starts the process of an embedded peer; `attachment.py` runs it.
+"""The entry script of an embedded peer's process; `attachment.py` runs it.
 
-Standard input is a socket to the program that wants the peer. The first line on it
-says among other things where that program finds its modules. So nothing but the
-standard library is imported before it is read.
+Standard input is a socket to the parent program. Its first line is a JSON start request
+(`order`) that includes the parent's module path, so only the standard library may be
+imported before that line is read.
 """
 
 import gc
@@ -13,35 +13,35 @@ import sys
 from base64 import b64decode
 from pathlib import Path
 
-_LONGEST_ORDER = 64 * 1024 * 1024  # more than any configuration needs
+_MAX_ORDER_BYTES = 64 * 1024 * 1024  # more than any configuration needs
 
 
 def main() -> None:
-    """Read what is to be done, and do it."""
-    # Imports make thousands of objects and no garbage: looking for it takes a tenth of the start.
+    """Read the start request from the parent, and run the peer."""
+    # Imports allocate thousands of objects but no garbage; collecting would take a tenth of the startup time.
     gc.disable()
     parent = socket.socket(fileno=0)
     received = bytearray()
     while not received.endswith(b"\n"):
         part = parent.recv(65536)
-        if not part or len(received) > _LONGEST_ORDER:
+        if not part or len(received) > _MAX_ORDER_BYTES:
             return
         received += part
     order = json.loads(received)
-    # First the folder of the program's own ringgossip: there may be another further down the path.
+    # The parent's own copy of ringgossip comes first: another copy may be installed elsewhere on the path.
     sys.path[:] = [order["package"], *order["path"]]
     from ringgossip.config.loading import begin_loading
     from ringgossip.kinds import register_kind
     from ringgossip.strategies import register_strategy
 
-    # What the program registered holds for its peer, and for the configuration that is read next.
+    # Register the program's custom strategies and kinds first, because the configuration may refer to them.
     strategies, kinds = pickle.loads(b64decode(order["added"]))
     for strategy in strategies:
         register_strategy(strategy)
     for kind in kinds:
         register_kind(kind)
 
-    # Read in a process of its own while everything else is imported: both take about as long.
+    # Load the configuration in a subprocess, in parallel with the imports: both take about equally long.
     settings = begin_loading(Path(order["config"])) if order["config"] and not order["token"] else None
     from ringgossip.embedded.serving import serve
 

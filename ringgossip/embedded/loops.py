@@ -1,4 +1,4 @@
-"""What trio and asyncio do differently, for code that runs in either."""
+"""Helpers that hide the differences between trio and asyncio."""
 
 import sys
 from collections.abc import AsyncIterator, Callable
@@ -13,13 +13,13 @@ class _HasDescriptor(Protocol):
 
 
 def in_trio() -> bool:
-    """Return whether trio runs this code, and not asyncio; import neither."""
+    """Return whether the caller runs under trio rather than asyncio, without importing either."""
     trio = sys.modules.get("trio")
     return trio is not None and bool(trio.lowlevel.in_trio_task())
 
 
 async def readable(connection: _HasDescriptor) -> None:
-    """Wait until something comes."""
+    """Wait until `connection` is readable."""
     if in_trio():
         import trio
 
@@ -28,21 +28,21 @@ async def readable(connection: _HasDescriptor) -> None:
     import asyncio
 
     loop, descriptor = asyncio.get_running_loop(), connection.fileno()
-    came = loop.create_future()
+    ready = loop.create_future()
 
     def wake() -> None:
-        if not came.done():
-            came.set_result(None)
+        if not ready.done():
+            ready.set_result(None)
 
     loop.add_reader(descriptor, wake)
     try:
-        await came
+        await ready
     finally:
         loop.remove_reader(descriptor)
 
 
 async def in_thread(work: Callable[[], T], *, to_its_end: bool = False) -> T:
-    """Do something that blocks. With `to_its_end`, wait for it even if the task is cancelled."""
+    """Run blocking `work` in a thread. With `to_its_end`, wait for it even if the task is cancelled."""
     if in_trio():
         import trio
 
@@ -66,7 +66,7 @@ async def in_thread(work: Callable[[], T], *, to_its_end: bool = False) -> T:
 
 @asynccontextmanager
 async def cancellable() -> AsyncIterator[Callable[[], None]]:
-    """Give a function that cancels the block, from any thread; that raises no exception outside."""
+    """Yield a thread-safe function that cancels the `async with` block. The cancellation is not re-raised."""
     if in_trio():
         import trio
 
@@ -78,12 +78,12 @@ async def cancellable() -> AsyncIterator[Callable[[], None]]:
 
     loop, task = asyncio.get_running_loop(), asyncio.current_task()
     assert task is not None
-    running, asked, before = True, False, task.cancelling()
+    running, requested, before = True, False, task.cancelling()
 
     def cancel() -> None:
-        nonlocal asked
-        if running and not asked:
-            asked = True
+        nonlocal requested
+        if running and not requested:
+            requested = True
             task.cancel()
 
     def cancel_soon() -> None:
@@ -92,8 +92,8 @@ async def cancellable() -> AsyncIterator[Callable[[], None]]:
     try:
         yield cancel_soon
     except asyncio.CancelledError:
-        # As in `asyncio.timeout`: somebody else may have cancelled the task too.
-        if not asked or task.uncancel() > before:
+        # As in `asyncio.timeout`: re-raise if other code has cancelled the task too.
+        if not requested or task.uncancel() > before:
             raise
     finally:
         running = False

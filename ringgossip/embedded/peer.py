@@ -1,11 +1,11 @@
-"""A peer for a program, in a process of its own: `open_peer` and `run_in_thread`, and the verbs of both.
+"""The public API of an embedded peer: `open_peer`, `run_in_thread`, and the objects that they yield.
 
-If another program of this machine has opened a peer on the same data folder, they
-share it. It ends when no program uses it any more.
+The peer runs in its own process. Programs on one machine that open the same data
+folder share one peer, which stops when the last of them detaches.
 
-The methods of `Peer`, for trio and asyncio, and of `BackgroundPeer`, for other programs, are
-made from the functions in `requests.py`. What a peer can answer at once is a plain call in
-both; it takes a fraction of a millisecond. The answer is never older than the end of the last call.
+The methods of `Peer` (trio and asyncio) and `BackgroundPeer` (blocking) are generated from the
+functions in `requests.py`. Queries that the peer can answer immediately are synchronous in both,
+and take a fraction of a millisecond. Their answers reflect every call that has completed.
 """
 
 import inspect
@@ -34,7 +34,7 @@ T = TypeVar("T")
 
 
 def _like(make: Callable[..., Any], method: Any) -> Any:
-    """Give a method the name, docstring and signature of the function it is made from."""
+    """Give `method` the name, docstring and signature of the request function `make`."""
     method.__name__, method.__doc__, method.__annotations__ = make.__name__, make.__doc__, {}
     itself = inspect.Parameter("self", inspect.Parameter.POSITIONAL_ONLY)
     signature = inspect.signature(make)
@@ -63,7 +63,7 @@ def _awaited(make: Callable[P, Request[T]]) -> Callable[Concatenate[Any, P], Cor
 
 
 class _Embedded:
-    """What `Peer` and `BackgroundPeer` have in common."""
+    """Base class of `Peer` and `BackgroundPeer`."""
 
     def __init__(self, attachment: Attachment) -> None:
         self._attachment = attachment
@@ -75,12 +75,12 @@ class _Embedded:
 
     @property
     def address(self) -> Address:
-        """Where it listens, TCP and UDP."""
+        """The address on which the peer listens, for both TCP and UDP."""
         return Address.parse(self._attachment.about["address"])
 
     @cached_property
     def config(self) -> PeerConfig:
-        """What this peer was told at its start."""
+        """The configuration with which this peer started."""
         return self._attachment.settings()
 
     @property
@@ -89,12 +89,12 @@ class _Embedded:
         return Path(self._attachment.data)
 
     def finish_first(self, work: "Future[Any]") -> None:
-        """Have the peer end only when `work` is done."""
+        """Delay the peer's shutdown until `work` is done."""
         self._attachment.finish_first(work)
 
     @property
     def closed(self) -> bool:
-        """Whether it was closed or has stopped."""
+        """Whether the peer was closed or has stopped."""
         attachment = self._attachment
         return attachment.closed or attachment.peer_closed or bool(attachment.stop_reason)
 
@@ -102,7 +102,7 @@ class _Embedded:
         return self._alive(lambda: self._attachment.ask(request))
 
     def _alive(self, work: Callable[[], T]) -> T:
-        """Do something with the peer; start it again first if it has died."""
+        """Run `work`. If the peer has died, restart it and retry once."""
         generation = self._attachment.generation
         try:
             try:
@@ -129,7 +129,7 @@ class _Embedded:
 
 
 class BackgroundPeer(_Embedded):
-    """An embedded peer with blocking verbs, for any thread."""
+    """An embedded peer with blocking methods that any thread may call."""
 
     publish = _plain(requests.publish)
     wait_for = _plain(requests.wait_for)
@@ -148,7 +148,7 @@ class BackgroundPeer(_Embedded):
 
     @contextmanager
     def listen(self) -> Iterator[Iterator[Event]]:
-        """Iterate over events from now on; each step waits for the next one."""
+        """Yield a blocking iterator over future events."""
         with self._alive(self._attachment.listen) as listener:
 
             def events() -> Iterator[Event]:
@@ -183,7 +183,7 @@ class Peer(_Embedded):
     reachability = _awaited(requests.reachability)
 
     def blocking(self) -> BackgroundPeer:
-        """Return this peer with blocking verbs, for other threads."""
+        """Return a view of this peer with blocking methods, for use in other threads."""
         return BackgroundPeer(self._attachment)
 
     async def _await(self, request: Request[T]) -> T:
@@ -210,21 +210,21 @@ class Peer(_Embedded):
 
     @asynccontextmanager
     async def listen(self, *, opening: bool = False) -> AsyncIterator["Listener"]:
-        """Iterate over events from now on; a slow listener loses the oldest and is told how many.
+        """Iterate over future events. A slow listener loses the oldest ones and gets an event with the count.
 
-        With `opening` also over those that were told while the peer was being opened, if that was just now.
+        With `opening`, also yield the events emitted during startup, if the peer has only just started.
         """
         listen = partial(self._alive, lambda: self._attachment.listen(opening))
         with await in_thread(listen, to_its_end=True) as listener:
             yield Listener(listener, self._attachment)
 
     async def close(self, graceful: bool = True) -> None:
-        """Leave the cluster and stop; gracefully within 2 seconds, else at once."""
+        """Leave the cluster and stop: within 2 seconds if `graceful`, otherwise immediately."""
         await in_thread(lambda: self._attachment.close_peer(graceful), to_its_end=True)
 
 
 class Listener:
-    """An async iterator of events; ends when the peer does."""
+    """An async iterator of events. It ends when the peer stops."""
 
     def __init__(self, listener: ClientListener, attachment: Attachment) -> None:
         self._listener = listener
@@ -248,11 +248,11 @@ class Listener:
                 raise await in_thread(partial(self._attachment.explain, error)) from None
 
     def close(self) -> None:
-        """Stop listening; a task that waits for an event wakes."""
+        """Stop listening, and wake any task that is waiting for an event."""
         self._listener.hang_up()
 
 
-# --- opening one ---------------------------------------------------------------------------
+# --- opening a peer -------------------------------------------------------------------------------
 
 __all__ = ["BackgroundPeer", "Peer", "open_peer", "run_in_thread"]
 
@@ -261,22 +261,23 @@ __all__ = ["BackgroundPeer", "Peer", "open_peer", "run_in_thread"]
 async def open_peer(
     config: PeerConfig | str | Path | None = None, *, join: str | None = None, embedded: bool = True
 ) -> AsyncIterator[Peer]:
-    """Run a peer while the block runs, under trio or asyncio; at the block's end it leaves the cluster.
+    """Run a peer for the duration of the block, under trio or asyncio. On exit it leaves the cluster.
 
-    `config` is a `PeerConfig` or the path of a node.yaml; without it, the peer is the one that
-    `ringgossip peer` would run here. `join` is a token, or `@FILE`; by default the one in
-    RINGGOSSIP_JOIN, if that is set. With `embedded=False` the peer runs in this process: for trio
-    programs that do nothing else. Raises `ConfigError`, `CredentialsError`, `StoreError`, `UsageError` or
-    `OperationFailed`, one line each. A peer that has to stop cancels the block and raises the reason.
+    `config` is a `PeerConfig` or the path of a node.yaml; the default is the configuration that `ringgossip
+    peer` would use here. `join` is a token or `@FILE`, and defaults to RINGGOSSIP_JOIN. With `embedded=False`
+    the peer runs in this process, which suits trio programs that do nothing else.
+
+    Raises `ConfigError`, `CredentialsError`, `StoreError`, `UsageError` or `OperationFailed`, each with a
+    one-line message. If the peer stops on an error, the block is cancelled and the error is raised.
     """
-    where, token = _asked(config, join)
+    where, token = _locate(config, join)
     if not embedded:
         from ringgossip.node.joining import Joining
         from ringgossip.service import host
 
         settings = where if isinstance(where, PeerConfig) else Joining(token, where).load(load_config)
         async with host.open_peer(settings, embedded=False) as peer:
-            yield cast(Peer, peer)  # It has the same verbs.
+            yield cast(Peer, peer)  # It has the same methods.
         return
     async with cancellable() as cancel:
         attachment = Attachment(where, token, cancel)
@@ -285,28 +286,29 @@ async def open_peer(
             yield Peer(attachment)
         finally:
             await in_thread(attachment.close, to_its_end=True)
-    _raise_why(attachment)
+    _raise_stop_reason(attachment)
 
 
 @contextmanager
 def run_in_thread(
     config: PeerConfig | str | Path | None = None, *, join: str | None = None
 ) -> Iterator[BackgroundPeer]:
-    """Run a peer while the block runs, with blocking methods that any thread may call.
+    """Run a peer for the duration of the block, with blocking methods that any thread may call.
 
-    Takes and raises what `open_peer` does. If the peer had to stop, the reason is raised at the block's end.
+    Arguments and errors are as for `open_peer`. If the peer stops on an error, that error is raised when the
+    block exits.
     """
-    attachment = Attachment(*_asked(config, join))
+    attachment = Attachment(*_locate(config, join))
     try:
         attachment.open()
         yield BackgroundPeer(attachment)
     finally:
         attachment.close()
-    _raise_why(attachment)
+    _raise_stop_reason(attachment)
 
 
-def _asked(config: PeerConfig | str | Path | None, join: str | None) -> tuple[PeerConfig | Path | None, str]:
-    """Return which configuration is meant, and the token by which the peer joins, if any."""
+def _locate(config: PeerConfig | str | Path | None, join: str | None) -> tuple[PeerConfig | Path | None, str]:
+    """Resolve the configuration and the join token (empty if none) from the arguments and the environment."""
     if isinstance(config, PeerConfig):
         if join is not None:
             raise UsageError(
@@ -317,6 +319,6 @@ def _asked(config: PeerConfig | str | Path | None, join: str | None) -> tuple[Pe
     return None if config is None else Path(config), join.strip() if join else token_in_environment()
 
 
-def _raise_why(attachment: Attachment) -> None:
+def _raise_stop_reason(attachment: Attachment) -> None:
     if attachment.stop_reason:
         raise OperationFailed(attachment.stop_reason)

@@ -1,7 +1,7 @@
-"""What a program can ask of its embedded peer: each method as a call of the control socket.
+"""The methods of an embedded peer, each defined as a request on the control socket.
 
-The methods are those of `node.peer.Peer`, which carries them out. They take the
-same arguments and return the same frozen objects.
+`node.peer.Peer` implements them in the peer's process. Both sides take the same
+arguments and return the same frozen objects.
 """
 
 import os
@@ -33,7 +33,7 @@ Progress = Callable[[str, int, int], None]
 
 @dataclass(frozen=True, slots=True)
 class Request(Generic[T]):
-    """One call. `read` makes the answer of its result and of the parts that came before it."""
+    """One call. `read` builds the return value from the final result and the parts streamed before it."""
 
     call: str
     arguments: Mapping[str, Any]
@@ -41,7 +41,7 @@ class Request(Generic[T]):
     progress: Progress | None = None
 
 
-# --- what is waited for ------------------------------------------------------------------
+# --- calls that may take long ---------------------------------------------------------------------
 
 
 def publish(
@@ -59,18 +59,19 @@ def publish(
     keep_versions: int | None = None,
     expires: float | None = None,
 ) -> Request[Receipt]:
-    """Publish a file and wait until `copies` other peers hold it, at most `timeout` seconds.
+    """Publish a file, then wait up to `timeout` seconds until `copies` other peers hold it.
 
-    Raises `UsageError` for arguments, `ArtifactRefused` or `SnapshotPostponed`
-    for the file, `OperationFailed` for a name that is taken, `TimedOut` when
-    not even the record is on disk by then. `progress` hears (phase, done, total):
-    `snapshot` and `hash` in bytes, then `copies`. Too few copies are no error:
-    the receipt says who has it and who has not.
+    Too few copies is not an error: the receipt lists which peers hold it and which do not.
+    `progress` is called with (phase, done, total): `snapshot` and `hash` count bytes, `copies` counts nodes.
     `keep_versions` and `expires` (in seconds) take precedence over `retention:` for this version.
+
+    Raises `UsageError` for bad arguments, `ArtifactRefused` or `SnapshotPostponed` for a problem with the
+    file, `OperationFailed` if the name is taken, and `TimedOut` if the record is not even on the local disk
+    within `timeout`.
     """
     given = {
         "kind": kind,
-        "path": os.path.abspath(path),  # noqa: PTH100  Links are not resolved: they are the name.
+        "path": os.path.abspath(path),  # noqa: PTH100  Not resolved: a symlink is published under its name.
         "board_type": board_type,
         "num_players": num_players,
         "quality": quality,
@@ -95,10 +96,10 @@ def wait_for(
     version: int | None = None,
     timeout: float = 60.0,
 ) -> Request[Artifact]:
-    """Return the artifact as soon as a verified copy is here; without `origin` the latest of all authors.
+    """Wait for a verified local copy of an artifact, and return the artifact.
 
-    With `version`, exactly that one.
-    Raises `TimedOut` with what is known of it by then.
+    Without `origin`, return the latest version from any author. With `version`, return exactly that one.
+    After `timeout` seconds, raise `TimedOut` with the artifact's current status.
     """
     given = {"kind": kind, "name": name, "origin": origin, "newer_than": newer_than, "timeout": timeout}
     if version is not None:  # a peer before 0.3.0 refuses the argument
@@ -107,7 +108,7 @@ def wait_for(
 
 
 def versions(kind: str, name: str, *, origin: str | None = None) -> Request[list[Version]]:
-    """Return the versions of a name that living members hold, of all authors, the latest first."""
+    """Return the versions of `name` that live members hold, from all authors, newest first."""
     given = {"kind": kind, "name": name, "origin": origin}
     return Request("versions", given, lambda _, parts: [Version.read(part) for part in parts])
 
@@ -121,27 +122,30 @@ def rollback(
     copies: int = 0,
     timeout: float = 60.0,
 ) -> Request[Receipt]:
-    """Publish the content of version `to` as the next version; wait for `copies` as `publish` does.
+    """Republish the content of version `to` as the next version; wait for `copies` as `publish` does.
 
-    Raises `UsageError` if several authors have that number and `origin` does not say whose,
-    `OperationFailed` if no living member holds it, or this node may not publish the name.
+    Raises `UsageError` if several authors have a version `to` and `origin` is not given.
+    Raises `OperationFailed` if no live member holds that version, or this node may not publish the name.
     """
     given = {"kind": kind, "name": name, "to": to, "origin": origin, "copies": copies, "timeout": timeout}
     return Request("rollback", given, lambda result, _: Receipt.read(result, Artifact))
 
 
 def withdraw(artifact: str, *, timeout: float = 60.0) -> Request[Artifact]:
-    """End an artifact of this node, `kind/origin/name`: listed and wanted no more; no file is touched.
+    """Unlist one of this node's artifacts (`kind/origin/name`) and stop replicating it. No file is deleted.
 
-    Publishing it again begins anew. Raises `UsageError` for what is no artifact,
-    `OperationFailed` for one of another node.
+    Publishing it again lists it again. Raises `UsageError` for a malformed artifact name, and
+    `OperationFailed` for another node's artifact.
     """
     given = {"artifact": artifact, "timeout": timeout}
     return Request("withdraw", given, lambda result, _: Artifact.read(result))
 
 
 def pin(artifact: str, *, timeout: float = 60.0) -> Request[Artifact]:
-    """Exempt an artifact from expiry and `keep:` on this node; on its author, from expiry everywhere."""
+    """Exempt an artifact from expiry and `keep:` on this node.
+
+    Pinning it on its author's node exempts it from expiry on all nodes.
+    """
     return Request("pin", {"artifact": artifact, "timeout": timeout}, lambda result, _: Artifact.read(result))
 
 
@@ -161,7 +165,7 @@ def offload(
     dry_run: bool = False,
     timeout: float = 3600.0,
 ) -> Request[dict[str, Any]]:
-    """Publish a file or folder, have `copies` lasting nodes verify it, then delete it.
+    """Publish a file or folder, wait until `copies` non-ephemeral nodes verify it, then delete it.
 
     Raises `OperationFailed` or `TimedOut`, and keeps the file, if it changes, has a writer, will expire
     (unless `force`), or too few nodes verify it. Returns `artifact`, `sequence`, `holders` and `deleted`.
@@ -173,9 +177,9 @@ def offload(
 
 
 def gc(*, dry_run: bool = False, force: bool = False) -> Request[dict[str, Any]]:
-    """Remove copies of unlisted artifacts, and `damaged/`; returns `usage`, `removed` and `kept`.
+    """Delete local copies of unlisted artifacts and empty `damaged/`; return `usage`, `removed` and `kept`.
 
-    A copy that no other node pledges to keep needs `force`.
+    A copy that no other node promises to keep is deleted only with `force`.
     """
     return Request("gc", {"dry_run": dry_run, "force": force}, gc_result)
 
@@ -196,13 +200,13 @@ def sync(
     reason: str = "",
     progress: Progress | None = None,
 ) -> Request[SyncResult]:
-    """Bring artifacts to nodes and return what became of each (artifact, target).
+    """Replicate artifacts to `targets`, and return the outcome for each (artifact, target) pair.
 
-    `targets` None or ["all"]: every node that may receive the kind. With
-    `source_node` what that node holds is brought here instead. `bandwidth_limit`
-    is in bytes a second, for what each target pulls. `progress` hears
-    ("sync", bytes done, bytes in all). Raises `UsageError` for arguments only:
-    what could not be moved is in the result.
+    `targets` None or ["all"] means every node that may receive the kind. With `source_node`, download that
+    node's artifacts to this node instead. `bandwidth_limit` caps each target's download, in bytes per second.
+    `progress` is called with ("sync", bytes done, total bytes).
+
+    Raises `UsageError` for bad arguments only; failed transfers are reported in the result.
     """
     given = {
         "data_type": data_type,
@@ -230,7 +234,7 @@ def trigger_priority_sync(
     *,
     timeout: float | None = None,
 ) -> Request[SyncResult]:
-    """Pull what `source_node` holds, at critical priority, confirmed; None: from whoever has it."""
+    """Download the artifacts of `source_node` (None: of any node) at critical priority, with confirmation."""
     given = {
         "reason": reason,
         "source_node": source_node,
@@ -242,28 +246,29 @@ def trigger_priority_sync(
 
 
 def drain(deadline: float | None = None) -> Request[DrainResult]:
-    """Bring what only this node holds to others, the most endangered first, and say what is not safe.
+    """Copy the artifacts that only this node holds to others, most at risk first; report those still at risk.
 
-    `deadline`: how many seconds it may take, `drain_seconds` of the configuration unless given.
+    `deadline` is the time limit in seconds, and defaults to the configured `drain_seconds`.
     """
     return Request(
         "drain", {"deadline": deadline}, lambda result, parts: DrainResult(**result, below=tuple(parts))
     )
 
 
-# --- what is answered at once ------------------------------------------------------------
+# --- calls that return immediately ----------------------------------------------------------------
 
 
 def new_gossip_key(order: bytes) -> Request[list[str]]:
-    """Take an order of the cluster's authority for a new gossip key; every peer will hear of it.
+    """Submit the cluster authority's signed order to rotate the gossip key. It is gossiped to every peer.
 
-    Returns which members are too old to hear of it: while they are there, nobody seals with the new key.
+    Returns the members whose software is too old to support rotation. While they remain in the cluster, no
+    peer encrypts with the new key.
     """
     return Request("new_gossip_key", {"order": order.hex()}, lambda result, _: result["waits_for"])
 
 
 def retire(order: bytes) -> Request[tuple[str, int]]:
-    """Take an order of the cluster's authority that retires a node; every peer will hear of it.
+    """Submit the cluster authority's signed order to retire a node. It is gossiped to every peer.
 
     Returns the node's name and the generation up to which it is retired.
     """
@@ -271,9 +276,9 @@ def retire(order: bytes) -> Request[tuple[str, int]]:
 
 
 def notify(name: str, /, **fields: Any) -> Request[None]:
-    """Tell what happened at a node, one of `events.SIGNALS`: TRAINING_STARTED, node_id="gpu-3".
+    """Report an application event from `events.SIGNALS`, e.g. `notify("TRAINING_STARTED", node_id="gpu-3")`.
 
-    Raises `UsageError` for a word we do not know, `OperationFailed` for a node we do not know.
+    Raises `UsageError` for an unknown event name, and `OperationFailed` for an unknown node.
     """
     return Request("notify", {"name": name, "fields": fields}, lambda *_: None)
 
@@ -281,22 +286,22 @@ def notify(name: str, /, **fields: Any) -> Request[None]:
 def artifacts(
     kind: str | None = None, *, unlisted: bool = False, **filters: object
 ) -> Request[list[Artifact]]:
-    """Return what is listed; filters are `origin`, `name`, `complete`, or metadata.
+    """Return the listed artifacts. `filters` match `origin`, `name`, `complete` or metadata fields.
 
-    `unlisted`: also what its origin withdrew, or the authority retired.
+    With `unlisted`, also return artifacts that were withdrawn or whose origin is retired.
     """
     given = {"kind": kind, "unlisted": unlisted, "filters": filters}
     return Request("artifacts", given, lambda _, parts: [Artifact.read(part) for part in parts])
 
 
 def artifact(kind: str, origin: str, name: str) -> Request[Artifact | None]:
-    """Return one artifact in its newest version, or None."""
+    """Return the newest version of one artifact, or None if it is unknown."""
     given = {"kind": kind, "unlisted": True, "filters": {"origin": origin, "name": name}}
     return Request("artifacts", given, lambda _, parts: Artifact.read(parts[0]) if parts else None)
 
 
 def members() -> Request[tuple[Member, ...]]:
-    """Return everybody we know of, ourselves included."""
+    """Return all known members, including this node."""
     return Request("members", {}, lambda _, parts: tuple(map(_member, parts)))
 
 
@@ -307,10 +312,10 @@ def collected(
     table: str = "games",
     by: Iterable[Any] = (),
 ) -> Request[Collected]:
-    """Return the one database of all games of this board and number of players.
+    """Return the merged database of all games for this board type and number of players.
 
-    Of another collected `table`: the one with these values of the columns in its `by`.
-    Raises `OperationFailed` where `collect:` is off.
+    For another collected `table`, pass the values of its partition columns as `by`.
+    Raises `OperationFailed` if `collect:` is off.
     """
     return Request(
         "status",
@@ -320,29 +325,29 @@ def collected(
 
 
 def transfers() -> Request[list[TransferView]]:
-    """Return what is being pulled."""
+    """Return the downloads in progress."""
     return Request("transfers", {}, lambda _, parts: list(map(_transfer, parts)))
 
 
 def reachability(timeout: float = 8.0) -> Request[list[dict[str, Any]]]:
-    """Ask up to three members whether they reach this one.
+    """Ask up to three members to connect back to this node, and return one report per member.
 
-    Of each: `addresses` of ours, with why it did not get there (empty: it did; None: no answer),
-    the size of the largest `datagram` that came back (None: it takes none; 0: none came back), and
-    by how many seconds its `clock` is ahead of ours.
+    - `addresses`: our addresses, each with the connection error (empty: success; None: no answer).
+    - `datagram`: size of the largest datagram echoed (None: the member accepts none; 0: none came back).
+    - `clock`: the seconds by which the member's clock is ahead of ours.
     """
     return Request("reachability", {"timeout": timeout}, lambda result, _: result["members"])
 
 
 def uploads() -> Request[list[UploadView]]:
-    """Return who is being sent what."""
+    """Return the uploads in progress."""
     return Request("uploads", {}, lambda _, parts: list(map(_upload, parts)))
 
 
 def explain(artifact: str, node: str) -> Request[Explanation]:
-    """Say why a node has, lacks or will get an artifact, written `kind/origin/name`.
+    """Explain why a node has, lacks or will get an artifact (`kind/origin/name`).
 
-    Raises `UsageError` for what is no artifact, `OperationFailed` for one nobody knows.
+    Raises `UsageError` for a malformed artifact name, and `OperationFailed` for an unknown artifact.
     """
     given = {"artifact": artifact, "node": node}
     return Request(
@@ -351,7 +356,8 @@ def explain(artifact: str, node: str) -> Request[Explanation]:
 
 
 def cluster() -> Request[dict[str, Any]]:
-    """Return how the whole cluster is: a verdict in words, nodes, transfers, and what to do."""
+    """Return the status of the whole cluster: a summary, nodes, transfers, and problems with suggested fixes.
+    """
     return Request("cluster", {}, lambda result, parts: {**result, "nodes": parts})
 
 
@@ -361,7 +367,7 @@ def status() -> Request[dict[str, Any]]:
 
 
 def health_check() -> Request[Health]:
-    """Return whether the peer does its work."""
+    """Return whether the peer is healthy, with details."""
     return Request("health_check", {}, lambda result, _: Health(**result))
 
 
@@ -370,49 +376,49 @@ def breakers() -> Request[tuple[BreakerShape, ...]]:
     return Request("status", {}, lambda result, _: tuple(BreakerShape(**each) for each in result["breakers"]))
 
 
-# --- from plain data to what is handed out -------------------------------------------------
+# --- from JSON to result objects ------------------------------------------------------------------
 
 
-def _sync_result(told: dict[str, Any], items: list[Any]) -> SyncResult:
-    details = {**told["details"], "items": items}
-    nodes, errors = tuple(told["nodes_synced"]), tuple(told["errors"])
-    return SyncResult(**{**told, "nodes_synced": nodes, "errors": errors, "details": details})
+def _sync_result(raw: dict[str, Any], items: list[Any]) -> SyncResult:
+    details = {**raw["details"], "items": items}
+    nodes, errors = tuple(raw["nodes_synced"]), tuple(raw["errors"])
+    return SyncResult(**{**raw, "nodes_synced": nodes, "errors": errors, "details": details})
 
 
-def _member(told: Mapping[str, Any]) -> Member:
+def _member(raw: Mapping[str, Any]) -> Member:
     facts = MemberFacts(
-        addresses=tuple(map(Address.parse, told["addresses"])),
-        role=told["role"],
-        ephemeral=told["ephemeral"],
-        provider=told["provider"],
-        storage_group=told["storage_group"],
-        disk_used=told["disk_used"],
-        training=told["training"],
-        patience=told["patience"],
-        software=told["software"],
-        state=told["status"],
-        refuses=tuple(told["refuses"].items()),
-        wants=None if told["wants"] is None else tuple(told["wants"]),
-        disk_free=told["disk_free"],
-        abilities=frozenset(told["abilities"]),
-        host=told.get("host", ""),
+        addresses=tuple(map(Address.parse, raw["addresses"])),
+        role=raw["role"],
+        ephemeral=raw["ephemeral"],
+        provider=raw["provider"],
+        storage_group=raw["storage_group"],
+        disk_used=raw["disk_used"],
+        training=raw["training"],
+        patience=raw["patience"],
+        software=raw["software"],
+        state=raw["status"],
+        refuses=tuple(raw["refuses"].items()),
+        wants=None if raw["wants"] is None else tuple(raw["wants"]),
+        disk_free=raw["disk_free"],
+        abilities=frozenset(raw["abilities"]),
+        host=raw.get("host", ""),
     )
-    peer = PeerId(bytes.fromhex(told["id"]))
-    return Member(peer, told["name"], told["state"], told["boot"], told["incarnation"], facts)
+    peer = PeerId(bytes.fromhex(raw["id"]))
+    return Member(peer, raw["name"], raw["state"], raw["boot"], raw["incarnation"], facts)
 
 
-def _transfer(told: Mapping[str, Any]) -> TransferView:
+def _transfer(raw: Mapping[str, Any]) -> TransferView:
     return TransferView(
-        told["artifact"], told["sequence"], told["phase"], tuple(told["from"]), told["done"], told["total"],
-        told["bytes_per_second"], told["seconds"], told["received"], told["spared"],
-        told["seconds_left"],
+        raw["artifact"], raw["sequence"], raw["phase"], tuple(raw["from"]), raw["done"], raw["total"],
+        raw["bytes_per_second"], raw["seconds"], raw["received"], raw["spared"],
+        raw["seconds_left"],
     )  # fmt: skip
 
 
-def _upload(told: Mapping[str, Any]) -> UploadView:
-    return UploadView(told["to"], tuple(told["artifacts"]), told["bytes_per_second"])
+def _upload(raw: Mapping[str, Any]) -> UploadView:
+    return UploadView(raw["to"], tuple(raw["artifacts"]), raw["bytes_per_second"])
 
 
 def _names(names: Iterable[str] | None) -> list[str] | None:
-    """Return names as a list; one name alone is one name, not its letters."""
+    """Return `names` as a list; a single string counts as one name."""
     return None if names is None else [names] if isinstance(names, str) else list(names)

@@ -1,8 +1,8 @@
-"""Run an embedded peer until no program is attached to it any more.
+"""Run an embedded peer until the last program detaches from it.
 
-This runs in the process that `attachment.py` starts. On the socket to its parent it
-answers once: where the data folder is, or why there is no peer. Everything else
-goes over the control socket, as with every peer.
+This code runs in the process that `attachment.py` starts. It sends one result on the
+socket to its parent: the data folder, or the startup error. All later traffic uses
+the control socket, as with a standalone peer.
 """
 
 import contextlib
@@ -36,8 +36,8 @@ if TYPE_CHECKING:
     from ringgossip.node.peer import Peer
 
 
-_PATIENCE = 60.0  # seconds that the previous peer on this folder may take to drain and end
-_LOOK = 0.05
+_HANDOVER_TIMEOUT = 60.0  # seconds that the previous peer on this folder may take to drain and exit
+_POLL_INTERVAL = 0.05
 
 
 def serve(
@@ -47,10 +47,10 @@ def serve(
     *,
     own_process: bool = True,
 ) -> None:
-    """Run the peer that `order` describes; `parent` is a socket to the program that wants it.
+    """Run the peer described by the start request `order`; `parent` is a socket to the parent program.
 
-    `begun` returns the configuration if it is being read already. Without `own_process` this
-    is a thread of that program, and its signals and its log are left alone.
+    `begun` returns the configuration, if loading has already started. With `own_process=False` this
+    runs in a thread of the program, and does not touch the program's signal handlers or logging.
     """
     records = _collect_log(order["level"]) if own_process else None
     attachments, turn = Attachments(records, order["version"]), ExitStack()
@@ -63,12 +63,12 @@ def serve(
         if own_process:
             _leave_core_of_parent()
             tune_for_peer()
-        trio.run(_live, settings, load, order, parent, attachments, own_process, turn)
+        trio.run(_run_peer, settings, load, order, parent, attachments, own_process, turn)
     except RinggossipError as error:
-        _refuse(parent, records, error)
+        _fail(parent, records, error)
     except Exception as error:
         log.exception("a bug of ringgossip stopped the embedded peer")
-        _refuse(parent, records, OperationFailed(f"a bug of ringgossip stopped the embedded peer: {error!r}"))
+        _fail(parent, records, OperationFailed(f"a bug of ringgossip stopped the embedded peer: {error!r}"))
     finally:
         turn.close()
         attachments.end()
@@ -77,20 +77,21 @@ def serve(
 def _settings(
     order: Mapping[str, Any], begun: Callable[[], PeerConfig] | None, own_process: bool
 ) -> tuple[PeerConfig, Callable[[], PeerConfig] | None]:
-    """Return the configuration, and what reads it again, unless the program has made it."""
+    """Return the configuration and a function that reloads it (None if the program passed a `PeerConfig`)."""
     if order["settings"]:
         return pickle.loads(b64decode(order["settings"])), None
     joining = Joining(order["token"], Path(order["config"]) if order["config"] else None)
     load = partial(joining.load, load_config)
     if begun is not None:
-        with contextlib.suppress(ConfigError):  # perhaps a token let this machine in before
+        # retry below: this machine may have joined with a token earlier
+        with contextlib.suppress(ConfigError):
             return begun(), load
-    # Only a process of its own has no threads yet, and may fork to read it.
+    # Loading in a forked child is safe only in our own process, which has no threads yet.
     return joining.load(load_config_apart if own_process else load_config), load
 
 
 def _opened(settings: PeerConfig, joined: bool) -> Mapping[str, Any]:
-    """Return the answer that there is a peer; `joined`: another process runs it."""
+    """Return the success reply for the parent. `joined` means that another process already runs the peer."""
     data, packed = str(settings.data.absolute()), b64encode(pickle.dumps(settings)).decode()
     return {"result": {"data": data, "joined": joined, "settings": packed}}
 
@@ -103,8 +104,9 @@ def _collect_log(level: int) -> LogRecords:
     return records
 
 
-def _refuse(parent: socket.socket, records: LogRecords | None, error: RinggossipError) -> None:
-    """Tell the parent why there is no peer. It does not listen any more if there was one."""
+def _fail(parent: socket.socket, records: LogRecords | None, error: RinggossipError) -> None:
+    """Send pending log records and `error` to the parent. After a successful start the parent ignores them.
+    """
     while records is not None and (some := records.take()):
         _answer(parent, {"part": some})
     _answer(parent, {"error": pack_error(error)})
@@ -116,9 +118,9 @@ def _answer(parent: socket.socket, message: Mapping[str, Any]) -> None:
 
 
 def _leave_core_of_parent() -> None:
-    """Use the other cores if our parent was bound to a single one: workers often are, each to its own.
+    """Move to the other cores if the parent is pinned to a single core, as workers often are.
 
-    A choice of several cores holds for us too.
+    An affinity mask with several cores is left unchanged.
     """
     with contextlib.suppress(AttributeError, OSError):
         bound = os.sched_getaffinity(0)
@@ -130,11 +132,11 @@ def _leave_core_of_parent() -> None:
 
 
 def _wait_for_turn(settings: PeerConfig, turn: ExitStack) -> None:
-    """Wait until nobody else is opening this peer; the next one waits until `turn` is closed.
+    """Take the startup lock, so that only one process opens this peer at a time. Closing `turn` releases it.
 
-    The lock is on the folder of credentials, since the data folder need not exist yet.
+    The lock is on the credentials folder, because the data folder may not exist yet.
     """
-    # If that folder is missing, opening the peer says so in better words.
+    # If that folder is missing, opening the peer reports a clearer error.
     with contextlib.suppress(OSError):
         folder = os.open(settings.credentials, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         turn.callback(os.close, folder)
@@ -142,8 +144,8 @@ def _wait_for_turn(settings: PeerConfig, turn: ExitStack) -> None:
 
 
 def _is_served(data: Path) -> bool:
-    """Return whether a peer answers here; wait for one that is starting or ending."""
-    folder, end = str(data.absolute()), time.monotonic() + _PATIENCE
+    """Return whether a peer is listening on this data folder; wait for one that is starting or stopping."""
+    folder, end = str(data.absolute()), time.monotonic() + _HANDOVER_TIMEOUT
     while True:
         try:
             Connection(folder).close()
@@ -151,13 +153,13 @@ def _is_served(data: Path) -> bool:
         except PeerGone:
             if not who_has(folder) or time.monotonic() > end:
                 return False
-        time.sleep(_LOOK)
+        time.sleep(_POLL_INTERVAL)
 
 
-# --- the peer's life --------------------------------------------------------------------
+# --- the running peer -----------------------------------------------------------------------------
 
 
-async def _live(
+async def _run_peer(
     settings: PeerConfig,
     load: Callable[[], PeerConfig] | None,
     order: Mapping[str, Any],
@@ -173,7 +175,7 @@ async def _live(
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_wait_for_parent, parent, attachments, order["program"])
             if own_process:
-                nursery.start_soon(_hear_signals, peer, load, attachments)
+                nursery.start_soon(_handle_signals, peer, load, attachments)
             await attachments.all_detached.wait()
             nursery.cancel_scope.cancel()
         if settings.ephemeral:
@@ -181,29 +183,32 @@ async def _live(
 
 
 async def _wait_for_parent(parent: socket.socket, attachments: Attachments, program: str) -> None:
-    """Count the parent as attached until it has attached itself, or has hung up."""
+    """Drop the parent's placeholder attachment when the parent closes the startup socket."""
     await trio.lowlevel.wait_readable(parent)
     attachments.detach(program)
 
 
-async def _hear_signals(
+async def _handle_signals(
     peer: "Peer", load: Callable[[], PeerConfig] | None, attachments: Attachments
 ) -> None:
-    """Ignore the first SIGTERM: it often goes to all processes of a service, and programs end first."""
-    asked = False
+    """Reload on SIGHUP, and stop on the second SIGTERM or SIGINT.
+
+    The first is ignored: it often goes to all processes of a service, and the programs should exit first.
+    """
+    signalled = False
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT, signal.SIGHUP) as signals:
         async for number in signals:
             if number == signal.SIGHUP:
                 await _reload(peer, load)
-            elif asked:
+            elif signalled:
                 attachments.all_detached.set()
             else:
-                asked = True
+                signalled = True
                 log.warning("the embedded peer ends with the programs that use it; asked again, it ends now")
 
 
 async def _reload(peer: "Peer", load: Callable[[], PeerConfig] | None) -> None:
-    """Read the configuration again; a mistake in it leaves the old one in force."""
+    """Reload the configuration. If the new one is invalid, keep the old one."""
     if load is None:
         log.warning("not reloaded: the program gave this peer its configuration, and no file")
         return

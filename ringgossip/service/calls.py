@@ -1,6 +1,6 @@
-"""The table of calls that a program of this machine may make on a peer. Every argument is checked here.
+"""The calls that local programs can make on the control socket. All arguments are validated here.
 
-To add one: write its function and its line in `CALLS`, and its method in `client`.
+To add a call, write its handler, list it in `CALLS`, and add a method to `client`.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
@@ -19,19 +19,19 @@ if TYPE_CHECKING:
 
 _T = TypeVar("_T")
 
-# About 100 KB a line.
+# Rows per streamed part: about 100 KB per line.
 _PART = 200
-_LONGEST_WAIT = 30 * 86400.0
-# Progress of hashing comes far more often than anybody reads it.
-_PROGRESS_PAUSE = 0.1
+_MAX_TIMEOUT = 30 * 86400.0
+# Hashing reports progress far more often than a user can read it, so updates are throttled.
+_PROGRESS_INTERVAL = 0.1
 
 
 class Conversation(Protocol):
-    """What a call may say before its result, and to whom."""
+    """A handler's channel to the calling program, for messages sent before the result."""
 
     @property
     def socket(self) -> "trio.socket.SocketType":
-        """The connection of the program that asks."""
+        """The connection to the calling program."""
         ...
 
     async def send(self, message: Mapping[str, Any]) -> None:
@@ -39,7 +39,7 @@ class Conversation(Protocol):
         ...
 
     async def hung_up(self) -> None:
-        """Return when the program hangs up."""
+        """Wait until the program disconnects."""
         ...
 
 
@@ -48,10 +48,11 @@ Run = Callable[["Peer", Mapping[str, Any], Conversation], Awaitable[Any]]
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """One call; `waits` if it may last and must be cancelled when the program hangs up.
+    """A call's handler and its options.
 
-    `apart`: it lasts as long as the program does, so its connection takes nobody's place, and it
-    notices the hang-up itself.
+    `waits`: the call may take long, and is cancelled when the program disconnects. `apart`: the call lasts as
+    long as the program. Its connection does not count against the connection limit, and the handler detects
+    the disconnect itself.
     """
 
     run: Run
@@ -60,7 +61,7 @@ class Call:
 
 
 class Arguments:
-    """Takes arguments one by one, each of one type; what is left over is a mistake."""
+    """Takes the arguments of a call one by one and checks their types. `end` rejects unknown arguments."""
 
     def __init__(self, given: Mapping[str, Any]) -> None:
         self._left = dict(given)
@@ -71,7 +72,7 @@ class Arguments:
             raise UsageError(f"{name} is missing")
         if value is None and default is None:
             return None
-        # True is an int to isinstance, and JSON writes 60.0 as 60.
+        # JSON may write 60.0 as 60, so accept an int as a float. Exclude bool, a subclass of int.
         if kind is float and isinstance(value, int) and not isinstance(value, bool) and abs(value) < 2**53:
             value = float(value)
         if not isinstance(value, kind) or (isinstance(value, bool) and kind is not bool):
@@ -80,8 +81,8 @@ class Arguments:
 
     def seconds(self, name: str, default: float) -> float:
         value: float = self.take(name, float, default)
-        if not 0 <= value <= _LONGEST_WAIT:
-            raise UsageError(f"{name} must be from 0 to {_LONGEST_WAIT:g} seconds, not {value:g}")
+        if not 0 <= value <= _MAX_TIMEOUT:
+            raise UsageError(f"{name} must be from 0 to {_MAX_TIMEOUT:g} seconds, not {value:g}")
         return value
 
     def end(self) -> None:
@@ -89,43 +90,43 @@ class Arguments:
             raise UsageError(f"{next(iter(self._left))!r:.60} is not an argument of this call")
 
 
-class _Steps:
-    """Tells the latest step of long work now and then, and the last one always; a context manager.
+class _ProgressReporter:
+    """An async context manager that sends the latest progress periodically, and once more on success.
 
-    Not to who is `quiet`: a program with busy threads pays for each line that it reads.
+    With `quiet` it sends nothing: in a program with busy threads, every line read costs a wait for the GIL.
     """
 
     def __init__(self, talk: Conversation, quiet: bool = False) -> None:
         self._talk = talk
         self._quiet = quiet
         self._latest: tuple[str, int, int] | None = None
-        self._told: tuple[str, int, int] | None = None
+        self._sent: tuple[str, int, int] | None = None
 
     def _note(self, phase: str, done: int, total: int) -> None:
         self._latest = (phase, done, total)
 
-    async def _tell_latest(self) -> None:
-        if self._latest is not None and self._latest != self._told:
-            self._told = self._latest
-            await self._talk.send({"progress": dict(zip(("phase", "done", "total"), self._told))})
+    async def _send_latest(self) -> None:
+        if self._latest is not None and self._latest != self._sent:
+            self._sent = self._latest
+            await self._talk.send({"progress": dict(zip(("phase", "done", "total"), self._sent))})
 
-    async def _tell(self) -> None:
+    async def _send_periodically(self) -> None:
         while True:
-            await trio.sleep(_PROGRESS_PAUSE)
-            await self._tell_latest()
+            await trio.sleep(_PROGRESS_INTERVAL)
+            await self._send_latest()
 
     async def __aenter__(self) -> Callable[[str, int, int], None]:
         self._nurseries = trio.open_nursery()
         self._nursery = await self._nurseries.__aenter__()
         if not self._quiet:
-            self._nursery.start_soon(self._tell)
+            self._nursery.start_soon(self._send_periodically)
         return self._note
 
     async def __aexit__(self, *problem: Any) -> None:
         self._nursery.cancel_scope.cancel()
         await self._nurseries.__aexit__(*problem)
         if problem[0] is None and not self._quiet:
-            await self._tell_latest()
+            await self._send_latest()
 
 
 async def _publish(peer: "Peer", given: Mapping[str, Any], talk: Conversation) -> Any:
@@ -146,7 +147,7 @@ async def _publish(peer: "Peer", given: Mapping[str, Any], talk: Conversation) -
     arguments.end()
     if not path.is_absolute():
         raise UsageError(f"{path} must be an absolute path: the peer has another working directory")
-    async with _Steps(talk, quiet) as note:
+    async with _ProgressReporter(talk, quiet) as note:
         receipt = await peer.publish(kind, path, **options, progress=note)
     return receipt.as_dict()
 
@@ -197,7 +198,7 @@ async def _rollback(peer: "Peer", given: Mapping[str, Any], talk: Conversation) 
 
 
 def _on_artifact(method: str) -> Run:
-    """Return the call for a method of the peer that takes an artifact and a timeout."""
+    """Return a handler for a `Peer` method that takes an artifact and a timeout."""
 
     async def run(peer: "Peer", given: Mapping[str, Any], talk: Conversation) -> Any:
         arguments = Arguments(given)
@@ -272,13 +273,13 @@ async def _sync(peer: "Peer", given: Mapping[str, Any], talk: Conversation) -> A
     }
     quiet = arguments.take("quiet", bool, False)
     arguments.end()
-    async with _Steps(talk, quiet) as note:
+    async with _ProgressReporter(talk, quiet) as note:
         result = await peer.sync(**options, progress=note)
     return await _in_parts(result.as_dict(), talk)
 
 
 async def _in_parts(result: dict[str, Any], talk: Conversation) -> dict[str, Any]:
-    """Send the rows of a sync in parts, since they may be many; return the rest."""
+    """Stream the items of a sync result in parts, since there may be many; return the rest of the result."""
     items = result["details"].pop("items")
     for start in range(0, len(items), _PART):
         await talk.send({"part": items[start : start + _PART]})
@@ -376,7 +377,7 @@ async def _health_check(peer: "Peer", given: Mapping[str, Any], talk: Conversati
 
 
 async def _listen(peer: "Peer", given: Mapping[str, Any], talk: Conversation) -> None:
-    """Tell every event from now on; the first progress says that we listen."""
+    """Stream all future events. An initial empty progress message confirms the subscription."""
     arguments = Arguments(given)
     opening = arguments.take("opening", bool, False)
     arguments.end()

@@ -1,15 +1,14 @@
-"""The control socket: where the programs of this machine ask a running peer, only for its own user.
+"""The control socket: a Unix socket on which local programs call a peer. Only its user and root may connect.
 
-The words are those of `wire.control`. Everything is bounded: connections, the
-length of a request, the parts of a long answer. A connection that asks nothing
-costs nothing, and is closed when others need its place: clients open a new one.
+The protocol is defined in `wire.control`. The number of connections, the length of a
+request and the size of each part of a long answer are all bounded. At the connection
+limit the longest-idle connection is closed; its client reconnects when needed.
 
-`<data>/socket` is a small file that names it. The socket itself lies beside
-it; where that path is too long (the kernel ends them at 107 bytes) or the
-filesystem has no sockets, it lies in a private folder among the temporary
-files. Whoever finds the file but no listener knows that the peer was killed. On
-a full disk there may be no room for the file: then `control.sock` is the socket,
-or a link to it.
+The file `<data>/socket` holds the socket's path, normally `<data>/control.sock`. If that
+path exceeds the kernel's limit of 107 bytes, or the filesystem does not support sockets,
+the socket goes into a private temporary folder. If the file exists but nothing listens,
+the peer was killed. If the disk is too full to write the file, clients fall back to
+`<data>/control.sock`, which is then the socket or a symlink to it.
 """
 
 import contextlib
@@ -47,14 +46,14 @@ if TYPE_CHECKING:
 
 MOST_CONNECTIONS = 64
 _READ = 64 * 1024
-_SLOW_READER = 30.0  # A program that takes nothing for this long is hung up on, if it is not embedded.
+_SEND_TIMEOUT = 30.0  # Disconnect a program that reads nothing for this long, unless it is attached.
 
 
 @asynccontextmanager
 async def control_socket(
     peer: "Peer", data: Path, nursery: trio.Nursery, calls: Mapping[str, Call] = CALLS
 ) -> AsyncIterator[None]:
-    """Answer on the control socket of `data`, with tasks of `nursery`, for as long as the context is open."""
+    """Serve the control socket of `data` in `nursery` while the context is open."""
     with bound_socket(data) as bound:
         bound.setblocking(False)
         listener = trio.SocketListener(trio.socket.from_stdlib_socket(bound))
@@ -68,25 +67,25 @@ async def control_socket(
 
 @dataclass(slots=True, eq=False)
 class _Connection:
-    """One program at the other end. `scope` ends it; `busy` while a call is under way."""
+    """A client connection. Cancelling `scope` closes it; `busy` is set during a call."""
 
     stream: trio.SocketStream
     scope: trio.CancelScope
     lines: Lines
     busy: bool = False
-    patience: float = _SLOW_READER  # seconds for which it may take nothing
+    patience: float = _SEND_TIMEOUT  # send timeout in seconds
 
 
 class _Server:
     def __init__(self, peer: "Peer", calls: Mapping[str, Call]) -> None:
         self._peer = peer
         self._calls = calls
-        self._connections: dict[_Connection, None] = {}  # the one that was idle longest first
-        self._apart: dict[_Connection, str] = {}  # those of attached programs
+        self._connections: dict[_Connection, None] = {}  # in LRU order: longest idle first
+        self._apart: dict[_Connection, str] = {}  # connections of attached programs, exempt from the limit
         self._accepting = trio.CancelScope()
 
     def stop(self) -> None:
-        """Accept nobody and hang up on everybody."""
+        """Stop accepting, and close all connections."""
         self._accepting.cancel()
         for connection in (*self._connections, *self._apart):
             connection.scope.cancel()
@@ -101,20 +100,20 @@ class _Server:
             try:
                 stream = await listener.accept()
             except OSError:
-                # Out of descriptors, most likely; the backlog waits.
+                # Most likely out of file descriptors; new connections wait in the backlog.
                 await trio.sleep(0.1)
                 continue
             if not _same_user(stream.socket):
                 stream.socket.close()
                 continue
             connection = _Connection(stream, trio.CancelScope(), Lines(MAX_REQUEST))
-            if len(self._connections) >= MOST_CONNECTIONS and not self._hang_up_on_an_idle_one():
+            if len(self._connections) >= MOST_CONNECTIONS and not self._evict_idle_connection():
                 nursery.start_soon(_turn_away, stream)
                 continue
             self._connections[connection] = None
             nursery.start_soon(self._serve, connection)
 
-    def _hang_up_on_an_idle_one(self) -> bool:
+    def _evict_idle_connection(self) -> bool:
         for connection in self._connections:
             if not connection.busy and not connection.lines.size:
                 connection.scope.cancel()
@@ -128,7 +127,7 @@ class _Server:
                 async with connection.stream:
                     await self._converse(connection)
         except (trio.BrokenResourceError, trio.ClosedResourceError, HangUp, PeerMisbehaved):
-            # It hung up, or spoke nonsense; neither is ours to mend.
+            # The client disconnected or broke the protocol; neither is a fault of this peer.
             pass
         except Exception as error:
             self._peer.note_fault("a conversation on the control socket", error)
@@ -149,12 +148,12 @@ class _Server:
             await self._answer(connection, unpack(line))
             connection.busy = False
             if connection in self._connections:
-                # Now it is the one that was idle shortest.
+                # Move it to the end of the LRU order.
                 del self._connections[connection]
                 self._connections[connection] = None
 
     def _set_apart(self, connection: _Connection, program: str) -> None:
-        """Do not count a connection of an attached program, and do not hang up on it if it is slow."""
+        """Exempt an attached program's connection from the connection limit and the send timeout."""
         self._connections.pop(connection, None)
         self._apart[connection] = program
         connection.patience = math.inf
@@ -181,16 +180,16 @@ class _Server:
         except HangUp:
             raise
         except Exception as error:
-            answer = {"error": pack_error(_as_ours(error, request.get("call"), self._peer))}
+            answer = {"error": pack_error(_client_error(error, request.get("call"), self._peer))}
         await talk.send(answer)
 
 
 class HangUp(Exception):
-    """The program at the other end is gone, or might as well be."""
+    """The client has disconnected or stopped reading."""
 
 
 class _Talk(Conversation):
-    """One call under way: says what the call wants said, and notices when the program hangs up."""
+    """A call in progress: sends the handler's messages, and detects when the client disconnects."""
 
     def __init__(self, connection: _Connection) -> None:
         self._connection = connection
@@ -203,7 +202,8 @@ class _Talk(Conversation):
     async def send(self, message: Mapping[str, Any]) -> None:
         async with self._lock:
             try:
-                # Shielded: half a line would spoil all that follow. `stop` closes the socket under it.
+                # Shielded, because a partial line would corrupt the stream. `stop` aborts the send by closing
+                # the socket.
                 with trio.fail_after(self._connection.patience) as scope:
                     scope.shield = True
                     await self._connection.stream.send_all(pack(message))
@@ -211,23 +211,23 @@ class _Talk(Conversation):
                 raise HangUp from None
 
     async def during(self, run: Run, peer: "Peer", arguments: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the answer of a call that may last; it is cancelled when the program hangs up."""
+        """Run a long call and return its answer. Cancel it if the client disconnects."""
         answer: dict[str, Any] | None = None
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch, nursery.cancel_scope)
             try:
                 answer = {"result": await run(peer, arguments, self)}
             except Exception as error:
-                # Whatever told of progress met it first, in a nursery of its own.
+                # The progress reporter may raise `HangUp` first, wrapped in its nursery's exception group.
                 if not isinstance(_single(error), HangUp):
-                    answer = {"error": pack_error(_as_ours(error, run.__name__, peer))}
+                    answer = {"error": pack_error(_client_error(error, run.__name__, peer))}
             nursery.cancel_scope.cancel()
         if answer is None:
             raise HangUp
         return answer
 
     async def _watch(self, scope: trio.CancelScope) -> None:
-        """Say now and then that we are still at it, and notice the hang-up."""
+        """Send periodic keepalives, and cancel `scope` when the client disconnects."""
         try:
             while True:
                 with trio.move_on_after(STILL_AT_IT):
@@ -260,16 +260,16 @@ async def _turn_away(stream: trio.SocketStream) -> None:
 
 
 def _same_user(connected: "trio.socket.SocketType") -> bool:
-    """Tell whether the other end runs as our user or as root; the kernel knows."""
+    """Return whether the client runs as our user or as root, according to `SO_PEERCRED`."""
     peercred = getattr(socket, "SO_PEERCRED", None)
     if peercred is None:
-        return True  # Not Linux: the mode of the socket must do.
+        return True  # Not Linux: rely on the socket's file mode.
     _, uid, _ = struct.unpack("3i", connected.getsockopt(socket.SOL_SOCKET, peercred, struct.calcsize("3i")))
     return uid in (os.geteuid(), 0)
 
 
-def _as_ours(error: Exception, call: object, peer: "Peer") -> RinggossipError:
-    """Return what the program is told; a bug of ours stays one call's, and its traceback goes to the log."""
+def _client_error(error: Exception, call: object, peer: "Peer") -> RinggossipError:
+    """Convert `error` into the error sent to the client. A bug fails only this call, and is logged."""
     found = _single(error)
     if isinstance(found, RinggossipError):
         return found
@@ -281,25 +281,26 @@ def _as_ours(error: Exception, call: object, peer: "Peer") -> RinggossipError:
 
 
 def _single(error: BaseException) -> BaseException:
-    """Return what went wrong, out of the groups that nurseries make."""
+    """Unwrap exception groups that contain a single exception."""
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
     return error
 
 
-# --- where it lies -------------------------------------------------------------------------
+# --- the socket's location ------------------------------------------------------------------------
 
 NAMING_FILE = "socket"
-_BESIDE = "control.sock"
-_MOST_PATH_BYTES = 107
+_SOCKET_NAME = "control.sock"
+_MAX_PATH_BYTES = 107
 _BACKLOG = 64
 
 
 @contextmanager
 def bound_socket(data: Path) -> Iterator[socket.socket]:
-    """Give a listening socket that only this user can reach, named in `data`; remove both at the end.
+    """Yield a listening socket that only this user can reach, and record its path in `data`.
 
-    The caller holds the lock of `data`: what an earlier peer left is replaced.
+    Both are removed on exit. The caller must hold the lock of `data`, because this replaces the leftovers of
+    an earlier peer.
     """
     data = data.absolute()
     naming = data / NAMING_FILE
@@ -319,22 +320,22 @@ def bound_socket(data: Path) -> Iterator[socket.socket]:
             yield listener
         finally:
             naming.unlink(missing_ok=True)
-            naming.with_name(_BESIDE).unlink(missing_ok=True)
+            naming.with_name(_SOCKET_NAME).unlink(missing_ok=True)
             _remove(path)
 
 
 def _bind(listener: socket.socket, data: Path) -> Path:
-    # Between bind and listen nobody can connect: the mode is set in time.
-    beside = data / _BESIDE
-    if len(os.fsencode(beside)) <= _MOST_PATH_BYTES:
+    # No client can connect before `listen`, so it is safe to set the mode after `bind`.
+    beside = data / _SOCKET_NAME
+    if len(os.fsencode(beside)) <= _MAX_PATH_BYTES:
         try:
             listener.bind(str(beside))
             return beside
         except OSError:
-            # Some network and container filesystems have no sockets.
+            # Some network and container filesystems do not support Unix sockets.
             pass
     try:
-        path = Path(tempfile.mkdtemp(prefix="ringgossip-", dir=_runtime_folder())) / _BESIDE
+        path = Path(tempfile.mkdtemp(prefix="ringgossip-", dir=_runtime_folder())) / _SOCKET_NAME
         listener.bind(str(path))
         return path
     except OSError as error:
@@ -347,7 +348,7 @@ def _runtime_folder() -> str | None:
 
 
 def _name(naming: Path, path: Path) -> None:
-    """Say in the data folder where the socket is."""
+    """Write the socket's path to the file `naming`; on a full disk, fall back to a symlink."""
     temporary = naming.with_name(f".{naming.name}.{os.getpid()}")
     try:
         temporary.write_text(f"{path}\n")
@@ -358,17 +359,17 @@ def _name(naming: Path, path: Path) -> None:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise
         if path.parent != naming.parent:
-            naming.with_name(_BESIDE).symlink_to(path)  # takes no block
+            naming.with_name(_SOCKET_NAME).symlink_to(path)  # a short symlink needs no data block
 
 
 def _remove_leftovers(naming: Path) -> None:
-    beside = naming.with_name(_BESIDE)
+    beside = naming.with_name(_SOCKET_NAME)
     try:
         path = beside.readlink() if beside.is_symlink() else Path(naming.read_text().strip())
     except (OSError, UnicodeDecodeError):
         path = beside
     beside.unlink(missing_ok=True)
-    if path.name == _BESIDE and path.parent.name.startswith("ringgossip-") and path.is_socket():
+    if path.name == _SOCKET_NAME and path.parent.name.startswith("ringgossip-") and path.is_socket():
         _remove(path)
 
 
@@ -378,46 +379,45 @@ def _remove(path: Path) -> None:
         try:
             path.parent.rmdir()
         except OSError:
-            # The data folder itself may have such a name; it is never empty.
+            # The data folder itself may match this prefix, but is never empty, so `rmdir` leaves it alone.
             pass
 
 
 # --- attached programs ------------------------------------------------------------------------
+# Attached programs keep an embedded peer alive, and receive its log. The peer stops when none is left.
 #
-# The programs that are attached to a peer, and its log for them. An embedded peer ends without them.
+# A program attaches by keeping a connection open, and detaches when it no longer needs the peer. If the
+# program is killed, the kernel closes the connection. A forked child may still hold a copy of it, so the peer
+# also watches for the exit of the process.
 #
-# A program attaches with a connection that it keeps open, and detaches when it needs the peer no more. If it
-# is killed, the kernel closes its connection. A forked child may still have a copy of that connection, so the
-# end of the process counts too.
-#
-# The connection of the last program stays open until the peer has ended. When it breaks, the program knows
-# that the data folder and the ports are free.
+# The last program's connection stays open until the peer has stopped. When it closes, that program knows that
+# the data folder and the ports are free.
 
 MOST_ATTACHED = 1000
 _STANDALONE = "standalone"
 
 
 def standalone() -> "Attachments":
-    """Return the attachments of a peer that no program started: one of them never ends."""
+    """Return the attachments of a standalone peer: a permanent entry keeps the peer running."""
     attachments = Attachments()
     attachments.attach(_STANDALONE)
     return attachments
 
 
 class Attachments:
-    """Counts the programs; `all_detached` is set once, and stays set."""
+    """Tracks the attached programs. `all_detached` is set when the last one leaves, and stays set."""
 
     def __init__(self, log: "LogRecords | None" = None, config: str = "") -> None:
-        """`log`: what the peer logs, for the program that attached first; `config`: the file it has read."""
+        """`log` holds the records to forward; `config` is the fingerprint of the loaded config file."""
         self.all_detached = trio.Event()
         self._log = log
         self._config = config
-        self._telling = trio.Lock()
-        self._attached: dict[str, int | None] = {}  # each with a copy of its connection
+        self._log_lock = trio.Lock()
+        self._attached: dict[str, int | None] = {}  # program -> duplicate of its socket's descriptor
 
     @property
     def calls(self) -> Mapping[str, Call]:
-        """The calls of the control socket that are carried out here."""
+        """The control socket calls that this class handles."""
         return {
             "attach": Call(self._attach, apart=True),
             "detach": Call(self._detach),
@@ -425,9 +425,9 @@ class Attachments:
         }
 
     def attach(self, program: str, connection: "trio.socket.SocketType | None" = None) -> None:
-        """Count a program. Its `connection` stays open until it detaches, or the peer has ended.
+        """Register a program, and keep its `connection` open until it detaches or the peer has stopped.
 
-        Raises `PeerGone` if the peer is ending already.
+        Raises `PeerGone` if the peer is already shutting down.
         """
         if self.all_detached.is_set():
             raise PeerGone("this peer ends right now: open it again")
@@ -436,7 +436,7 @@ class Attachments:
         self._attached[program] = None if connection is None else os.dup(connection.fileno())
 
     def detach(self, program: str) -> bool:
-        """Count a program no more; return whether the peer ends now."""
+        """Unregister a program; return whether the peer now shuts down."""
         if program in self._attached and len(self._attached) == 1:
             self.all_detached.set()
         elif not self.all_detached.is_set():
@@ -446,7 +446,8 @@ class Attachments:
         return self.all_detached.is_set()
 
     def end(self) -> None:
-        """Send what was logged last, and hang up. Called when the peer and its control socket are closed."""
+        """Flush the log and close the connections. Call this after closing the peer and its control socket.
+        """
         connections = [each for each in self._attached.values() if each is not None]
         self._attached.clear()
         while connections and self._log is not None and (records := self._log.take()):
@@ -462,7 +463,7 @@ class Attachments:
         return {"ends": self.detach(program)}
 
     async def _close(self, peer: "Peer", given: Mapping[str, Any], talk: Conversation) -> Any:
-        """Close the peer if only one program uses it; say whether it was closed."""
+        """Close the peer unless other programs use it too; report whether it was closed."""
         arguments = Arguments(given)
         graceful = arguments.take("graceful", bool, True)
         arguments.end()
@@ -472,7 +473,7 @@ class Attachments:
         return {"closed": alone}
 
     async def _attach(self, peer: "Peer", given: Mapping[str, Any], talk: Conversation) -> Any:
-        """Keep the peer running until the program detaches or is gone. Tell it our name, then our log."""
+        """Keep the peer running until the program detaches or exits. Send it our details, then our log."""
         arguments = Arguments(given)
         program = arguments.take("program", str)
         arguments.end()
@@ -489,31 +490,31 @@ class Attachments:
             }
             await talk.send({"progress": about})
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._tell_log, talk)
-                nursery.start_soon(_ended, talk.socket, nursery.cancel_scope)
+                nursery.start_soon(self._forward_log, talk)
+                nursery.start_soon(_cancel_on_exit, talk.socket, nursery.cancel_scope)
                 await talk.hung_up()
                 nursery.cancel_scope.cancel()
         finally:
             self.detach(program)
         raise HangUp
 
-    async def _tell_log(self, talk: Conversation) -> None:
+    async def _forward_log(self, talk: Conversation) -> None:
         if self._log is None:
             return
-        # One program hears each record: the one that attached first, and after it the next.
-        async with self._telling:
+        # Each record goes to one program only: the one that has been attached the longest.
+        async with self._log_lock:
             while True:
                 await self._log.wait()
-                # A program may stall for minutes. Only then is there no limit to waiting for it.
+                # A program may stall for minutes. Wait here, where we can be cancelled: `send` is shielded.
                 await trio.lowlevel.wait_writable(talk.socket)
                 await talk.send({"part": self._log.take()})
 
 
-async def _ended(connection: "trio.socket.SocketType", scope: trio.CancelScope) -> None:
-    """Cancel `scope` when the process at the other end has ended. Another may have a copy of its socket."""
+async def _cancel_on_exit(connection: "trio.socket.SocketType", scope: trio.CancelScope) -> None:
+    """Cancel `scope` when the client process exits, even if a forked child still holds its socket."""
     peercred = getattr(socket, "SO_PEERCRED", None)
     if peercred is None or not hasattr(os, "pidfd_open"):
-        return  # Not Linux: the connection itself must do.
+        return  # Not Linux: rely on the connection closing.
     pid, _, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, peercred, struct.calcsize("3i")))
     try:
         process = os.pidfd_open(pid)
@@ -521,7 +522,7 @@ async def _ended(connection: "trio.socket.SocketType", scope: trio.CancelScope) 
         scope.cancel()
         return
     except OSError:
-        return  # In another container, or an old kernel.
+        return  # The client is in another PID namespace, or the kernel is too old.
     try:
         await trio.lowlevel.wait_readable(process)
         scope.cancel()
@@ -530,63 +531,63 @@ async def _ended(connection: "trio.socket.SocketType", scope: trio.CancelScope) 
             os.close(process)
 
 
-# --- what the peer logs --------------------------------------------------------------------
+# --- log forwarding -------------------------------------------------------------------------------
 
 MOST_WAITING = 1000
-_LONGEST_TEXT = 16 * 1024
+_MAX_TEXT = 16 * 1024
 
 _formatter = logging.Formatter()
 
 
 class LogRecords(logging.Handler):
-    """Collects records of any thread for one reader in trio's."""
+    """A log handler that buffers records from any thread for a single reader in the trio thread."""
 
     def __init__(self) -> None:
         super().__init__()
         self._waiting: deque[dict[str, Any]] = deque(maxlen=MOST_WAITING)
-        self._bell: trio.Event | None = None
+        self._ready: trio.Event | None = None
         self._token: trio.lowlevel.TrioToken | None = None
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Keep a record; called by `logging`."""
+        """Buffer a record, and wake the reader."""
         try:
             self._waiting.append(record_shape(record))
             if self._token is not None:
-                self._token.run_sync_soon(self._ring, idempotent=True)
+                self._token.run_sync_soon(self._wake, idempotent=True)
         except trio.RunFinishedError:
             pass
         except Exception:
             self.handleError(record)
 
-    def _ring(self) -> None:
-        if self._bell is not None:
-            self._bell.set()
+    def _wake(self) -> None:
+        if self._ready is not None:
+            self._ready.set()
 
     async def wait(self) -> None:
-        """Return when there is a record."""
+        """Wait until a record is available."""
         self._token = trio.lowlevel.current_trio_token()
         while not self._waiting:
-            self._bell = trio.Event()
+            self._ready = trio.Event()
             if not self._waiting:
-                await self._bell.wait()
+                await self._ready.wait()
 
     def take(self) -> list[dict[str, Any]]:
-        """Return some of the records that wait, the oldest first: about as much as a socket takes at once."""
+        """Remove and return the oldest records, about as many as fit into one socket write."""
         taken, size = [], 0
-        while self._waiting and size < _LONGEST_TEXT:
+        while self._waiting and size < _MAX_TEXT:
             taken.append(self._waiting.popleft())
             size += len(taken[-1]["text"]) + len(taken[-1]["traceback"])
         return taken
 
 
 def record_shape(record: logging.LogRecord) -> dict[str, Any]:
-    """Return a record as plain data."""
+    """Convert a log record to a JSON-compatible dict."""
     traceback = record.exc_text or (_formatter.formatException(record.exc_info) if record.exc_info else "")
     return {
         "logger": record.name,
         "level": record.levelno,
-        "text": record.getMessage()[:_LONGEST_TEXT],
-        "traceback": traceback[-_LONGEST_TEXT:],
+        "text": record.getMessage()[:_MAX_TEXT],
+        "traceback": traceback[-_MAX_TEXT:],
         "created": record.created,
         "file": record.pathname,
         "line": record.lineno,

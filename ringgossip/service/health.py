@@ -1,4 +1,4 @@
-"""The health of a peer: gather facts from its events, and judge by them whether it is well."""
+"""Peer health: aggregate the peer's events into facts, and derive a health status from them."""
 
 import itertools
 import math
@@ -37,12 +37,10 @@ from ringgossip.protocol.replicas.survivors import FORGET_EPHEMERAL
 from ringgossip.protocol.upload.budget import SPENT
 
 # --- the verdict ------------------------------------------------------------------------------
+# Decide from a few facts whether a peer is healthy, and if not, what the operator should do.
 #
-# Judges from a few facts whether a peer is well, and if not, what should be done.
-#
-# `healthy` means: leave it running. A degraded peer is healthy; only one that cannot do its work at all is
-# not. The message names the worst thing first, and what to do about it. Source: field notes, section 1,
-# health.
+# `Judgement.healthy` means "leave it running": it is true for a degraded peer, and false only for one that
+# cannot work at all. The message names the most severe problem and its fix.
 
 HEALTHY = "healthy"
 DEGRADED = "degraded"
@@ -51,39 +49,39 @@ UNHEALTHY = "unhealthy"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Facts:
-    """What is known of a peer, all of it in memory; times in seconds."""
+    """The inputs of the health check, all available from memory. Times are in seconds."""
 
     node: str
     now: float
     started: float
     interval: float
-    members_alive: int  # ourselves included
+    members_alive: int  # including this node
     members_lost: tuple[str, ...]
-    seeds: int  # ourselves not counted
-    artifacts: int  # that are listed
-    here: int  # of these, readable here in their newest version
-    missing: int  # wanted, and not complete here
-    moving: bool  # chunks are coming in
+    seeds: int  # excluding this node
+    artifacts: int  # listed artifacts
+    here: int  # listed artifacts whose newest version is readable locally
+    missing: int  # wanted artifacts with no complete local copy
+    moving: bool  # chunks are arriving
     last_completed: float | None
-    succeeded: int  # of the artifacts pulled last
+    succeeded: int  # among the most recent downloads
     failed: int
     proven: int
     disproven: int
-    worst_server: str  # who served most bad chunks; empty: nobody
-    stalled: tuple[str, str] | None  # an artifact, and why
-    held_back: tuple[str, str] | None  # an artifact that nobody may be asked for, and why and what to do
-    storage: tuple[str, float] | None  # what the disk did, and when
-    refused: tuple[str, ...]  # kinds that the disk's rules keep out
-    certificate: tuple[str, bool] | None  # what is wrong with ours and what to do, and whether it has ended
-    keys_refused: str  # a member that accepts none of our gossip keys; empty: nobody said so
-    seed_refused: tuple[str, str] | None  # a seed where no member of our cluster answered lately, and why not
-    budget: str  # until when our byte budget lets nothing leave; empty: it does
-    deferred: tuple[str, float] | None  # a snapshot that is put off, why, and since when
-    skipped: int  # files of shared folders that are not published
-    stopped: str  # why the peer ended; empty: it runs
-    checking: int = 0  # copies of a moved or restored data folder that are still to be read again
-    lost: int = 0  # listed artifacts that no living member holds
-    blocked: str = ""  # why the download queue does not move
+    worst_server: str  # the member that served the most bad chunks, or empty
+    stalled: tuple[str, str] | None  # (artifact, reason)
+    held_back: tuple[str, str] | None  # (artifact that no holder may be asked for, reason and fix)
+    storage: tuple[str, float] | None  # (last storage error, its time)
+    refused: tuple[str, ...]  # kinds refused because of the `disk:` limits
+    certificate: tuple[str, bool] | None  # (problem with our certificate and its fix, whether it has expired)
+    keys_refused: str  # a member that accepts none of our gossip keys, or empty
+    seed_refused: tuple[str, str] | None  # (seed whose handshake was recently refused, reason)
+    budget: str  # says until when the send budget is exhausted; empty if it is not
+    deferred: tuple[str, float] | None  # (why a snapshot is deferred, since when)
+    skipped: int  # files in shared folders that are not published
+    stopped: str  # why the peer stopped; empty while it runs
+    checking: int = 0  # copies in a moved or restored data folder that await verification
+    lost: int = 0  # listed artifacts that no live member holds
+    blocked: str = ""  # why the download queue is blocked
     only_here: tuple[int, str, float] | None = None  # own artifacts without a copy: count, oldest, seconds
     collecting: str = ""  # why games are not being collected
 
@@ -101,9 +99,9 @@ class Judgement:
 
 
 def judge(facts: Facts) -> Judgement:
-    """Return what the worst of these facts means."""
-    # A full disk is told once at each attempt; silence for three intervals means that it took what came.
-    patience = 3 * facts.interval
+    """Return the status and message for the most severe problem in `facts`."""
+    # A full disk is reported on every attempt, so three intervals without a report mean that it recovered.
+    window = 3 * facts.interval
     if facts.stopped:
         return Judgement(UNHEALTHY, f"stopped: {facts.stopped}")
     if facts.certificate is not None and facts.certificate[1]:
@@ -115,7 +113,7 @@ def judge(facts: Facts) -> Judgement:
             "credentials of a node that is well to ours, and restart this peer; or correct `seeds:`, if "
             "another cluster answers there",
         )
-    if facts.storage is not None and facts.now - facts.storage[1] <= patience:
+    if facts.storage is not None and facts.now - facts.storage[1] <= window:
         state = UNHEALTHY if facts.missing and not facts.moving else DEGRADED
         return Judgement(state, f"the disk: {facts.storage[0]}")
     if facts.disproven > 0.1 * (facts.proven + facts.disproven):
@@ -140,7 +138,7 @@ def judge(facts: Facts) -> Judgement:
     if facts.collecting:
         return Judgement(DEGRADED, facts.collecting)
     quiet = facts.now - (facts.started if facts.last_completed is None else facts.last_completed)
-    if facts.missing and not facts.moving and quiet > patience:
+    if facts.missing and not facts.moving and quiet > window:
         why = f"{facts.stalled[0]}: {facts.stalled[1]}" if facts.stalled else "nobody reachable serves them"
         remedy = "bring a holder back: `ringgossip artifacts` names them"
         if facts.stalled and SPENT in facts.stalled[1]:
@@ -154,11 +152,11 @@ def judge(facts: Facts) -> Judgement:
         return Judgement(
             DEGRADED, f"{facts.failed} of the last {facts.succeeded + facts.failed} transfers failed{why}"
         )
-    return _alone(facts, patience) or _unhurried(facts, patience) or Judgement(HEALTHY, _good(facts))
+    return _alone(facts, window) or _non_urgent(facts, window) or Judgement(HEALTHY, _good(facts))
 
 
-def _alone(facts: Facts, patience: float) -> Judgement | None:
-    if facts.members_alive > 1 or facts.now - facts.started <= min(patience, 30.0):
+def _alone(facts: Facts, window: float) -> Judgement | None:
+    if facts.members_alive > 1 or facts.now - facts.started <= min(window, 30.0):
         return None
     if facts.seed_refused is not None:
         seed, why = facts.seed_refused
@@ -178,8 +176,8 @@ def _alone(facts: Facts, patience: float) -> Judgement | None:
     return Judgement(DEGRADED, f"alone: {who} port is open for TCP and UDP")
 
 
-def _unhurried(facts: Facts, patience: float) -> Judgement | None:
-    """Return what somebody should see to in the next days: everything works until then."""
+def _non_urgent(facts: Facts, window: float) -> Judgement | None:
+    """Return a problem that is not urgent, but needs attention within days; None if there is none."""
     if facts.refused:
         kinds = " and ".join(facts.refused)
         return Judgement(
@@ -187,7 +185,7 @@ def _unhurried(facts: Facts, patience: float) -> Judgement | None:
         )
     if facts.budget:
         return Judgement(DEGRADED, f"{facts.budget}: others get only what is critical from us, see `budget:`")
-    if facts.deferred is not None and facts.now - facts.deferred[1] > patience:
+    if facts.deferred is not None and facts.now - facts.deferred[1] > window:
         waited = facts.now - facts.deferred[1]
         return Judgement(DEGRADED, f"no snapshot for {waited:.0f} s: {facts.deferred[0]}")
     if facts.certificate is not None:
@@ -233,22 +231,19 @@ def _things(count: int) -> str:
 
 
 # --- the facts --------------------------------------------------------------------------------
-#
-# Watch a peer: count its events, and know at any moment how it is.
-#
-# One tally per peer listens for as long as the peer lives; health and metrics are functions of it. Everything
-# is answered from memory: a monitor that asks a peer under full load waits for no disk, and no answer walks a
-# catalog of 200,000 records.
+# Each peer has one `Tally` that counts its events; health and metrics are computed from it. Everything is
+# answered from memory, so monitoring a fully loaded peer never waits for the disk or scans a catalog of
+# 200,000 records.
 
-_A_MOMENT = 10.0
-_REPORT = 5.0
-_FORGET_EVERY = 12  # reports
-_LATELY = 900.0  # A seed that refuses is dialled again within this time, whatever its breaker says.
+_ACTIVITY_WINDOW = 10.0
+_REPORT_INTERVAL = 5.0
+_FORGET_EVERY = 12  # in report intervals
+_SEED_REFUSAL_TTL = 900.0  # A refusing seed is redialled within this time, even if its breaker is open.
 _STATES = ("alive", "suspect", "dead", "left")
 
 
 class Watch:
-    """One peer's watch; `run` it for as long as the peer runs."""
+    """Monitors one peer. Keep `run` running for the peer's lifetime."""
 
     def __init__(self, peer: Peer) -> None:
         self._peer = peer
@@ -257,23 +252,23 @@ class Watch:
         self._moved_at = trio.current_time()
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Count events until the peer ends."""
+        """Count events until the peer stops."""
         async with self._peer.listen(opening=True) as events:
             task_status.started()
             async for event in events:
                 self.tally.hear(event)
 
     async def report(self) -> None:
-        """Let members that look at the cluster know what somebody should do here; drop old labels."""
+        """Periodically update the problem reported to cluster status viewers, and drop stale labels."""
         for turn in itertools.count(1):
             if turn % _FORGET_EVERY == 0:
                 self.tally.forget_all_but({member.name for member in self._peer.recent_members()})
             if self._peer.is_asked:
                 self._peer.say_trouble()
-            await trio.sleep(_REPORT)
+            await trio.sleep(_REPORT_INTERVAL)
 
     def health(self) -> Health:
-        """Return how this peer is; the message says what to do about it."""
+        """Return this peer's health. The message says how to fix any problem."""
         peer, tally = self._peer, self.tally
         members = peer.recent_members()
         tally.flows(peer.flowing())
@@ -329,35 +324,35 @@ class Watch:
         return Health(judgement.healthy, judgement.status, judgement.message, time.time(), details)
 
     def _certificate(self) -> tuple[str, bool] | None:
-        told = self.tally.certificate
-        return None if told is None else (told[0], told[1] <= time.time())
+        note = self.tally.certificate
+        return None if note is None else (note[0], note[1] <= time.time())
 
     def _seed_refused(self) -> tuple[str, str] | None:
-        """Return a seed where a stranger answered, and why he is one: the latest, while it may still hold."""
+        """Return (seed, reason) for the latest refused handshake with a seed, unless that is stale."""
         now, strangers = trio.current_time(), self.tally.strangers
         found = [
-            (told.at, seed, told.text)
+            (note.at, seed, note.text)
             for seed in map(str, self._peer.config.seeds)
-            if (told := strangers.get(seed)) is not None and now - told.at < _LATELY
+            if (note := strangers.get(seed)) is not None and now - note.at < _SEED_REFUSAL_TTL
         ]
         return max(found)[1:] if found else None
 
     def _refused(self, members: Iterable[Member]) -> tuple[str, ...]:
-        """Return the kinds that our own card refuses because of the disk."""
+        """Return the kinds that our own node metadata refuses for lack of disk space."""
         own = next((member.facts for member in members if member.name == self._peer.name), None)
         return () if own is None else tuple(kind for kind, code in own.refuses if code == "disk")
 
     def _moving(self) -> bool:
-        """Tell whether chunks came since somebody last asked, or a moment ago."""
+        """Return whether chunks have arrived since the last check, or within `_ACTIVITY_WINDOW`."""
         now, received = trio.current_time(), self._peer.counters.get("chunk_bytes_received", 0)
         if received != self._received:
             self._received, self._moved_at = received, now
-        return now - self._moved_at < _A_MOMENT
+        return now - self._moved_at < _ACTIVITY_WINDOW
 
     # --- for metrics ---------------------------------------------------------------------------
 
     def gauges(self) -> Mapping[str, tuple[str, float]]:
-        """Return name -> (meaning, value) of what goes up and down."""
+        """Return the gauges, as name -> (help text, value)."""
         peer = self._peer
         states = Counter(member.state for member in peer.recent_members())
         healthy = self.health()
@@ -393,7 +388,7 @@ class Watch:
         }
 
     def _disk_gauges(self) -> Mapping[str, tuple[str, float]]:
-        """Return how full the disk below `data:` is; not a number until it was looked at."""
+        """Return the free and total bytes of the disk that holds `data:`; NaN until first measured."""
         use = self._peer.disk_use
         free, size = (math.nan, math.nan) if use is None else (float(use.free), float(use.free + use.used))
         return {
@@ -402,28 +397,28 @@ class Watch:
         }
 
     def queue(self) -> Mapping[str, int]:
-        """Return how many transfers are under way, by kind."""
+        """Return the number of downloads in progress, by kind."""
         return Counter(transfer.artifact.partition("/")[0] for transfer in self._peer.transfers())
 
 
-# --- what its events say -------------------------------------------------------------------
+# --- counting events ------------------------------------------------------------------------------
 
 _T = TypeVar("_T")
 
 RECEIVED = "receive"
 SENT = "send"
-# Names come from outside; the certificate of a cluster of 1000 is the most that a metric should show.
-_MOST_LABELS = 4096
-_MOST_TRANSFERS = 10_000
-_RECENT = 50  # What health looks at: what went wrong long ago heals.
-_DEFERRED = 60.0  # A snapshot that was put off and not heard of for so long was taken.
-# Bounds of the buckets of sync_duration_seconds.
+# Label values come from other nodes, so cap the series per metric. This is sized for about 1000 nodes.
+_MAX_LABELS = 4096
+_MAX_TRANSFERS = 10_000
+_RECENT = 50  # Health considers only this many recent outcomes, so that old failures age out.
+_DEFERRED = 60.0  # A deferred snapshot that is not reported again for this long is assumed taken.
+# Upper bounds of the `sync_duration_seconds` histogram buckets.
 BUCKETS = (0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0, 1000.0, 3000.0)
 
 
 @dataclass(frozen=True, slots=True)
 class Told:
-    """Something that went wrong, and when on our clock."""
+    """A problem's description, and when it was reported (monotonic time)."""
 
     text: str
     at: float
@@ -431,15 +426,15 @@ class Told:
 
 @dataclass(slots=True)
 class Durations:
-    """A histogram: how many lasted at most each bound of `BUCKETS`, and the sum of all."""
+    """A histogram of durations: a non-cumulative count for each of `BUCKETS` plus overflow, and the sum."""
 
     counts: list[int] = field(default_factory=lambda: [0] * (len(BUCKETS) + 1))
     total: float = 0.0
 
     def add(self, seconds: float) -> None:
-        """Count one."""
-        place = next((index for index, bound in enumerate(BUCKETS) if seconds <= bound), len(BUCKETS))
-        self.counts[place] += 1
+        """Record one duration."""
+        bucket = next((index for index, bound in enumerate(BUCKETS) if seconds <= bound), len(BUCKETS))
+        self.counts[bucket] += 1
         self.total += seconds
 
 
@@ -447,7 +442,7 @@ Labels = tuple[str, str, str]  # data type, peer, direction
 
 
 class Tally:
-    """Counts what `hear` is told; `clock` is monotonic seconds."""
+    """Aggregates the events passed to `hear`. `clock` returns monotonic seconds."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -457,19 +452,19 @@ class Tally:
         self.failures: Counter[Labels] = Counter()
         self.durations: dict[str, Durations] = {}
         self.events: Counter[str] = Counter()
-        self.outcomes: dict[str, bool] = {}  # of the artifacts pulled last; True: completed
-        self.proofs: deque[bool] = deque(maxlen=_RECENT)  # of whole artifacts; False: a bad chunk or file
+        self.outcomes: dict[str, bool] = {}  # recent downloads, by artifact; True if completed
+        self.proofs: deque[bool] = deque(maxlen=_RECENT)  # True: verified artifact; False: bad chunk or file
         self.last_completed: float | None = None
         self.stalled: dict[str, Told] = {}
         self.storage: Told | None = None
-        self.strangers: dict[str, Told] = {}  # by address, the latest last: why whoever is there was refused
-        self.keys: Told | None = None  # who accepts none of our gossip keys, the last of them
-        self.certificate: tuple[str, int] | None = None  # what to do about ours, and when it ends
-        self._deferred: dict[str, tuple[Told, float]] = {}  # path -> why, since when
+        self.strangers: dict[str, Told] = {}  # why a handshake was refused, by address; newest last
+        self.keys: Told | None = None  # the last member that accepted none of our gossip keys
+        self.certificate: tuple[str, int] | None = None  # (expiry warning, expiry time) of our certificate
+        self._deferred: dict[str, tuple[Told, float]] = {}  # path -> (latest reason, first deferred at)
         self.bad_chunks: Counter[str] = Counter()
         self._began: dict[str, float] = {}
         self._sizes: dict[str, int] = {}
-        self._counted_at: dict[str, float] = {}  # by peer label
+        self._counted_at: dict[str, float] = {}  # peer label -> time of its last update
 
     def hear(self, event: Event) -> None:
         """Count one event."""
@@ -492,7 +487,7 @@ class Tally:
                 self._began.pop(event.artifact, None)
                 self.stalled.pop(event.artifact, None)
             case TransferStalled():
-                self._failed(event.artifact, counts=not _is_patience(event.reason))
+                self._failed(event.artifact, counts=not _is_benign_stall(event.reason))
                 _keep(self.stalled, event.artifact, Told(event.reason, now))
             case CopyConfirmed():
                 self._count(self.operations, (_kind(event.artifact), event.holder, SENT), 1)
@@ -501,7 +496,7 @@ class Tally:
             case BadChunk():
                 self.proofs.append(False)
                 self._count(self.failures, (_kind(event.artifact), event.name, RECEIVED), 1)
-                if len(self.bad_chunks) < _MOST_LABELS:
+                if len(self.bad_chunks) < _MAX_LABELS:
                     self.bad_chunks[event.name] += 1
             case StorageTrouble():
                 self.storage = Told(event.reason, now)
@@ -512,17 +507,17 @@ class Tally:
             case CertificateExpires():
                 self.certificate = (event.reason, event.not_after)
             case SnapshotDeferred():
-                self._put_off(event, now)
+                self._note_deferred(event, now)
 
     def flows(self, artifacts: Iterable[str]) -> None:
-        """Chunks of these come in: nothing that went wrong with them before counts."""
+        """Clear the earlier stalls and failures of `artifacts`, whose chunks are arriving again."""
         for artifact in artifacts:
             self.stalled.pop(artifact, None)
             if self.outcomes.get(artifact) is False:
                 del self.outcomes[artifact]
 
     def forget_all_but(self, names: Container[str]) -> None:
-        """Drop the labels of all other nodes, once nothing has been counted for them for an hour."""
+        """Drop the metric labels of nodes that are not in `names` and have had no updates for an hour."""
         horizon = self._clock() - FORGET_EPHEMERAL
         gone = {name for name, at in self._counted_at.items() if at <= horizon and name not in names}
         for name in gone:
@@ -532,18 +527,18 @@ class Tally:
             for labels in [labels for labels in counter if labels[1] in gone]:
                 del counter[labels]
 
-    def _put_off(self, event: SnapshotDeferred, now: float) -> None:
+    def _note_deferred(self, event: SnapshotDeferred, now: float) -> None:
         before = self._deferred.get(event.path)
-        if before is None and len(self._deferred) >= _MOST_LABELS:
+        if before is None and len(self._deferred) >= _MAX_LABELS:
             return
         again = before is not None and now - before[0].at <= _DEFERRED
         since = before[1] if before is not None and again else now
         self._deferred[event.path] = (Told(event.reason, now), since)
 
     def deferral(self) -> tuple[str, float] | None:
-        """Return the snapshot that is put off longest, and since when; None when all are taken."""
+        """Return (reason, since when) for the snapshot deferred the longest; None if none is deferred."""
         now = self._clock()
-        still = [(since, told.text) for told, since in self._deferred.values() if now - told.at <= _DEFERRED]
+        still = [(since, note.text) for note, since in self._deferred.values() if now - note.at <= _DEFERRED]
         return None if not still else (min(still)[1], min(still)[0])
 
     def _completed(self, event: ArtifactCompleted, now: float) -> None:
@@ -551,7 +546,7 @@ class Tally:
         _keep(self.outcomes, event.artifact, True, _RECENT)
         self.proofs.append(True)
         self.last_completed = now
-        # A disk that takes whole artifacts again is well again.
+        # A completed download shows that the disk works again.
         self.storage = None
         self.stalled.pop(event.artifact, None)
         self._count(self.operations, (kind, origin, RECEIVED), 1)
@@ -562,27 +557,27 @@ class Tally:
 
     def _failed(self, artifact: str, counts: bool = True) -> None:
         if counts:
-            # Who tries one artifact again and again has failed with one.
+            # Repeated failures of one artifact count as one for the health check.
             _keep(self.outcomes, artifact, False, _RECENT)
         self._count(self.failures, (_kind(artifact), _origin(artifact), RECEIVED), 1)
 
     def _count(self, counter: Counter[Labels], labels: Labels, amount: int) -> None:
-        if labels in counter or len(counter) < _MOST_LABELS:
+        if labels in counter or len(counter) < _MAX_LABELS:
             counter[labels] += amount
             self._counted_at[labels[1]] = self._clock()
 
 
-def _keep(table: dict[str, _T], key: str, value: _T, most: int = _MOST_TRANSFERS) -> None:
-    """Note the latest of many: what was noted longest ago makes room."""
+def _keep(table: dict[str, _T], key: str, value: _T, limit: int = _MAX_TRANSFERS) -> None:
+    """Store `value` as the newest entry, and evict the oldest if the table exceeds `limit` entries."""
     table.pop(key, None)
     table[key] = value
-    if len(table) > most:
+    if len(table) > limit:
         del table[next(iter(table))]
 
 
-def _is_patience(reason: str) -> bool:
-    """Tell whether nobody failed: no holder is there, or all who spoke keep to their byte budget."""
-    return reason == NO_HOLDER or all(f": {SPENT} " in said for said in reason.split("; "))
+def _is_benign_stall(reason: str) -> bool:
+    """Return whether a stall is not a failure: there is no holder, or all holders are out of send budget."""
+    return reason == NO_HOLDER or all(f": {SPENT} " in part for part in reason.split("; "))
 
 
 def _kind(artifact: str) -> str:

@@ -1,7 +1,6 @@
-"""A peer in this very process with its doors open: its control socket and, if asked for, its pages over HTTP.
+"""Run a peer in this process, with its control socket and, if configured, its status and HTTPS ports.
 
-`ringgossip peer` is this and nothing else; so is the process that serves a
-program in which a peer is embedded (`embedded/serving.py`).
+Both `ringgossip peer` and the process of an embedded peer (`embedded/serving.py`) use this.
 """
 
 import socket
@@ -23,12 +22,13 @@ from ringgossip.service.health import Watch
 async def open_peer(
     config: PeerConfig | str | Path, *, embedded: bool = True, attachments: Attachments | None = None
 ) -> AsyncIterator[Peer]:
-    """Run a peer while the block runs; `config` is a `PeerConfig` or the path of a node.yaml.
+    """Run a peer for the duration of the block; on exit it leaves the cluster.
 
-    `embedded`: it lives in a program that may stall now and then, and tells
-    others to be patient. `attachments`: for whom it runs; None: for itself, whoever uses it too.
-    Raises `ConfigError`, `CredentialsError`, `StoreError` or `OperationFailed`,
-    one line each; at the block's end the peer leaves.
+    `config` is a `PeerConfig` or the path of a node.yaml. `embedded` means that the peer shares its process
+    with a program that may stall, so it asks other members for a longer failure detection timeout.
+    `attachments` tracks the programs that keep the peer alive; None means a standalone peer.
+
+    Raises `ConfigError`, `CredentialsError`, `StoreError` or `OperationFailed`, each with a one-line message.
     """
     try:
         async with AsyncExitStack() as stack:
@@ -52,7 +52,7 @@ async def open_peer(
                         nursery,
                         peer.note_fault,
                         names=peer.config.status_names,
-                        outside=_names_outside(peer.config),
+                        outside=_external_names(peer.config),
                         warn=peer.warn,
                     )
                 )
@@ -62,14 +62,14 @@ async def open_peer(
                 peer.contents.port.serve = HttpsFiles(peer.contents, peer.contents.port).serve
             yield peer
     except BaseExceptionGroup as group:
-        # The nursery is ours alone: whoever opened a peer sees their own exception.
+        # The nursery is an implementation detail: give the caller the plain exception.
         if len(group.exceptions) == 1:
             raise group.exceptions[0] from group.exceptions[0].__cause__
         raise
 
 
-def _names_outside(config: PeerConfig) -> list[str]:
-    """Return what other machines call this one, as far as its configuration and its system say."""
+def _external_names(config: PeerConfig) -> list[str]:
+    """Return the host names that other machines may use for this one, from the configuration and the OS."""
     addresses = [config.status] if config.status is not None else []
     hosts = [address.host for address in (*addresses, *config.advertise)]
     return [*hosts, config.node, socket.gethostname()]

@@ -1,13 +1,13 @@
-"""A small HTTP server: GET and HEAD, with limits on sizes, time and connections.
+"""A small read-only HTTP server: GET and HEAD, with limits on sizes, time and connections.
 
-A page is a function that answers from memory: nothing here waits for a disk or a
-lock, so a monitor gets its answer from a peer under full load. There is no password,
-and no way to change anything. A `Feed` goes on telling what is new, as server-sent events.
+Page handlers answer from memory and never wait for a disk or a lock, so monitoring
+works on a fully loaded peer. There is no authentication. A `Feed` streams updates
+as server-sent events.
 
-A web page can make a browser on this machine ask us, under a name of the page's own
-that leads here (DNS rebinding), and would then read the answer. So a request is
-answered only if it names us as we are called: see `HostCheck`. The exception is
-`MONITOR_PAGES` on a port that other machines can reach: monitors use DNS names that we cannot know.
+With DNS rebinding, a web page can point its own domain at this machine and read our
+responses through the user's browser. `HostCheck` therefore rejects unknown host names.
+`MONITOR_PAGES` are exempt on a port that other machines can reach, because monitoring
+systems use DNS names that we cannot know.
 """
 
 import ipaddress
@@ -29,21 +29,21 @@ from ringgossip.log import log
 
 MONITOR_PAGES = ("/health", "/metrics")
 MOST_CONNECTIONS = 32
-_LONGEST_HEAD = 16 * 1024
-_LONGEST_BODY = 64 * 1024  # Nobody needs to send one; what is longer is hung up on.
-_REQUEST_SECONDS = 10.0  # From the first byte of a request, or of silence, to its end.
+_MAX_HEAD = 16 * 1024
+_MAX_BODY = 64 * 1024  # No request needs a body; a longer one closes the connection.
+_REQUEST_SECONDS = 10.0  # to receive a whole request, including the idle time before it
 _SEND_SECONDS = 10.0
-_SENT_AT_ONCE = 256 * 1024  # of a long answer; a line that takes less in so many seconds is given up:
+_WRITE_SIZE = 256 * 1024  # A download is aborted if one such write takes over `_STALLED_SECONDS`.
 _STALLED_SECONDS = 60.0
-_CONNECTION_SECONDS = 300.0  # Then it may be opened anew: nobody holds a place for ever.
+_CONNECTION_SECONDS = 300.0  # maximum lifetime of a connection, so that no client holds a slot forever
 _READ = 16 * 1024
-_SIGN_OF_LIFE = 15.0  # A feed without news says so: whoever went away is noticed then.
+_KEEPALIVE_SECONDS = 15.0  # An idle feed sends keepalives to detect disconnected clients.
 _HOST = re.compile(r"(?:\[(?P<six>[0-9A-Fa-f:.]+)\]|(?P<name>[^\s:@/\[\]]+))(?::[0-9]*)?")
 
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """What is answered."""
+    """A complete HTTP response."""
 
     status: int
     content_type: str
@@ -53,15 +53,15 @@ class Page:
 
 @dataclass(frozen=True, slots=True)
 class Feed:
-    """What is answered again and again: `latest` gives one line, which is sent if it is a new one."""
+    """A stream of server-sent events. `latest` is polled for a line, which is sent whenever it changes."""
 
     latest: Callable[[], Awaitable[bytes]]
-    seconds: float = 1.0  # between two looks
+    seconds: float = 1.0  # poll interval
 
 
 @dataclass(frozen=True, slots=True)
 class Download:
-    """A long answer: `pieces` gives `length` bytes, or ends the connection by `BrokenOff`."""
+    """A streamed response. `pieces` yields `length` bytes, or raises `BrokenOff` to abort the connection."""
 
     status: int
     headers: tuple[tuple[str, str], ...]
@@ -70,11 +70,11 @@ class Download:
 
 
 class BrokenOff(Exception):
-    """The rest of an answer cannot be had: its receiver sees by the length that it is not whole."""
+    """The rest of a response cannot be read. The client detects the truncation from `Content-Length`."""
 
 
 class Stream(Protocol):
-    """A connection, plain or encrypted; it raises what trio's streams do."""
+    """A plain or encrypted connection that raises the same exceptions as trio's streams."""
 
     async def receive_some(self, max_bytes: int) -> bytes | bytearray: ...
 
@@ -85,28 +85,28 @@ Query = Mapping[str, str]
 Pages = Mapping[str, Callable[[Query], Awaitable[Page | Feed]]]
 Answer = Callable[[h11.Request], Awaitable[Page | Feed | Download]]
 NoteFault = Callable[[str, Exception], None]
-Places = dict[trio.CancelScope, float]  # a place for each connection, and since when it waits for a request
+Slots = dict[trio.CancelScope, float]  # each connection's cancel scope -> when it last became idle
 
 
 class HostCheck:
-    """Decides by its `Host` and `Origin` whether a request is meant for us.
+    """Checks the `Host` and `Origin` headers of a request, to block DNS rebinding.
 
-    An IP address can only be written by who knows where we are, so it is no name of somebody else's.
+    IP addresses are accepted because they cannot be rebound; on a loopback port, only loopback addresses are.
     """
 
     def __init__(self, local: bool, names: Iterable[str] = ()) -> None:
-        """`local`: only this machine reaches us; `names`: those under which we answer beside `localhost`."""
+        """`local`: the port is bound to loopback. `names`: the accepted host names besides `localhost`."""
         self._local = local
         self._names = {"localhost", *(_plain_name(name) for name in names)}
 
     def refusal(self, path: str, headers: Iterable[tuple[bytes, bytes]]) -> "Page | None":
-        """Return what is answered to a request that is not for us; None: it is."""
+        """Return an error page if the request names an unknown host; None if it is accepted."""
         if path in MONITOR_PAGES and not self._local:
             return None
         for header, status in ((b"host", 421), (b"origin", 403)):
             for name, value in headers:
                 text = value.decode("ascii", "replace")
-                # Monitors that speak HTTP/1.0 send neither; browsers always send a host.
+                # HTTP/1.0 monitors may send neither header; browsers always send `Host`.
                 if name == header and not self._knows(text.partition("://")[2] if status == 403 else text):
                     return text_page(f"{_REFUSED} ({header.decode()}: {text[:100]!a})", status)
         return None
@@ -130,7 +130,7 @@ def _plain_name(name: str) -> str:
 
 
 def json_page(data: Any, status: int = 200) -> Page:
-    """Return `data` as a page."""
+    """Return `data` as a JSON page."""
     return Page(status, "application/json", json.dumps(data, default=str).encode() + b"\n")
 
 
@@ -141,12 +141,12 @@ def text_page(text: str, status: int = 200) -> Page:
 
 @dataclass(frozen=True, slots=True)
 class _Site:
-    """What one listener serves, to whom, and its connections."""
+    """The pages, host check and open connections of one server."""
 
     pages: Pages
     check: HostCheck
     note_fault: NoteFault
-    places: Places
+    open_slots: Slots
 
 
 @asynccontextmanager
@@ -160,12 +160,11 @@ async def serving_pages(
     outside: Iterable[str] = (),
     warn: Callable[[str], None] = lambda text: None,
 ) -> AsyncIterator[Address]:
-    """Serve pages by their path, with tasks of `nursery`; give the address, with the port that was chosen.
+    """Serve `pages` by path in `nursery`; yield the bound address, with the actual port.
 
-    `note_fault` hears of exceptions that are bugs: each ends one page or connection. We answer under
-    `names` beside `localhost`. If other machines can reach us, `warn` is told so, and we answer under
-    the names that we have `outside` too.
-    Raises `OperationFailed` if nobody can listen there.
+    An unexpected exception fails only one page or connection, and is passed to `note_fault`. The accepted
+    host names are `localhost` and `names`. If other machines can reach the port, `warn` is called and the
+    names in `outside` are accepted too. Raises `OperationFailed` if the address cannot be bound.
     """
     try:
         listeners = await trio.open_tcp_listeners(address.port, host=address.host)
@@ -195,7 +194,7 @@ async def serving_pages(
 async def _accept(
     listener: trio.SocketListener, site: _Site, scope: trio.CancelScope, nursery: trio.Nursery
 ) -> None:
-    places = site.places
+    open_slots = site.open_slots
     async with listener:
         with scope:
             while True:
@@ -204,44 +203,44 @@ async def _accept(
                 except OSError:
                     await trio.sleep(0.1)
                     continue
-                if len(places) >= MOST_CONNECTIONS:
-                    # Who does nothing for longest makes room: a monitor must get in, whatever others hold.
-                    longest = min(places, key=places.__getitem__)
-                    del places[longest]
+                if len(open_slots) >= MOST_CONNECTIONS:
+                    # Evict the longest-idle connection, so that other clients cannot lock out a monitor.
+                    longest = min(open_slots, key=open_slots.__getitem__)
+                    del open_slots[longest]
                     longest.cancel()
-                place = trio.CancelScope()
-                places[place] = trio.current_time()
-                nursery.start_soon(_connection, stream, site, place)
+                slot = trio.CancelScope()
+                open_slots[slot] = trio.current_time()
+                nursery.start_soon(_connection, stream, site, slot)
 
 
-async def _connection(stream: trio.SocketStream, site: _Site, place: trio.CancelScope) -> None:
+async def _connection(stream: trio.SocketStream, site: _Site, slot: trio.CancelScope) -> None:
     ends = trio.current_time() + _CONNECTION_SECONDS
-    places = site.places
+    open_slots = site.open_slots
 
-    def rested() -> None:
-        if place in places:
-            places[place] = trio.current_time()
+    def on_idle() -> None:
+        if slot in open_slots:
+            open_slots[slot] = trio.current_time()
 
     try:
-        with place:
+        with slot:
             async with stream:
-                await converse(stream, partial(_answer, site=site), ends, rested)
+                await converse(stream, partial(_answer, site=site), ends, on_idle)
     except Exception as error:
         site.note_fault("a connection to the status pages", error)
     finally:
-        places.pop(place, None)
+        open_slots.pop(slot, None)
 
 
-async def converse(stream: Stream, answer: Answer, ends: float, rested: Callable[[], None]) -> None:
-    """Answer one request after the other until `ends`, or until the other side hangs up.
+async def converse(stream: Stream, answer: Answer, ends: float, on_idle: Callable[[], None]) -> None:
+    """Serve requests on `stream` until the deadline `ends`, or until the client disconnects.
 
-    `rested` is called whenever the next request is waited for. The caller closes the stream.
+    `on_idle` is called between requests. The caller closes the stream.
     """
-    http = h11.Connection(h11.SERVER, max_incomplete_event_size=_LONGEST_HEAD)
+    http = h11.Connection(h11.SERVER, max_incomplete_event_size=_MAX_HEAD)
     try:
         while await _exchange(http, stream, answer, ends) and trio.current_time() < ends:
             http.start_next_cycle()
-            rested()
+            on_idle()
     except (
         trio.BrokenResourceError,
         trio.ClosedResourceError,
@@ -249,11 +248,11 @@ async def converse(stream: Stream, answer: Answer, ends: float, rested: Callable
         h11.LocalProtocolError,
         BrokenOff,
     ):
-        pass  # It hung up, or reads too slowly, or we have no more to say.
+        pass  # The client disconnected or reads too slowly, or the response was aborted.
 
 
 async def _exchange(http: h11.Connection, stream: Stream, ask: Answer, ends: float) -> bool:
-    """Answer one request, a feed until `ends`; return whether another may follow."""
+    """Serve one request (a feed until the deadline `ends`); return whether the connection can be reused."""
     try:
         with trio.fail_after(_REQUEST_SECONDS):
             request = await _request(http, stream)
@@ -265,7 +264,7 @@ async def _exchange(http: h11.Connection, stream: Stream, ask: Answer, ends: flo
         return False
     answer, head = await ask(request), request.method == b"HEAD"
     if isinstance(answer, Feed):
-        await _tell(http, stream, answer, head, ends)
+        await _send_feed(http, stream, answer, head, ends)
     elif isinstance(answer, Download):
         await _send_pieces(http, stream, answer, head)
     else:
@@ -274,7 +273,7 @@ async def _exchange(http: h11.Connection, stream: Stream, ask: Answer, ends: flo
 
 
 async def _request(http: h11.Connection, stream: Stream) -> h11.Request | None:
-    """Return the next request with its body read away, or None when none comes."""
+    """Return the next request and discard its body; return None if the client closed the connection."""
     request: h11.Request | None = None
     body = 0
     while True:
@@ -285,7 +284,7 @@ async def _request(http: h11.Connection, stream: Stream) -> h11.Request | None:
             request = event
         elif isinstance(event, h11.Data):
             body += len(event.data)
-            if body > _LONGEST_BODY:
+            if body > _MAX_BODY:
                 raise h11.RemoteProtocolError("too long", error_status_hint=413)
         elif isinstance(event, h11.EndOfMessage):
             return request
@@ -294,7 +293,7 @@ async def _request(http: h11.Connection, stream: Stream) -> h11.Request | None:
 
 
 async def _answer(request: h11.Request, site: _Site) -> Page | Feed | Download:
-    """Return the page that is asked for."""
+    """Route a request to its page handler."""
     path, _, query = request.target.decode("ascii", "replace").partition("?")
     refusal = site.check.refusal(path, request.headers)
     if refusal is not None:
@@ -315,37 +314,37 @@ def _log(what: str, error: Exception) -> None:
     log.error("a bug of ringgossip ended %s", what, exc_info=error)
 
 
-# A browser must not take names that somebody chose for a script or a page.
-_EVERYWHERE = (("cache-control", "no-store"), ("x-content-type-options", "nosniff"))
+# `nosniff` stops browsers from interpreting user-chosen names in a response as HTML or script.
+_HEADERS = (("cache-control", "no-store"), ("x-content-type-options", "nosniff"))
 
 
-async def _tell(http: h11.Connection, stream: Stream, feed: Feed, head: bool, ends: float) -> None:
-    """Send what is new until `ends`; a browser comes again by itself."""
+async def _send_feed(http: h11.Connection, stream: Stream, feed: Feed, head: bool, ends: float) -> None:
+    """Stream the updates of `feed` until the deadline `ends`; browsers then reconnect automatically."""
 
     async def send(*events: h11.Event) -> None:
         with trio.fail_after(_SEND_SECONDS):
             await stream.send_all(b"".join(http.send(event) or b"" for event in events))
 
-    await send(h11.Response(status_code=200, headers=[("content-type", "text/event-stream"), *_EVERYWHERE]))
-    last, said_at = b"", trio.current_time()
+    await send(h11.Response(status_code=200, headers=[("content-type", "text/event-stream"), *_HEADERS]))
+    last, sent_at = b"", trio.current_time()
     while not head and (now := trio.current_time()) < ends:
         if (line := await feed.latest()) != last:
-            last, said_at = line, now
+            last, sent_at = line, now
             await send(h11.Data(data=b"data: " + line + b"\n\n"))
-        elif now >= said_at + _SIGN_OF_LIFE:
-            said_at = now
+        elif now >= sent_at + _KEEPALIVE_SECONDS:
+            sent_at = now
             await send(h11.Data(data=b": nothing new\n\n"))
         await trio.sleep(feed.seconds)
     await send(h11.EndOfMessage())
 
 
 async def _send_pieces(http: h11.Connection, stream: Stream, answer: Download, head: bool) -> None:
-    """Send a long answer as fast as its receiver takes it; one that takes nothing for long is hung up on."""
+    """Stream a download as fast as the client reads it; disconnect a client that stalls."""
     headers = [("content-length", str(answer.length)), *answer.headers]
     begin = h11.Response(status_code=answer.status, headers=headers)
     async with aclosing(answer.pieces()) as pieces:
         try:
-            # Before anything is promised: perhaps it cannot be read at all.
+            # Read before sending the headers, so that an unreadable file still gets an error status.
             piece = None if head else await anext(pieces, None)
         except BrokenOff as error:
             await _respond(http, stream, text_page(str(error), 503), head)
@@ -353,11 +352,11 @@ async def _send_pieces(http: h11.Connection, stream: Stream, answer: Download, h
         with trio.fail_after(_SEND_SECONDS):
             await stream.send_all(http.send(begin) or b"")
         while piece is not None:
-            # Only the length is counted; h11 documents that anything which has one will do.
+            # h11 only counts the length here, and documents that any object with a length is allowed.
             http.send_with_data_passthrough(h11.Data(data=piece))  # type: ignore[arg-type]
-            for start in range(0, len(piece), _SENT_AT_ONCE):
+            for start in range(0, len(piece), _WRITE_SIZE):
                 with trio.fail_after(_STALLED_SECONDS):
-                    await stream.send_all(piece[start : start + _SENT_AT_ONCE])
+                    await stream.send_all(piece[start : start + _WRITE_SIZE])
             piece = await anext(pieces, None)
     http.send(h11.EndOfMessage())
 
@@ -366,10 +365,10 @@ async def _respond(http: h11.Connection, stream: Stream, page: Page, head: bool)
     headers = [
         ("content-type", page.content_type),
         ("content-length", str(len(page.body))),
-        *_EVERYWHERE,
+        *_HEADERS,
         *page.headers,
     ]
-    if page.status == 304:  # says nothing but what is the same
+    if page.status == 304:  # Not Modified carries only the cache headers.
         headers = list(page.headers)
     if page.status == 405:
         headers.append(("allow", "GET, HEAD"))

@@ -1,6 +1,7 @@
-"""Give files by HTTPS: to members by their certificate, to everybody else by the token.
+"""Serve files over HTTPS. Members authenticate with their certificate, and other clients with the token.
 
-The token is the password of HTTP's Basic scheme, which browsers ask for, or a Bearer token (RFC 7617, 6750).
+The token is sent as the HTTP Basic password, for which browsers prompt, or as a Bearer token (RFC 7617,
+6750).
 """
 
 import base64
@@ -24,16 +25,15 @@ from ringgossip.node.contents import Contents, Spans
 from ringgossip.service.http import BrokenOff, Download, Page, converse, json_page, text_page
 from ringgossip.text import bytes_text, names_text
 
-# --- which file -------------------------------------------------------------------------------
+# --- serving files --------------------------------------------------------------------------------
+# Answer an HTTPS request for `/KIND/ORIGIN/NAME`, either the whole file or a byte range.
 #
-# Answer an HTTPS request for a file: `/KIND/ORIGIN/NAME`, whole or from a byte on.
-#
-# The ETag of a file is the root of its content, the hash that its origin signed. What is sent was compared
-# with it, so whoever goes on with a file after a break (`If-Range`) gets a whole one of one version. Ranges
-# and conditions are those of RFC 9110, sections 13 and 14; of several ranges at once none is used, as it
-# allows.
+# A file's ETag is the Merkle root of its content, which its origin signed. All data is verified against that
+# root before it is sent, so a client that resumes with `If-Range` never mixes two versions. Range and
+# conditional requests follow RFC 9110, sections 13 and 14. A request for several ranges gets the whole file,
+# as the RFC allows.
 
-_MOST_LISTED = 10_000
+_MAX_LISTED = 10_000
 _RANGE = re.compile(r"bytes=\s*(\d{0,18})-(\d{0,18})\s*")
 _SAFE = (("x-content-type-options", "nosniff"), ("referrer-policy", "no-referrer"))
 _POLICY = ("content-security-policy", "default-src 'none'; base-uri 'none'; frame-ancestors 'none'")
@@ -41,7 +41,7 @@ _POLICY = ("content-security-policy", "default-src 'none'; base-uri 'none'; fram
 
 @dataclass(frozen=True, slots=True)
 class _File:
-    """One file: a whole content, or what of a folder's content is this file."""
+    """A downloadable file: a whole artifact, or the byte spans of one file within a folder artifact."""
 
     path: str
     record: Record
@@ -56,7 +56,7 @@ class _File:
         return self.record.root.hex()
 
     def part(self, first: int, end: int) -> Spans:
-        """Return where the bytes from `first` to `end` of this file stand in the content."""
+        """Map the byte range [`first`, `end`) of this file to spans of the artifact's content."""
         found, done = [], 0
         for start, stop in self.spans:
             here, there = max(start, start + first - done), min(stop, start + end - done)
@@ -67,13 +67,13 @@ class _File:
 
 
 class Files:
-    """Answers for the files that lie here."""
+    """Serves the files that this node holds."""
 
     def __init__(self, contents: Contents) -> None:
         self._contents = contents
 
     async def answer(self, request: h11.Request) -> Page | Download:
-        """Return a file, the list of a folder, or one line that says what is wrong."""
+        """Return a file, a folder listing, or a one-line error."""
         if request.method not in (b"GET", b"HEAD"):
             return text_page("only GET and HEAD", 405)
         target, _, query = request.target.decode("ascii", "replace").partition("?")
@@ -86,16 +86,16 @@ class Files:
             return Page(301, "text/plain", b"", (("location", f"/{quote(path)}/"),))
         if file is None:
             return self._missing(path)
-        asked = parse_qs(query, keep_blank_values=True)
-        wanted = asked.get("root", [""])[0]
+        params = parse_qs(query, keep_blank_values=True)
+        wanted = params.get("root", [""])[0]
         if wanted and wanted != file.root:
             return text_page(f"{path} is version {file.record.sequence} by now, {file.root}", 410)
-        if "sha256" in asked:
+        if "sha256" in params:
             return await self._sum(file)
-        return self._give(file, headers)
+        return self._serve_file(file, headers)
 
     async def _sum(self, file: _File) -> Page:
-        """Return the line that `sha256sum -c` reads."""
+        """Return the file's checksum in the format of `sha256sum`."""
         try:
             found = await self._contents.sha256(file.record, file.spans)
         except RinggossipError as error:
@@ -103,7 +103,7 @@ class Files:
         return text_page(f"{found}  {file.path.rpartition('/')[2]}")
 
     async def _find(self, path: str) -> _File | None:
-        """Return the file at this path: an artifact, or one in a folder that is an artifact."""
+        """Return the file at `path`: an artifact, or a file inside a folder artifact."""
         with suppress(UsageError):
             record = self._contents.find(ArtifactKey.parse(path))
             if record is not None:
@@ -125,20 +125,20 @@ class Files:
 
     # --- one file ---------------------------------------------------------------------------
 
-    def _give(self, file: _File, headers: Mapping[str, str]) -> Page | Download:
+    def _serve_file(self, file: _File, headers: Mapping[str, str]) -> Page | Download:
         tag, size = f'"{file.root}"', file.size
         name = file.path.rpartition("/")[2]
         about: tuple[tuple[str, str], ...] = (
             ("etag", tag),
             ("accept-ranges", "bytes"),
-            ("cache-control", "private, no-cache"),  # kept, but asked about each time
+            ("cache-control", "private, no-cache"),  # cacheable, but revalidated on every use
             ("content-type", "application/octet-stream"),
             ("content-disposition", f"attachment; filename*=UTF-8''{quote(name, safe='')}"),
             *_SAFE,
         )
-        if "if-match" in headers and not _is_named(tag, headers["if-match"], weak=False):
+        if "if-match" in headers and not _etag_matches(tag, headers["if-match"], weak=False):
             return text_page(f"it is version {file.record.sequence} by now, {file.root}", 412)
-        if "if-none-match" in headers and _is_named(tag, headers["if-none-match"], weak=True):
+        if "if-none-match" in headers and _etag_matches(tag, headers["if-none-match"], weak=True):
             return Page(304, "", b"", (("etag", tag), ("cache-control", "private, no-cache")))
         start, stop, status = 0, size, 200
         if "range" in headers and headers.get("if-range", tag) == tag:
@@ -146,8 +146,8 @@ class Files:
             if found is not None:
                 start, stop = found
                 if start >= stop:
-                    said = f"the range {headers['range'][:100]!a} is not in this file of {size} bytes"
-                    return replace(text_page(said, 416), headers=(("content-range", f"bytes */{size}"),))
+                    text = f"the range {headers['range'][:100]!a} is not in this file of {size} bytes"
+                    return replace(text_page(text, 416), headers=(("content-range", f"bytes */{size}"),))
                 status = 206
                 about = (("content-range", f"bytes {start}-{stop - 1}/{size}"), *about)
         if self._contents.is_budget_spent():
@@ -167,7 +167,7 @@ class Files:
     # --- a folder --------------------------------------------------------------------------------
 
     async def _below(self, folder: str) -> list[_File]:
-        """Return every file below a path; of a folder that is an artifact, its files."""
+        """Return all files under `folder`. A folder artifact is expanded only if `folder` is or is in it."""
         found = []
         for record in self._contents.all():
             text = record.key.text
@@ -180,22 +180,22 @@ class Files:
         return sorted(found, key=lambda file: file.path)
 
     async def _list(self, folder: str, headers: Mapping[str, str]) -> Page:
-        """Return what lies in a folder, the next step of each path; for programs all paths below it."""
+        """List a folder: its direct children as HTML, or all paths under it if the client accepts JSON."""
         found = await self._below(folder)
         if folder and not found:
             return self._missing(folder.rstrip("/"))
         if "application/json" in headers.get("accept", ""):
-            return json_page([_about(file) for file in found[:_MOST_LISTED]])
+            return json_page([_about(file) for file in found[:_MAX_LISTED]])
         rows: dict[str, str] = {}
         for file in found:
             step, slash, _ = file.path.removeprefix(folder).partition("/")
             rows.setdefault(step + slash, "" if slash else _row(file, step))
         shown = [
             f'<tr><td><a href="{quote(step)}">{html.escape(step)}</a></td>{about}</tr>'
-            for step, about in list(rows.items())[:_MOST_LISTED]
+            for step, about in list(rows.items())[:_MAX_LISTED]
         ]
-        if len(rows) > _MOST_LISTED:
-            shown.append(f"<tr><td>and {len(rows) - _MOST_LISTED} more</td></tr>")
+        if len(rows) > _MAX_LISTED:
+            shown.append(f"<tr><td>and {len(rows) - _MAX_LISTED} more</td></tr>")
         title = html.escape(f"/{folder}")
         up = '<p><a href="../">..</a></p>' if folder else ""
         text = (
@@ -213,7 +213,7 @@ def _row(file: _File, step: str) -> str:
 
 
 def _about(file: _File) -> dict[str, object]:
-    """Return what programs are told; of a folder in a list of more than it only the folder."""
+    """Return a file's entry in a JSON listing. An unexpanded folder artifact is a single entry."""
     return {
         "artifact": file.record.key.text,
         "version": file.record.sequence,
@@ -223,15 +223,16 @@ def _about(file: _File) -> dict[str, object]:
     }
 
 
-def _is_named(tag: str, said: str, weak: bool) -> bool:
-    """Tell whether a list of entity tags holds this one; `weak`: also as one that is only alike."""
-    tags = [each.strip() for each in said.split(",")]
-    return said == "*" or tag in [each.removeprefix("W/") if weak else each for each in tags]
+def _etag_matches(tag: str, text: str, weak: bool) -> bool:
+    """Return whether a header's list of entity tags contains `tag`; with `weak`, ignore `W/` prefixes."""
+    tags = [each.strip() for each in text.split(",")]
+    return text == "*" or tag in [each.removeprefix("W/") if weak else each for each in tags]
 
 
-def _range_of(said: str, size: int) -> tuple[int, int] | None:
-    """Return from where to where is asked for, nothing if there is no such part; None: ignore it."""
-    found = _RANGE.fullmatch(said)
+def _range_of(text: str, size: int) -> tuple[int, int] | None:
+    """Parse a `Range` header into (start, stop): an empty range if unsatisfiable, None to ignore the header.
+    """
+    found = _RANGE.fullmatch(text)
     if found is None or found[1] == found[2] == "":
         return None
     if not found[1]:
@@ -240,14 +241,14 @@ def _range_of(said: str, size: int) -> tuple[int, int] | None:
     return None if found[2] and last < start else (start, min(last + 1, size))
 
 
-# --- who gets it ------------------------------------------------------------------------------
+# --- authentication -------------------------------------------------------------------------------
 
 MOST_CONNECTIONS = 64
-_CONNECTION_SECONDS = 3600.0  # then no further request is answered on it
+_CONNECTION_SECONDS = 3600.0  # after this, the connection accepts no further request
 
 
 class HttpsFiles:
-    """Speaks HTTP at the HTTPS port of one peer."""
+    """Serves HTTP requests on a peer's HTTPS port."""
 
     def __init__(self, contents: Contents, port: HttpsPort) -> None:
         self._contents = contents
@@ -256,10 +257,10 @@ class HttpsFiles:
         self._busy = 0
 
     async def serve(self, stream: TlsStream, address: Address) -> None:
-        """Answer one connection until its end."""
+        """Serve one connection until it closes."""
         self._busy += 1
         try:
-            allowed, refusal = self._judge(stream)
+            allowed, refusal = self._check_certificate(stream)
 
             async def answer(request: h11.Request) -> Page | Download:
                 if not allowed:
@@ -273,8 +274,8 @@ class HttpsFiles:
         finally:
             self._busy -= 1
 
-    def _judge(self, stream: TlsStream) -> tuple[bool, Page | None]:
-        """Tell whether a certificate lets in whoever is there, or what to answer; None: the token decides."""
+    def _check_certificate(self, stream: TlsStream) -> tuple[bool, Page | None]:
+        """Return (allowed, error page) for a new connection. With (False, None), the token decides."""
         if self._busy > MOST_CONNECTIONS:
             return False, text_page("too many connections: try again soon", 503)
         try:
@@ -286,9 +287,9 @@ class HttpsFiles:
         return member is not None, None
 
     def _check_token(self, request: h11.Request) -> Page | None:
-        """Return what to answer to somebody without the right token."""
-        said = next((value for name, value in request.headers if name == b"authorization"), b"")
-        shown = _token_in(said)
+        """Return an error page unless the request carries the correct token."""
+        text = next((value for name, value in request.headers if name == b"authorization"), b"")
+        shown = _token_in(text)
         if self._port.token and hmac.compare_digest(shown, self._port.token.encode()):
             return None
         if not self._port.token:
@@ -301,11 +302,11 @@ class HttpsFiles:
 
 
 def _nothing() -> None:
-    """Nobody else wants this place."""
+    """Do nothing: this port does not evict idle connections."""
 
 
-def _token_in(said: bytes) -> bytes:
-    scheme, _, rest = said.strip().partition(b" ")
+def _token_in(text: bytes) -> bytes:
+    scheme, _, rest = text.strip().partition(b" ")
     if scheme.lower() == b"bearer":
         return rest.strip()
     if scheme.lower() == b"basic":
@@ -317,13 +318,13 @@ def _token_in(said: bytes) -> bytes:
 
 
 class _Stream:
-    """A TLS connection as trio's streams are: one end at a time, and errors of theirs."""
+    """Adapts a `TlsStream` to the interface and exceptions of trio's streams."""
 
     def __init__(self, stream: TlsStream) -> None:
         self._stream = stream
 
     async def receive_some(self, max_bytes: int) -> bytes:
-        """Return what comes next; nothing at the end."""
+        """Return the next bytes; empty at EOF."""
         buffer = bytearray(max_bytes)
         try:
             return bytes(buffer[: await self._stream.receive_into(memoryview(buffer))])
@@ -331,7 +332,7 @@ class _Stream:
             raise trio.BrokenResourceError from error
 
     async def send_all(self, data: bytes | memoryview) -> None:
-        """Hand all bytes to the kernel."""
+        """Write all of `data` to the socket."""
         try:
             await self._stream.send_all(data)
         except OSError as error:

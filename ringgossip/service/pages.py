@@ -1,6 +1,6 @@
-"""The pages of the status port, one line of a table each.
+"""The pages of the status port: health, status, Prometheus metrics and the cluster page.
 
-How they are served, and to whom, is the subject of `service/http.py`.
+`pages_of` holds the routing table. `service/http.py` has the server and its access checks.
 """
 
 import base64
@@ -33,20 +33,21 @@ from ringgossip.service.health import BUCKETS, RECEIVED, SENT, Durations, Tally,
 from ringgossip.service.http import Feed, Page, Pages, Query, json_page
 
 # --- metrics ----------------------------------------------------------------------------------
+# Prometheus metrics, collected at scrape time from a per-peer registry.
 #
-# Metrics for Prometheus, gathered when it asks, from a registry of this peer's own.
+# The five `sync_*` names match existing dashboards of the rsync daemon that ringgossip replaces.
+# `sync_bytes_transferred` is a gauge only to keep its name: promtool requires counters to end in `_total`.
+# Every peer counter is exported as `ringgossip_*_total`, and the most used ones also under Prometheus' naming
+# convention, with the unit last.
 #
-# The five `sync_*` names are those that dashboards of the reference already draw. `sync_bytes_transferred` is
-# a gauge for that reason: promtool wants `_total` behind counters. Everything a peer counts is there too, as
-# `ringgossip_*_total`; what dashboards need most is there by Prometheus' conventions too, with the unit last.
-# Every series is there from the start, so that a rate sees the first change of it, and an alert about
-# something that never happened is not an alert about nothing. Loaded only where `status:` is switched on.
+# Every series exists from startup, so that `rate()` sees its first increment and alerts never refer to a
+# missing series. This module is imported only if `status:` is set.
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 _LABELS = ("data_type", "peer", "direction")
 
-# What a peer counts, and what it means.
+# Counter name -> help text.
 COUNTERS = {
     "bytes_resent": "Bytes of chunks sent again, since a bulk connection broke or fell behind",
     "artifacts_completed": "Artifacts that were received whole and became visible",
@@ -84,7 +85,7 @@ COUNTERS = {
     "unknown_messages": "Messages that this version does not know",
 }
 
-# The same by convention: name -> what is counted.
+# Aliases that follow Prometheus' naming convention: alias -> counter name.
 CONVENTIONAL = {
     "received_bytes": "chunk_bytes_received",
     "sent_bytes": "chunk_bytes_sent",
@@ -95,7 +96,7 @@ _NO_LETTER = re.compile(r"[^a-z0-9_]")
 
 
 class PeerCollector(Collector):
-    """Turns one peer's numbers into metrics. `gauges` gives name -> (meaning, value)."""
+    """Exports one peer's statistics as metrics. `gauges` returns name -> (help text, value)."""
 
     def __init__(
         self,
@@ -112,7 +113,7 @@ class PeerCollector(Collector):
         self._queue = queue
 
     def collect(self) -> Iterable[Metric]:
-        """Return every metric as it is now."""
+        """Yield the current value of every metric."""
         yield InfoMetricFamily(
             "ringgossip", "Who this is", value={"node": self._node, "version": __version__}
         )
@@ -134,7 +135,7 @@ class PeerCollector(Collector):
 
     def _sync(self) -> Iterable[Metric]:
         tally = self._tally
-        none = {(kind, "", way): 0 for kind in KINDS for way in (RECEIVED, SENT)}
+        none = {(kind, "", direction): 0 for kind in KINDS for direction in (RECEIVED, SENT)}
         operations = CounterMetricFamily(
             "sync_operations", "Artifacts that came, by origin, or were confirmed, by holder", labels=_LABELS
         )
@@ -169,7 +170,7 @@ class PeerCollector(Collector):
 
 
 class Metrics:
-    """A registry of this peer's own: two peers may live in one process."""
+    """A Prometheus registry for one peer, since a process may run several peers."""
 
     def __init__(self, collector: PeerCollector) -> None:
         self._registry = CollectorRegistry(auto_describe=False)
@@ -178,19 +179,19 @@ class Metrics:
         GCCollector(registry=self._registry)
 
     def text(self) -> bytes:
-        """Return Prometheus' text format."""
+        """Return all metrics in Prometheus' text format."""
         return generate_latest(self._registry)
 
 
 def process_facts() -> dict[str, Any]:
-    """Return what the process itself costs: seconds of CPU, bytes resident, descriptors."""
+    """Return this process's CPU seconds, resident bytes and number of open file descriptors."""
     usage = resource.getrusage(resource.RUSAGE_SELF)
     try:
         with open("/proc/self/statm", encoding="ascii") as file:  # noqa: PTH123
             resident = int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
         descriptors = len(os.listdir("/proc/self/fd"))  # noqa: PTH208
     except OSError:
-        # No /proc, as on macOS, which counts in bytes: the largest size there was is the nearest.
+        # Without /proc, use the peak RSS instead. macOS reports it in bytes, other systems in KiB.
         resident = usage.ru_maxrss * (1 if sys.platform == "darwin" else 1024)
         descriptors = len(os.listdir("/dev/fd"))  # noqa: PTH208
     return {
@@ -204,10 +205,10 @@ def process_facts() -> dict[str, Any]:
 
 
 def pages_of(peer: Peer, watch: Watch) -> Pages:
-    """Return the pages of this peer by their path; each is made when it is asked for, from memory."""
+    """Return the page handlers by path. Each builds its page on request, from memory."""
 
     def counters() -> Mapping[str, int]:
-        # Those of the status page: they begin at 0, as rates want it.
+        # Use the counters from `status`, which start at 0 as `rate()` requires.
         counted: Mapping[str, int] = peer.status()["counters"]
         return counted
 
@@ -236,18 +237,17 @@ def pages_of(peer: Peer, watch: Watch) -> Pages:
     }
 
 
-# --- the page about the whole cluster -------------------------------------------------------------
-#
-# `cluster.html` is one file without outside resources. It only shows what `/cluster/live`
-# tells each second, and what `/cluster/artifacts` finds. Names that users chose are text
-# to it, and its policy lets no other script or style run.
+# --- the cluster page -----------------------------------------------------------------------------
+# `cluster.html` is self-contained. It renders the updates that `/cluster/live` sends every second, and the
+# search results of `/cluster/artifacts`. It treats user-chosen names as plain text, and its Content Security
+# Policy blocks all other scripts and styles.
 
-_FRESH = 0.9  # seconds: whoever looks in one second sees the same, made once
-_LONGEST = 600  # letters of a question
+_CACHE_SECONDS = 0.9  # all viewers within this time share one cached cluster status
+_MAX_PARAMETER = 600  # characters per query parameter
 
 
 class ClusterPage:
-    """Answers browsers, and programs that want the same as JSON."""
+    """Serves the cluster page, and its data as JSON."""
 
     def __init__(self, peer: Peer) -> None:
         self._peer = peer
@@ -255,35 +255,35 @@ class ClusterPage:
         self._page = Page(200, "text/html; charset=utf-8", text.encode(), policy(text))
         self._made = trio.Lock()
         self._line = b""
-        self._made_at = -_FRESH
+        self._made_at = -_CACHE_SECONDS
 
     async def page(self, query: Query) -> Page:
-        """Return the page itself, the same for every peer."""
+        """Return the static HTML page."""
         return self._page
 
     async def now(self, query: Query) -> Page:
-        """Return how the cluster is."""
+        """Return the cluster status as JSON."""
         return Page(200, "application/json", await self._latest() + b"\n")
 
     async def live(self, query: Query) -> Feed:
-        """Go on telling how the cluster is."""
+        """Stream the cluster status as server-sent events."""
         return Feed(self._latest)
 
     async def artifacts(self, query: Query) -> Page:
-        """Return a page of artifacts: `kind`, `text`, `node`, `lacking`, `after` say which."""
-        asked = {name: query.get(name, "")[:_LONGEST] for name in ("kind", "text", "node", "after")}
-        return json_page(await self._peer.search(**asked, lacking=query.get("lacking", "") == "yes"))
+        """Return one page of artifacts, selected by `kind`, `text`, `node`, `lacking` and `after`."""
+        params = {name: query.get(name, "")[:_MAX_PARAMETER] for name in ("kind", "text", "node", "after")}
+        return json_page(await self._peer.search(**params, lacking=query.get("lacking", "") == "yes"))
 
     async def _latest(self) -> bytes:
         async with self._made:
-            if trio.current_time() >= self._made_at + _FRESH:
+            if trio.current_time() >= self._made_at + _CACHE_SECONDS:
                 self._line = json.dumps(await self._peer.cluster()).encode()
                 self._made_at = trio.current_time()
             return self._line
 
 
 def policy(text: str) -> tuple[tuple[str, str], ...]:
-    """Return headers that let a page run its own script and style, and nothing that came with data."""
+    """Return Content Security Policy headers that allow only the inline script and style in `text`."""
 
     def own(tag: str) -> str:
         parts = re.findall(f"<{tag}>(.*?)</{tag}>", text, re.DOTALL)

@@ -67,7 +67,7 @@ def test_a_killed_peer_is_one_clear_error_and_the_next_call_starts_it_again(
 def test_a_killed_peer_is_started_again_for_a_program_that_asks_nothing(
     node: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(attachment, "_STEADY", 0.0)
+    monkeypatch.setattr(attachment, "_MIN_UPTIME", 0.0)
     with ringgossip.run_in_thread(node) as peer:
         pid = peer.status()["pid"]
         os.kill(pid, signal.SIGKILL)

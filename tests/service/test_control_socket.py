@@ -16,7 +16,7 @@ from waiting import TIMEOUT
 
 from ringgossip.config import PeerConfig
 from ringgossip.node.peer import Peer
-from ringgossip.service.calls import CALLS, _Steps
+from ringgossip.service.calls import CALLS, _ProgressReporter
 from ringgossip.service.control_socket import (
     MOST_CONNECTIONS,
     HangUp,
@@ -271,7 +271,7 @@ async def test_a_program_that_hangs_up_while_it_is_told_of_progress_is_no_bug(ca
     talk = _Talk(_Connection(cast(trio.SocketStream, ours), trio.CancelScope(), Lines(MAX_REQUEST)))
 
     async def publish(peer: Peer, given: Any, talk: Any) -> None:
-        async with _Steps(talk) as note:
+        async with _ProgressReporter(talk) as note:
             await theirs.aclose()
             note("hash", 1, 2)
             await trio.sleep_forever()

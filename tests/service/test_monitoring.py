@@ -14,7 +14,7 @@ from ringgossip.identity import Address
 from ringgossip.protocol.core import Spent
 from ringgossip.protocol.download.transfer import NO_HOLDER
 from ringgossip.protocol.upload.budget import spent_until
-from ringgossip.service.health import _MOST_TRANSFERS, BUCKETS, RECEIVED, SENT, Tally, Watch
+from ringgossip.service.health import _MAX_TRANSFERS, BUCKETS, RECEIVED, SENT, Tally, Watch
 
 MODEL = "models/gpu-1/a/b.pth"
 
@@ -128,12 +128,12 @@ def test_names_from_outside_cannot_fill_the_memory() -> None:
 
 def test_a_peer_that_saw_many_names_still_counts_the_newest_ones() -> None:
     counted, _ = tally()
-    for number in range(_MOST_TRANSFERS + 1):
+    for number in range(_MAX_TRANSFERS + 1):
         counted.hear(events.ArtifactAnnounced(f"npz/gpu-1/{number}", 1, 7))
     counted.hear(events.ArtifactAnnounced(MODEL, 1, 5000))
     counted.hear(events.CopyConfirmed(MODEL, 1, "vast-2"))
     assert counted.bytes["models", "vast-2", SENT] == 5000
-    assert len(counted._sizes) == _MOST_TRANSFERS
+    assert len(counted._sizes) == _MAX_TRANSFERS
 
 
 def test_what_was_withdrawn_stalls_no_more() -> None:
