@@ -1,8 +1,8 @@
-"""Run one command, and turn whatever went wrong into one line and an exit code.
+"""The command line entry point: run one command, and turn errors into a message and an exit code.
 
-0 done, 1 failed or not yet true, 2 wrong usage or configuration, 130 stopped
-by Ctrl-C. Errors go to standard error, `--json` or not, so that standard
-output holds one object or nothing. A traceback means a bug of ours.
+Exit codes: 0 success, 1 failure or condition not met yet, 2 usage or configuration error, 130 Ctrl-C. Errors
+go to standard error even with `--json`, so standard output holds one JSON object or nothing. A traceback
+means a bug in ringgossip.
 """
 
 import gc
@@ -20,19 +20,19 @@ INTERRUPTED = 130
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run one command, `sys.argv` unless given, and return its exit code."""
+    """Run the command in `arguments` (default: `sys.argv`) and return its exit code."""
     if arguments is not None:
         return _run(arguments)
-    _open_what_is_closed()
+    _reopen_closed_streams()
     try:
         return _run(sys.argv[1:])
     finally:
-        # This process ends: looking for garbage in all its modules a last time is a sixth of a peer's CPU.
+        # Skip the garbage collection at interpreter exit: it costs a sixth of a peer's CPU time.
         gc.freeze()
 
 
-def _open_what_is_closed() -> None:
-    """Let standard streams that the caller closed (`>&-`) lead nowhere; nothing else gets their numbers."""
+def _reopen_closed_streams() -> None:
+    """Open /dev/null for standard streams that the caller closed (`>&-`), so no file reuses their fds."""
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
             setattr(sys, name, open(os.devnull, mode))  # noqa: SIM115, PTH123  For as long as we run.
@@ -49,7 +49,7 @@ def _run(arguments: Sequence[str]) -> int:
             sys.stdout.flush()
             return code if isinstance(code, int) else 0
         except BaseExceptionGroup as group:
-            # Tasks report in groups; a user's mistake is one error, however deep it was found.
+            # Trio wraps task errors in nested groups; report a user's mistake as a single error.
             raise only_error(group) from None
     except RinggossipError as error:
         return _fail(str(error), error.exit_code)
@@ -60,17 +60,17 @@ def _run(arguments: Sequence[str]) -> int:
     except KeyboardInterrupt:
         return _fail("stopped", INTERRUPTED)
     except BrokenPipeError:
-        # The reader (`| head`) has seen enough. The interpreter must not flush into the pipe again.
+        # The reader (`| head`) closed the pipe. Stop the interpreter from flushing into it at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 1
     except OSError as error:
-        # A disk or a socket that does not obey is for the operator, not for our bug list.
+        # A disk or socket error is a problem for the operator, not a bug: no traceback.
         where = f"{error.filename}: " if error.filename else ""
         return _fail(f"{where}{error.strerror or error}", 1)
 
 
 def _usage(error: "click.ClickException") -> str:
-    """Return click's complaint, and where the usage is told."""
+    """Return click's error message with a pointer to `--help`."""
     context = getattr(error, "ctx", None)
     hint = f" (see `{context.command_path} --help`)" if context else ""
     return f"{error.format_message().rstrip('.')}{hint}"

@@ -1,7 +1,7 @@
-"""The table of commands. A command's module is loaded only when it runs.
+"""The command table. A command's module is imported only when the command runs.
 
-To add one: write a click command called `<name>_command` in the module of its subject, or in a new one,
-and add its line here. The sentence stands here too, so that `--help` loads none.
+To add a command, write a click command called `<name>_command` and add a row here. The row repeats the
+one-line summary so that `ringgossip --help` imports no command module.
 """
 
 import difflib
@@ -11,7 +11,7 @@ import click
 
 from ringgossip import __version__
 
-# name -> (module, what it does), in the order in which people need them.
+# name -> (module, summary), in the order in which a new user needs them.
 COMMANDS = {
     "init": ("ringgossip.cli.authority", "create a cluster: its authority and gossip key"),
     "enroll": ("ringgossip.cli.authority", "write the credentials of one node"),
@@ -51,7 +51,7 @@ COMMANDS = {
 
 
 class LazyGroup(click.Group):
-    """A group that knows its commands by name and loads the one that is asked for."""
+    """A click group that imports a command's module on first use."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)

@@ -36,7 +36,7 @@ def artifacts_command(
     data: Path | None,
     as_json: bool,
 ) -> None:
-    """Show the catalog: every artifact of the cluster, or those of one KIND."""
+    """List the cluster's artifacts and their holders, optionally of one KIND only."""
     filters: dict[str, Any] = {"board_type": board_type, "num_players": num_players}
     with local_client(data) as client:
         given = {name: value for name, value in filters.items() if value is not None}
@@ -117,8 +117,8 @@ def publish_command(
 ) -> int:
     """Publish the file PATH as an artifact of KIND.
 
-    Programs may write to a database meanwhile: a snapshot is published. Exit code 1
-    if fewer than --copies nodes have it in time; it stays published.
+    A database is published as a snapshot, so programs may keep writing to it. Exit code 1 if fewer than
+    --copies other nodes hold the artifact at the timeout; it stays published.
     """
     from ringgossip.cli.output import Bar
 
@@ -168,10 +168,10 @@ def receipt_text(receipt: "Receipt") -> str:
 @data_option
 @json_option
 def withdraw_command(artifact: str, timeout: float, data: Path | None, as_json: bool) -> None:
-    """End ARTIFACT, kind/origin/name, which this node published.
+    """Unlist ARTIFACT (kind/origin/name), which this node published.
 
-    No node lists or wants it any more, and no alarm is raised about its copies.
-    No file is moved or deleted anywhere. Publish it again to start anew.
+    Nodes stop listing and downloading it, and stop warning about its copy count. No file is moved or deleted
+    on any node. Publish it again to list it again.
     """
     with local_client(data) as client:
         ended = client.withdraw(artifact, timeout=timeout)
@@ -208,9 +208,9 @@ def wait_command(
 ) -> None:
     """Wait until the newest obtainable version of NAME is on this node, and print its path.
 
-    The node asks for it if it does not want it by itself. If only an older copy is here
-    in time, its path is printed with a warning. Exit code 1 if there is none; the error
-    says what is known of it.
+    The node downloads it even if its placement rules would not. If only an older version is here at the
+    timeout, that path is printed with a warning. Exit code 1 if no version is here; the error says what is
+    known about the artifact.
     """
     with local_client(data) as client:
         artifact = client.wait_for(
@@ -223,7 +223,7 @@ def wait_command(
 
 # --- sync -------------------------------------------------------------------------------------
 
-_MOST_SHOWN = 50
+_MAX_SHOWN = 50
 
 
 @click.command("sync", epilog=KINDS_HELP)
@@ -263,10 +263,10 @@ def sync_command(
     data: Path | None,
     as_json: bool,
 ) -> int:
-    """Bring artifacts of KIND, or `all`, to nodes.
+    """Copy the artifacts of KIND (or `all`) to the target nodes now.
 
-    It ends when every artifact is where it should be. If one cannot be, it says why
-    and the exit code is 1; the artifact still comes as soon as that is possible.
+    Returns when every target holds every artifact. Otherwise it prints the reason and exits with code 1; the
+    artifact is still copied as soon as that becomes possible.
     """
     with local_client(data) as client:
         result = client.sync(
@@ -279,7 +279,7 @@ def sync_command(
             exclude_nodes=_names(exclude),
             bandwidth_limit=bandwidth,
             timeout=timeout,
-            progress=_Pace() if wait else None,
+            progress=_SyncProgress() if wait else None,
         )
     emit(result, as_json, lambda: _sync_text(result))
     return 0 if result["success"] else 1
@@ -289,20 +289,20 @@ def _names(words: str) -> list[str]:
     return [word.strip() for word in words.split(",") if word.strip()]
 
 
-class _Pace:
-    """Tells rate and time left on standard error, once a second."""
+class _SyncProgress:
+    """Progress callback that prints the rate and the time left to standard error once a second."""
 
     def __init__(self) -> None:
-        self._began = self._told = time.monotonic()
+        self._began = self._printed_at = time.monotonic()
         self._first: int | None = None
 
     def __call__(self, phase: str, done: int, total: int) -> None:
         now = time.monotonic()
         if self._first is None:
             self._first = done
-        if now < self._told + 1.0:
+        if now < self._printed_at + 1.0:
             return
-        self._told = now
+        self._printed_at = now
         rate = (done - self._first) / (now - self._began)
         left = f", {seconds_text((total - done) / rate)} left" if rate > 0 and total > done else ""
         note(f"{bytes_text(done)} of {bytes_text(total)}, {rate_text(rate)}{left}")
@@ -316,10 +316,10 @@ def _sync_text(result: dict[str, Any]) -> str:
         lines[0] = f"{details['message']}; {moved} in {seconds_text(result['duration_seconds'])}."
     bad = [item for item in details["items"] if item["outcome"] not in ("moved", "already_present")]
     if bad:
-        shown = [[item["artifact"], item["target"], item["outcome"]] for item in bad[:_MOST_SHOWN]]
+        shown = [[item["artifact"], item["target"], item["outcome"]] for item in bad[:_MAX_SHOWN]]
         lines.append(table(["artifact", "target", "outcome"], shown))
-        if len(bad) > _MOST_SHOWN:
-            lines.append(f"and {len(bad) - _MOST_SHOWN} more")
+        if len(bad) > _MAX_SHOWN:
+            lines.append(f"and {len(bad) - _MAX_SHOWN} more")
     return "\n".join(lines)
 
 
@@ -333,9 +333,9 @@ def _sync_text(result: dict[str, Any]) -> str:
 @data_option
 @json_option
 def drain_command(deadline: float | None, data: Path | None, as_json: bool) -> int:
-    """Copy what has too few copies elsewhere, the data with the fewest first.
+    """Copy artifacts that have too few copies to other nodes, those with the fewest copies first.
 
-    Exit code 1 if something still has too few copies at the end.
+    Exit code 1 if an artifact still has too few copies at the end.
     """
     with local_client(data) as client:
         result = client.drain(deadline)
@@ -344,7 +344,7 @@ def drain_command(deadline: float | None, data: Path | None, as_json: bool) -> i
 
 
 def text_of(result: dict[str, Any]) -> str:
-    """Return the report for a person."""
+    """Format the result of a drain as text."""
     took = seconds_text(result["duration_seconds"])
     below = result["below"]
     if not below:
@@ -356,9 +356,7 @@ def text_of(result: dict[str, Any]) -> str:
 
 
 # --- explain ----------------------------------------------------------------------------------
-#
-# The first word is a reason code for scripts, then comes a paragraph for people: which rule, which weight,
-# which holder, which limit.
+# Output: a reason code for scripts, then a paragraph that names the deciding rule, weight, holder or limit.
 
 
 @click.command("explain")
@@ -367,7 +365,7 @@ def text_of(result: dict[str, Any]) -> str:
 @data_option
 @json_option
 def explain_command(artifact: str, node: str, data: Path | None, as_json: bool) -> None:
-    """Say why NODE has, lacks or will get ARTIFACT, which is kind/origin/name."""
+    """Explain why NODE has, lacks or will get ARTIFACT (kind/origin/name)."""
     with local_client(data) as client:
         answer = client.explain(artifact, node)
     emit(answer, as_json, lambda: f"{answer['code']}\n{answer['sentence']}")

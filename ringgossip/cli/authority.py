@@ -25,9 +25,9 @@ if TYPE_CHECKING:
 @json_option
 @unused_data_option
 def init_command(folder: Path, cluster: str, as_json: bool) -> None:
-    """Create a cluster: its authority and gossip key, in the new folder DIR.
+    """Create a cluster: its certificate authority and gossip key, in the new folder DIR.
 
-    The authority's key never leaves DIR. Whoever has it can add nodes.
+    The authority's private key stays in DIR. Anyone who has that key can add nodes.
     """
     from ringgossip.identity.authority import create_cluster
 
@@ -47,8 +47,8 @@ def init_command(folder: Path, cluster: str, as_json: bool) -> None:
 
 # --- enroll -----------------------------------------------------------------------------------
 
-# Where the printed example puts a node's credentials, as in the design's node.yaml.
-_THERE = "/etc/ringgossip"
+# The credentials folder used in the printed example.
+_CREDENTIALS_DIR = "/etc/ringgossip"
 
 
 @click.command("enroll")
@@ -72,8 +72,8 @@ _THERE = "/etc/ringgossip"
 def enroll_command(folder: Path, node: str, output: Path | None, may: tuple[str, ...], as_json: bool) -> None:
     """Write credentials for one node, signed by the authority in DIR.
 
-    Enroll the same name again to replace a machine: the new credentials are valid
-    instead of the old ones, everywhere and at once.
+    To replace a machine, enroll the same name again: the new credentials supersede the old ones on all nodes
+    at once.
     """
     from ringgossip.identity.authority import enroll
     from ringgossip.identity.certificate import read_rights
@@ -106,22 +106,22 @@ def _next_steps(written: Path, node: str, cluster: str, generation: int) -> str:
         f"\n"
         f"Next:\n"
         f"  1. copy its files to the node:\n"
-        f"       ssh {node} mkdir -p {_THERE}\n"
-        f"       scp -p {shlex.quote(str(written))}/* {node}:{_THERE}/\n"
-        f"  2. write {_THERE}/node.yaml there:\n"
+        f"       ssh {node} mkdir -p {_CREDENTIALS_DIR}\n"
+        f"       scp -p {shlex.quote(str(written))}/* {node}:{_CREDENTIALS_DIR}/\n"
+        f"  2. write {_CREDENTIALS_DIR}/node.yaml there:\n"
         f"       cluster: {cluster}\n"
         f"       node: {node}\n"
         f"       data: /data/ringgossip\n"
-        f"       credentials: {_THERE}\n"
+        f"       credentials: {_CREDENTIALS_DIR}\n"
         f'       seeds: ["address.of.another.node:7946"]\n'
         f"  3. start it there:\n"
-        f"       ringgossip peer --config {_THERE}/node.yaml"
+        f"       ringgossip peer --config {_CREDENTIALS_DIR}/node.yaml"
     )
 
 
 # --- token ------------------------------------------------------------------------------------
 
-_MOST_SEEDS = 5
+_MAX_SEEDS = 5
 
 
 @click.command("token")
@@ -176,15 +176,15 @@ def token_command(
     data: Path | None,
     as_json: bool,
 ) -> None:
-    """Print a token, signed by the authority in DIR: a line that makes machines members.
+    """Print a join token, signed by the authority in DIR. Machines use it with `ringgossip join`.
 
-    Whoever has it can start peers until it expires, and all of them leave then. It
-    is a secret. Each machine makes a key of its own; one token serves many.
+    Keep the token secret: anyone who has it can start peers until it expires. When it expires, all of those
+    peers leave the cluster. One token serves many machines; each generates its own key.
     """
     from ringgossip.identity.certificate import read_rights
     from ringgossip.identity.tokens import make_token
 
-    asked = _listed(seeds) if seeds else _known(data)
+    asked = _parse_seeds(seeds) if seeds else _default_seeds(data)
     token = make_token(
         folder, names, validity=duration(expires), seeds=asked, ephemeral=ephemeral, may=read_rights(may)
     )
@@ -192,7 +192,7 @@ def token_command(
     name = token.grant.token
     if output is not None:
         _write_token(output, token.text())
-    said = {
+    result = {
         "token": token.text() if output is None else None,
         "name": name,
         "names": token.names,
@@ -205,7 +205,7 @@ def token_command(
         note(f"{name} lets in {token.names} until {ends}; they may publish {rights}.")
         note(f"To end it: ringgossip revoke {folder} {name}")
     if output is None or as_json:
-        emit(said, as_json, token.text)
+        emit(result, as_json, token.text)
 
 
 def _write_token(file: Path, text: str) -> None:
@@ -217,17 +217,17 @@ def _write_token(file: Path, text: str) -> None:
         raise UsageError(f"{file} cannot be written: {error.strerror}") from None
 
 
-def _listed(seeds: str) -> tuple[str, ...]:
+def _parse_seeds(seeds: str) -> tuple[str, ...]:
     from ringgossip.config import DEFAULT_PORT
     from ringgossip.identity import Address
 
     return tuple(str(Address.parse(seed.strip(), DEFAULT_PORT)) for seed in seeds.split(",") if seed.strip())
 
 
-def _known(data: Path | None) -> tuple[str, ...]:
-    """Return where the local peer and some others that it knows are; nothing if none is named.
+def _default_seeds(data: Path | None) -> tuple[str, ...]:
+    """Return seed addresses from the local peer's member list; none if `data` is not given.
 
-    Those that stay, and whose version lets in who joins by a token.
+    A seed must be alive, enrolled, not ephemeral, and recent enough to admit token nodes.
     """
     from ringgossip.protocol.membership.node_metadata import JOINED, TOKENS
 
@@ -246,14 +246,13 @@ def _known(data: Path | None) -> tuple[str, ...]:
     ]
     if not found:
         raise UsageError("the local peer knows no member that stays: name seeds with --seeds HOST:PORT,...")
-    return tuple(found[:_MOST_SEEDS])
+    return tuple(found[:_MAX_SEEDS])
 
 
 # --- retire -----------------------------------------------------------------------------------
-#
-# The order is signed by the authority, in the folder that `init` made. Whichever peer gets it tells all
-# others, so the authority's key need not be where a peer runs: `-o FILE` writes the order, and `ringgossip
-# retire FILE` hands it over. Through ssh one line does both, with `-` for either file.
+# The authority (the folder that `init` created) signs a retirement order. The peer that receives the order
+# gossips it, so the authority's key need not be on a machine with a peer: `-o FILE` writes the order and
+# `ringgossip retire FILE` submits it. Both accept `-` as the file, for a pipe through ssh.
 
 
 @click.command("retire")
@@ -266,12 +265,12 @@ def _known(data: Path | None) -> tuple[str, ...]:
 def retire_command(
     place: Path, node: str | None, output: Path | None, dry_run: bool, data: Path | None, as_json: bool
 ) -> None:
-    """End what NAME published, for a machine that is gone for good.
+    """Unlist everything that a permanently removed node published.
 
-    The order is signed with the authority in DIR, or read from FILE. With --data
-    it goes to the local peer, which tells all others. No file is moved or deleted
-    anywhere, but its artifacts are hidden on every node. To keep them available, do
-    not retire it: a dead node needs no action. If the machine comes back, enroll it again.
+    The retirement order is signed with the authority in DIR, or read from FILE. With --data it is sent to the
+    local peer, which forwards it to all nodes. No file is moved or deleted, but the node's artifacts are
+    hidden on every node. To keep them available, do not retire the node: a dead node needs no action. If the
+    machine comes back, enroll it again.
     """
     if dry_run:
         if node is None:
@@ -288,10 +287,10 @@ def retire_command(
 
 
 def deliver(order: bytes, node: str, output: Path | None, data: Path | None, as_json: bool) -> None:
-    """Write an order to `output`, hand it to the peer on `data`, or both; say what was done."""
+    """Write an order to `output`, submit it to the peer in `data`, or both; print the result."""
     if output is None and data is None:
         raise UsageError("where to? hand the order to a peer with --data DIR, or write it with -o FILE")
-    said: dict[str, Any] = {"node": node, "order": None, "handed": False}
+    result: dict[str, Any] = {"node": node, "order": None, "handed": False}
     if output is not None and str(output) == "-":
         from ringgossip.identity.files import pem_of
 
@@ -299,14 +298,14 @@ def deliver(order: bytes, node: str, output: Path | None, data: Path | None, as_
         return
     if output is not None:
         _write_retirement(output, order)
-        said["order"] = str(output.absolute())
+        result["order"] = str(output.absolute())
     if data is not None:
         with local_client(data) as client:
             before = client.artifacts()
-            said |= {**client.retire(order), "handed": True}
+            result |= {**client.retire(order), "handed": True}
             retired = {one.text for one in client.artifacts(unlisted=True) if one.unlisted == "retired"}
-            said["hidden"] = _hidden([one for one in before if one.text in retired])
-    emit(said, as_json, lambda: _retirement_text(said))
+            result["hidden"] = _hidden([one for one in before if one.text in retired])
+    emit(result, as_json, lambda: _retirement_text(result))
 
 
 def _signed(folder: Path, node: str | None) -> tuple[bytes, str]:
@@ -355,23 +354,22 @@ def _hidden_text(opening: str, hidden: list[dict[str, Any]]) -> str:
     return f"{opening} {what} ({size}), {available} of them held by living nodes: {names}."
 
 
-def _retirement_text(said: dict[str, Any]) -> str:
-    if said["handed"]:
+def _retirement_text(result: dict[str, Any]) -> str:
+    if result["handed"]:
         return (
-            f"{said['node']} is shut out: no node lets it in, and what it published is listed no more; "
-            f"files stay where they are.\n{_hidden_text('This hides', said['hidden'])}"
+            f"{result['node']} is shut out: no node lets it in, and what it published is listed no more; "
+            f"files stay where they are.\n{_hidden_text('This hides', result['hidden'])}"
         )
-    file = said["order"]
+    file = result["order"]
     return (
-        f"The order that retires {said['node']} is in {file}.\n"
-        f"It will hide everything that {said['node']} published, also what other nodes hold.\n"
+        f"The order that retires {result['node']} is in {file}.\n"
+        f"It will hide everything that {result['node']} published, also what other nodes hold.\n"
         f"Give it to a peer:\n  ringgossip retire {file} --data DIR"
     )
 
 
 # --- revoke -----------------------------------------------------------------------------------
-#
-# It signs the same order as `ringgossip retire`, which every peer passes on.
+# Signs the same order as `ringgossip retire`.
 
 
 @click.command("revoke")
@@ -386,13 +384,14 @@ def _retirement_text(said: dict[str, Any]) -> str:
 def revoke_command(
     authority: Path, name: str, replaced: bool, output: Path | None, data: Path | None, as_json: bool
 ) -> None:
-    """Shut a node out everywhere, or all that joined by a token, and list no more what they published.
+    """Revoke the credentials of a node, or of all nodes that joined with a token, and unlist their artifacts.
 
-    TOKEN is its name (`token-...`), the token itself, or - for standard input.
-    AUTHORITY is the folder that `ringgossip init` made. With --data the local peer
-    gets the order and tells all others; those that are away hear of it when they are
-    back. -o writes it to a file for `ringgossip retire FILE --data DIR` on another
-    machine. No file of anybody is moved or deleted. Enroll NODE again to let it back in.
+    AUTHORITY is the folder that `ringgossip init` created. TOKEN is the token's name (`token-...`), the token
+    itself, or - to read it from standard input.
+
+    With --data the order is sent to the local peer, which forwards it to all nodes; offline nodes receive it
+    when they return. With -o it is written to a file, for `ringgossip retire FILE --data DIR` on another
+    machine. No file is moved or deleted on any node. To readmit NODE, enroll it again.
     """
     from ringgossip.identity.authority import retire
     from ringgossip.identity.tokens import is_token, read_token
@@ -403,10 +402,9 @@ def revoke_command(
 
 
 # --- rotate-keys ------------------------------------------------------------------------------
-#
-# The authority signs an order with the key in it; any peer takes it and tells all others. It is a secret: it
-# goes through the control socket, and on links. From a machine without a peer it goes through ssh, with `-`
-# for the file.
+# The authority signs an order that contains the new key; any peer accepts and forwards it. The order is
+# secret, so it travels only over the control socket and peer links. From a machine without a peer, pipe it
+# through ssh with `-` as the file.
 
 
 @click.command("rotate-keys")
@@ -415,20 +413,21 @@ def revoke_command(
 @data_option
 @json_option
 def rotate_keys_command(place: Path, output: Path | None, data: Path | None, as_json: bool) -> None:
-    """Give all members a new gossip key, for instance when a node was shut out that knew the old one.
+    """Give all members a new gossip key, for example after revoking a node that knew the old one.
 
-    DIR is the folder that `ringgossip init` made. The local peer tells all others.
-    They seal with the new key 10 seconds later, and a minute after that they open
-    nothing sealed with older ones. A member that is away learns the key when it is back.
-    With -o the order is written, for `ringgossip rotate-keys FILE` on a machine with a
-    peer. It holds the key: keep it secret.
+    DIR is the folder that `ringgossip init` created. The local peer forwards the key to all members. They
+    start encrypting with it 10 seconds later, and reject older keys a minute after that. An offline member
+    receives the key when it returns.
+
+    With -o the order is written to a file, for `ringgossip rotate-keys FILE` on a machine with a peer. That
+    file contains the key: keep it secret.
     """
     from ringgossip.identity.authority import keep_gossip_key, order_gossip_key
 
     if not place.is_dir():
         packed = _read_key_order(place)
         with local_client(data) as client:
-            _tell(client.new_gossip_key(packed), as_json)
+            _print_rotation(client.new_gossip_key(packed), as_json)
         return
     order = order_gossip_key(place)
     if output is not None:
@@ -438,7 +437,7 @@ def rotate_keys_command(place: Path, output: Path | None, data: Path | None, as_
     with local_client(data) as client:
         waits_for = client.new_gossip_key(order.packed)
     keep_gossip_key(place, order)
-    _tell(waits_for, as_json)
+    _print_rotation(waits_for, as_json)
 
 
 def _read_key_order(file: Path) -> bytes:
@@ -463,7 +462,7 @@ def _write_key_order(file: Path, packed: bytes) -> None:
         raise UsageError(f"{file} cannot be written: {error.strerror}") from None
 
 
-def _tell(waits_for: list[str], as_json: bool) -> None:
+def _print_rotation(waits_for: list[str], as_json: bool) -> None:
     emit({"waits_for": waits_for}, as_json, lambda: _rotation_text(waits_for))
 
 

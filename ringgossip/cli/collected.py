@@ -1,4 +1,4 @@
-"""`ringgossip collected`: the one database of all games, and what came since."""
+"""`ringgossip collected`: show the merged game databases, and the games added since a sequence number."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -24,26 +24,26 @@ if TYPE_CHECKING:
 def collected_command(
     since: int | None, board_type: str | None, num_players: int | None, data: Path | None, as_json: bool
 ) -> None:
-    """Show the databases in which this node collects all games: where, how many, and from whom.
+    """Show the databases into which this node merges all games: paths, game counts and origins.
 
-    With --since also every game that came or changed after that number, oldest first.
+    With --since, also list every game added or changed after that sequence number, oldest first.
     """
     from ringgossip.collecting.reading import BOARD_ALIASES, Collected
     from ringgossip.content.metadata import check_board_type
 
     with local_client(data) as client:
-        told = client.status().get("collected")
-    if not told or not told["enabled"]:
+        collected = client.status().get("collected")
+    if not collected or not collected["enabled"]:
         raise OperationFailed("this peer collects no games: write `collect: true` in its node.yaml")
-    found = [Collected(Path(each["path"])) for each in told["databases"]]
+    found = [Collected(Path(each["path"])) for each in collected["databases"]]
     if board_type is not None:
         board = check_board_type(BOARD_ALIASES.get(board_type, board_type))
         found = [each for each in found if each.path.stem.rpartition("_")[0] == board]
     if num_players is not None:
         found = [each for each in found if each.path.stem.endswith(f"_{num_players}p")]
     shown: dict[str, Any] = {"databases": [each.as_dict() for each in found]}
-    shown |= {key: told[key] for key in ("left_out", "refused", "paused", "behind", "troubles")}
-    shown["skipped"] = told.get("skipped", [])  # A peer of 0.2.0 does not name them.
+    shown |= {key: collected[key] for key in ("left_out", "refused", "paused", "behind", "troubles")}
+    shown["skipped"] = collected.get("skipped", [])  # 0.2.0 peers do not report this.
     if len(found) == 1:
         shown |= shown["databases"][0]
     if since is not None:

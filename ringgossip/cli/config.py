@@ -1,7 +1,7 @@
-"""`ringgossip config`: show a configuration, and who set each value.
+"""`ringgossip config`: show or check a configuration, and where each value comes from.
 
-A `distributed_hosts.yaml` is read too, as one of its hosts understands it;
-`import` prints the node.yaml that says the same.
+The file may also be a `distributed_hosts.yaml`, read from the point of view of one of its hosts. `import`
+prints the equivalent node.yaml.
 """
 
 from collections.abc import Callable
@@ -35,13 +35,13 @@ _origin_option: Callable[[Callable[..., Any]], Callable[..., Any]] = click.optio
 def config_command(
     context: click.Context, /, config_path: Path | None, origin: bool, as_json: bool, **beside: str | None
 ) -> None:
-    """Show the effective configuration: the file, completed by environment and defaults."""
+    """Show the effective configuration: the file plus environment variables and defaults."""
     if context.invoked_subcommand is None:
         _show(config_path, origin, as_json, beside)
     else:
-        # What stands before `show`, `check` or `import` holds there too, unless it is said again.
-        said = {"config_path": config_path, "origin": origin, "as_json": as_json, **beside}
-        context.default_map = {"show": said, "check": said, "import": said}
+        # Options given before `show`, `check` or `import` become the subcommand's defaults.
+        given = {"config_path": config_path, "origin": origin, "as_json": as_json, **beside}
+        context.default_map = {"show": given, "check": given, "import": given}
 
 
 @config_command.command("show")
@@ -59,10 +59,10 @@ def show(config_path: Path | None, origin: bool, as_json: bool, **beside: str | 
 @json_option
 @beside_options
 def check(config_path: Path | None, as_json: bool, **beside: str | None) -> None:
-    """Say whether the file is right; each mistake is one line.
+    """Validate the configuration; print one line per error.
 
-    The credentials that it names are looked at too. They may be on another
-    machine: what is wrong with them is a note, and the file is still right.
+    The credentials are checked too. A problem with them is only a note and does not fail the check, because
+    they may be on another machine.
     """
     path = existing_config(config_path)
     config = _load(path, beside)
@@ -99,11 +99,11 @@ def import_hosts(
     cluster: str | None,
     as_json: bool,
 ) -> None:
-    """Print the node.yaml that a distributed_hosts.yaml means for one node.
+    """Convert a distributed_hosts.yaml to the node.yaml of one node, and print it.
 
-    A key without a meaning here is named in a notice, at the end of the text and in
-    `notices`. What the file cannot say (cluster, data, credentials) is taken from
-    the options; otherwise an example is printed, which you should change.
+    Keys that have no equivalent are listed at the end of the output (`notices` with --json). The hosts file
+    has no cluster name, data folder or credentials folder: give them as options, or replace the printed
+    example values.
     """
     from ringgossip.config.hosts_file import node_yaml, read_hosts_file, rules_for
 
@@ -169,7 +169,7 @@ def _show(path: Path | None, with_origin: bool, as_json: bool, beside: dict[str,
 
 
 def _as_table(config: PeerConfig, entries: list[tuple[Knob, Any]], with_origin: bool) -> str:
-    # The value comes last: it alone can be long.
+    # The value is the last column because only it can be long.
     rows = [
         (knob.key, *([config.origin(knob.key)] if with_origin else []), knob.unit or " ", _text(value))
         for knob, value in entries
@@ -185,7 +185,7 @@ def _value(config: PeerConfig, dotted_key: str) -> Any:
 
 
 def plain(value: Any) -> Any:
-    """Return a setting as JSON holds it: addresses and paths as text, blocks as objects."""
+    """Convert a setting to JSON types: addresses and paths to strings, blocks to objects."""
     if isinstance(value, Path | Address | Proxy):
         return str(value)
     if is_dataclass(value) and not isinstance(value, type):
@@ -196,7 +196,7 @@ def plain(value: Any) -> Any:
 
 
 def _text(value: Any) -> str:
-    """Return a setting on one line, as it could stand in the file."""
+    """Format a setting as one line of YAML."""
     value = plain(value)
     if value is None:
         return "null"

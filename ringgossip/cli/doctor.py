@@ -1,7 +1,7 @@
-"""`ringgossip doctor`: look at all that could be wrong with this node; each line is ok, or says what to do.
+"""`ringgossip doctor`: diagnose this node. Each check passes or says how to fix the problem.
 
-It reads files of this machine, asks the peer that runs here, and greets the configured seeds if none
-runs. It asks no other host: no metadata service of a provider, and nobody on the internet.
+It reads local files and queries the local peer; if no peer is running, it handshakes with the configured
+seeds. It contacts no other host: no cloud metadata service and no internet service.
 """
 
 import contextlib
@@ -46,7 +46,7 @@ from ringgossip.wire.seal import OVERHEAD_BYTES
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """`ok` None: it could not be looked at, `text` says why. `do` says what to do if `ok` is False."""
+    """The result of one check. `ok` is None if it could not run (`text` says why); `do` is the fix."""
 
     name: str
     ok: bool | None
@@ -55,26 +55,23 @@ class Finding:
 
 
 def well(name: str, text: str) -> Finding:
-    """Return a finding with which nothing is wrong."""
+    """Return a passed check."""
     return Finding(name, True, text)
 
 
 def wrong(name: str, text: str, do: str) -> Finding:
-    """Return a finding that somebody should see to."""
+    """Return a failed check with its fix."""
     return Finding(name, False, text, do)
 
 
 def unknown(name: str, text: str) -> Finding:
-    """Return what could not be looked at, and why."""
+    """Return a check that could not run, with the reason."""
     return Finding(name, None, text)
 
 
 # --- checks of this machine -------------------------------------------------------------------
-#
-# Check the files, disk, ports and variables of this machine. Nothing is sent.
-#
-# Each check returns a line that is ok, or says what to do. All are for somebody whose peer does not start as
-# much as for one whose peer runs.
+# Check this machine's files, disk, ports and environment variables, without network traffic. These checks
+# need no running peer, so they also help when the peer does not start.
 
 _MEMORY = ("tmpfs", "ramfs")
 _LAYERS = ("overlay", "aufs")
@@ -83,10 +80,10 @@ _SMALL_FILES = ("vfat", "msdos")
 
 
 def look_at_variables(config: PeerConfig, environment: Mapping[str, str]) -> list[Finding]:
-    """Say which variables of the reference and of ours count here, and which look misspelt."""
+    """Report which RINGGOSSIP_* and RINGRIFT_* variables take effect, and which seem misspelt."""
     said = "environment "
-    slips = [notice.removeprefix(said) for notice in config.notices if notice.startswith(said)]
-    found = [wrong("variables", slip, "correct it, or unset it") for slip in slips]
+    typos = [notice.removeprefix(said) for notice in config.notices if notice.startswith(said)]
+    found = [wrong("variables", typo, "correct it, or unset it") for typo in typos]
     origins = {key: origin.removeprefix("environment ") for key, origin in config.origins.items()}
     sets: dict[str, list[str]] = {}
     for key, origin in origins.items():
@@ -94,14 +91,14 @@ def look_at_variables(config: PeerConfig, environment: Mapping[str, str]) -> lis
             sets.setdefault(origin, []).append(key.partition(".")[0])
     counts = [f"{variable} sets {keys[0]}" for variable, keys in sorted(sets.items())]
     theirs = [name for name in sorted(environment) if name.startswith("RINGRIFT_")]
-    idle = [name for name in theirs if name not in sets and not any(name in slip for slip in slips)]
+    idle = [name for name in theirs if name not in sets and not any(name in typo for typo in typos)]
     if idle:
         counts.append(f"no meaning here, or overruled: {', '.join(idle)}")
     return [*found, well("variables", "; ".join(counts) or "none is set here")]
 
 
 def look_at_credentials(config: PeerConfig) -> list[Finding]:
-    """Check that certificate and keys are whole, this node's, valid for a while, and private."""
+    """Check that the certificate and keys are intact, belong to this node, are private and not expiring."""
     folder = config.credentials
     try:
         credentials = Credentials.load(folder)
@@ -168,7 +165,7 @@ def look_at_data(config: PeerConfig) -> list[Finding]:
 
 
 def file_system_of(folder: Path, table: Path = Path("/proc/self/mountinfo")) -> str:
-    """Return the kind of file system that a folder lies on, as `mount` names it; empty if nobody says."""
+    """Return the type of the file system that holds `folder`, as `mount` names it; empty if unknown."""
     try:
         lines = table.read_text(encoding="utf-8", errors="surrogateescape").splitlines()
     except OSError:
@@ -178,12 +175,12 @@ def file_system_of(folder: Path, table: Path = Path("/proc/self/mountinfo")) -> 
         before, _, after = line.partition(" - ")
         place = re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), before.split()[4])
         if place == mount:
-            found = after.split()[0]  # the last one lies on top of the others
+            found = after.split()[0]  # the last mount hides earlier ones
     return found
 
 
 def look_at_disk(config: PeerConfig) -> list[Finding]:
-    """Check that there is room, as the `disk:` rules count it."""
+    """Check free space against the `disk:` rules."""
     above = next(folder for folder in (config.data, *config.data.absolute().parents) if folder.exists())
     use, rules = disk_use(above), config.disk
     if use is None:
@@ -197,7 +194,7 @@ def look_at_disk(config: PeerConfig) -> list[Finding]:
 
 
 def look_at_port(config: PeerConfig) -> list[Finding]:
-    """Check that a peer could listen where it should; used when none runs."""
+    """Check that the configured ports can be bound; used when no peer is running."""
     try:
         open_ports(config.listen).close()
     except OperationFailed as error:
@@ -223,7 +220,7 @@ def look_at_mapping(config: PeerConfig, environment: Mapping[str, str]) -> list[
     if outside is None:
         text = f"{provider.name} does not map port {port}: nobody can connect to this node"
         do = f"{provider.how.format(port=port)}, or leave it: it connects to the others itself"
-        # Two such nodes have no direct way to each other, but all works.
+        # Not an error: two such nodes cannot connect directly, but replication still works.
         return [well("port mapping", f"{text}; to change that, {do}")]
     if outside not in config.advertise:
         do = f'set `advertise: ["{outside}"]`, or RINGGOSSIP_ADVERTISE={outside}'
@@ -235,17 +232,14 @@ def look_at_mapping(config: PeerConfig, environment: Mapping[str, str]) -> list[
 
 
 # --- checks of the cluster --------------------------------------------------------------------
-#
-# Check the ways between this node and the others, by asking the local peer or the seeds.
-#
-# While a peer runs, it knows: who is there, which ways are closed, what is missing. Where none runs, each
-# seed of the configuration is greeted as a peer would greet it. Nobody else is asked anything.
+# Check connectivity between this node and the others. A running peer reports members, failing routes and
+# missing data. Without one, handshake with each configured seed as a peer would.
 
-_PATIENCE = 5.0  # seconds for each seed
-_CLOCKS_DIFFER = 60.0  # seconds that a person who compares logs would notice
+_SEED_TIMEOUT = 5.0  # seconds per seed
+_MAX_CLOCK_SKEW = 60.0  # seconds of clock skew that would confuse a comparison of logs
 _ETHERNET_MSS = 1448
 FULL_PACKET = MAX_DATAGRAM_PLAINTEXT + OVERHEAD_BYTES
-_WAYS = {
+_ROUTE_LABELS = {
     "dial": "connecting to it",
     "link": "what is asked of it",
     "lane": "its bulk connection",
@@ -256,14 +250,14 @@ Members = Sequence[Mapping[str, Any]]
 
 
 def look_at_peer(status: Status) -> list[Finding]:
-    """Report the peer's own verdict, which says what to do."""
+    """Report the peer's own health summary, which includes the fix."""
     verdict = str(status["verdict"])
     if status["status"] == "healthy":
         found = [well("peer", verdict)]
     else:
         text, _, do = verdict.rpartition("; ")
         found = [wrong("peer", text or do, do if text else "see `ringgossip help operation`")]
-    # Each says under which condition something is to be done, which only a person knows.
+    # Warnings are notes, not failures: only the user knows whether their condition applies.
     return [*found, *(well("peer", f"note: {text}") for text in status["warnings"])]
 
 
@@ -277,19 +271,19 @@ def look_at_members(status: Status, members: Members) -> list[Finding]:
     if gone:
         text += f"; {names_text(gone)} vanished"
     versions = Counter(str(member["software"]) or "an unknown version" for member in alive)
-    told = ", ".join(f"{version} on {count}" for version, count in sorted(versions.items()))
+    report = ", ".join(f"{version} on {count}" for version, count in sorted(versions.items()))
     if len(versions) > 1:
-        told += ": they work together, and `ringgossip help upgrades` says what older ones lack"
-    return [well("members", text), well("versions", told)]
+        report += ": they work together, and `ringgossip help upgrades` says what older ones lack"
+    return [well("members", text), well("versions", report)]
 
 
 def look_at_ways(status: Status) -> list[Finding]:
-    """Report the ways to others that are closed for now."""
+    """Report the routes whose circuit breaker is not closed."""
     found: list[Finding] = []
     for breaker in status["breakers"]:
         if breaker["state"] == "closed":
             continue
-        way = _WAYS.get(breaker["route"], breaker["route"])
+        way = _ROUTE_LABELS.get(breaker["route"], breaker["route"])
         text = f"{breaker['peer']}: {way} failed {breaker['failures']} times: {breaker['reason']}"
         if breaker["route"] == "lane":
             found.append(well("ways", f"{text}; chunks go over TLS"))
@@ -349,7 +343,7 @@ def look_at_reachability(reach: Members | None, advertised: bool) -> list[Findin
 
 
 def look_at_datagrams(reach: Members | None) -> list[Finding]:
-    """Report whether UDP passes, and up to which size: full datagrams were sent there and back."""
+    """Report whether UDP works, and up to which size, from the peer's round trips of full-size datagrams."""
     sizes = {str(member["member"]): member["datagram"] for member in reach or ()}
     sizes = {name: size for name, size in sizes.items() if size is not None}
     if reach and not sizes:
@@ -372,12 +366,12 @@ def look_at_datagrams(reach: Members | None) -> list[Finding]:
 
 
 def look_at_clock(reach: Members | None) -> list[Finding]:
-    """Compare this machine's clock with those of others."""
+    """Compare this machine's clock with the median of the other nodes' clocks."""
     ahead = sorted(member["clock"] for member in reach or () if member["clock"] is not None)
     if not ahead:
         return [unknown("clock", "there is no node to compare it with")]
     middle = ahead[len(ahead) // 2]
-    if abs(middle) <= _CLOCKS_DIFFER:
+    if abs(middle) <= _MAX_CLOCK_SKEW:
         return [well("clock", "it agrees with that of other nodes")]
     way = "behind" if middle > 0 else "ahead of"
     text = f"it is {seconds_text(abs(middle))} {way} that of other nodes"
@@ -385,7 +379,7 @@ def look_at_clock(reach: Members | None) -> list[Finding]:
 
 
 def look_at_data_on_its_way(status: Status, members: Members) -> list[Finding]:
-    """Report what is wanted and not here, and rules that keep this node from data."""
+    """Report missing artifacts, placement rules that exclude this node, and skipped shared files."""
     sync, found = status["sync"], []
     own = next((member for member in members if member["name"] == status["node"]), None)
     refuses = {} if own is None else dict(own["refuses"])
@@ -408,7 +402,7 @@ def look_at_data_on_its_way(status: Status, members: Members) -> list[Finding]:
 
 
 def look_at_limits(config: PeerConfig) -> list[Finding]:
-    """Report the limits of the configuration that could make a sync slow."""
+    """Report the configured limits that could slow a sync."""
     limits = config.bandwidth
     rates = [
         f"{name}: {rate / 1e6:g} MB/s"
@@ -426,11 +420,11 @@ def look_at_limits(config: PeerConfig) -> list[Finding]:
     return [well("speed", f"{text}; {config.max_concurrent_syncs} artifacts at a time")]
 
 
-# --- where no peer runs ------------------------------------------------------------------------
+# --- checks without a running peer ----------------------------------------------------------------
 
 
 def look_at_seeds(config: PeerConfig) -> list[Finding]:
-    """Check that a member of our cluster answers at each seed; used when no peer runs here."""
+    """Check that a member of this cluster answers at one of the seeds; used when no peer is running."""
     seeds = [seed for seed in config.seeds if not _is_ours(seed, config)]
     if not seeds:
         return [well("seeds", "none to ask: this node waits for others to come")]
@@ -440,12 +434,12 @@ def look_at_seeds(config: PeerConfig) -> list[Finding]:
         return [unknown("seeds", "without credentials none can be greeted")]
     answers: dict[Address, tuple[bool, str]] = {}
 
-    async def greet_all() -> None:
+    async def handshake_all() -> None:
         async with trio.open_nursery() as nursery:
             for seed in seeds:
-                nursery.start_soon(_greet, seed, config, credentials, answers)
+                nursery.start_soon(_handshake, seed, config, credentials, answers)
 
-    trio.run(greet_all)
+    trio.run(handshake_all)
     met = [f"{answers[seed][1]} at {seed}" for seed in seeds if answers[seed][0]]
     silent = [f"{seed}: {answers[seed][1]}" for seed in seeds if not answers[seed][0]]
     if met:
@@ -454,24 +448,24 @@ def look_at_seeds(config: PeerConfig) -> list[Finding]:
     return [wrong("seeds", "; ".join(silent), do)]
 
 
-class _Names:
-    """Looks up the host of a seed."""
+class _Resolver:
+    """Resolves the host name of a seed."""
 
     async def find(self, address: Address) -> Address:
         host = await trio.to_thread.run_sync(look_up, address.host, abandon_on_cancel=True)
         return Address(host, address.port)
 
 
-async def _greet(
+async def _handshake(
     seed: Address, config: PeerConfig, credentials: Credentials, answers: dict[Address, tuple[bool, str]]
 ) -> None:
-    """Note who answers at a seed, or why nobody does; a proxy is used as the peer would."""
+    """Record in `answers` the node at `seed`, or why the handshake failed. Uses the configured proxy too."""
     answers[seed] = (False, "nobody answers")
-    ways: list[Route] = [DirectRoute(_Names())]
+    ways: list[Route] = [DirectRoute(_Resolver())]
     if config.proxy is not None:
-        ways.append(ProxyRoute(config.proxy, _Names()))
+        ways.append(ProxyRoute(config.proxy, _Resolver()))
     dial, failed = Dial(seed, None), []
-    with trio.move_on_after(2 * _PATIENCE * len(ways)):
+    with trio.move_on_after(2 * _SEED_TIMEOUT * len(ways)):
         for way in Ranking(ways).order(dial, trio.current_time()):
             name = f"{way.name}: " if len(ways) > 1 else ""
             try:
@@ -492,7 +486,7 @@ async def _greet(
 
 
 def _is_ours(seed: Address, config: PeerConfig) -> bool:
-    """Tell whether this seed is the peer that would run here."""
+    """Return whether the seed is this node's own address."""
     if seed in config.advertise:
         return True
     if seed.port != config.listen.port:
@@ -513,24 +507,24 @@ def _is_ours(seed: Address, config: PeerConfig) -> bool:
 @beside_options
 @json_option
 def doctor_command(config_path: Path | None, as_json: bool, **beside: str | None) -> int:
-    """Look at all that could be wrong with this node; each line is ok, or says what to do.
+    """Check this node's configuration, credentials, disk and connectivity, and suggest fixes.
 
-    The peer may run or not. Exit code 1 when something is to be done.
+    Works with or without a running peer. Exit code 1 if a check fails.
     """
     config, found = _configuration(config_path, beside)
     data = config.data if config is not None else _data(beside["data"], needed=found[0].ok is None)
-    told = _ask_peer(data)
+    report = _ask_peer(data)
     if config is not None:
-        if told.status is not None:
-            # Where it really listens: the port may have been any that was free.
-            config = replace(config, listen=Address.parse(str(told.status["address"])))
-        found += _look_at_machine(config, runs=told.status is not None)
-    found += _look_at_cluster(config, told)
+        if report.status is not None:
+            # Use the actual address: the configured port may be 0.
+            config = replace(config, listen=Address.parse(str(report.status["address"])))
+        found += _look_at_machine(config, runs=report.status is not None)
+    found += _look_at_cluster(config, report)
     healthy = all(finding.ok is not False for finding in found)
     shown = {
         "healthy": healthy,
         "data": None if data is None else str(data),
-        "running": told.status is not None,
+        "running": report.status is not None,
         "checks": [{"name": one.name, "ok": one.ok, "text": one.text, "do": one.do or None} for one in found],
     }
     emit(shown, as_json, lambda: _text(found))
@@ -540,7 +534,7 @@ def doctor_command(config_path: Path | None, as_json: bool, **beside: str | None
 def _configuration(
     path: Path | None, beside: dict[str, str | None]
 ) -> tuple[PeerConfig | None, list[Finding]]:
-    """Return what a peer here is told at its start, as far as it can be found, and what is wrong with it."""
+    """Return the configuration that a peer would start with (None if it cannot be loaded), and its errors."""
     from ringgossip.node.joining import Joining
 
     try:
@@ -557,7 +551,7 @@ def _configuration(
 
 
 def _data(said: str | None, needed: bool = True) -> Path | None:
-    """Return the folder of the peer that is meant; None if nobody says, and it is not `needed`."""
+    """Return the peer's data folder. If none is known, raise `UsageError` if `needed`, else return None."""
     named = said or _variable("DATA")
     try:
         return data_folder(Path(named) if named else None)
@@ -571,29 +565,29 @@ _Rows = list[dict[str, Any]]
 
 
 @dataclass(frozen=True, slots=True)
-class _Told:
-    """What the peer here says of itself, others and their way to it; without a status, why it is silent."""
+class _PeerReport:
+    """The local peer's status, members and reachability; if `status` is None, `silence` says why."""
 
     status: dict[str, Any] | None = None
     members: _Rows = field(default_factory=list)
-    reach: _Rows | None = None  # None: a peer of an older release cannot ask others
+    reach: _Rows | None = None  # None: the peer is an older release without dial-back
     silence: str = ""
 
 
-def _ask_peer(data: Path | None) -> _Told:
+def _ask_peer(data: Path | None) -> _PeerReport:
     from ringgossip.client import connect
 
     if data is None:
-        return _Told()
+        return _PeerReport()
     try:
         with connect(data) as client:
             status, members = client.status(), client.members()
             try:
-                return _Told(status, members, client.reachability())
+                return _PeerReport(status, members, client.reachability())
             except UsageError:
-                return _Told(status, members)
+                return _PeerReport(status, members)
     except OperationFailed as error:
-        return _Told(silence=str(error))
+        return _PeerReport(silence=str(error))
 
 
 def _look_at_machine(config: PeerConfig, runs: bool) -> list[Finding]:
@@ -607,12 +601,12 @@ def _look_at_machine(config: PeerConfig, runs: bool) -> list[Finding]:
     return found if runs else [*found, *look_at_port(config)]
 
 
-def _look_at_cluster(config: PeerConfig | None, told: _Told) -> list[Finding]:
+def _look_at_cluster(config: PeerConfig | None, report: _PeerReport) -> list[Finding]:
     limits = [] if config is None else look_at_limits(config)
-    status, members, silence = told.status, told.members, told.silence
+    status, members, silence = report.status, report.members, report.silence
     if status is None:
         if not silence:
-            return []  # What is wrong with the configuration comes first.
+            return []  # The configuration errors must be fixed first.
         seeds = [] if config is None else look_at_seeds(config)
         if config is not None and not config.data.exists():
             silence = f"none has run on {config.data} yet: start it with `ringgossip peer`"
@@ -624,9 +618,9 @@ def _look_at_cluster(config: PeerConfig | None, told: _Told) -> list[Finding]:
         *look_at_members(status, members),
         *look_at_ways(status),
         *look_at_paths(status),
-        *look_at_reachability(told.reach, config is not None and bool(config.advertise)),
-        *look_at_datagrams(told.reach),
-        *look_at_clock(told.reach),
+        *look_at_reachability(report.reach, config is not None and bool(config.advertise)),
+        *look_at_datagrams(report.reach),
+        *look_at_clock(report.reach),
         *look_at_data_on_its_way(status, members),
         *limits,
     ]

@@ -1,4 +1,4 @@
-"""Say each event in one line, for people who read a log or watch a peer."""
+"""Format each event as one line of text, for the peer's log and for `ringgossip watch`."""
 
 from ringgossip import events
 from ringgossip.events import Event
@@ -6,24 +6,24 @@ from ringgossip.text import bytes_text, names_text, printable, seconds_text
 
 
 def sentence(event: Event) -> str:
-    """Return one printable line."""
+    """Return the event as one line, with unprintable characters escaped."""
     return printable(_sentence(event))
 
 
 def is_news(event: Event) -> bool:
-    """Return whether an event belongs in the log: nodes come and go, or somebody should look."""
-    return isinstance(event, _NEWS)
+    """Return whether an event is logged without `--verbose`: mainly membership changes and problems."""
+    return isinstance(event, _LOGGED_EVENTS)
 
 
 def level(event: Event) -> str:
-    """Return how a log marks an event: whether somebody should look."""
+    """Return the log level of an event."""
     if isinstance(event, events.StorageTrouble | events.ClonedIdentity | events.GossipKeysRefused):
         return "error"
-    return "info" if isinstance(event, _USUAL) or not is_news(event) else "warning"
+    return "info" if isinstance(event, _INFO_EVENTS) or not is_news(event) else "warning"
 
 
-# News that are no trouble.
-_USUAL = (
+# Logged by default, but at level info.
+_INFO_EVENTS = (
     events.PeerJoined,
     events.PeerRecovered,
     events.PeerRestarted,
@@ -39,7 +39,7 @@ _USUAL = (
     events.DrainCompleted,
 )
 
-_NEWS = (
+_LOGGED_EVENTS = (
     events.PeerJoined,
     events.PeerRecovered,
     events.PeerRestarted,
@@ -230,7 +230,7 @@ def _sentence(event: Event) -> str:
     return f"{type(event).__name__}: {fields}"
 
 
-# The ways to a peer that fail by themselves, beside dialling it.
+# Messages for the circuit breakers other than "dial": chunk requests ("link"), the bulk connection ("lane").
 _FAILS = {"link": "{} gives no chunks", "lane": "there is no bulk connection with {}"}
 _WORKS = {"link": "{} gives chunks again", "lane": "there is a bulk connection with {} again"}
 

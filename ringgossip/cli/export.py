@@ -1,6 +1,6 @@
-"""`ringgossip export TARGET`: files for those who run services.
+"""`ringgossip export TARGET`: print deployment and monitoring files.
 
-Most are templates in `kit/`, in which words such as `@DRAIN@` are replaced.
+Most are templates in `kit/` with placeholders such as `@DRAIN@`.
 """
 
 import json
@@ -22,23 +22,23 @@ from ringgossip.errors import OperationFailed, UsageError
 
 # --- the Grafana dashboard --------------------------------------------------------------------
 
-_WIDTH = 24  # of Grafana's grid
+_WIDTH = 24  # columns in Grafana's grid
 _SOURCE = {"type": "prometheus", "uid": "${datasource}"}
 _PEER = '{instance=~"$instance"}'
 
 
 @dataclass(frozen=True, slots=True)
 class Panel:
-    """One panel. PEER in its query stands for the peers that the reader chose."""
+    """One dashboard panel. PEER in its query is replaced by a selector for the chosen instances."""
 
     title: str
-    unit: str  # as Grafana names it
+    unit: str  # a Grafana unit id
     query: str
     legend: str = "{{instance}}"
     about: str = ""
 
 
-# One number each, side by side at the top.
+# Single-value panels in the top row.
 NUMBERS = (
     Panel("Peers that do their work", "short", "sum(ringgossip_healthyPEER)"),
     Panel("Somebody should look at", "short", "sum(ringgossip_degradedPEER)"),
@@ -52,7 +52,7 @@ NUMBERS = (
     ),
 )
 
-# Two in a row.
+# Time series, two per row.
 GRAPHS = (
     Panel("Received", "Bps", "rate(ringgossip_received_bytes_totalPEER[$__rate_interval])"),
     Panel("Sent", "Bps", "rate(ringgossip_sent_bytes_totalPEER[$__rate_interval])"),
@@ -94,7 +94,7 @@ GRAPHS = (
 
 
 def dashboard() -> str:
-    """Return the dashboard as JSON that Grafana imports; it asks which Prometheus to read."""
+    """Return the dashboard as JSON for Grafana's import; the data source is a dashboard variable."""
     shown = [*_laid_out(NUMBERS, "stat", 4, 4, 0), *_laid_out(GRAPHS, "timeseries", 12, 8, 4)]
     for number, panel in enumerate(shown, 1):
         panel["id"] = number
@@ -102,7 +102,7 @@ def dashboard() -> str:
 
 
 def _laid_out(panels: Sequence[Panel], kind: str, width: int, height: int, top: int) -> list[dict[str, Any]]:
-    """Return panels of one size in rows of Grafana's grid."""
+    """Lay out equally sized panels in rows of Grafana's grid."""
     in_row = _WIDTH // width
     return [
         {
@@ -165,15 +165,15 @@ def _frame(panels: list[dict[str, Any]]) -> dict[str, Any]:
 # --- the command ------------------------------------------------------------------------------
 
 _KIT = Path(__file__).parents[1] / "kit"
-_LEAVING = 15  # seconds beside the drain, for the goodbye and a slow disk
+_LEAVING = 15  # seconds allowed after the drain, for leaving the cluster and for a slow disk
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """What is exported: the name that the file should have, where it comes from, and what to do with it."""
+    """An export target: its default file name, its source, and the user's next step."""
 
     file: str
-    source: str | Callable[[], str]  # a file of `kit/`, or what makes the text
+    source: str | Callable[[], str]  # a template in `kit/`, or a function that returns the text
     next: str
 
 
@@ -254,7 +254,7 @@ TARGETS = {
 def export_command(
     target: str, config: str, user: str | None, image: str, drain: int, output: Path | None, as_json: bool
 ) -> None:
-    """Print a file to run peers as a service, or to watch them.
+    """Print a file for deploying or monitoring peers.
 
     \b
     systemd      a unit that drains on stop and restarts after a crash
@@ -276,9 +276,9 @@ def export_command(
     }
     text = chosen.source() if callable(chosen.source) else _filled(_KIT / chosen.source, words)
     place = None if output is None else _write(output / chosen.file if output.is_dir() else output, text)
-    said = {"target": target, "file": chosen.file, "written": place, "text": text, "next": chosen.next}
+    result = {"target": target, "file": chosen.file, "written": place, "text": text, "next": chosen.next}
     if output is None or as_json:
-        emit(said, as_json, lambda: text.rstrip("\n"), is_file=True)
+        emit(result, as_json, lambda: text.rstrip("\n"), is_file=True)
     if not as_json:
         note(f"Next: {chosen.next}." if place is None else f"{place} is written. Next: {chosen.next}.")
 
@@ -288,14 +288,14 @@ def _filled(template: Path, words: dict[str, str]) -> str:
 
 
 def _plain(word: str, option: str) -> str:
-    """Return a word that means the same in all these files. Raises `UsageError` for another."""
+    """Return `word` if it needs no quoting in any template; otherwise raise `UsageError`."""
     if not re.fullmatch(r"[\w./:@+-]+", word):
         raise UsageError(f"{option}: {word!r} has letters that mean something in such files")
     return word
 
 
 def _user() -> str:
-    """Return our own name, or our number where it has none, as in many containers."""
+    """Return the current user's name, or the uid if it has no name, as in many containers."""
     try:
         return pwd.getpwuid(os.geteuid()).pw_name
     except KeyError:
@@ -303,7 +303,7 @@ def _user() -> str:
 
 
 def _program() -> str:
-    """Return where this very ringgossip is installed."""
+    """Return the path of this installation's `ringgossip` executable."""
     beside = Path(sys.executable).parent / "ringgossip"
     return str(beside) if beside.exists() else shutil.which("ringgossip") or "/usr/local/bin/ringgossip"
 

@@ -22,10 +22,10 @@ if TYPE_CHECKING:
 @data_option
 @json_option
 def versions_command(kind: str, name: str, origin: str | None, data: Path | None, as_json: bool) -> None:
-    """List the versions of NAME that living nodes hold, of all authors, latest first.
+    """List the versions of NAME that live nodes hold, from all origins, newest first.
 
-    Holders keep older versions if they were published with --keep-versions, or under
-    a `retention:` rule with `versions`.
+    Holders keep older versions if they were published with --keep-versions, or under a `retention:` rule with
+    `versions`.
     """
     with local_client(data) as client:
         found = client.versions(kind, name, origin=origin)
@@ -49,7 +49,7 @@ def _table(found: "list[Version]") -> str:
 
 
 def _time(seconds: float | None) -> str:
-    # The author chose this number: it may be beyond what the platform can format.
+    # The timestamp comes from the origin and may be too large for the platform to format.
     if seconds is None or seconds >= 2**37:
         return "unknown"
     return time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(seconds))

@@ -1,7 +1,7 @@
-"""`ringgossip link`: lend the peer of this machine our standard input and output.
+"""`ringgossip link`: relay standard input and output to the local peer's port.
 
-Another peer runs it by ssh when it can reach this machine in no other way. It copies bytes between
-them and the peer's port; both peers verify each other through it as on any connection.
+A remote peer runs this command through ssh when it has no other route to this machine. The command only
+copies bytes; the two peers authenticate each other as on any connection.
 """
 
 import os
@@ -17,13 +17,13 @@ from ringgossip.identity import Address
 from ringgossip.wire.control import LINK_GREETING
 
 _BLOCK = 256 * 1024
-_FAREWELL = 10.0  # seconds that the peer may take to end a connection that we ended
+_CLOSE_TIMEOUT = 10.0  # seconds to wait for the peer to close its side after we closed ours
 
 
 @click.command("link")
 @data_option
 def link_command(data: Path | None) -> None:
-    """Connect standard input and output to the local peer, for another peer that comes by ssh."""
+    """Connect standard input and output to the local peer. Remote peers run this through ssh."""
     if os.isatty(0) or os.isatty(1):
         raise UsageError("is for peers, which run it by ssh: see `ringgossip help networks`")
     with local_client(data) as client:
@@ -40,7 +40,7 @@ def link_command(data: Path | None) -> None:
         leaving = threading.Thread(target=_copy_out, args=(peer,), daemon=True)
         leaving.start()
         _copy_in(peer)
-        leaving.join(_FAREWELL)
+        leaving.join(_CLOSE_TIMEOUT)
 
 
 def _copy_in(peer: socket.socket) -> None:
@@ -49,11 +49,11 @@ def _copy_in(peer: socket.socket) -> None:
             peer.sendall(data)
         peer.shutdown(socket.SHUT_WR)
     except OSError:
-        pass  # The peer has ended it; what it said last is on its way out.
+        pass  # The peer closed the connection; `_copy_out` still forwards its last bytes.
 
 
 def _copy_out(peer: socket.socket) -> None:
-    """Copy what the peer says; when it has said all, nobody needs this process any more."""
+    """Copy the peer's bytes to standard output, and exit the process at end of stream."""
     buffer = memoryview(bytearray(_BLOCK))
     try:
         while count := peer.recv_into(buffer):

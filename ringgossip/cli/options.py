@@ -1,4 +1,4 @@
-"""The options that commands share, and the local peer that `--data` names."""
+"""Options shared between commands, and the connection to the local peer that `--data` selects."""
 
 import re
 from collections.abc import Callable
@@ -24,7 +24,7 @@ json_option: _Decorator = click.option(
 # The last line of the help of commands that take a KIND.
 KINDS_HELP = f"KIND is one of {', '.join(KINDS)}."
 
-# For commands that talk to the local peer: the folder that names its control socket.
+# For commands that talk to the local peer, whose control socket is found through its data folder.
 data_option: _Decorator = click.option(
     "--data",
     envvar="RINGGOSSIP_DATA",
@@ -33,7 +33,7 @@ data_option: _Decorator = click.option(
     help="The local peer's data folder (or RINGGOSSIP_DATA).",
 )
 
-# Scripts give --data to every command; these need no peer, so it is accepted and means nothing.
+# Scripts pass --data to every command, so commands that need no peer accept and ignore it.
 unused_data_option: _Decorator = click.option(
     "--data", type=click.Path(path_type=Path), hidden=True, expose_value=False
 )
@@ -49,7 +49,7 @@ config_option: _Decorator = click.option(
 
 
 def beside_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add `node`, `data` and `credentials`: what a cluster file cannot say of one node."""
+    """Add `--node`, `--data` and `--credentials`: the per-node values that a cluster-wide file lacks."""
     for name, metavar, text in (
         ("--credentials", "DIR", "The node's credentials; wins over the file."),
         ("--data", "DIR", "The node's data folder; wins over the file."),
@@ -63,7 +63,7 @@ _UNITS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
 
 def duration(text: str) -> float:
-    """Return the seconds in a value of `--expires`, such as `7d`."""
+    """Convert an `--expires` value such as `7d` to seconds."""
     match = re.fullmatch(r"(\d{1,6})([smhd])", text.strip())
     if match is None:
         raise UsageError(f"--expires {text!r}: write a number with s, m, h or d, for example 7d")
@@ -74,9 +74,9 @@ def duration(text: str) -> float:
 
 
 def data_folder(data: Path | None) -> Path:
-    """Return the folder that a command means: `data`, or the default one if a peer has been there.
+    """Return `data` if given, else the default data folder if a peer has used it.
 
-    Raises `UsageError` if it is not said which.
+    Raises `UsageError` if there is neither.
     """
     if data is None:
         from ringgossip.config.environment import local_data
@@ -88,7 +88,7 @@ def data_folder(data: Path | None) -> Path:
 
 
 def local_client(data: Path | None) -> "Client":
-    """Return a client of the peer on that `data_folder`; raises `PeerGone` if none runs."""
+    """Connect to the peer in `data_folder(data)`; raises `PeerGone` if none is running."""
     from ringgossip.client import connect
 
     return connect(data_folder(data))

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any
 
 from ringgossip.text import printable, printable_lines
 
-_LEAST = 16  # letters that a column keeps
+_MIN_WIDTH = 16  # a shortened column keeps at least this many characters
 
 
 def emit(data: Mapping[str, Any], as_json: bool, human: Callable[[], str], *, is_file: bool = False) -> None:
-    """Print `data` as one JSON object, or the text that `human` makes.
+    """Print `data` as one JSON object, or the text that `human` returns.
 
-    `is_file`: that text is for programs too, and not changed.
+    Unprintable characters in the text are escaped, unless `is_file` marks it as input for programs.
     """
     if as_json:
         print(json.dumps(data, indent=2, default=str))
@@ -24,17 +24,17 @@ def emit(data: Mapping[str, Any], as_json: bool, human: Callable[[], str], *, is
 
 
 def say(text: str) -> None:
-    """Print a line of a stream at once, also when the reader is a pipe."""
+    """Print a line and flush it, so that it also reaches a pipe immediately."""
     print(printable_lines(text), flush=True)
 
 
 def say_json(data: Mapping[str, Any]) -> None:
-    """Print one object of a stream at once, as one line of JSON."""
+    """Print an object as one line of JSON and flush it."""
     print(json.dumps(data), flush=True)
 
 
 def note(text: str) -> None:
-    """Tell a person something beside the result; goes to standard error."""
+    """Print a message for the user to standard error."""
     print(printable_lines(text), file=sys.stderr, flush=True)
 
 
@@ -44,11 +44,11 @@ def table(
     right: Collection[str] = (),
     shorten: Mapping[str, Callable[[str, int], str]] | None = None,
 ) -> str:
-    """Return `rows` under `head`, columns padded to their widest cell; those named in `right` to the left.
+    """Format `rows` as a table under `head`; the columns named in `right` are right-aligned.
 
-    Cells are one line each: what is not printable is escaped, since names may
-    come from other machines. `shorten` says how a column gives way, cell and room
-    given, where lines are longer than the terminal; in files and pipes none does.
+    Unprintable characters are escaped, since names may come from other machines. `shorten` maps a column to a
+    function (cell, width) that shortens its cells when the table is wider than the terminal. Output to files
+    and pipes is not shortened.
     """
     cells = [list(head), *([_cell(value) for value in row] for row in rows)]
     widths = [max(len(row[column]) for row in cells) for column in range(len(head))]
@@ -56,7 +56,7 @@ def table(
     for name, shorter in (shorten or {}).items():
         column, over = head.index(name), sum(widths) + 2 * len(widths) - 2 - terminal
         if terminal and over > 0:
-            room = max(widths[column] - over, _LEAST)
+            room = max(widths[column] - over, _MIN_WIDTH)
             for row in cells[1:]:
                 row[column] = row[column] if len(row[column]) <= room else shorter(row[column], room)
             widths[column] = max(len(row[column]) for row in cells)
@@ -70,13 +70,13 @@ def table(
 
 
 def cut(text: str, room: int) -> str:
-    """Return a text without its middle: names differ at their ends."""
+    """Shorten `text` to `room` characters by cutting out the middle, since names differ at their ends."""
     tail = (room - 3) * 2 // 3
     return f"{text[: room - 3 - tail]}...{text[-tail:]}"
 
 
 def count_only(text: str, room: int) -> str:
-    """Return what `nodes_text` says without the names."""
+    """Shorten the output of `nodes_text` to the count, without the names."""
     return text.partition(":")[0]
 
 
@@ -84,16 +84,16 @@ def _cell(value: object) -> str:
     return "-" if value is None or value == "" else printable(str(value))
 
 
-# --- long work: a bar when a person looks at it ---------------------------------------------------
+# --- progress bar ---------------------------------------------------------------------------------
 
 if TYPE_CHECKING:
     from rich.progress import Progress, TaskID
 
-_WORDS = {"snapshot": "copying the live database", "hash": "reading", "copies": "copies"}
+_LABELS = {"snapshot": "copying the live database", "hash": "reading", "copies": "copies"}
 
 
 class Bar:
-    """Shows (phase, done, total) on standard error; a context manager, and callable from one thread."""
+    """Progress bar on standard error. Use as a context manager; call (phase, done, total) from one thread."""
 
     def __init__(self, shown: bool | None = None) -> None:
         self._shown = sys.stderr.isatty() if shown is None else shown
@@ -104,7 +104,7 @@ class Bar:
         if self._progress is None:
             return
         if phase not in self._tasks:
-            self._tasks[phase] = self._progress.add_task(_WORDS.get(phase, phase), total=total, amount="")
+            self._tasks[phase] = self._progress.add_task(_LABELS.get(phase, phase), total=total, amount="")
         amount = f"{done} of {total}" if phase == "copies" else f"{done / 1e6:.0f} of {total / 1e6:.0f} MB"
         self._progress.update(self._tasks[phase], completed=done, total=total, amount=amount)
 

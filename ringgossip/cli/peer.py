@@ -1,4 +1,4 @@
-"""Run a standalone peer until a signal ends it: the commands peer and join."""
+"""The commands `peer` and `join`: run a standalone peer until a signal stops it."""
 
 import json
 import logging
@@ -29,9 +29,8 @@ if TYPE_CHECKING:
     from ringgossip.node.event_listeners import Listener
     from ringgossip.node.peer import Peer
 
-# --- its log ----------------------------------------------------------------------------------
-#
-# The log of a standalone peer, on standard error: lines with date and level, or JSON for other programs.
+# --- logging --------------------------------------------------------------------------------------
+# A standalone peer logs to standard error: text lines with timestamp and level, or JSON lines.
 
 log_option: Callable[[Callable[..., Any]], Callable[..., Any]] = click.option(
     "--log",
@@ -45,13 +44,13 @@ log_option: Callable[[Callable[..., Any]], Callable[..., Any]] = click.option(
 
 
 class Journal:
-    """Writes lines, each at once and whole."""
+    """The peer's log. Each line is written whole and flushed."""
 
     def __init__(self, log_format: str = "text") -> None:
         self.as_json = log_format == "json"
 
     def tell(self, text: str, level: str = "info", /, **more: Any) -> None:
-        """Write a line; `more` is for programs that read JSON."""
+        """Write a log line; the fields in `more` appear only in the JSON format."""
         now = time.time()
         if self.as_json:
             stamp = datetime.fromtimestamp(now).astimezone().isoformat(timespec="milliseconds")
@@ -62,7 +61,7 @@ class Journal:
         note(f"{stamp} {level.upper():7} {text}")
 
     def hear_library(self) -> None:
-        """Let warnings of the package, and of the libraries it uses, be lines here too."""
+        """Route warnings from the `logging` module, ours and those of libraries, to this log."""
         logging.basicConfig(level=logging.WARNING, handlers=[_Handler(self)])
 
 
@@ -83,38 +82,34 @@ class _Handler(logging.Handler):
 
 
 # --- systemd ----------------------------------------------------------------------------------
-#
-# Tell systemd, if it started us, that the peer is ready or about to end.
-#
-# One datagram to the socket that `NOTIFY_SOCKET` names; nobody else listens, and nothing depends on it.
-# Source: sd_notify(3).
+# Notify systemd that the peer is ready or stopping: one best-effort datagram to the socket named by
+# `NOTIFY_SOCKET`. See sd_notify(3).
 
 
 class ServiceManager:
-    """Whoever started this process; most often nobody who wants to know."""
+    """Sends sd_notify messages; does nothing unless a service manager started this process."""
 
     def __init__(self) -> None:
-        # Children must not speak in our name.
+        # Unset the variable so that child processes cannot send notifications as this service.
         self._address = os.environ.pop("NOTIFY_SOCKET", "")
 
     def tell(self, *words: str) -> None:
         """Send assignments such as `READY=1`."""
         if not self._address:
             return
-        # An @ stands for the zero byte with which an abstract address begins.
+        # A leading @ stands for the NUL byte of an abstract socket address.
         address = "\0" + self._address[1:] if self._address.startswith("@") else self._address
         try:
             with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
                 sock.sendto("\n".join(words).encode(), address)
         except OSError:
-            pass  # It will find out by itself.
+            pass  # Best effort: the peer does not depend on the notification.
 
 
 # --- peer -------------------------------------------------------------------------------------
-#
-# It prints one line when it is ready, then log lines on standard error; with `--json` every event is one JSON
-# object on standard output, the first one `Ready`. SIGTERM and SIGINT end it politely, a second signal at
-# once.
+# Prints one line when ready, then logs to standard error. With `--json` every event is one JSON object on
+# standard output, starting with `Ready`. SIGTERM and SIGINT shut down gracefully; a second signal exits
+# immediately.
 
 
 @click.command("peer")
@@ -128,10 +123,10 @@ class ServiceManager:
 def peer_command(
     config_path: Path | None, as_json: bool, verbose: bool, log_format: str, **beside: str | None
 ) -> int:
-    """Run the peer of this node until SIGTERM or Ctrl-C; SIGHUP reads the configuration again.
+    """Run this node's peer until SIGTERM or Ctrl-C; SIGHUP reloads the configuration.
 
-    An ephemeral peer first copies what only it holds to others, for at most
-    drain_seconds. Then it leaves, as every peer does, within 2 seconds.
+    On shutdown, an ephemeral peer first drains: it copies data that only it holds to other nodes, for at most
+    drain_seconds. Every peer then leaves the cluster within 2 seconds.
     """
     from ringgossip.config.environment import token_in_environment
     from ringgossip.node.joining import Joining
@@ -146,7 +141,7 @@ def run(
     as_json: bool = False,
     verbose: bool = False,
 ) -> int:
-    """Run a peer until it is asked to end; `load` gets the function that reads a configuration."""
+    """Run a peer until it is signalled to stop. `load` is called with the configuration loader to use."""
     import trio
 
     from ringgossip.config import load_config
@@ -157,7 +152,7 @@ def run(
 
     def load_now() -> "PeerConfig":
         nonlocal started
-        # Read again after a SIGHUP, when there are threads, and no child can be made safely.
+        # The first load runs in a child process. On reload there are threads, so forking is unsafe.
         config = load(load_config if started else load_config_apart)
         started = True
         for notice in config.notices:
@@ -165,7 +160,7 @@ def run(
         return config
 
     try:
-        trio.run(_Life(load_now, journal, as_json, verbose).run)
+        trio.run(_PeerRunner(load_now, journal, as_json, verbose).run)
     except (RinggossipError, BaseExceptionGroup) as group:
         error = only_error(group)
         if not journal.as_json or not isinstance(error, RinggossipError):
@@ -175,12 +170,12 @@ def run(
     return 0
 
 
-_ALONE = 10.0  # seconds after which a peer without company says so
-_LAST_WORDS = 0.5  # seconds that a slow reader of our events may take at the end
+_ALONE_WARNING_DELAY = 10.0  # seconds until a peer that has found no other member logs a warning
+_FLUSH_TIMEOUT = 0.5  # seconds to wait at shutdown for a slow reader of the events
 
 
-class _Life:
-    """One run, from the configuration to the goodbye."""
+class _PeerRunner:
+    """One run of the peer, from loading the configuration to leaving the cluster."""
 
     def __init__(
         self, load: "Callable[[], PeerConfig]", journal: Journal, as_json: bool, verbose: bool
@@ -194,36 +189,36 @@ class _Life:
         self._as_json = as_json
         self._verbose = verbose
         self._hangups: AsyncIterator[int]
-        self._asked_to_end = trio.Event()
-        self._told = trio.Event()
+        self._stop_requested = trio.Event()
+        self._events_written = trio.Event()
         self._ready = False
 
     async def run(self) -> None:
         import trio
 
-        # From the first moment: a signal during the start must end it as politely.
+        # Catch signals first, so that one that arrives during startup also shuts down gracefully.
         with (
             trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals,
-            # Before there is anything to reload it must not end us, as it does by default.
+            # By default SIGHUP would kill the process before there is a peer to reload.
             trio.open_signal_receiver(signal.SIGHUP) as self._hangups,
         ):
             async with trio.open_nursery() as nursery:
                 start = trio.CancelScope()
-                nursery.start_soon(self._hear, signals)
-                nursery.start_soon(self._give_up_the_start, start)
+                nursery.start_soon(self._handle_signals, signals)
+                nursery.start_soon(self._cancel_start_on_stop, start)
                 with start:
                     await self._live()
                 nursery.cancel_scope.cancel()
 
-    async def _hear(self, signals: "AsyncIterator[int]") -> None:
+    async def _handle_signals(self, signals: "AsyncIterator[int]") -> None:
         async for number in signals:
-            if self._asked_to_end.is_set():
-                # The user means it; what is on disk is safe at every instant.
+            if self._stop_requested.is_set():
+                # Second signal: exit now. The data on disk is crash-safe at all times.
                 os._exit(128 + number)
-            self._asked_to_end.set()
+            self._stop_requested.set()
 
-    async def _give_up_the_start(self, start: "trio.CancelScope") -> None:
-        await self._asked_to_end.wait()
+    async def _cancel_start_on_stop(self, start: "trio.CancelScope") -> None:
+        await self._stop_requested.wait()
         if not self._ready:
             start.cancel()
 
@@ -238,24 +233,24 @@ class _Life:
             self._ready = True
             self._announce(peer)
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._tell, events)
+                nursery.start_soon(self._write_events, events)
                 nursery.start_soon(self._reload, peer)
-                nursery.start_soon(self._say_if_alone, peer)
-                await self._asked_to_end.wait()
+                nursery.start_soon(self._warn_if_alone, peer)
+                await self._stop_requested.wait()
                 self._manager.tell("STOPPING=1", "STATUS=leaving")
                 if self._config.ephemeral:
                     await self._drain(peer)
-                # What was told until now is still written, unless nobody reads it.
+                # Flush the pending events, but do not block on a reader that has stopped.
                 events.close()
-                with trio.move_on_after(_LAST_WORDS):
-                    await self._told.wait()
+                with trio.move_on_after(_FLUSH_TIMEOUT):
+                    await self._events_written.wait()
                 nursery.cancel_scope.cancel()
 
-    async def _say_if_alone(self, peer: "Peer") -> None:
-        """Of a machine that somebody rents by the hour, the log may be all that he sees."""
+    async def _warn_if_alone(self, peer: "Peer") -> None:
+        """Warn if no seed answers. On a rented machine the log may be all that the user can see."""
         import trio
 
-        await trio.sleep(_ALONE)
+        await trio.sleep(_ALONE_WARNING_DELAY)
         others = [member for member in peer.members() if member.name != peer.name]
         if peer.other_seeds and not any(member.state == "alive" for member in others):
             seeds = ", ".join(map(str, self._config.seeds))
@@ -263,7 +258,7 @@ class _Life:
             self._journal.tell(text, "warning")
 
     async def _reload(self, peer: "Peer") -> None:
-        """Read the configuration again at every SIGHUP; a mistake in it leaves the old one in force."""
+        """Reload the configuration on every SIGHUP; if it is invalid, keep the old one."""
         async for _ in self._hangups:
             try:
                 changed, waiting = peer.reload(self._load())
@@ -285,8 +280,8 @@ class _Life:
         else:
             say(f"ready: {peer.name} at {peer.address}, data in {data}")
 
-    async def _tell(self, events: "Listener") -> None:
-        """Write events as they come; in a thread, since whoever reads them may be slow."""
+    async def _write_events(self, events: "Listener") -> None:
+        """Write events as they arrive, from a thread because the reader may be slow."""
         import trio
 
         from ringgossip.cli.event_text import is_news, level, sentence
@@ -297,10 +292,10 @@ class _Life:
             if self._verbose or is_news(event):
                 tell = partial(self._journal.tell, sentence(event), level(event), **event.as_dict())
                 await trio.to_thread.run_sync(tell, abandon_on_cancel=True)
-        self._told.set()
+        self._events_written.set()
 
     async def _drain(self, peer: "Peer") -> None:
-        """Bring what only we hold to others until the time is up; say what is left."""
+        """Drain until the deadline, and log the artifacts that still have too few copies."""
         below = (await peer.drain()).below
         left = [short["artifact"] for short in below if not short["copies"]]
         if left:
@@ -339,10 +334,10 @@ def _listed(names: list[str]) -> str:
 def join_command(
     token: str, config_path: Path | None, data: str | None, as_json: bool, verbose: bool, log_format: str
 ) -> int:
-    """Join a cluster by a token, and run this machine's peer until SIGTERM or Ctrl-C.
+    """Join a cluster with a token, and run this machine's peer until SIGTERM or Ctrl-C.
 
-    `ringgossip token` prints tokens. One comes on standard input, or from FILE. Started
-    again with the same data folder, this is the same node.
+    The token comes from `ringgossip token`. Give - to read it from standard input, or @FILE to read it from a
+    file. A peer restarted with the same data folder is the same node.
     """
     from ringgossip.node.joining import Joining
 

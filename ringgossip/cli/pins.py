@@ -13,10 +13,10 @@ from ringgossip.cli.output import emit
 @data_option
 @json_option
 def pin_command(artifact: str, data: Path | None, as_json: bool) -> None:
-    """Exempt ARTIFACT, kind/origin/name, from expiry and `keep:` on this node.
+    """Exempt ARTIFACT (kind/origin/name) from expiry and `keep:` on this node.
 
-    On the node that published it, the pin stops expiry on all nodes. A pin covers
-    later versions too, and never changes which version counts.
+    On the node that published it, the pin stops expiry on all nodes. A pin covers later versions too, and
+    never changes which version is current.
     """
     with local_client(data) as client:
         pinned = client.pin(artifact)
@@ -34,9 +34,9 @@ def pin_command(artifact: str, data: Path | None, as_json: bool) -> None:
 @data_option
 @json_option
 def unpin_command(artifact: str, data: Path | None, as_json: bool) -> None:
-    """Undo `pin` for ARTIFACT, kind/origin/name.
+    """Undo `pin` for ARTIFACT (kind/origin/name).
 
-    If its lifetime has ended meanwhile, it expires at once.
+    If its lifetime ended while it was pinned, it expires immediately.
     """
     with local_client(data) as client:
         unpinned = client.unpin(artifact)

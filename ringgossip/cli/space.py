@@ -65,7 +65,7 @@ def offload_command(kind: str, path: Path, data: Path | None, as_json: bool, **o
 @data_option
 @json_option
 def gc_command(force: bool, dry_run: bool, data: Path | None, as_json: bool) -> None:
-    """Show what takes the space in the data folder; remove copies of unlisted artifacts, and damaged/.
+    """Show disk usage in the data folder; remove copies of unlisted artifacts and the contents of damaged/.
 
     Your own files, collected/ and rescued/ are never touched.
     """

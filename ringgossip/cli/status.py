@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 @data_option
 @json_option
 def members_command(data: Path | None, as_json: bool) -> None:
-    """Show every member that the local peer knows, itself included."""
+    """List every member that the local peer knows, including itself."""
     with local_client(data) as client:
         members = client.members()
     emit({"members": members}, as_json, lambda: _table(members))
@@ -51,33 +51,33 @@ def _table(members: list[dict[str, Any]]) -> str:
 
 
 def _name(member: dict[str, Any]) -> str:
-    """Return its name, and what its machine calls itself if a hash stands in the name."""
+    """Return the member's name, plus its host name if it reports one because its name contains a hash."""
     return f"{member['name']} ({member['host']})" if member.get("host") else str(member["name"])
 
 
 def _state(member: dict[str, Any]) -> str:
-    """Return its state, and which ways to it are not tried for now."""
+    """Return the member's state, plus the routes to it whose circuit breaker is open."""
     closed = [route for route, state in member["breakers"].items() if state == "open"]
     return f"{member['state']}, no {' or '.join(closed)}" if closed else str(member["state"])
 
 
 # --- transfers --------------------------------------------------------------------------------
 
-_MOST_WAITING = 20
+_MAX_WAITING = 20
 
 
 @click.command("transfers")
 @data_option
 @json_option
 def transfers_command(data: Path | None, as_json: bool) -> None:
-    """Show what the local peer receives and sends: how much of it, how fast, from whom and to whom."""
+    """Show the local peer's downloads and uploads: progress, rate, sources and destinations."""
     with local_client(data) as client:
         transfers = client.transfers()
         try:
             uploads = client.uploads()
         except PeerGone:
             raise
-        except OperationFailed:  # the peer was started before ringgossip was upgraded
+        except OperationFailed:  # the running peer is an older release without this request
             uploads = []
         status = client.status()
     waiting, links = status.get("queue", {}), {link["peer"]: link for link in status.get("links", ())}
@@ -131,8 +131,8 @@ def _sources(transfers: list[dict[str, Any]]) -> str:
     return table(columns, rows, right=columns[1:], shorten={"source": cut}) if rows else ""
 
 
-def waiting_table(waiting: Mapping[str, Any], most: int = _MOST_WAITING) -> str:
-    """Return what is wanted and does not come, why, and when it is tried next; empty if there is nothing."""
+def waiting_table(waiting: Mapping[str, Any], most: int = _MAX_WAITING) -> str:
+    """Return a table of waiting downloads with reason and next retry; an empty string if there are none."""
     first = waiting.get("first", ())[:most]
     rows = [
         (
@@ -166,11 +166,10 @@ def _left(seconds: float | None) -> str:
 
 
 # --- status -----------------------------------------------------------------------------------
-#
-# The first line is the verdict. Exit code 0 for a healthy or degraded peer, a lone one included; 1 for one
-# that cannot do its work, or that is not there.
+# The first line is the health summary (`verdict`). Exit code 0 if the peer is healthy or degraded, even if it
+# is alone; 1 if it is unhealthy or not running.
 
-# What is not named here is shown by its key in the JSON.
+# Row labels. Keys that are missing here are labelled with their JSON key.
 _LABELS = {
     "uptime_seconds": "running for",
     "sync strategy": "strategy",
@@ -199,7 +198,7 @@ _LABELS = {
 @data_option
 @json_option
 def status_command(data: Path | None, as_json: bool) -> int:
-    """Say in one line how the local peer is and what to do; then show its numbers."""
+    """Show the local peer's health in one line, with what to do about problems, then its statistics."""
     with local_client(data) as client:
         status = client.status()
     emit(status, as_json, lambda: _text(status))
@@ -212,12 +211,12 @@ def _text(status: Mapping[str, Any]) -> str:
     ]
     warnings = [f"warning: {text}" for text in status.get("warnings", ())]
     parts = ["\n".join([status["verdict"], *warnings]), table(("what", "value"), rows, right=("value",))]
-    # A peer of an older release does not say what it skips.
+    # Older releases do not report skipped files.
     skipped = status.get("shared", {}).get("files", ())
     if skipped:
         lines = [(entry["path"], entry["reason"]) for entry in skipped]
         parts.append(table(("shared, but not published", "because"), lines))
-    if kept := status.get("kept", {}).get("versions", ())[:_MOST_WAITING]:
+    if kept := status.get("kept", {}).get("versions", ())[:_MAX_WAITING]:
         versions = [(entry["artifact"], bytes_text(entry["size"]), entry["reason"]) for entry in kept]
         parts.append(table(("kept version", "size", "stays because"), versions, right=("size",)))
     apart = status.get("kinds", {})
@@ -247,7 +246,7 @@ def _text(status: Mapping[str, Any]) -> str:
 
 
 def _flat(status: Mapping[str, Any]) -> list[tuple[str, Any]]:
-    """Return the plain numbers and words of every block, the blocks in their order."""
+    """Flatten the status into (name, scalar value) pairs, keeping their order."""
     found = []
     for name, value in status.items():
         if name in ("verdict", "healthy"):
@@ -298,9 +297,9 @@ Cluster = Mapping[str, Any]
 @data_option
 @json_option
 def top_command(data: Path | None, as_json: bool) -> None:
-    """Show the whole cluster, live: who is there, who lacks what, what moves, and what to do.
+    """Show a live view of the cluster: nodes, missing data, transfers and problems.
 
-    Until Ctrl-C in a terminal; into a file or a pipe once.
+    On a terminal it refreshes until Ctrl-C; to a file or a pipe it prints once.
     """
     with local_client(data) as client:
         seen = client.cluster()
@@ -311,7 +310,7 @@ def top_command(data: Path | None, as_json: bool) -> None:
 
 
 def _follow(client: "Client", seen: Cluster) -> None:
-    """Show it anew each second, on a screen of its own, until Ctrl-C."""
+    """Redraw the view every second on the alternate screen, until Ctrl-C."""
     from rich.console import Console
     from rich.live import Live
 
@@ -323,14 +322,14 @@ def _follow(client: "Client", seen: Cluster) -> None:
                 time.sleep(_PAUSE)
                 try:
                     seen, gone = client.cluster(), ""
-                except PeerGone as error:  # it may come back
+                except PeerGone as error:  # the peer may restart
                     gone = str(error)
         except KeyboardInterrupt:
             pass
 
 
 def _screen(seen: Cluster, gone: str) -> "Group":
-    """Return what fits on the terminal: of long tables the beginning, where those stand that matter."""
+    """Render the view to fit the terminal; long tables keep their first, most important rows."""
     from rich.console import Group
     from rich.text import Text
 
@@ -346,16 +345,16 @@ def _screen(seen: Cluster, gone: str) -> "Group":
 
 
 def said(seen: Cluster) -> str:
-    """Return the verdict."""
+    """Return the cluster's one-line health summary."""
     return printable(seen["verdict"])
 
 
 def sections(seen: Cluster, lines: int = _ALL) -> list[str]:
-    """Return what to do, transfers and nodes, in so many lines together if there are so many."""
+    """Return the tables of problems, transfers and nodes, shortened to about `lines` lines in total."""
     trouble = table(("node", "what to do"), [(each["node"], each["text"]) for each in seen["trouble"]])
     found = [trouble] if seen["trouble"] else []
     if seen["transfers"]:
-        # Nodes get half of the room, and all that transfers do not need.
+        # Transfers get at most half of the remaining lines; nodes get the rest.
         room = (lines - sum(part.count("\n") + 2 for part in found)) // 2
         found.append(_shortened(_transfers(seen["transfers"]), room, seen["more_transfers"]))
     room = lines - sum(part.count("\n") + 2 for part in found) - 1
@@ -363,7 +362,7 @@ def sections(seen: Cluster, lines: int = _ALL) -> list[str]:
 
 
 def _shortened(text: str, most: int, more: int) -> str:
-    """Return the first lines of a table, and how many rows are missing."""
+    """Truncate a table to `most` lines, and append the number of rows left out, including `more`."""
     rows = text.splitlines()
     if len(rows) > max(most, 3):
         more += len(rows) - max(most, 3) + 1
@@ -407,14 +406,14 @@ def _nodes(nodes: Sequence[Mapping[str, Any]]) -> str:
                 "" if node["disk_used"] is None else f"{node['disk_used']:.0%}",
                 node["software"].removeprefix("ringgossip "),
             )
-            for node in sorted(nodes, key=_concern)
+            for node in sorted(nodes, key=_sort_key)
         ],
         right=("left", "holds", "in", "out", "disk"),
     )
 
 
-def _concern(node: Mapping[str, Any]) -> tuple[int, str]:
-    """Return where a node stands: first who is lost, then who lacks something."""
+def _sort_key(node: Mapping[str, Any]) -> tuple[int, str]:
+    """Return the sort key of a node: dead and suspected nodes first, then those that lack data."""
     states = {"dead": 0, "suspect": 1, "alive": 3, "left": 4}
     return 2 if node["lacked"] else states.get(node["state"], 3), node["name"]
 
@@ -443,7 +442,7 @@ def _rate(bytes_per_second: int) -> str:
 @click.option("--json", "as_json", is_flag=True, help="Print each event as one JSON object on its own line.")
 @data_option
 def watch_command(seconds: float | None, data: Path | None, as_json: bool) -> None:
-    """Print the local peer's events, one line each, until Ctrl-C or until the peer ends."""
+    """Print the local peer's events, one per line, until Ctrl-C or until the peer stops."""
     from ringgossip.cli.event_text import sentence
 
     with local_client(data) as client, client.listen(seconds) as events:

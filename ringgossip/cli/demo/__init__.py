@@ -1,4 +1,4 @@
-"""`ringgossip demo`: five real peers, a live writer, a SIGKILL and a verdict, on this machine."""
+"""`ringgossip demo`: run five real peers and a database writer locally, kill one peer, check the result."""
 
 import shutil
 import signal
@@ -36,10 +36,10 @@ if TYPE_CHECKING:
 @json_option
 @unused_data_option
 def demo_command(peers: int, seconds: float, keep: Path | None, stay: bool, as_json: bool) -> int:
-    """Run five peers and a writer on this machine, and check what they did.
+    """Run five peers and a database writer on this machine, and check the replicas.
 
-    Starts real processes on 127.0.0.1, kills one of them in the middle of a
-    transfer, and checks every copy. Exit code 0 only if all checks passed.
+    Starts real processes on 127.0.0.1, kills one of them in the middle of a transfer, and checks every copy.
+    Exit code 0 only if all checks passed.
     """
     from ringgossip.cli.demo.cluster import Cluster
     from ringgossip.cli.demo.story import Story
@@ -50,7 +50,7 @@ def demo_command(peers: int, seconds: float, keep: Path | None, stay: bool, as_j
             story = Story(cluster, seconds, say, stays=stay)
             result = story.tell()
         result["seconds"] = round(time.monotonic() - began, 2)
-        # Whoever has read "Ctrl-C ends it" may press it at once.
+        # The user may press Ctrl-C as soon as the summary is printed.
         with suppress(KeyboardInterrupt):
             emit(result, as_json, lambda: _verdict(result, keep, stay))
             if stay:
@@ -80,7 +80,7 @@ def _verdict(result: dict[str, Any], keep: Path | None, stay: bool) -> str:
 
 @contextmanager
 def _folder(keep: Path | None) -> Iterator[Path]:
-    """Give a new folder: the user's, which stays, or a temporary one, which does not."""
+    """Yield a new working folder: `keep`, or a temporary one that is removed afterwards."""
     if keep is not None:
         if keep.exists() and (not keep.is_dir() or any(keep.iterdir())):
             raise UsageError(f"{keep} is there already: give --keep a new folder")
@@ -96,7 +96,7 @@ def _folder(keep: Path | None) -> Iterator[Path]:
 
 @contextmanager
 def _stoppable() -> Iterator[None]:
-    """Let SIGTERM end the demo as Ctrl-C does, so that nothing stays behind."""
+    """Treat SIGTERM like Ctrl-C, so that processes and files are cleaned up."""
 
     def stop(*_: object) -> None:
         raise KeyboardInterrupt
@@ -110,7 +110,7 @@ def _stoppable() -> Iterator[None]:
 
 @contextmanager
 def _screen(nodes: "Sequence[Node]") -> Iterator[Callable[[str], None]]:
-    """Give what tells a line; on a terminal, a table of the peers moves below these lines."""
+    """Yield a function that prints a progress line. On a terminal, a live table of peers is shown below."""
     began = time.monotonic()
 
     def line(text: str) -> str:
@@ -137,7 +137,7 @@ def _table(nodes: "Sequence[Node]") -> "Table":
 
 
 def _row(node: "Node") -> tuple[str, ...]:
-    """Return what a peer itself says, as cells."""
+    """Return the table cells for one peer, from its own status."""
     if not node.running:
         return ("not running",)
     try:

@@ -1,8 +1,7 @@
-"""Start and stop five real peers on this machine.
+"""Start and stop the demo's peers on this machine.
 
-Each is its own process, started as a user would start it, on a port of
-127.0.0.1 that the kernel chooses; what it prints goes into files. Whatever
-happens, none of them outlives the demo: every process is ended by its id.
+Each peer is a separate process, started as a user would start it, on a free port of 127.0.0.1, with its
+output redirected to files. Every process is killed by pid when the demo ends, also after an error.
 """
 
 import json
@@ -24,12 +23,12 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 CLUSTER = "demo"
-_READY_SECONDS = 60.0  # A machine that is busy with games starts five peers slowly.
+_READY_SECONDS = 60.0  # Generous, because a machine busy with self-play starts five peers slowly.
 _POLL = 0.02
 
 
 def wait_until(true: "Callable[[], bool]", seconds: float, pause: float = _POLL) -> bool:
-    """Ask again and again until `true` says so or the time is over; return its last word."""
+    """Poll `true` for up to `seconds`; return whether it became true."""
     end = time.monotonic() + seconds
     while not true():
         if time.monotonic() >= end:
@@ -39,14 +38,14 @@ def wait_until(true: "Callable[[], bool]", seconds: float, pause: float = _POLL)
 
 
 def _free_port() -> int:
-    """Return a port of 127.0.0.1 that nobody has now."""
+    """Return a currently unused port of 127.0.0.1."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         return int(probe.getsockname()[1])
 
 
 def _run(module: str, *arguments: object, out: Path, log: Path) -> "subprocess.Popen[bytes]":
-    """Start `python -m module` with this very package; what it prints goes into files."""
+    """Start `python -m module` with this copy of the package, with its output redirected to files."""
     here = str(Path(ringgossip.__file__).parent.parent)
     path = os.pathsep.join(filter(None, (here, os.environ.get("PYTHONPATH"))))
     command = [sys.executable, "-m", module, *map(str, arguments)]
@@ -62,7 +61,7 @@ def _run(module: str, *arguments: object, out: Path, log: Path) -> "subprocess.P
 
 @dataclass(slots=True)
 class Node:
-    """One peer process and the files around it."""
+    """One peer process and its folder."""
 
     name: str
     folder: Path
@@ -83,13 +82,13 @@ class Node:
         return self.process is not None and self.process.poll() is None
 
     def start(self) -> None:
-        """Start the process; `wait_ready` tells when it can be spoken to."""
+        """Start the process; call `wait_ready` before using the client."""
         self.starts += 1
         configured = ("peer", "--config", self.folder / "node.yaml", "--json")
         self.process = _run("ringgossip", *configured, out=self._output(), log=self.folder / "log")
 
     def wait_ready(self) -> None:
-        """Wait for its first line, which names its address. Raises `OperationFailed` with what it said."""
+        """Wait for the `Ready` event and store its address; raise `OperationFailed` on exit or timeout."""
         if not wait_until(lambda: bool(self._first_line()) or not self.running, _READY_SECONDS):
             raise OperationFailed(
                 f"{self.name} was not ready after {_READY_SECONDS:g} s: see its log with --keep DIR"
@@ -108,18 +107,18 @@ class Node:
         return text.partition("\n")[0] if "\n" in text else ""
 
     def kill(self) -> None:
-        """End it as a power failure would."""
+        """Kill the process with SIGKILL."""
         if self.process is not None:
             self.process.kill()
             self.process.wait()
 
     def leave(self) -> None:
-        """Ask it to say goodbye and end."""
+        """Request a graceful shutdown with SIGTERM."""
         if self.process is not None:
             self.process.terminate()
 
     def ended(self, seconds: float) -> int | None:
-        """Return its exit code, or None if it still runs after `seconds`."""
+        """Return the exit code, or None if the process is still running after `seconds`."""
         if self.process is None:
             return None
         try:
@@ -128,7 +127,7 @@ class Node:
             return None
 
     def received(self) -> int:
-        """Return how many bytes of chunks this process has received; 0 if it is not there."""
+        """Return the chunk bytes that this process has received; 0 if it is not running."""
         try:
             return int(self.client.status()["counters"].get("chunk_bytes_received", 0))
         except RinggossipError:
@@ -147,7 +146,7 @@ class Node:
 
 
 class Cluster:
-    """All of them; a context manager that ends every process it started."""
+    """The demo's peers; a context manager that kills every process it started."""
 
     def __init__(self, folder: Path, peers: int) -> None:
         self.folder = folder
@@ -157,11 +156,11 @@ class Cluster:
 
     @property
     def page(self) -> str:
-        """Where the first peer shows the whole cluster."""
+        """The URL of the cluster page, served by the first peer."""
         return f"http://{self._status}/"
 
     def enroll(self) -> None:
-        """Make the cluster and everybody's credentials, as `init` and `enroll` do."""
+        """Create the cluster and every node's credentials, as `init` and `enroll` do."""
         from ringgossip.identity.authority import create_cluster, enroll
 
         create_cluster(self.folder / "authority", CLUSTER)
@@ -169,7 +168,7 @@ class Cluster:
             enroll(self.folder / "authority", node.name, node.folder / "credentials")
 
     def start(self, ready: "Callable[[Node], None]") -> None:
-        """Start the first peer, then the others with the first as their seed; `ready` hears of each."""
+        """Start the first peer, then the others with the first as their seed; call `ready` for each."""
         first, *others = self.nodes
         self._configure(first, [], status=self._status)
         first.start()
@@ -191,17 +190,17 @@ class Cluster:
             "credentials": str(node.folder / "credentials"),
             "listen": "127.0.0.1:0",
             "seeds": seeds,
-            # Somebody's laptop is nearly full: five small peers find room there.
+            # Disable the disk limits so that the demo also runs on a nearly full laptop.
             "disk": {"stop_percent": 100, "resume_percent": 99, "floor_bytes": 0},
             **more,
         }
-        # JSON is YAML.
+        # JSON values are valid YAML.
         (node.folder / "node.yaml").write_text(
             "".join(f"{key}: {json.dumps(value)}\n" for key, value in lines.items())
         )
 
     def know_each_other(self) -> bool:
-        """Tell whether every peer sees every other one alive."""
+        """Return whether every peer sees all others as alive."""
         names = {node.name for node in self.nodes}
         try:
             views = [node.client.members() for node in self.nodes]

@@ -1,15 +1,15 @@
-"""The files of the demo, and of many tests: a live game database, a checkpoint and an npz.
+"""Sample files for the demo and the tests: a live game database, a checkpoint and an npz.
 
-The schema has the shape of the field notes (section 3). A program commits small
-transactions until it is told to stop; the demo and the tests run the same one:
+The database schema mirrors RingRift's self-play databases. Run as a program, this module commits small
+transactions for `--seconds`:
 
     python -m ringgossip.cli.demo.data games.db --journal-mode wal --log counts.log
 
-After every commit it appends `TOTAL COMPLETED` to the log, so that whoever holds
-a copy can prove that its count is one that was committed.
+After every commit it appends `TOTAL COMPLETED` (game counts) to the log, so a check can verify that a replica
+matches a committed state.
 
-Checkpoint and npz are laid out as torch and numpy do, without either. Their tensors are
-random bytes, so nothing on the way can compress or share them.
+The checkpoint and the npz have the layout that torch and numpy write, but need neither package. Their tensors
+are random bytes, so they cannot be compressed or deduplicated.
 """
 
 import argparse
@@ -53,9 +53,9 @@ INSERT INTO schema_metadata VALUES ('schema_version', '9');
 
 
 def create_games_db(path: Path, journal_mode: str = "wal") -> sqlite3.Connection:
-    """Create the database at `path`, or open it, and return a connection without implicit transactions.
+    """Create or open the database at `path`, and return a connection in autocommit mode.
 
-    `journal_mode` is SQLite's word: `wal` or `delete`.
+    `journal_mode` is `wal` or `delete`.
     """
     database = sqlite3.connect(path, timeout=30.0, isolation_level=None)
     database.execute(f"PRAGMA journal_mode={journal_mode}")
@@ -71,7 +71,7 @@ def add_games(
     """Commit `n` games of `moves` moves, about 5 KB each at 30, in one transaction; return their ids."""
     ids = []
     database.execute("BEGIN IMMEDIATE")
-    # Moves go first, because of the trigger; so foreign keys wait for the commit.
+    # The trigger requires the moves before the game, so defer foreign key checks to the commit.
     database.execute("PRAGMA defer_foreign_keys=ON")
     for _ in range(n):
         game = str(uuid.UUID(int=rng.getrandbits(128), version=4))
@@ -93,12 +93,12 @@ def add_games(
 
 
 def finish_games(database: sqlite3.Connection) -> None:
-    """Commit that every game under way is completed."""
+    """Mark every active game as finished."""
     database.execute("UPDATE games SET game_status = 'finished' WHERE game_status = 'active'")
 
 
 def count_committed(database: sqlite3.Connection) -> tuple[int, int]:
-    """Return how many games there are, and how many of them are completed."""
+    """Return (total games, completed games)."""
     row = database.execute(
         "SELECT count(*), coalesce(sum(game_status IN ('completed', 'finished')), 0) FROM games"
     ).fetchone()
@@ -106,7 +106,7 @@ def count_committed(database: sqlite3.Connection) -> tuple[int, int]:
 
 
 def read_committed(log: Path) -> list[tuple[int, int]]:
-    """Return the counts in a writer's log, in their order; an unfinished last line is left out."""
+    """Return the counts in a writer's log, in order, ignoring an incomplete last line."""
     lines = log.read_text().split("\n")[:-1] if log.exists() else []
     return [(int(total), int(completed)) for total, completed in (line.split() for line in lines)]
 
@@ -123,9 +123,9 @@ def _move(rng: random.Random) -> str:
 def write_games(
     database: sqlite3.Connection, log: Path, rng: random.Random, seconds: float, pause: float, moves: int
 ) -> float:
-    """Commit games for `seconds`; return the longest time that one round of commits took.
+    """Commit games for `seconds`; return the duration of the slowest round.
 
-    A round: two completed games, one unfinished, and sometimes the unfinished become finished.
+    A round adds two completed games and an active one, and sometimes finishes all active games.
     """
     longest = 0.0
     end = time.monotonic() + seconds
@@ -203,9 +203,9 @@ class _TorchArchive:
 
 
 def _state_dict(tensors: int, numbers: int) -> bytes:
-    """Pickle `{"layers.0.weight": tensor, ...}`; tensor N has `numbers` floats, which lie in `data/N`.
+    """Pickle `{"layers.0.weight": tensor, ...}`; tensor N has `numbers` floats, stored in `data/N`.
 
-    The opcodes are written by hand, because `pickle` names only classes that it can import.
+    The opcodes are emitted directly, because `pickle` can only reference classes that it can import.
     """
 
     def text(value: str) -> bytes:
@@ -249,7 +249,7 @@ def _npy_header(rows: int, width: int) -> bytes:
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Run the writer; prints one JSON line at the end: its counts and its longest round in seconds."""
+    """Run the writer, then print one JSON line with its game counts and its slowest round in seconds."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0] if __doc__ else None)
     parser.add_argument("path", type=Path)
     parser.add_argument("--journal-mode", choices=("wal", "delete"), default="wal")

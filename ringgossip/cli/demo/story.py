@@ -1,9 +1,8 @@
-"""The steps of the demo in their order, and what each of them proves.
+"""The demo's steps and checks.
 
-A writer fills a game database the whole time. One peer publishes it again and
-again; others publish a checkpoint and an npz. One peer is killed while it
-pulls the checkpoint, and started again. Then everybody must hold the same.
-The checks look at that from outside.
+A writer adds to a game database throughout. One peer publishes that database repeatedly; others publish a
+checkpoint and an npz. One peer is killed while it downloads the checkpoint, and is restarted. At the end all
+peers must hold the same data.
 """
 
 import hashlib
@@ -22,18 +21,15 @@ from ringgossip.client import Artifact, Receipt
 from ringgossip.errors import OperationFailed, RinggossipError, SnapshotPostponed
 
 # --- checks -----------------------------------------------------------------------------------
-#
-# Check from outside, by their answers and their files, that the demo's peers hold what was published.
-#
-# Nothing is taken from a peer's word that its files can tell: every replica is hashed again, every database
-# opened and counted.
+# Verify that the peers hold what was published. Where possible the checks read the files instead of trusting
+# a peer's report: every replica is hashed again, and every database is opened and counted.
 
-Catalog = Mapping[str, Artifact]  # by key
+Catalog = Mapping[str, Artifact]  # by kind/origin/name
 
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """One statement, whether it is true, and how we know."""
+    """The result of one check; `detail` is the evidence."""
 
     name: str
     passed: bool
@@ -41,12 +37,12 @@ class Check:
 
 
 def catalogs(nodes: Sequence[Node]) -> dict[str, Catalog]:
-    """Return what every node says there is."""
+    """Return each node's catalog."""
     return {node.name: {entry.text: entry for entry in node.client.artifacts()} for node in nodes}
 
 
 def settled(nodes: Sequence[Node], artifacts: int) -> bool:
-    """Tell whether all nodes name the same versions, so many, and have each of them whole."""
+    """Return whether all nodes list the same versions of `artifacts` artifacts and hold them all."""
     try:
         views = catalogs(nodes)
     except RinggossipError:
@@ -57,7 +53,7 @@ def settled(nodes: Sequence[Node], artifacts: int) -> bool:
 
 
 def same_records(views: Mapping[str, Catalog]) -> Check:
-    """Every peer names the same versions with the same content."""
+    """Check that every peer lists the same versions with the same content."""
     said = {
         name: {
             key: (entry.sequence, entry.root, entry.size, dict(entry.metadata)) for key, entry in view.items()
@@ -72,7 +68,7 @@ def same_records(views: Mapping[str, Catalog]) -> Check:
 
 
 def same_bytes(views: Mapping[str, Catalog], sources: Mapping[str, Path]) -> list[Check]:
-    """Every replica, hashed again, is the same file; and the user's own, where that does not change."""
+    """Check that all replicas of each artifact hash the same, and match its file in `sources`, if any."""
     checks = []
     for key in sorted(next(iter(views.values()))):
         hashes, lacking = {}, []
@@ -97,7 +93,7 @@ def same_bytes(views: Mapping[str, Catalog], sources: Mapping[str, Path]) -> lis
 def whole_databases(
     views: Mapping[str, Catalog], key: str, committed: Callable[[], Sequence[tuple[int, int]]]
 ) -> Check:
-    """Every replica of the live database passes SQLite's check and has a count that was committed."""
+    """Check that every replica of the live database passes `integrity_check` and has a committed count."""
     problems, counts = [], set()
     for name, view in views.items():
         path = view[key].path if key in view else None
@@ -125,7 +121,7 @@ def whole_databases(
 def all_games_once(
     collected: Path, views: Mapping[str, Catalog], collector: str, published: Mapping[str, Sequence[str]]
 ) -> Check:
-    """One database has every completed game that any node published, and none twice."""
+    """Check that the collected database has every published completed game exactly once."""
     name = "one database of all games"
     wanted = {game for games in published.values() for game in games}
     copies = [Path(entry.path) for entry in views[collector].values() if entry.kind == "games" and entry.path]
@@ -151,8 +147,8 @@ def _rows(path: Path, query: str) -> list[tuple[Any, ...]]:
 
 
 def look_into(path: Path) -> tuple[str, tuple[int, int]]:
-    """Return what `PRAGMA integrity_check` says, and how many games there are and are completed."""
-    # Not immutable=1: a replica must be readable as anybody would read it.
+    """Return the result of `PRAGMA integrity_check`, and (total games, completed games)."""
+    # No immutable=1: a replica must be readable by an ordinary SQLite client.
     database = sqlite3.connect(f"file:{path}?mode=ro", uri=True)
     try:
         [result] = database.execute("PRAGMA integrity_check").fetchone()
@@ -165,7 +161,7 @@ def look_into(path: Path) -> tuple[str, tuple[int, int]]:
 
 
 def file_hash(path: Path) -> str:
-    """Return the SHA-256 of a file: another function than the peers use."""
+    """Return the SHA-256 of a file, deliberately not the hash function that the peers use."""
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
@@ -178,24 +174,24 @@ GAMES = "selfplay.db"
 CHECKPOINT_BYTES = 40_000_000
 _NPZ_ROWS = 4000
 _GAMES_BEFORE = 2000
-_MOST_KILLS = 4
+_MAX_KILL_ATTEMPTS = 4
 _GAMES_SHARED = 50
 _GAMES_OF_EACH = 100
 _COLLECTED_SECONDS = 30.0
-_LEAST_PUBLICATIONS = 3  # of the live database, each with a copy on everybody
-# Seconds for one of them: a tenth of it is enough on a quiet machine; on a busy one a version that
-# is replaced before it arrived would be told as a failure of the peers.
-_GAMES_PATIENCE = 12.0
+_MIN_PUBLICATIONS = 3  # versions of the live database that must reach every peer
+# Seconds to wait for the copies of one version. A tenth of this suffices on an idle machine; on a busy one, a
+# version superseded before it arrived would be reported as a failure of the peers.
+_GAMES_TIMEOUT = 12.0
 _KILLED = "a peer is killed while it pulls, and comes back"
 
 
 class Story:
-    """One run. `tell` does everything and returns the verdict."""
+    """One run of the demo. `tell` runs all steps and returns the result."""
 
     def __init__(
         self, cluster: Cluster, seconds: float, say: Callable[[str], None], *, stays: bool = False
     ) -> None:
-        """`stays`: the peers run on after the verdict, until `go_on` is interrupted."""
+        """With `stays`, the peers keep running after the checks, until `go_on` is interrupted."""
         self._stays = stays
         self._cluster, self._nodes = cluster, cluster.nodes
         self._seconds = seconds
@@ -205,13 +201,13 @@ class Story:
         self._stop = threading.Event()
         self._failures: list[str] = []
         self._publications = 0  # of the live database
-        self._copied: dict[str, list[float]] = {}  # kind -> seconds until everybody had a version
+        self._copied: dict[str, list[float]] = {}  # kind -> seconds until all peers had a version
         self._received_before_kill = 0
         self._checkpoint_seconds = 0.0  # from publish to the last copy
         self._restart_seconds = 0.0
 
     def tell(self) -> dict[str, Any]:
-        """Play all steps. Raises `OperationFailed` when one cannot even begin."""
+        """Run all steps. Raises `OperationFailed` if a step cannot start."""
         began = time.monotonic()
         self._start()
         writer = self._begin_to_write()
@@ -221,9 +217,9 @@ class Story:
             shared = self._share("a checkpoint of 40 MB reaches everybody", 1, "models", CHECKPOINT)
             checks = [shared, self._kill_while_pulling()]
             checks.append(self._share("an npz reaches everybody", 2, "npz", ARRAYS))
-            # The live database goes on changing and being published until the time is up.
+            # Keep writing and publishing the live database until the time is up.
             self._stop.wait(max(0.0, self._seconds - (time.monotonic() - began)))
-            wait_until(lambda: len(self._copied.get("games", ())) >= _LEAST_PUBLICATIONS, 90.0)
+            wait_until(lambda: len(self._copied.get("games", ())) >= _MIN_PUBLICATIONS, 90.0)
         finally:
             self._stop.set()
             publishing.join(60.0)
@@ -245,7 +241,7 @@ class Story:
             "page": self._cluster.page,
             "artifacts": 3,
             "bytes_moved": moved,
-            "seconds": 0.0,  # when all has ended
+            "seconds": 0.0,  # filled in by the caller
             "checks": [{"name": one.name, "passed": one.passed, "detail": one.detail} for one in checks],
             "publications": self._publications,
             "checkpoint_seconds": round(self._checkpoint_seconds, 3),
@@ -257,7 +253,7 @@ class Story:
         }
 
     def go_on(self) -> None:
-        """Publish the live database now and then, so that there is something to see, until interrupted."""
+        """Publish the live database every 5 seconds until interrupted, so the cluster page shows activity."""
         self._stop.clear()
         publishing = threading.Thread(target=self._publish_games, args=(5.0,), daemon=True)
         publishing.start()
@@ -292,20 +288,20 @@ class Story:
         return writer
 
     def _publish_games(self, pause: float = 0.3) -> None:
-        """Publish the live database again and again, until the story says stop."""
+        """Publish the live database repeatedly until `_stop` is set."""
         about = {"board_type": "hex8", "num_players": 2}
         while not self._stop.is_set():
             try:
-                self._publish(self._nodes[0], "games", GAMES, _GAMES_PATIENCE, **about)
+                self._publish(self._nodes[0], "games", GAMES, _GAMES_TIMEOUT, **about)
                 self._publications += 1
             except SnapshotPostponed:
-                pass  # Rather later than in the writer's way; that is what it is for.
+                pass  # Expected: a snapshot is postponed when it would block the writer.
             except RinggossipError as error:
                 self._failures.append(f"publishing {GAMES}: {error}")
             self._stop.wait(pause)
 
     def _publish(self, node: Node, kind: str, name: str, timeout: float, **about: Any) -> Receipt:
-        """Publish a file, and note how long it took until everybody had it."""
+        """Publish a file, and record how long it took to reach all peers."""
         began = time.monotonic()
         copies = len(self._nodes) - 1
         receipt = node.client.publish(kind, self._folder / name, copies=copies, timeout=timeout, **about)
@@ -314,7 +310,7 @@ class Story:
         return receipt
 
     def _share(self, check: str, author: int, kind: str, name: str) -> Check:
-        """Write a file, and let a peer publish it."""
+        """Write a file and publish it from node number `author`."""
         if kind == "npz":
             write_npz(self._folder / name, _NPZ_ROWS)
         else:
@@ -336,7 +332,7 @@ class Story:
         answer: list[Receipt] = []
 
         def publish() -> None:
-            # Only after this one is on everybody: the killed peer's return included.
+            # Returns when all peers have this version, including the killed one after its restart.
             copies, path = len(self._nodes) - 1, self._folder / CHECKPOINT
             try:
                 answer.append(self._nodes[1].client.publish("models", path, copies=copies, timeout=40.0))
@@ -344,7 +340,7 @@ class Story:
                 self._failures.append(f"publishing {CHECKPOINT}: {error}")
 
         self._say(f"a new {CHECKPOINT}: {victim.name} will be killed while it receives it")
-        for _ in range(_MOST_KILLS):
+        for _ in range(_MAX_KILL_ATTEMPTS):
             write_checkpoint(self._folder / CHECKPOINT, CHECKPOINT_BYTES)
             before, began = victim.received(), time.monotonic()
             answer.clear()
@@ -373,7 +369,7 @@ class Story:
         check = _received(_KILLED, answer[0], time.monotonic() - began)
         return Check(check.name, check.passed, f"SIGKILL at {at}; then {check.detail}")
 
-    # --- the end -------------------------------------------------------------------------
+    # --- final checks -----------------------------------------------------------------------------
 
     def _judge(self) -> list[Check]:
         began = time.monotonic()
@@ -395,13 +391,14 @@ class Story:
             whole_databases(views, f"games/{self._nodes[0].name}/{GAMES}", lambda: read_committed(self._log)),
             Check(
                 "the live database is published again and again",
-                len(times) >= _LEAST_PUBLICATIONS and not self._failures,
+                len(times) >= _MIN_PUBLICATIONS and not self._failures,
                 "; ".join(self._failures[:3]) or often,
             ),
         ]
 
     def _collect(self) -> Check:
-        """Let the others play too, some of the same games, and see them all in one database."""
+        """Publish overlapping game databases from the other nodes, and check that the collector merges them.
+        """
         published: dict[str, list[str]] = {}
         for number, node in enumerate(self._nodes[1:], 1):
             path = self._folder / f"selfplay-{number}.db"
@@ -436,7 +433,8 @@ class Story:
 
 
 def _catch_in_the_middle(victim: Node, publishing: threading.Thread) -> tuple[int, int] | None:
-    """Return (done, total) once the victim has a part of the checkpoint; None if it was too quick."""
+    """Return (done, total) once the victim has part of the checkpoint; None if the download finished first.
+    """
     end = time.monotonic() + 30.0
     while publishing.is_alive() and time.monotonic() < end:
         pulled = victim.pulled(CHECKPOINT)

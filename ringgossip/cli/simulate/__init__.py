@@ -1,7 +1,7 @@
-"""`ringgossip simulate`: run a story with simulated peers, and judge its promises.
+"""`ringgossip simulate`: run a story (a scenario) with simulated peers, and check its promises.
 
-One seed, many, the smallest plan that fails, or two runs compared; with
-`--truth`, published experiments.
+It runs one seed or many, shrinks a failing fault plan, or compares two runs. With `--truth` it reproduces
+published experiments.
 """
 
 import difflib
@@ -30,9 +30,9 @@ FOLDER = Path(ringgossip.__file__).parent / "stories"
 
 
 def story_file(given: Path) -> Path:
-    """Return the file that a user means by a path or by the name of an installed story.
+    """Resolve a path, or the name of an installed story, to a file.
 
-    A file that exists wins over a story. Raises `UsageError` for a name that is neither.
+    An existing file takes precedence. Raises `UsageError` for a name that is neither.
     """
     if given.exists() or given.suffix or len(given.parts) != 1:
         return given
@@ -47,7 +47,7 @@ def story_file(given: Path) -> Path:
 
 
 def list_stories(as_json: bool) -> int:
-    """Print every installed story with the first sentence of what it is about."""
+    """Print every installed story with the first sentence of its description."""
     stories = [
         {"name": name, "about": _about(name), "path": str(FOLDER / f"{name}.yaml")} for name in _names()
     ]
@@ -71,7 +71,7 @@ def list_settings(as_json: bool) -> int:
 
 
 def _unit(hint: Any) -> str:
-    """Return the unit that a type names, also one that may be None."""
+    """Return the unit in a type's annotations, also inside an optional type."""
     for part in (*getattr(hint, "__metadata__", ()), *(each for each in get_args(hint) if each is not hint)):
         unit = getattr(part, "unit", None) or (_unit(part) if get_args(part) else "")
         if unit:
@@ -107,15 +107,15 @@ def _seed_range(_: click.Context, __: click.Parameter, value: str | None) -> ran
     return range(low, high + 1)
 
 
-# What says something about a story only.
-_OF_STORIES = (
+# Parameters that apply only to stories, not to --truth.
+_STORY_ONLY = (
     "story_path", "seed", "seeds", "nodes", "supposed", "shrink", "diff", "explain", "trace", "only",
     "report", "sweep", "csv", "plot", "measures",
 )  # fmt: skip
 
 
-# What says nothing beside an option that asks for something else.
-_NOT_WITH = {
+# option -> the options that it cannot be combined with.
+_CONFLICTS = {
     "diff": ("seed", "seeds", "shrink", "trace", "report"),
     "sweep": ("shrink", "diff", "trace", "report"),
     "csv": ("shrink", "diff", "trace", "report"),
@@ -126,10 +126,10 @@ _NOT_WITH = {
 
 
 def _refuse_together(context: click.Context) -> None:
-    """Raise `UsageError` for options of which one would be overheard."""
+    """Raise `UsageError` for combinations in which an option would be silently ignored."""
     source = context.get_parameter_source
     given = {name for name in context.params if source(name) is not ParameterSource.DEFAULT}
-    for name, others in _NOT_WITH.items():
+    for name, others in _CONFLICTS.items():
         for other in others:
             if name in given and other in given:
                 raise UsageError(f"--{name} and --{other} ask for two different things: leave out one")
@@ -149,7 +149,7 @@ def _refuse_scheduler_alone(context: click.Context) -> None:
 
 
 def _writable(name: str, path: Path | None) -> None:
-    """Raise `UsageError` if this file cannot be written: better now than after an hour of runs."""
+    """Raise `UsageError` if the output file cannot be written, before any time is spent on runs."""
     if path is None:
         return
     if path.is_dir():
@@ -161,7 +161,7 @@ def _writable(name: str, path: Path | None) -> None:
 
 
 def _refuse_with_truth(context: click.Context) -> None:
-    for name in _OF_STORIES:
+    for name in _STORY_ONLY:
         if context.get_parameter_source(name) is not ParameterSource.DEFAULT:
             said = {"story_path": "STORY.yaml", "supposed": "--if", "measures": "--measure"}.get(
                 name, f"--{name}"
@@ -235,16 +235,16 @@ def simulate_command(
     quick: bool,
     as_json: bool,
 ) -> int:
-    """Run a simulated cluster, and say whether everything that was promised held.
+    """Run a simulated cluster, and check that its promises (safety and liveness properties) hold.
 
-    STORY is the name of an installed story (see --list), a story file of your
-    own, or your distributed_hosts.yaml: an ordinary day of its hosts.
+    STORY is a scenario: the name of an installed story (see --list), your own story file, or your
+    distributed_hosts.yaml, which simulates an ordinary day on its hosts.
 
-    The peers run the protocol code of production; time, network and disks are
-    simulated. The same seed gives the same run. Exit code 1 if a promise broke.
+    The peers run the production protocol code; time, network and disks are simulated. The same seed gives the
+    same run. Exit code 1 if a promise is broken.
 
-    With --truth there is no story: published experiments are repeated. Exit code
-    1 if a figure differs from the published one.
+    --truth takes no story: it reproduces published experiments. Exit code 1 if a result differs from the
+    published one.
     """
     if listed:
         return list_stories(as_json)
@@ -285,7 +285,7 @@ def simulate_command(
         story = story.scaled(nodes)
     for each in supposed:
         story = suppose(story, each)
-    # What replays a seed, as a person would type it.
+    # The command that replays this run, without its --seed.
     again = f"ringgossip simulate {quote(str(story_path))}"
     again += f" --nodes {nodes}" if nodes is not None else ""
     again += "".join(f" --if {quote(each)}" for each in supposed)

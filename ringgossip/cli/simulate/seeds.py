@@ -37,7 +37,7 @@ from ringgossip.text import bytes_text, rate_text, seconds_text
 
 
 def write_report(path: Path, runs: Sequence[Run], story: Story, command: str, again: str = "") -> None:
-    """Write the report of these runs of a command; with `--seed` behind it, `again` runs one of several."""
+    """Write the HTML report of `runs`. `again` plus `--seed N` is the command that replays one of them."""
     reports = [
         RunReport(
             run.as_dict(), run.timeline, command, story.about, run.history.flows,
@@ -53,11 +53,11 @@ def write_report(path: Path, runs: Sequence[Run], story: Story, command: str, ag
 # --- one seed ---------------------------------------------------------------------------------
 
 _INTERRUPTED = 130
-_LONGEST = 200  # letters of an event that explains something
+_MAX_EVENT_LENGTH = 200  # characters of an event shown by --explain
 
 
-class _Shown(Progress):
-    """Says on standard error how far a run is: on a terminal in one line, else in a line now and then."""
+class _RunProgress(Progress):
+    """Shows one run's progress on standard error: a live line on a terminal, else a line every 30 s."""
 
     def __init__(self) -> None:
         self._terminal = sys.stderr.isatty()
@@ -69,7 +69,7 @@ class _Shown(Progress):
         self.say(f"{phase}: {now:.1f} of {end:.0f} virtual seconds")
 
     def say(self, said: str) -> None:
-        """Say this, if the last word was long enough ago."""
+        """Print a progress line, unless the previous one is too recent."""
         at = time.monotonic()
         if at < self._due:
             return
@@ -94,14 +94,14 @@ def run_one(
     only: Sequence[str],
     report: Path | None,
 ) -> int:
-    """Tell one seed; of its events, `only` says which the trace keeps."""
+    """Run one seed and print the result; `only` filters the events written to the trace."""
     lines = Selection(only, story.names) if trace is not None else None
-    shown = _Shown()
+    shown = _RunProgress()
     result = run_story(story, seed, trace=lines, progress=shown, timeline=report is not None or not as_json)
     shown.over()
     replay = f"{again} --seed {seed}"
     said = result.as_dict() | {"command": replay}
-    # Before anything is written: a full disk must not take the result with it.
+    # Print the result before writing files, so that a full disk cannot lose it.
     emit(said, as_json, lambda: run_text(result, story, replay))
     if trace is not None and lines is not None:
         save_trace(trace, lines, story.names)
@@ -111,8 +111,8 @@ def run_one(
 
 
 def explain_promise(seed: int, name: str, *, story: Story, again: str, as_json: bool) -> int:
-    """Say what a promise is about, and what happened there last."""
-    shown = _Shown()
+    """Print the outcome of one promise and the last events related to it."""
+    shown = _RunProgress()
     found = explain(story, seed, name, shown)
     shown.over()
     promise = found.promise
@@ -130,7 +130,7 @@ def explain_promise(seed: int, name: str, *, story: Story, again: str, as_json: 
         lines.append(f"The last events that concern {', '.join(found.about) or 'it'}:")
         for line in found.events:
             shown = line_text(line, 0, story.names)
-            lines.append(f"  {shown[:_LONGEST]}{'...' if len(shown) > _LONGEST else ''}")
+            lines.append(f"  {shown[:_MAX_EVENT_LENGTH]}{'...' if len(shown) > _MAX_EVENT_LENGTH else ''}")
         return "\n".join([*lines, "", f"Whole messages:  {again} --seed {seed} --trace FILE"])
 
     emit(said, as_json, text)
@@ -138,9 +138,9 @@ def explain_promise(seed: int, name: str, *, story: Story, again: str, as_json: 
 
 
 def shrink_seed(seed: int, *, story: Story, again: str, as_json: bool, path: Path) -> int:
-    """Find the smallest plan with which a seed still breaks the same promise."""
+    """Find the smallest fault plan with which a seed still breaks the same promise."""
     plan = plan_of(story, seed)
-    shown = _Shown()
+    shown = _RunProgress()
     first = run_story(story, seed, plan=plan, progress=shown)
     shown.over()
     if first.passed:
@@ -151,7 +151,7 @@ def shrink_seed(seed: int, *, story: Story, again: str, as_json: bool, path: Pat
 
     def fails(faults: Sequence[Fault]) -> bool:
         run = run_story(story, seed, plan=faults)
-        # Another exception is another bug.
+        # An exception raised elsewhere is a different bug.
         same = (run.failure, run.crash_at) == (first.failure, first.crash_at)
         if same:
             failing[repr(list(faults))] = run
@@ -198,7 +198,7 @@ def _trace_of(which: str, story: Story) -> list[TraceLine]:
 
 
 def compare_seeds(one: str, other: str, *, story: Story, again: str, as_json: bool) -> int:
-    """Say where two runs part; exit code 1 if they do."""
+    """Print the first event in which two runs differ; return exit code 1 if there is one."""
     found = first_difference(_trace_of(one, story), _trace_of(other, story), story.names)
     said: dict[str, Any] = {"story": story.name, "one": one, "other": other, "same": found is None}
     if found is not None:
@@ -217,9 +217,9 @@ def compare_seeds(one: str, other: str, *, story: Story, again: str, as_json: bo
     return 0 if found is None else 1
 
 
-# --- what is told of one run ----------------------------------------------------------------------
+# --- text output of one run -----------------------------------------------------------------------
 
-_MOST_NAMED = 10
+_MAX_NAMED = 10
 
 
 def run_text(run: Run, story: Story, replay: str) -> str:
@@ -237,10 +237,10 @@ def run_text(run: Run, story: Story, replay: str) -> str:
     rows = [(name, _figure(name, value), MEASURES.get(name, "")) for name, value in run.measures.items()]
     lines.append(table(("measure", "", "meaning"), rows, right={""}))
     if run.timeline is not None:
-        lines += _course(run.timeline, run)
+        lines += _timeline_lines(run.timeline, run)
     if run.crash is not None:
         lines += ["", f"A machine crashed: {run.crash}"]
-    lines += [*_came_of_it(run), "", f"Replay:  {replay}"]
+    lines += [*_outcome_lines(run), "", f"Replay:  {replay}"]
     if not run.passed:
         lines.append(f"Shrink:  {replay} --shrink")
     if not run.passed and run.crash is None:
@@ -254,23 +254,23 @@ def _figure(name: str, value: float) -> str:
     return bytes_text(value) if name.endswith("_bytes") else f"{value:g}"
 
 
-def _course(timeline: Timeline, run: Run) -> list[str]:
-    """Say what a report draws: when files spread and things went wrong, and who carried the bytes."""
+def _timeline_lines(timeline: Timeline, run: Run) -> list[str]:
+    """Return the HTML report's timeline as tables: versions, faults, suspicions and traffic."""
     faults = [(each.text, _at(each.begin), _at(each.end)) for each in timeline.faults]
     tables: list[tuple[Sequence[str], Sequence[Sequence[object]]]] = [
         (("version", "size", "published", "copies", "half after", "last after"), list(published(timeline))),
         (("fault", "from", "until"), faults),
-        (("member", "what others said of it", "first", "last", "false"), _said_of(timeline)),
-        (("peer", "sent", "most a second", "line", "chunks of all"), _givers(timeline)),
+        (("member", "what others said of it", "first", "last", "false"), _suspicion_rows(timeline)),
+        (("peer", "sent", "most a second", "line", "chunks of all"), _upload_rows(timeline)),
         (("the busiest links", "chunks", "could carry", "of what the run allowed"),
          list(links(timeline, run.history.flows))),
     ]  # fmt: skip
     lines = []
     for head, rows in tables:
         if rows:
-            lines += ["", table(head, rows[:_MOST_NAMED], right=set(head[2:]))]
-        if len(rows) > _MOST_NAMED:
-            lines.append(f"and {len(rows) - _MOST_NAMED} more; --report FILE draws them")
+            lines += ["", table(head, rows[:_MAX_NAMED], right=set(head[2:]))]
+        if len(rows) > _MAX_NAMED:
+            lines.append(f"and {len(rows) - _MAX_NAMED} more; --report FILE draws them")
     if share := from_others(timeline):
         lines.append(f"{share:.0%} of the chunk bytes came from peers that had published nothing.")
     return lines
@@ -280,7 +280,7 @@ def _at(seconds: float) -> str:
     return f"{seconds:.1f} s"
 
 
-def _said_of(timeline: Timeline) -> list[tuple[object, ...]]:
+def _suspicion_rows(timeline: Timeline) -> list[tuple[object, ...]]:
     """Return for each member how often it was suspected, lost and so on, and how often that was false."""
     found: dict[str, list[Seen]] = {}
     for each in timeline.seen:
@@ -294,8 +294,8 @@ def _said_of(timeline: Timeline) -> list[tuple[object, ...]]:
     return rows
 
 
-def _givers(timeline: Timeline) -> list[tuple[object, ...]]:
-    """Return who sent most, and its share of all chunks."""
+def _upload_rows(timeline: Timeline) -> list[tuple[object, ...]]:
+    """Return a row per peer with its upload traffic and share of all chunks, busiest first."""
     chunks = timeline.sent[-1] if timeline.sent else ()
     total = sum(chunks)
     found = sorted(zip(uses(timeline), chunks), key=lambda each: -each[0].total) if total else []
@@ -313,8 +313,8 @@ def _but(run: Run) -> str:
     return f", but artifacts are lost: {len(left.lost)}, or have too few copies: {len(left.short)}"
 
 
-def _came_of_it(run: Run) -> list[str]:
-    """Say in names what is left, and what to do about what broke."""
+def _outcome_lines(run: Run) -> list[str]:
+    """Return the final state (lost nodes and artifacts), and advice for each broken promise."""
     lines = []
     left = run.outcome
     if left is not None:
@@ -322,9 +322,9 @@ def _came_of_it(run: Run) -> list[str]:
         if left.gone:
             lines.append(f"  gone      {len(left.gone)} of {run.peers} nodes: {', '.join(left.gone)}")
         for what, found in (("lost", left.lost), ("too few", left.short)):
-            lines += [f"  {what:9} {name}: {text}" for name, text in list(found.items())[:_MOST_NAMED]]
-            if len(found) > _MOST_NAMED:
-                lines.append(f"  {what:9} and {len(found) - _MOST_NAMED} more")
+            lines += [f"  {what:9} {name}: {text}" for name, text in list(found.items())[:_MAX_NAMED]]
+            if len(found) > _MAX_NAMED:
+                lines.append(f"  {what:9} and {len(found) - _MAX_NAMED} more")
         if left.full:
             lines.append(f"  full      too little room on {', '.join(left.full)}: not all is taken there")
         if left.lost:
@@ -339,50 +339,49 @@ def _came_of_it(run: Run) -> list[str]:
 
 
 # --- many seeds -------------------------------------------------------------------------------
-#
-# Print the result of many seeds: a line for each that fails, the command that replays it, and a verdict.
+# For each failing seed, print a line and the command that replays it; then print a summary.
 
 INTERRUPTED = 130
-_MOST_SHOWN = 20
-_PAUSE = 30.0  # seconds between two lines where nobody watches a terminal
-_BLINK = 0.25
+_MAX_SHOWN = 20
+_PAUSE = 30.0  # seconds between progress lines when standard error is not a terminal
+_REFRESH = 0.25
 
 
 class Teller(Progress):
-    """Says on standard error how far a sweep is: one line that changes, or a line now and then."""
+    """Shows a sweep's progress on standard error: a live line on a terminal, else periodic lines."""
 
     def __init__(self, runs: int, again: str, what: str = "seeds") -> None:
-        """`again` is the command that replays a seed that fails; empty: these are only counted."""
+        """`again` is the command that replays a failing seed; if empty, failures are only counted."""
         self._batches: Sequence[Batch] = ()
         self._runs, self._again, self._what = runs, again, what
         self._terminal = sys.stderr.isatty()
         self._began = monotonic()
-        self._due = self._began + (_BLINK if self._terminal else _PAUSE)
+        self._due = self._began + (_REFRESH if self._terminal else _PAUSE)
         self._written = 0
 
     def heard(self, batch: Batch, outcome: Outcome) -> None:
-        """Hear that a run is finished."""
+        """Handle a finished run."""
         if not outcome.passed and self._again:
-            # At once: whoever waits for 100,000 seeds wants to begin with the first that fails.
+            # Report it now, so that debugging can start while the remaining seeds run.
             self.over()
             note(f"seed {outcome.seed} breaks {outcome.failure}: {outcome.detail}")
             note(f"    {self._again} --seed {outcome.seed}")
-        self._tell()
+        self._print_progress()
 
     def waiting(self, *batches: Batch) -> None:
-        """Hear that the sweep goes on."""
+        """Update the progress line while the sweep waits for runs."""
         self._batches = batches
-        self._tell()
+        self._print_progress()
 
     def __call__(self, phase: str, now: float, end: float) -> None:
-        """Hear how far one run is."""
-        self._tell(f"; the next: {phase}, {now:.1f} of {end:.0f} virtual seconds")
+        """Handle a progress report from a single run."""
+        self._print_progress(f"; the next: {phase}, {now:.1f} of {end:.0f} virtual seconds")
 
-    def _tell(self, more: str = "") -> None:
+    def _print_progress(self, more: str = "") -> None:
         at = monotonic()
         if at < self._due:
             return
-        self._due = at + (_BLINK if self._terminal else _PAUSE)
+        self._due = at + (_REFRESH if self._terminal else _PAUSE)
         done = sum(len(batch.outcomes) for batch in self._batches)
         failed = sum(len(batch.failed) for batch in self._batches)
         elapsed = at - self._began
@@ -397,7 +396,7 @@ class Teller(Progress):
             note(line)
 
     def over(self) -> None:
-        """Clear the line that changes."""
+        """Clear the live progress line."""
         if self._written:
             print("\r" + " " * self._written + "\r", end="", file=sys.stderr, flush=True)
         self._written = 0
@@ -432,7 +431,7 @@ def run_many(
     said["replay"] = [f"{again} --seed {each.seed}" for each in batch.failed]
     if batch.resume_at is not None:
         said["resume"] = resume
-    # Before anything is written: a full disk must not take the results with it.
+    # Print the results before writing files, so that a full disk cannot lose them.
     emit(said, as_json, lambda: _text(batch, story, again, seconds))
     if batch.broken:
         note(f"a worker was killed (too little memory for {jobs} at a time?): {batch.broken}")
@@ -447,7 +446,7 @@ def run_many(
 
 
 def _measures(batch: Batch) -> dict[str, list[float]]:
-    """Return for each measure the value below which 10, 50 and 90 % of the seeds lie."""
+    """Return the 10th, 50th and 90th percentile of each measure over the seeds."""
     found = {}
     names = dict.fromkeys(name for each in batch.outcomes.values() for name in each.measures)
     for name in names:
@@ -460,11 +459,11 @@ def _text(batch: Batch, story: Story, again: str, seconds: float) -> str:
     done = len(batch.outcomes)
     head = f"{story.name}: {done} of {len(batch.asked)} seeds in {seconds:.1f} s"
     lines = [f"{head}, {batch.twice} of them twice"]
-    for each in batch.failed[:_MOST_SHOWN]:
+    for each in batch.failed[:_MAX_SHOWN]:
         lines.append(f"  BROKEN  {each.failure} by seed {each.seed}: {each.detail}")
         lines.append(f"          {again} --seed {each.seed}")
-    if len(batch.failed) > _MOST_SHOWN:
-        lines.append(f"  and {len(batch.failed) - _MOST_SHOWN} more")
+    if len(batch.failed) > _MAX_SHOWN:
+        lines.append(f"  and {len(batch.failed) - _MAX_SHOWN} more")
     for seed in batch.differing:
         lines.append(f"  DIFFERS seed {seed} gave two hashes: {again} --diff {seed} {seed}")
     for name in batch.never:

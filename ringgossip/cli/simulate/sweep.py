@@ -1,4 +1,4 @@
-"""Run a story with many values of some of its keys, for many seeds: a table, a CSV file and a plot."""
+"""Parameter sweeps: run a story over a grid of values and seeds; output a table, a CSV file and a plot."""
 
 import csv
 import hashlib
@@ -23,9 +23,9 @@ from ringgossip.simulation.stories.schema import files_of, read_story, suppose
 from ringgossip.simulation.stories.story import MEASURES, Story
 from ringgossip.simulation.sweep import Batch, Outcome, engine, sweep_stories
 
-# What is shown if nobody chooses: how fast news, files and the whole cluster are, and what that costs.
+# Default measures: time for records and files to spread, time to converge, and gossip traffic.
 USUAL = ("record_seconds_99", "copy_seconds_last", "settle_seconds", "datagrams_per_peer_second")
-_MOST_CASES = 10_000
+_MAX_CASES = 10_000
 _ABOUT_RUN = ("setup", "seed", "passed", "failure", "hash")
 
 Row = dict[str, str]  # of the CSV file
@@ -40,7 +40,7 @@ class Case:
 
 
 def read_settings(settings: Sequence[str]) -> dict[str, list[Any]]:
-    """Return what `KEY=VALUE,VALUE` means, by key; raises `UsageError`."""
+    """Parse `KEY=VALUE,VALUE` arguments into the values of each key; raises `UsageError`."""
     found: dict[str, list[Any]] = {}
     for said in settings:
         key, equals, listed = said.partition("=")
@@ -54,17 +54,17 @@ def read_settings(settings: Sequence[str]) -> dict[str, list[Any]]:
             raise UsageError(str(error)) from None
         if document.problems:
             raise UsageError(document.problems[0].line(f"--sweep {key}"))
-        # Somebody who says a value twice wants it once.
+        # Drop duplicate values.
         found[key] = list({str(value): value for value in document.value}.values())
-    if prod(map(len, found.values())) > _MOST_CASES:
-        raise UsageError(f"--sweep: these are more than {_MOST_CASES} combinations")
+    if prod(map(len, found.values())) > _MAX_CASES:
+        raise UsageError(f"--sweep: these are more than {_MAX_CASES} combinations")
     return found
 
 
 def read_cases(
     path: Path, varied: Mapping[str, list[Any]], nodes: int | None, supposed: Sequence[str]
 ) -> list[Case]:
-    """Return the story with every combination of values; raises `ConfigError` if one of them is wrong."""
+    """Return a case for every combination of values; raises `ConfigError` if one is invalid."""
     cases = []
     for values in product(*varied.values()):
         changes = dict(zip(varied, values))
@@ -81,16 +81,16 @@ def read_cases(
 
 
 def column_of(key: str) -> str:
-    """Return the column of a key of the story; `copies` is a measure too."""
+    """Return the CSV column of a story key, prefixed if the name is taken (`copies` is also a measure)."""
     return f"story.{key}" if key in MEASURES or key in _ABOUT_RUN else key
 
 
 class Results:
-    """The rows of all runs; in a CSV file as soon as they are there, if there is to be one."""
+    """One row per run, appended to the CSV file (if any) as each run finishes."""
 
     def __init__(self, path: Path | None, varied: Sequence[str], setup: str) -> None:
-        """Take what is in the file already. Raises `UsageError` if that is something else."""
-        self._rows: dict[tuple[str, ...], list[Row]] = {}  # by the values of what is varied
+        """Load the rows already in the file. Raises `UsageError` if they belong to a different sweep."""
+        self._rows: dict[tuple[str, ...], list[Row]] = {}  # keyed by the swept values
         self._path, self._setup = path, setup
         self._varied = [column_of(key) for key in varied]
         self._columns = [*self._varied, *_ABOUT_RUN, *MEASURES]
@@ -101,7 +101,7 @@ class Results:
             with path.open(encoding="utf-8", newline="") as file:
                 reader = csv.DictReader(file)
                 same = reader.fieldnames == self._columns
-                # Of what was being written when the machine died, a part is missing.
+                # Drop a row that a crash left incomplete.
                 rows = [row for row in reader if None not in row.values()]
             if not same or any(row["setup"] != setup for row in rows):
                 raise UsageError(f"--csv {path}: holds the runs of something else; name a new file")
@@ -113,7 +113,7 @@ class Results:
         self._rows.setdefault(tuple(row[key] for key in self._varied), []).append(row)
 
     def _write(self, path: Path) -> None:
-        """Write all rows in order, and go on behind them."""
+        """Rewrite the file with all rows sorted, and reopen it for appending."""
         rows = [row for values in sorted(self._rows, key=_order) for row in self.of(values)]
         beside = path.with_name(f"{path.name}.part")
         with beside.open("w", encoding="utf-8", newline="") as file:
@@ -124,9 +124,9 @@ class Results:
         self._file = path.open("a", encoding="utf-8", newline="")
 
     def add(self, values: Sequence[Any], outcome: Outcome) -> None:
-        """Take one run."""
-        told = (self._setup, outcome.seed, outcome.passed, outcome.failure, outcome.hash)
-        row = dict(zip(self._varied, map(str, values))) | dict(zip(_ABOUT_RUN, map(str, told)))
+        """Record one run."""
+        run_values = (self._setup, outcome.seed, outcome.passed, outcome.failure, outcome.hash)
+        row = dict(zip(self._varied, map(str, values))) | dict(zip(_ABOUT_RUN, map(str, run_values)))
         row |= {name: str(outcome.measures.get(name, "")) for name in MEASURES}
         self._keep(row)
         if self._file is not None:
@@ -134,21 +134,21 @@ class Results:
             self._file.flush()
 
     def close(self) -> None:
-        """Put the rows of the file in order: they came as they were finished."""
+        """Sort and close the file; rows were appended in the order in which runs finished."""
         if self._path is not None and self._file is not None:
             self._file.close()
             self._write(self._path)
             self._file.close()
 
     def of(self, values: Sequence[Any]) -> list[Row]:
-        """Return the runs with these values, by their seeds."""
+        """Return the runs with these values, sorted by seed."""
         rows = self._rows.get(tuple(map(str, values)), [])
         rows.sort(key=lambda row: int(row["seed"]))
         return rows
 
 
 def _order(values: tuple[str, ...]) -> list[tuple[float, str]]:
-    """Put numbers in the order of their size, and words behind them."""
+    """Return a sort key that orders numbers numerically, and before other strings."""
 
     def size(text: str) -> float:
         try:
@@ -160,7 +160,7 @@ def _order(values: tuple[str, ...]) -> list[tuple[float, str]]:
 
 
 def spread(rows: Sequence[Row], measure: str) -> tuple[float, float, float] | None:
-    """Return the values that 10, 50 and 90 % of the runs do not exceed; None if none has this measure."""
+    """Return the 10th, 50th and 90th percentile of a measure; None if no run has it."""
     values = sorted(float(row[measure]) for row in rows if row[measure])
     if not values:
         return None
@@ -201,7 +201,7 @@ def run(
     if plot_path is not None:
         check(plot_path, varied)
     cases = read_cases(path, varied, nodes, supposed)
-    # With other data, these are the runs of something else too.
+    # The story's data files are part of the setup hash: different data is a different sweep.
     files = {
         str(file): hashlib.blake2b(file.read_bytes(), digest_size=8).hexdigest()
         for case in cases
@@ -267,7 +267,7 @@ def run(
 def _curves(
     results: Results, cases: Sequence[Case], varied: Sequence[str], measure: str
 ) -> dict[str, list[tuple[Any, float, float, float]]]:
-    """Return a curve over the first key for each combination of the others: its points with their bands."""
+    """Return one curve over the first swept key for each combination of the other keys."""
     curves: dict[str, list[tuple[Any, float, float, float]]] = {}
     for case in cases:
         first, *others = case.values
@@ -279,7 +279,7 @@ def _curves(
 
 
 def _plain(row: Row, varied: Mapping[str, list[Any]]) -> dict[str, Any]:
-    """Return a run for `--json`."""
+    """Convert a CSV row to the `--json` form."""
     values = {
         key: next(value for value in known if str(value) == row[column_of(key)])
         for key, known in varied.items()
@@ -292,7 +292,7 @@ def _plain(row: Row, varied: Mapping[str, list[Any]]) -> dict[str, Any]:
 
 
 def _text(results: Results, cases: Sequence[Case], varied: Sequence[str], measures: Sequence[str]) -> str:
-    """Return the median of each measure, and between which values most seeds lie."""
+    """Return a table with each measure's median and its 10th to 90th percentile range."""
     lines = []
     for case in cases:
         rows = results.of(case.values)
@@ -307,13 +307,13 @@ def _text(results: Results, cases: Sequence[Case], varied: Sequence[str], measur
 
 # --- the plot -------------------------------------------------------------------------------------
 
-Curve = Sequence[tuple[Any, float, float, float]]  # x, and the values of 10, 50 and 90 % of the seeds
+Curve = Sequence[tuple[Any, float, float, float]]  # (x, 10th, 50th, 90th percentile)
 
 _ENDINGS = (".svg", ".png", ".pdf")
 
 
 def check(path: Path, varied: Mapping[str, list[Any]]) -> None:
-    """Raise `UsageError` if this could not be drawn in the end."""
+    """Raise `UsageError` before the runs start if the plot could not be drawn."""
     if find_spec("matplotlib") is None:
         raise UsageError("--plot needs matplotlib: pip install 'ringgossip[sim]'")
     if path.suffix.lower() not in _ENDINGS:
@@ -323,8 +323,8 @@ def check(path: Path, varied: Mapping[str, list[Any]]) -> None:
 
 
 def draw(path: Path, panels: Mapping[str, Mapping[str, Curve]], key: str, title: str) -> None:
-    """Draw a panel for each measure, with its curves by name over the values of `key`."""
-    # Without pyplot: that keeps figures in memory, and may look for a display.
+    """Draw one panel per measure, with `key` on the x axis."""
+    # Avoid pyplot: it keeps figures in memory and may try to open a display.
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
@@ -349,6 +349,6 @@ def draw(path: Path, panels: Mapping[str, Mapping[str, Curve]], key: str, title:
         axes.grid(alpha=0.3)
         if len(curves) > 1:
             axes.legend(fontsize="small")
-    # The same figures give the same file.
+    # A fixed salt and no date make the SVG reproducible.
     with rc_context({"svg.hashsalt": "ringgossip"}):
         figure.savefig(path, metadata={"Date": None} if path.suffix.lower() == ".svg" else None)

@@ -12,26 +12,26 @@ from ringgossip.simulation.truth.stories import read_own
 from ringgossip.text import seconds_text
 
 _INTERRUPTED = 130
-_PAUSE = 10.0  # seconds between two lines where nobody watches a terminal
-_BLINK = 0.2
+_PAUSE = 10.0  # seconds between progress lines when standard error is not a terminal
+_REFRESH = 0.2
 
 
 class Teller:
-    """Says on standard error how far the studies are: one line that changes, or a line now and then."""
+    """Shows the studies' progress on standard error: a live line on a terminal, else periodic lines."""
 
     def __init__(self) -> None:
         self._began = monotonic()
         self._on_terminal = sys.stderr.isatty()
-        self._told_at = self._began if not self._on_terminal else 0.0
+        self._printed_at = self._began if not self._on_terminal else 0.0
         self._written = 0
 
     def __call__(self, progress: Progress) -> None:
-        """Hear that some runs are done."""
+        """Handle a progress update."""
         now = monotonic()
         finished = progress.runs_done == progress.runs
-        if not finished and now - self._told_at < (_BLINK if self._on_terminal else _PAUSE):
+        if not finished and now - self._printed_at < (_REFRESH if self._on_terminal else _PAUSE):
             return
-        self._told_at = now
+        self._printed_at = now
         line = (
             f"{progress.study}: {progress.runs_done} of {progress.runs} runs; "
             f"in all {progress.all_done} of {progress.all_runs}, {seconds_text(now - self._began)}"
@@ -43,7 +43,7 @@ class Teller:
             note(line)
 
     def end(self) -> None:
-        """Leave the line that changes."""
+        """End the live progress line with a newline."""
         if self._written:
             print(file=sys.stderr)
 
@@ -51,7 +51,7 @@ class Teller:
 def run(
     names: tuple[str, ...], *, quick: bool, jobs: int, engine_name: str, scheduler: str | None, as_json: bool
 ) -> int:
-    """Run these studies, or all, and judge them."""
+    """Run the named studies (all if there are no names), and compare with the expected results."""
     own = [name for name in names if Path(name).suffix in (".yaml", ".yml")]
     studies = [read_own(Path(name)) for name in own]
     if len(own) < len(names) or not names:
