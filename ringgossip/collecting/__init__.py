@@ -1,6 +1,5 @@
-"""One database of all games: what came from everywhere, each game once and whole.
+"""Collecting: merge the complete games of all nodes' databases into deduplicated local databases.
 
-`merging.py` reads replicas and fills databases; it knows SQLite and nothing of
-peers. `reading.py` is what programs read the result with. `process.py` runs the
-merging in a process of its own.
+`merging.py` reads replicas and fills the collected databases; it uses only SQLite and knows nothing about
+peers. `reading.py` is the API for reading the result. `process.py` runs the merge in a separate process.
 """

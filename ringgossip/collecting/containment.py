@@ -1,8 +1,8 @@
-"""Find a game of one version of a database that none of some other versions has.
+"""Check whether other versions of a database contain all games of one version.
 
-A game is in a newer version if that has its id and all its moves: its node may have finished it, or changed
-its other values. In an older version, or where there is no table of moves, all of its rows must be there.
-An id alone proves nothing, because a new database may use the same ids for other games.
+A newer version contains a game if it has the game's id and all its moves; the origin may have finished the
+game or changed other values since. An older version, or a schema without a moves table, must have all of the
+game's rows. Matching ids are not enough, because a new database may reuse them for other games.
 """
 
 import sqlite3
@@ -36,34 +36,34 @@ class Version(NamedTuple):
 def missing_game(
     path: Path, others: Sequence[Version], only: Sequence[Any] = (), stop: Callable[[], bool] = lambda: False
 ) -> tuple[Any] | None:
-    """Return the id of a game of `path` that is in none of `others`, as a row; None if there is none.
+    """Return the id (as a 1-tuple) of a game in `path` that none of `others` contains, or None.
 
-    With `only`, just these ids are checked. Raises `OperationFailed` if the games of `path` cannot be told
-    apart, and `sqlite3.Error` if it cannot be read or `stop` returns True.
+    With `only`, just these ids are checked. Raises `OperationFailed` if the schema of `path` does not
+    identify games, and `sqlite3.Error` if it cannot be read or `stop` returns True.
     """
     with closing(connect(_uri(path), 2**31 - 1)) as database:
-        ask = database.execute
+        run = database.execute
         database.set_progress_handler(stop, 100_000)
         shape = read_shape(database, "games")
         if isinstance(shape, str):
             raise OperationFailed(shape)
-        ask("CREATE TEMP TABLE unmatched(source_id UNIQUE)")
-        ask("CREATE TEMP TABLE plan(source_id UNIQUE)")
+        run("CREATE TEMP TABLE unmatched(source_id UNIQUE)")
+        run("CREATE TEMP TABLE plan(source_id UNIQUE)")
         ids = f"SELECT {quoted(shape.root.link)} FROM main.games"
         # Ids first: that usually finds a missing game without reading any moves.
         for compare in (False, True):
-            ask("DELETE FROM temp.unmatched")
+            run("DELETE FROM temp.unmatched")
             if only:
                 database.executemany("INSERT INTO temp.unmatched VALUES(?)", [(id_,) for id_ in only])
             else:
-                ask(f"INSERT OR IGNORE INTO temp.unmatched {ids}")
+                run(f"INSERT OR IGNORE INTO temp.unmatched {ids}")
             if compare:
                 index_rows(database, "main", shape)
             for other in others:
                 with _attached(database, other.path) as theirs:
                     if theirs is not None:
                         _match(database, shape, theirs, other.is_newer, compare)
-            found: tuple[Any] | None = ask("SELECT source_id FROM temp.unmatched LIMIT 1").fetchone()
+            found: tuple[Any] | None = run("SELECT source_id FROM temp.unmatched LIMIT 1").fetchone()
             if found is not None:
                 return found
     return None
@@ -85,9 +85,9 @@ def _attached(database: sqlite3.Connection, path: Path) -> Iterator[Shape | None
 
 def _match(database: sqlite3.Connection, shape: Shape, other: Shape, is_newer: bool, compare: bool) -> None:
     """Remove from `temp.unmatched` the games that the attached version has."""
-    ask = database.execute
-    ask("DELETE FROM temp.plan")
-    ask(
+    run = database.execute
+    run("DELETE FROM temp.plan")
+    run(
         "INSERT INTO temp.plan SELECT source_id FROM temp.unmatched "
         f"WHERE source_id IN (SELECT {quoted(other.root.link)} FROM other.games)"
     )
@@ -103,7 +103,7 @@ def _match(database: sqlite3.Connection, shape: Shape, other: Shape, is_newer: b
         else:
             for table in shape.tables():
                 _drop_different(database, shape, other, table, table.carried())
-    ask("DELETE FROM temp.unmatched WHERE source_id IN (SELECT source_id FROM temp.plan)")
+    run("DELETE FROM temp.unmatched WHERE source_id IN (SELECT source_id FROM temp.plan)")
 
 
 def _drop_different(

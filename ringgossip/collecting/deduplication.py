@@ -1,7 +1,7 @@
-"""Decide what each copy of a game is: a new game, a known one, or a change by the node that owns it.
+"""Classify each copy of a game: a new game, a duplicate, or an update from the node that owns the game.
 
-The node whose copy arrived first owns a game, and only that node changes it. Any other copy with the same
-moves can only fill in columns and tables that the game's sources lacked.
+The node whose copy arrived first owns a game, and only that node can change it. Any other copy with the same
+moves can only fill in columns and tables that the game's earlier sources lacked.
 """
 
 import sqlite3
@@ -15,13 +15,13 @@ from ringgossip.collecting.rows import Copier
 from ringgossip.collecting.source import Source, is_kept
 from ringgossip.collecting.tables import Layouts
 
-_AT_ONCE: Final = 500  # values in one statement: SQLite may be built with a limit of 999
+_MAX_PARAMETERS: Final = 500  # parameters per statement: SQLite may be built with a limit of 999
 _SEEN: Final = "INSERT OR REPLACE INTO collected_copies VALUES(?, ?, ?, ?)"
 
 
 @dataclass(slots=True)
 class _Owner:
-    """Whose content a game has."""
+    """The source of a stored game's content, from its row in `collected_games`."""
 
     origin: str
     artifact: str
@@ -32,20 +32,20 @@ class _Owner:
 
 
 def among(database: sqlite3.Connection, query: str, values: Sequence[Any]) -> Iterator[Any]:
-    """Yield the rows of a query that ends with a column, for those that have one of `values` there."""
-    for start in range(0, len(values), _AT_ONCE):
-        some = values[start : start + _AT_ONCE]
+    """Append `IN (values)` to a query that ends with a column name, run it in batches, and yield the rows."""
+    for start in range(0, len(values), _MAX_PARAMETERS):
+        some = values[start : start + _MAX_PARAMETERS]
         yield from database.execute(f"{query} IN ({', '.join('?' * len(some))})", some)
 
 
 class Merge:
-    """Decides within one transaction what each copy is: a new game, one we have, a better or newer one."""
+    """Deduplicates and writes one batch of copies, within one transaction."""
 
     def __init__(
         self, database: sqlite3.Connection, source: Source, number: int, copier: Copier, group: str
     ) -> None:
         self._database = database
-        self._ask = database.execute
+        self._execute = database.execute
         self._copier = copier
         self._shape = copier.shape
         self._layouts = Layouts(database)
@@ -56,11 +56,11 @@ class Merge:
         self._copies = 0
         self._renamed = 0
         self._seen: dict[Any, tuple[int, Any, Any, bytes]] = {}
-        self._plan: dict[Any, tuple[Any, bool]] = {}  # by id here: id there, and whether it is new here
-        self._texts: dict[Any, Copy] = {}  # of the games in the plan: they are not in our tables yet
+        self._plan: dict[Any, tuple[Any, bool]] = {}  # collected id -> (source id, is new)
+        self._texts: dict[Any, Copy] = {}  # the planned games, which are not in the tables yet
 
     def run(self, copies: Sequence[Copy]) -> None:
-        """Decide about all copies, and write the result."""
+        """Classify all copies, and write the result."""
         for copy in self._decide_plain(copies):
             self._decide(copy)
         if self._plan or not copies:  # With no copies, this checks that the statements are valid.
@@ -68,7 +68,7 @@ class Merge:
         self._count()
 
     def _decide_plain(self, copies: Sequence[Copy]) -> list[Copy]:
-        """Decide about new games, and about copies that say what we have, all at once; return the others."""
+        """Fast path: handle clearly new games and exact duplicates in bulk; return the remaining copies."""
         ids = [copy.id for copy in copies]
         query = f"SELECT source_id FROM collected_copies WHERE source = {self._number} AND source_id"
         seen = {row[0] for row in among(self._database, query, ids)}
@@ -105,8 +105,8 @@ class Merge:
         return content == copy.quick and is_covered and origin != self._source.origin
 
     def _decide(self, copy: Copy) -> None:
-        """Note what is to be done about a copy, and that we have seen it."""
-        found = self._ask(
+        """Plan what to do with one copy, and record it as seen."""
+        found = self._execute(
             "SELECT game_id, row FROM collected_copies WHERE source = ? AND source_id = ?",
             (self._number, copy.id),
         ).fetchone()
@@ -115,7 +115,7 @@ class Merge:
         before = None if found is None else found[0]
         owner = None if before is None else self._owner(before)
         if owner is not None and self._may_change(owner):
-            self._renew(copy, before, owner)
+            self._update(copy, before, owner)
             game = before
         else:
             game, is_past = self._find(copy)
@@ -129,40 +129,40 @@ class Merge:
             elif is_past:
                 pass
             elif is_kept(owner.artifact) and self._may_change(owner):
-                self._renew(copy, game, owner)
+                self._update(copy, game, owner)
             else:
                 self._fill(copy, game, owner)
         self._copies += found is None
         self._seen[copy.id] = (self._number, copy.id, game, copy.row)
 
     def _may_change(self, owner: _Owner) -> bool:
-        """Return whether our source speaks for the owner. A kept version never overrides a current one."""
+        """Return whether this source may update the game. A kept version never overrides a current one."""
         source = self._source
         is_outdated = is_kept(source.artifact) and source.artifact != owner.artifact
         return owner.origin == source.origin and not is_outdated
 
     def _count(self) -> None:
-        """Write which copies were seen, and the counts of all origins."""
+        """Store the copies that were seen, and update the per-origin counts."""
         self._database.executemany(_SEEN, self._seen.values())
         for (origin, artifact), games in self._games.items():
-            self._ask(
+            self._execute(
                 "UPDATE collected_origins SET games = games + ? WHERE origin = ? AND artifact = ?",
                 (games, origin, artifact),
             )
-        self._ask(
+        self._execute(
             "UPDATE collected_origins SET copies = copies + ?, renamed = renamed + ? WHERE source = ?",
             (self._copies, self._renamed, self._number),
         )
 
-    # --- which game it is -----------------------------------------------------------------------
+    # --- identifying a game -----------------------------------------------------------------------
 
     def _find(self, copy: Copy) -> tuple[Any, bool]:
-        """Return the game with the moves of this copy, and whether it only had them once; or None."""
+        """Return (id of the game with this copy's moves or None, whether those are only its former moves)."""
         owner = self._owner(copy.id)
         if owner is not None and owner.content == copy.quick:
             return copy.id, False
         past = None
-        rows = self._ask(
+        rows = self._execute(
             "SELECT game_id, fingerprint, past FROM collected_contents WHERE sketch = ?", (copy.sketch(),)
         ).fetchall()
         for game, theirs, is_past in rows:
@@ -173,7 +173,7 @@ class Merge:
         return past, past is not None
 
     def _fingerprint(self, game: Any) -> bytes:
-        """Return what tells a game of ours from all others, and keep it."""
+        """Return the fingerprint of a stored or planned game, and cache it in `collected_contents`."""
         made = self._texts.get(game)
         if made is not None:
             found = made.fingerprint()
@@ -183,14 +183,14 @@ class Merge:
             moves = moves_of(self._shape)
             held: list[Any] = []
             if same(self._shape.root.name, "games") and moves is not None:
-                rows = self._ask(
+                rows = self._execute(
                     f"SELECT move_json FROM main.{quoted(moves.name)} WHERE {quoted(moves.link)} = ? "
                     "ORDER BY move_number",
                     (game,),
                 )
                 held = [row[0] for row in rows]
             found = fingerprint(self._group, held, owner.content)
-        self._ask(
+        self._execute(
             "UPDATE collected_contents SET fingerprint = ? WHERE game_id = ? AND NOT past AND sketch = "
             "(SELECT sketch FROM collected_games WHERE game_id = ?)",
             (found, game, game),
@@ -198,7 +198,7 @@ class Merge:
         return found
 
     def _owner(self, game: Any) -> _Owner | None:
-        found = self._ask(
+        found = self._execute(
             "SELECT origin, artifact, layout, revision, content, sketch FROM collected_games "
             "WHERE game_id = ?",
             (game,),
@@ -212,10 +212,10 @@ class Merge:
             number += 1
         return free
 
-    # --- what becomes of it -----------------------------------------------------------------
+    # --- storing a game ---------------------------------------------------------------------------
 
     def _store(self, games: Sequence[tuple[Copy, Any]], revision: int = 1, kept: int | None = None) -> None:
-        """Plan to write copies, each under its id here. `kept` is the layout of values that stay."""
+        """Plan to write (copy, collected id) pairs. `kept` is the layout of the values to retain."""
         source = self._source
         self._games[source.origin, source.artifact] += len(games)
         layout = self._layouts.number(self._copier.layout | self._layouts.columns(kept))
@@ -231,54 +231,56 @@ class Merge:
             [(copy.sketch(), game) for copy, game in games],
         )
         for copy, game in games:
-            # A source may hold a game twice: the last of its copies counts.
+            # If a source holds a game twice, the last copy wins.
             self._plan[game] = copy.id, revision == 1
             self._texts[game] = copy
 
     def _fill(self, copy: Copy, game: Any, owner: _Owner) -> None:
-        """Take the columns and tables that a game lacks from a copy. It gets a new number if it changes."""
+        """Fill in a game's missing columns and tables from a copy; a changed game gets a new sequence number.
+        """
         missing = self._layouts.missing(owner.layout, self._copier.layout)
         if not missing:
             return
         changed = self._copier.fill(copy.id, game, missing)
         layout = self._layouts.number(self._layouts.columns(owner.layout) | missing)
-        self._ask("UPDATE collected_games SET layout = ? WHERE game_id = ?", (layout, game))
+        self._execute("UPDATE collected_games SET layout = ? WHERE game_id = ?", (layout, game))
         if changed:
             columns = "origin, artifact, version, content, sketch, weight, layout"
-            self._ask(
+            self._execute(
                 f"REPLACE INTO collected_games(game_id, revision, {columns}) "
                 f"SELECT game_id, revision + 1, {columns} FROM collected_games WHERE game_id = ?",
                 (game,),
             )
 
-    def _renew(self, copy: Copy, game: Any, owner: _Owner) -> None:
-        """Take over what its own origin changed of a game; copies of what it was stay copies of it."""
+    def _update(self, copy: Copy, game: Any, owner: _Owner) -> None:
+        """Apply the owner's update to a game. Copies with its former moves still count as duplicates of it.
+        """
         kept = owner.layout
         if copy.quick != owner.content and self._fingerprint(game) != copy.fingerprint():
             other, is_past = self._find(copy)
             if other is not None and other != game and not is_past:
                 self._absorb(other, game)
-            self._ask(
+            self._execute(
                 "UPDATE OR REPLACE collected_contents SET past = 1 WHERE sketch = ? AND game_id = ?",
                 (owner.sketch, game),
             )
             # What other copies filled in belongs to the old moves.
             self._copier.delete(game, self._layouts.columns(kept), root=False)
             kept = None
-        self._ask("DELETE FROM collected_games WHERE game_id = ?", (game,))
+        self._execute("DELETE FROM collected_games WHERE game_id = ?", (game,))
         self._games[owner.origin, owner.artifact] -= 1
         self._store([(copy, game)], owner.revision + 1, kept)
 
     def _absorb(self, other: Any, game: Any) -> None:
-        """Let `game`, which its origin made the same as `other`, stand for both."""
+        """Merge `other` into `game`, whose origin has changed it to have the same moves."""
         self._database.executemany(_SEEN, self._seen.values())
         self._seen.clear()
         owner = self._owner(other)
         if owner is not None:
             self._games[owner.origin, owner.artifact] -= 1
             self._copier.delete(other, self._layouts.columns(owner.layout), root=True)
-        self._ask("DELETE FROM collected_games WHERE game_id = ?", (other,))
-        self._ask("DELETE FROM collected_contents WHERE game_id = ? AND NOT past", (other,))
+        self._execute("DELETE FROM collected_games WHERE game_id = ?", (other,))
+        self._execute("DELETE FROM collected_contents WHERE game_id = ? AND NOT past", (other,))
         for name in ("collected_contents", "collected_copies"):
-            self._ask(f"UPDATE OR REPLACE {name} SET game_id = ? WHERE game_id = ?", (game, other))
+            self._execute(f"UPDATE OR REPLACE {name} SET game_id = ? WHERE game_id = ?", (game, other))
         self._plan.pop(other, None)

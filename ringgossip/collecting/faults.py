@@ -1,4 +1,4 @@
-"""Fault isolation: find the games that make a batch fail, and say why."""
+"""Fault isolation: find the games that make a batch fail, and describe the error."""
 
 import sqlite3
 from collections.abc import Callable, Sequence
@@ -36,7 +36,8 @@ def _code(error: Exception) -> int:
 
 
 def is_transient(error: Exception) -> bool:
-    """Return whether an error says nothing about the data, so that no game may be skipped for it."""
+    """Return whether an error is unrelated to the data, in which case no game may be skipped because of it.
+    """
     return isinstance(error, OSError | OperationFailed | MemoryError) or _code(error) in _TRANSIENT
 
 

@@ -1,4 +1,5 @@
-"""What a game is in any schema: which tables belong to it, when it is whole, and which two are the same."""
+"""Games in an arbitrary schema: which tables belong to a game, when it is complete, and when two are equal.
+"""
 
 import json
 import re
@@ -12,15 +13,12 @@ from ringgossip.collecting.faults import TooLarge
 from ringgossip.content.chunks import hash_bytes
 
 # --- the tables of a game ---------------------------------------------------------------------
-#
-# Which tables belong to a game, and what is needed to have the same ones elsewhere.
-#
-# A schema is found, never assumed: the root table, whatever refers to it by a foreign key or has a column
-# named like its key, and whatever refers to those by foreign keys. Names, types and defaults come from other
-# machines: only what is a plain one is taken over.
+# The schema is discovered, never assumed. A game consists of its row in the root table, the tables that
+# reference the root by a foreign key or have a column named like its key, and the tables that reference those
+# by foreign keys. Schemas come from other machines, so only simple types and constant defaults are copied.
 
-OURS = "collected_"  # Begins the names of our own tables.
-_NOT_GAMES = frozenset({"orphaned_games"})  # A list of ids that were put aside, not part of any game.
+OURS = "collected_"  # Prefix of the collector's own tables.
+_NOT_GAMES = frozenset({"orphaned_games"})  # Lists quarantined ids; not part of any game.
 _TYPE = re.compile(r"[A-Za-z][A-Za-z0-9_ ]{0,40}(\( ?[0-9]+ ?(, ?[0-9]+ ?)?\))?\Z")
 _DEFAULT = re.compile(r"[+-]?[0-9]+([.][0-9]+)?|'([^'\ud800-\udfff]|'')*'")
 
@@ -31,55 +29,55 @@ class Column:
 
     name: str
     type: str
-    default: str  # SQL of a constant, or nothing
+    default: str  # an SQL constant, or empty
 
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """One table with what belongs to a game.
+    """One table that holds part of a game.
 
-    `link` names the column with the game's id. A table that refers to the rows of another
-    one may have none: where it is collected it gets one of our own, and `parent` tells how
-    to find a game's rows in the source.
+    `link` is the column with the game's id. A table that references another child table may have no such
+    column: the collected table then gets an extra one, and `parent` and `joins` locate a game's rows in the
+    source.
     """
 
     name: str
     link: str
     columns: tuple[Column, ...]
     key: tuple[str, ...]
-    numbered: str = ""  # a column that only numbers the rows of one file, and is numbered anew
+    numbered: str = ""  # an INTEGER primary key, unique only within one file, so it is renumbered
     indices: tuple[tuple[str, tuple[str, ...]], ...] = ()
-    parent: str = ""  # the table whose rows these belong to, if not to the root's
-    joins: tuple[tuple[str, str], ...] = ()  # a column here, and the parent's that has the same value
-    # Columns that hold another table's `renamed` one, with the name of that table.
+    parent: str = ""  # the parent table, unless that is the root
+    joins: tuple[tuple[str, str], ...] = ()  # pairs of (column here, column of the parent)
+    # (column, table) for each foreign key to another table's `renamed` column.
     refers: tuple[tuple[str, str], ...] = ()
-    renamed: str = ""  # the key to which rows refer, and which may become another one here
-    scanned: bool = False  # no index of the source finds the rows of a game
+    renamed: str = ""  # a key that other rows reference, and whose values may change when collected
+    scanned: bool = False  # the source has no index for finding a game's rows
 
     def carried(self) -> list[str]:
-        """Return the columns whose values are copied as they are."""
+        """Return the columns whose values are copied unchanged."""
         return [column.name for column in self.columns if column.name not in (self.link, self.numbered)]
 
     def held(self) -> tuple[Column, ...]:
-        """Return the columns that this table has where it is collected."""
+        """Return the columns of this table in the collected database."""
         return (*self.columns, Column(self.link, "", "")) if self.parent else self.columns
 
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """The root table of a database, and those that hang on it."""
+    """The schema of a game: the root table and its child tables."""
 
     root: Table
     children: tuple[Table, ...]
 
     def tables(self) -> tuple[Table, ...]:
-        """Return what hangs on the root first: a trigger may want to see a game's rows before the game."""
+        """Return the child tables, then the root: a trigger may require a game's rows before the game."""
         return (*self.children, self.root)
 
     def rows(self, table: Table, schema: str) -> str:
-        """Return SQL for rows of `table`, as `theirs`, that belong to what `temp.plan` has as `source_id`.
+        """Return a FROM clause for the rows of `table` (alias `theirs`) of the games in `temp.plan`.
 
-        Where a table has no index for it, `index_rows` must have made one.
+        If a table is `scanned`, call `index_rows` first.
         """
         chain = [table]
         while chain[0].parent:
@@ -99,9 +97,9 @@ class Shape:
 
 
 def index_rows(database: sqlite3.Connection, schema: str, shape: Shape) -> None:
-    """Let `Shape.rows` find the rows of tables without an index: by one scan of each, into temporary tables.
+    """Build a temporary index table for each `scanned` table, for use by `Shape.rows`.
 
-    Else SQLite would scan them for each batch of games.
+    This takes one scan per table; otherwise SQLite would scan the table for every batch of games.
     """
     for table in shape.tables():
         if table.scanned:
@@ -123,17 +121,17 @@ def _index_of(table: Table) -> str:
 
 
 def quoted(name: str) -> str:
-    """Return `name` as SQL takes it."""
+    """Quote an SQL identifier."""
     return '"' + name.replace('"', '""') + '"'
 
 
 def same(left: str, right: str) -> bool:
-    """Tell whether SQLite takes two names for one."""
+    """Return whether two SQL identifiers are equal, ignoring case."""
     return left.lower() == right.lower()
 
 
 def read_shape(database: sqlite3.Connection, root: str, schema: str = "main") -> Shape | str:
-    """Return the shape of what belongs to the table `root`, or why there is none."""
+    """Discover the tables that belong to the table `root`; return the reason as a string if that fails."""
     listed = database.execute(
         f"SELECT name, type, rootpage FROM {schema}.sqlite_master WHERE type IN ('table', 'view')"
     ).fetchall()
@@ -159,7 +157,7 @@ def read_shape(database: sqlite3.Connection, root: str, schema: str = "main") ->
         if link:
             found[name.lower()] = _read_table(database, schema, name, link)
     while True:
-        # One level after the other: the shortest way to a game counts.
+        # Breadth first, so that each table is joined to its game by the shortest path.
         below = {
             name.lower(): table
             for name in left
@@ -180,27 +178,27 @@ def _link(database: sqlite3.Connection, schema: str, name: str, root: str, key: 
         if same(row[2], root) and (row[4] is None or same(row[4], key)):
             return str(row[3])
     columns = [str(row[1]) for row in database.execute(f"PRAGMA {schema}.table_info({quoted(name)})")]
-    # `id` and the like name something else in every table.
+    # Require an underscore: a generic name such as `id` means something different in each table.
     return next((each for each in columns if same(each, key) and "_" in key), "")
 
 
 def _foreign_keys(
     database: sqlite3.Connection, schema: str, name: str, found: dict[str, Table]
 ) -> list[tuple[Table, tuple[tuple[str, str], ...]]]:
-    """Return to which of the tables in `found` a table refers: its columns, each with the other's."""
+    """Return the foreign keys from table `name` to tables in `found`, as (table, column pairs)."""
     keys: dict[int, list[tuple[int, str, str, str | None]]] = {}
     for number, place, table, own, other, *_ in database.execute(
         f"PRAGMA {schema}.foreign_key_list({quoted(name)})"
     ):
         keys.setdefault(number, []).append((place, str(table), str(own), other))
     read = []
-    for _, parts in sorted(keys.items(), reverse=True):  # as they were declared
+    for _, parts in sorted(keys.items(), reverse=True):  # in declaration order
         table = found.get(parts[0][1].lower())
         if table is None:
             continue
         primary = primary_key(database, schema, table.name)
         if any(other is None for *_, other in parts) and len(primary) != len(parts):
-            continue  # It refers to nothing.
+            continue  # The foreign key does not match the parent's primary key.
         pairs = [(own, primary[place] if other is None else str(other)) for place, _, own, other in parts]
         read.append((table, tuple(pairs)))
     return read
@@ -209,7 +207,7 @@ def _foreign_keys(
 def _read_below(
     database: sqlite3.Connection, schema: str, name: str, found: dict[str, Table]
 ) -> Table | None:
-    """Return the table if its rows belong to rows of one in `found`."""
+    """Return table `name` if it has a foreign key to a table in `found`, else None."""
     for parent, pairs in _foreign_keys(database, schema, name, found):
         for own, other in pairs:
             if not parent.parent and same(other, parent.link):
@@ -220,7 +218,7 @@ def _read_below(
 
 
 def _referred(database: sqlite3.Connection, schema: str, found: dict[str, Table]) -> dict[str, Table]:
-    """Return the tables with what they refer to among themselves, as far as its name may change here."""
+    """Return the tables with `renamed` and `refers` set, from the foreign keys between them."""
     renamed: dict[str, str] = {}
     refers: dict[str, list[tuple[str, str]]] = {}
     for name, table in found.items():
@@ -238,7 +236,7 @@ def _referred(database: sqlite3.Connection, schema: str, found: dict[str, Table]
 
 
 def _is_scanned(database: sqlite3.Connection, schema: str, table: Table) -> bool:
-    """Tell whether no index finds rows by the column that says whose they are."""
+    """Return whether finding a game's rows in this table needs a full scan."""
     column = table.joins[0][0] if table.joins else table.link
     if same(column, table.numbered) or any(same(each.name, "rowid") for each in table.columns):
         return False
@@ -249,7 +247,7 @@ def _is_scanned(database: sqlite3.Connection, schema: str, table: Table) -> bool
     try:
         database.execute(f"SELECT rowid FROM {schema}.{quoted(table.name)} LIMIT 0")
     except sqlite3.OperationalError:
-        return False  # It is itself an index, by another column.
+        return False  # A WITHOUT ROWID table: `index_rows` cannot index it.
     keys = primary_key(database, schema, table.name)
     return not (len(keys) == 1 and same(keys[0], column))
 
@@ -279,12 +277,12 @@ def _read_table(database: sqlite3.Connection, schema: str, name: str, link: str)
         if len(key) == 1 and any(each.name == key[0] and same(each.type, "INTEGER") for each in columns):
             numbered = key[0]
         else:
-            key = ()  # Two games may have the same ones.
+            key = ()  # Without the game's id, the key is not unique across games.
     return Table(name, link, columns, key, numbered, tuple(_indices(database, schema, name)))
 
 
 def _is_computable(database: sqlite3.Connection, schema: str, name: str, column: str) -> bool:
-    """Return False for a virtual column that calls a function which only its own program defines."""
+    """Return False for a virtual column that calls an application-defined function."""
     try:
         database.execute(f"SELECT {quoted(column)} FROM {schema}.{quoted(name)} LIMIT 0")
     except sqlite3.OperationalError as error:
@@ -295,7 +293,7 @@ def _is_computable(database: sqlite3.Connection, schema: str, name: str, column:
 
 
 def _indices(database: sqlite3.Connection, schema: str, name: str) -> list[tuple[str, tuple[str, ...]]]:
-    """Return the indices that somebody made for reading, as far as they are plain ones."""
+    """Return the table's explicitly created indices, except partial and expression indices."""
     found = []
     for _, index, _, origin, partial in database.execute(f"PRAGMA {schema}.index_list({quoted(name)})"):
         columns = [row[2] for row in database.execute(f"PRAGMA {schema}.index_info({quoted(index)})")]
@@ -304,11 +302,10 @@ def _indices(database: sqlite3.Connection, schema: str, name: str) -> list[tuple
     return found
 
 
-# --- whole games ------------------------------------------------------------------------------
-#
-# A game is whole when it is finished and has as many moves as it says; the others wait for a later version of
-# their database. Two copies are the same game when board, players and moves agree: ids, times and think times
-# do not count, since whoever imports a game again gives it new ones.
+# --- complete games -------------------------------------------------------------------------------
+# A game is complete when it is finished and has `total_moves` moves; other games wait for a later version of
+# their database. Two copies are the same game when board, player count and moves match. Ids, timestamps and
+# think times are ignored, because importing a game again assigns new ones.
 
 FINISHED: Final = frozenset({"completed", "finished", "complete", "victory"})
 LEAST_MOVES: Final = 5
@@ -319,12 +316,12 @@ SHORT: Final = f"fewer than {LEAST_MOVES} moves"
 LACKS_MOVES: Final = "other than as many moves as it says"
 NO_GROUP: Final = "no board or number of players that is known"
 CHANGED: Final = "changed since they were collected"
-# What is looked at again with each new version, the most promising first. Few of those that were cut off
-# are ever finished, and none is forgotten.
+# Games left out for these reasons are rechecked with each new version, in this order. Games cut off at the
+# move limit come last because few of them ever finish.
 WAITING: Final = (CHANGED, LACKS_MOVES, UNFINISHED, CUT_OFF)
 
-# Of a move, what differs between copies of one game.
-_PASSING: Final = frozenset(
+# Fields of a move that may differ between copies of the same game.
+_VOLATILE_FIELDS: Final = frozenset(
     {"id", "timestamp", "thinkTime", "think_time", "think_time_ms", "moveNumber", "move_number"}
 )
 _SAMPLES: Final = 3
@@ -334,19 +331,19 @@ MAX_GAME_BYTES: Final = 64 * 2**20
 
 @dataclass(frozen=True, slots=True)
 class Rules:
-    """What is collected: rows of `root` with all that hangs on them, a database for each value of `by`."""
+    """What to collect: the rows of `root` with their child rows, into one database per value of `by`."""
 
     root: str = "games"
     by: tuple[str, ...] = ("board_type", "num_players")
-    max_game_bytes: int = MAX_GAME_BYTES  # of any one row, and of all that is compared of one game
+    max_game_bytes: int = MAX_GAME_BYTES  # limit per row, and on the data compared for one game
 
     @property
     def are_games(self) -> bool:
-        """Whether these are the games whose rules stand above; other rows are whole as they are."""
+        """Whether the completeness rules for games apply; rows of other root tables are always complete."""
         return self.root == "games"
 
     def refusal(self, shape: Shape) -> str:
-        """Return why nothing can be collected of a database with this shape, or nothing."""
+        """Return why a database with this schema cannot be collected, or an empty string."""
         columns = {column.name.lower() for column in shape.root.columns}
         missing = [name for name in self.by if name.lower() not in columns]
         if self.are_games:
@@ -360,47 +357,48 @@ class Rules:
 
 @dataclass(slots=True)
 class Copy:
-    """One whole game as a source has it.
+    """One complete game as read from one source.
 
-    Few games are ever compared as a whole: only those whose `sketch` is the same.
+    The expensive `fingerprint` is only compared between games with the same cheap `sketch`.
     """
 
     id: Any
-    row: bytes  # differs when the root's row does
+    row: bytes  # hash of the game's row in the root table
     group: str
     moves: Sequence[Any]
-    quick: bytes  # differs when anything of the moves does, also what passes
+    quick: bytes  # hash of the raw moves, including ids and timestamps
     size: int  # roughly the bytes that were read
     _sketch: int | None = None
     _fingerprint: bytes | None = None
 
     def forget_moves(self) -> None:
-        """Compute all that depends on the moves now, and free their memory."""
+        """Compute the sketch and the fingerprint now, and free the moves."""
         self.sketch()
         self.fingerprint()
         self.moves = ()
 
     def fingerprint(self) -> bytes:
-        """Return 16 bytes that all copies of this game have, and no other game."""
+        """Return a 16-byte hash that identifies this game across all its copies."""
         if self._fingerprint is None:
             self._fingerprint = fingerprint(self.group, self.moves, self.quick)
         return self._fingerprint
 
     def sketch(self) -> int:
-        """Return a number that all copies of this game have, and few others: from some of its moves only."""
+        """Return a cheap hash of a few sampled moves: equal for all copies of this game, and for few others.
+        """
         if self._sketch is not None:
             return self._sketch
         moves = self.moves
-        # Many games begin alike.
+        # Do not sample the opening: many games share it.
         few = [moves[(len(moves) - 1) * at // _SAMPLES] for at in range(1, _SAMPLES + 1)] if moves else []
         digest = fingerprint(f"{self.group} {len(moves)}", few, self.quick if not moves else b"")
-        digest = digest or _digest(repr(few))  # They are not JSON.
+        digest = digest or _digest(repr(few))  # The moves are not JSON.
         self._sketch = int.from_bytes(digest[:8], "big", signed=True)
         return self._sketch
 
 
 def fingerprint(group: str, moves: Sequence[Any], quick: bytes) -> bytes:
-    """Return 16 bytes that are the same for all copies of one game; `quick` where moves are no JSON."""
+    """Return a 16-byte hash of the normalised moves; `quick` if there are no moves or they are not JSON."""
     if not moves:
         return quick
     try:
@@ -410,7 +408,7 @@ def fingerprint(group: str, moves: Sequence[Any], quick: bytes) -> bytes:
 
 
 def moves_of(shape: Shape) -> Table | None:
-    """Return the table of moves, if it has their JSON."""
+    """Return the `game_moves` table if it has `move_json` and `move_number`, else None."""
     for table in shape.children:
         names = {column.name.lower() for column in table.columns}
         if same(table.name, "game_moves") and {"move_json", "move_number"} <= names:
@@ -419,7 +417,7 @@ def moves_of(shape: Shape) -> Table | None:
 
 
 def left_out(status: object, total: object) -> str:
-    """Return why a game with this row is not collected, or nothing."""
+    """Return why a game with this status and move count is not collected, or an empty string."""
     moves = total if isinstance(total, int) else 0
     if str(status).lower() not in FINISHED:
         return CUT_OFF if moves > 0 and str(status).lower() == "active" else UNFINISHED
@@ -427,13 +425,13 @@ def left_out(status: object, total: object) -> str:
 
 
 def row_mark(row: tuple[Any, ...]) -> bytes:
-    """Return 8 bytes that differ when a row does."""
+    """Return an 8-byte hash of a row, for change detection."""
     return hash_bytes(repr(row).encode("utf-8", "surrogatepass"))[:8]
 
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """A game that is to be read: its id, its row's mark, where it goes, and how many moves it says."""
+    """A game to read: its id, its row hash, its target database, and its declared number of moves."""
 
     id: Any
     row: bytes
@@ -444,7 +442,7 @@ class Wanted:
 def reader(
     database: sqlite3.Connection, rules: Rules, shape: Shape
 ) -> Callable[[Sequence[Wanted]], Iterator[Copy | str]]:
-    """Return a function that reads some games: it yields the copy of each, or why it is left out.
+    """Return a function that reads a batch of games and yields each game's copy, or why it is left out.
 
     That function raises `TooLarge` as soon as it has read more than `rules.max_game_bytes`.
     """
@@ -506,11 +504,11 @@ def _size(value: object) -> int:
 def _row_reader(
     database: sqlite3.Connection, shape: Shape, max_bytes: int
 ) -> Callable[[int], list[list[list[str]]]]:
-    """Return a function that gives what hangs on each of the rows in `temp.plan`, a list for each table.
+    """Return a function that reads the child rows of each root row in `temp.plan`, as one list per table.
 
-    Of other tables than games, rows are the same if they have the same id and the same rows hang on them.
+    Used for root tables other than games, where two rows are equal if their ids and child rows are equal.
     """
-    # Numbers mean something in their file only: which of a row's rows they name is what counts.
+    # Row numbers are local to a file, so compare each by its rank among the rows of the same root row.
     numbered = {table.name: table.numbered for table in shape.children if table.numbered and table.renamed}
     order = {
         name: f"SELECT plan.at, theirs.{quoted(key)} FROM {shape.rows(table, 'main')} ORDER BY 1, 2"
@@ -562,9 +560,9 @@ def _digest(text: str) -> bytes:
 
 
 def _canonical(content: list[Any]) -> str:
-    """Return the same text for the same moves, however they were written."""
+    """Serialise moves canonically: sorted keys, no null values, no `_VOLATILE_FIELDS`."""
     kept = [
-        {key: value for key, value in part.items() if value is not None and key not in _PASSING}
+        {key: value for key, value in part.items() if value is not None and key not in _VOLATILE_FIELDS}
         if isinstance(part, dict)
         else part
         for part in content

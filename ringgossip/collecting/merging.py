@@ -1,8 +1,8 @@
-"""Bring new and changed games of many databases into the collected ones. SQLite only, no network.
+"""Merge new and changed games from source databases into the collected databases. SQLite only, no network.
 
-A source is read from where the last reading ended. Rowids tell what is new, and some
-rows that we remember tell whether rowids still mean the same: if not, all rows are
-compared. What changed in older rows is found by `compare`, when there is time.
+Each source is read incrementally by rowid. A few remembered (rowid, game id) pairs, the anchors, show whether
+the rowids are still valid; if not, all rows are compared. `compare` finds changes to older rows when the
+collector is idle.
 """
 
 import sqlite3
@@ -21,15 +21,15 @@ from ringgossip.collecting.source import BATCH_BYTES, Anchors, Reading, Row, Sou
 from ringgossip.collecting.target import Target
 from ringgossip.errors import OperationFailed
 
-BATCH: Final = 250  # games in one transaction: readers that set marks wait for it
-_ANCHORS: Final = 8
+BATCH: Final = 250  # games per transaction; users who write to a collected database wait for one batch
+_MAX_ANCHORS: Final = 8
 
 
 class Merger:
-    """Fills the collected databases in one folder, by one set of rules. For one thread.
+    """Fills the collected databases in one folder according to one `Rules`. Not thread-safe.
 
-    `newest` gives the present version of a source. An older one is closed soon: while it is open, the peer
-    cannot write the next version into its file, and must write a whole new one.
+    `newest` returns the current version of a source. An outdated version is closed early: while it is open,
+    the peer cannot reuse its file for the next version and must write a whole new one.
     """
 
     def __init__(
@@ -48,7 +48,7 @@ class Merger:
         self._sequences = Sequences(folder)
         self._targets: dict[str, Target] = {}
         self._reader = ThreadPoolExecutor(1, "ringgossip games")
-        self._begun: _Pass | None = None  # the source that follows
+        self._begun: _Pass | None = None  # the next source, opened for read-ahead
 
     def close(self) -> None:
         """Close all files."""
@@ -68,7 +68,7 @@ class Merger:
         self.close()
 
     def settle(self, after: float = 0.0) -> None:
-        """Let readers see new databases that are at least so many seconds old; between transactions only."""
+        """Make new databases visible to readers once `after` seconds old. Call only between transactions."""
         for name, target in list(self._targets.items()):
             if target.is_intact():
                 target.settle(after)
@@ -76,9 +76,9 @@ class Merger:
             self.progress.compare(name, current.identity, current.commits)
 
     def look_after_files(self) -> None:
-        """Have databases built again that were deleted by hand, are damaged, or lost their last commits.
+        """Schedule a rebuild of collected databases that were deleted, are damaged, or lost commits.
 
-        Raises the first error after all were tried.
+        Checks all databases, then raises the first error.
         """
         self.progress.reopen_if_deleted()
         errors = []
@@ -91,20 +91,20 @@ class Merger:
             raise errors[0]
 
     def is_due(self, source: Source) -> bool:
-        """Tell whether this version may have something new."""
+        """Return whether this version has not been read yet."""
         return self.progress.versions(source.key)[0] != source.version
 
     def is_unchecked(self, source: Source) -> bool:
-        """Tell whether older games of this version may have changed."""
+        """Return whether this version's older rows have not been checked for changes yet."""
         return self.progress.versions(source.key)[1] != source.version
 
     # --- reading a source ---------------------------------------------------------------------
 
     def merge(self, source: Source, following: Source | None = None) -> Iterator[int]:
-        """Take what is new in a source; yields after each transaction how many games it looked at.
+        """Merge the new games of a source; after each transaction, yield the number of rows processed.
 
-        It ends early if a newer version comes, which goes on from there.
-        `following` is merged after it: it is read already while the last games of this one are written.
+        Stops early if a newer version arrives; the next call resumes there. `following` is the source to be
+        merged next: it is read ahead while the last batch of this one is written.
         """
         begun, self._begun = self._begun, None
         if begun is None or begun.reading.source != source or begun.resets != self.progress.resets:
@@ -121,7 +121,7 @@ class Merger:
             self._end(begun)
 
     def let_go(self) -> None:
-        """Close the source that was to follow, if it is not merged now."""
+        """Close the source that was opened for read-ahead, if any."""
         begun, self._begun = self._begun, None
         self._end(begun)
 
@@ -135,7 +135,7 @@ class Merger:
                 if begun.start is None:
                     begun.anchors, begun.checked = [], source.version  # All rows are compared now.
                 begun.ahead = self._batches(begun)
-                self._read_on(begun)
+                self._read_ahead(begun)
         except BaseException:
             self._end(begun)
             raise
@@ -147,8 +147,8 @@ class Merger:
                 wait([begun.reads])
             begun.reading.close()
 
-    def _read_on(self, begun: "_Pass") -> None:
-        """Have the next batch of a source read, if there is one."""
+    def _read_ahead(self, begun: "_Pass") -> None:
+        """Start reading the source's next batch in the reader thread, if there is one."""
         batch = begun.batch = next(begun.ahead, None)
         begun.reads = None if batch is None else self._reader.submit(begun.reading.read, batch.games)
 
@@ -160,7 +160,7 @@ class Merger:
             ids, waiting = waiting[:size], waiting[size:]
             rows = reading.with_ids(ids)
             batch = self._sort(reading, rows)
-            batch.taken += set(ids) - {row.id for row in rows}  # They are gone.
+            batch.taken += set(ids) - {row.id for row in rows}  # deleted from the source
             yield batch
         while rows := reading.after(begun.start, self._size(reading)):
             begun.start = rows[-1].position
@@ -177,7 +177,7 @@ class Merger:
                 else:
                     batch.copies.setdefault(copy.group, []).append(copy)
             # While one batch is written, the next one is read.
-            self._read_on(begun)
+            self._read_ahead(begun)
             if begun.batch is None and following is not None:
                 with suppress(Exception):  # The error is raised again when it is that source's turn.
                     self._begun = self._begin(following)
@@ -187,18 +187,18 @@ class Merger:
             yield batch.size
             if begun.resets != self.progress.resets:
                 return  # A collected database lost games, so the source is still due, from its first row.
-            # Only after a batch with games, so that quick versions cannot keep all games out.
+            # Stop only after a batch that had games, so that frequent versions cannot starve the merge.
             if batch.copies and begun.batch is not None and self._newest(source) != source:
                 return
         anchors = begun.anchors if reading.has_rowids else []
         self.progress.read(source.key, source.version, begun.checked, anchors)
 
     def _size(self, reading: Reading) -> int:
-        """Return how many games may be in memory: some have megabytes."""
+        """Return the batch size in games, bounded by memory: one game can have megabytes."""
         return max(1, min(self._batch, BATCH_BYTES // reading.bytes_per_game))
 
     def compare(self, source: Source) -> Iterator[int]:
-        """Look for changes in older rows of a source; what changed is due again. Yields as `merge` does."""
+        """Scan a source's older rows for changes, and queue changed games for `merge`. Yields row counts."""
         reading = Reading(source, self._rules)
         try:
             start, changed = None, False
@@ -219,7 +219,7 @@ class Merger:
         finally:
             reading.close()
 
-    # --- what is in it ------------------------------------------------------------------------
+    # --- batches ----------------------------------------------------------------------------------
 
     def _sort(self, reading: Reading, rows: list[Row], anchors: Anchors | None = None) -> "_Batch":
         """Split rows into games to read, games that are known, and games that are left out."""
@@ -241,9 +241,9 @@ class Merger:
         return batch
 
     def _take(self, reading: Reading, batch: "_Batch", was_read: int, checked: int) -> None:
-        """Take what was read of a batch, and note how far we are."""
+        """Write a batch to the collected databases, and record the progress."""
         source, progress = reading.source, self.progress
-        reading.verify()  # No game is skipped for what another program did to the file.
+        reading.verify()  # Do not skip games because another program modified the file.
         for name, copies in batch.copies.items():
             refused = self._target(name).take(reading, copies)
             batch.left_out |= refused
@@ -286,7 +286,7 @@ class Merger:
 
 @dataclass(slots=True)
 class _Batch:
-    """Some rows of a source, and what becomes of them."""
+    """A batch of rows from a source, and the outcome for each."""
 
     size: int
     anchors: Anchors | None
@@ -299,7 +299,7 @@ class _Batch:
 
 @dataclass(slots=True)
 class _Pass:
-    """A source that is being read, and the batch that comes next."""
+    """The state of one pass over a source, including its next batch."""
 
     reading: Reading
     resets: int
@@ -313,7 +313,7 @@ class _Pass:
 
 
 def _set_aside(path: Path) -> None:
-    """Make room for a new database; whoever made marks in the damaged one may want to look at it."""
+    """Rename a damaged database to `*.damaged`: users may want to recover what they wrote to it."""
     for suffix in ("", "-wal", "-shm"):
         beside = Path(f"{path}{suffix}")
         if beside.exists():
@@ -321,9 +321,9 @@ def _set_aside(path: Path) -> None:
 
 
 def _thinned(anchors: Anchors) -> Anchors:
-    """Keep few anchors, the further back the fewer: rows at the end of a database come and go."""
+    """Thin the anchors to exponentially growing distances: the newest rows are the likeliest to change."""
     kept = anchors[:1]
     for anchor in anchors[1:]:
         if anchors[0][0] - anchor[0] >= 4 * (anchors[0][0] - kept[-1][0]):
             kept.append(anchor)
-    return kept[:_ANCHORS]
+    return kept[:_MAX_ANCHORS]

@@ -1,7 +1,7 @@
-"""The collector's state outside the collected databases: how far it has read, and the numbers it gave out.
+"""Collector state outside the collected databases: read positions, and the sequence numbers assigned.
 
-`Progress` only saves work. If it is lost, or older than the collected databases, rows are read again and
-found to be known. `Sequences` must outlive the databases, so it is stored outside their folder.
+`Progress` only saves work: if it is lost, or older than the collected databases, rows are read again and
+recognised as duplicates. `Sequences` must outlive the databases, so it is stored outside their folder.
 """
 
 import json
@@ -16,7 +16,7 @@ from ringgossip.collecting.faults import SKIPPED, is_corruption, printable
 from ringgossip.collecting.games import CHANGED, WAITING
 from ringgossip.collecting.source import Anchors
 
-MAX_WAITING: Final = 2000  # looked at again with each new version; the rest when there is time
+MAX_WAITING: Final = 2000  # left-out games rechecked per new version; the idle scan covers the rest
 _IS_SKIPPED: Final = f"reason GLOB '{SKIPPED}*'"
 
 _SCHEMA: Final = """
@@ -33,7 +33,7 @@ CREATE TABLE IF NOT EXISTS numbers(name TEXT PRIMARY KEY, sequence INTEGER) WITH
 
 
 class Progress:
-    """The database of what was read; a damaged one is made anew."""
+    """An SQLite database of how far each source has been read; it is recreated if damaged."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -51,11 +51,11 @@ class Progress:
                 raise
             remove(self._path)
             self._database = self._open(self._path)
-        self._ask = self._database.execute
+        self._sql = self._database.execute
         self._inodes = inodes(self._path)
 
     def reopen_if_deleted(self) -> None:
-        """Continue with the files that are there now."""
+        """Reopen the database if its files were deleted or replaced."""
         if inodes(self._path) != self._inodes:
             self._inodes = []
             self._database.close()
@@ -83,59 +83,59 @@ class Progress:
     # --- sources ----------------------------------------------------------------------------
 
     def versions(self, source: str) -> tuple[int, int]:
-        """Return up to which version the source was read, and up to which its old rows were compared."""
-        found = self._ask("SELECT version, checked FROM sources WHERE source = ?", (source,)).fetchone()
+        """Return (last version read, last version scanned for changed rows); -1 for none."""
+        found = self._sql("SELECT version, checked FROM sources WHERE source = ?", (source,)).fetchone()
         return (-1, -1) if found is None else (int(found[0]), int(found[1]))
 
     def anchors(self, source: str) -> Anchors:
-        """Return some rows up to the last one that was read, as (rowid, id), the last one first."""
-        found = self._ask("SELECT anchors FROM sources WHERE source = ?", (source,)).fetchone()
+        """Return the source's anchors: (rowid, id) of the last row read and of a few earlier rows."""
+        found = self._sql("SELECT anchors FROM sources WHERE source = ?", (source,)).fetchone()
         return [] if found is None else [(int(row), str(id_)) for row, id_ in json.loads(found[0])]
 
     def read(self, source: str, version: int, checked: int, anchors: Anchors, refused: str = "") -> None:
-        """Note that all rows up to the anchors were read."""
-        self._ask(
+        """Record that all rows up to the first anchor were read."""
+        self._sql(
             "INSERT OR REPLACE INTO sources VALUES(?, ?, ?, ?, ?)",
             (source, version, checked, json.dumps(anchors), refused),
         )
 
     def begin(self) -> None:
-        """Let what follows be written together, by `commit`."""
+        """Begin a transaction, unless one is open."""
         if not self._database.in_transaction:
-            self._ask("BEGIN")
+            self._sql("BEGIN")
 
     def commit(self) -> None:
-        """Write what was noted since `begin`."""
+        """Commit the open transaction, if any."""
         if self._database.in_transaction:
-            self._ask("COMMIT")
+            self._sql("COMMIT")
 
     # --- games that are left out ----------------------------------------------------------------
 
     def leave_out(self, source: str, id_: Any, reason: str) -> None:
-        """Note why a game is not collected."""
+        """Record why a game is not collected."""
         waits = WAITING.index(reason) + 1 if reason in WAITING else 0
-        self._ask(
+        self._sql(
             "INSERT INTO left_out VALUES(?, ?, ?, ?) ON CONFLICT DO UPDATE SET reason = excluded.reason, "
             "waits = excluded.waits WHERE reason != excluded.reason OR waits != excluded.waits",
             (source, id_, reason, waits),
         )
 
     def changed(self, source: str, id_: Any) -> None:
-        """Have a game read again with the next pass. One that is left out keeps its reason until then."""
-        self._ask(
+        """Queue a game for the next pass. A game that is left out keeps its reason until then."""
+        self._sql(
             "INSERT INTO left_out VALUES(?, ?, ?, 1) ON CONFLICT DO UPDATE SET waits = 1",
             (source, id_, CHANGED),
         )
 
     def not_left_out(self, source: str, ids: Iterable[Any]) -> None:
-        """Note that games were collected after all."""
+        """Remove games from the left-out list."""
         self._database.executemany(
             "DELETE FROM left_out WHERE source = ? AND id = ?", [(source, id_) for id_ in ids]
         )
 
     def waiting(self, source: str) -> list[Any]:
-        """Return ids of games that were not finished when we saw them."""
-        rows = self._ask(
+        """Return the ids of the games to recheck (changed or incomplete), in the order of `WAITING`."""
+        rows = self._sql(
             "SELECT id FROM left_out WHERE source = ? AND waits > 0 ORDER BY waits LIMIT ?",
             (source, MAX_WAITING),
         )
@@ -144,7 +144,7 @@ class Progress:
     def reasons(self, sources: Collection[str] | None = None) -> dict[str, int]:
         """Return how many games of these sources, or of all, are left out, by reason."""
         counts: Counter[str] = Counter()
-        for source, reason, count in self._ask("SELECT source, reason, count(*) FROM left_out GROUP BY 1, 2"):
+        for source, reason, count in self._sql("SELECT source, reason, count(*) FROM left_out GROUP BY 1, 2"):
             if sources is None or source in sources:
                 counts[reason] += count
         return dict(counts.most_common())
@@ -152,46 +152,46 @@ class Progress:
     def skipped(self, source: str, limit: int) -> list[tuple[str, str]]:
         """Return the id and the reason of games that could not be collected."""
         query = f"SELECT id, reason FROM left_out WHERE source = ? AND {_IS_SKIPPED} LIMIT ?"
-        rows = self._ask(query, (source, limit))
+        rows = self._sql(query, (source, limit))
         return [(printable(id_)[:100], reason.removeprefix(SKIPPED)) for id_, reason in rows]
 
     def retry_skipped(self) -> None:
-        """Have skipped games read again: the limits or the software may have changed."""
-        self._ask(f"DELETE FROM sources WHERE source IN (SELECT source FROM left_out WHERE {_IS_SKIPPED})")
-        self._ask(f"DELETE FROM left_out WHERE {_IS_SKIPPED}")
+        """Queue skipped games for another attempt: the limits or the software may have changed."""
+        self._sql(f"DELETE FROM sources WHERE source IN (SELECT source FROM left_out WHERE {_IS_SKIPPED})")
+        self._sql(f"DELETE FROM left_out WHERE {_IS_SKIPPED}")
 
     def refused(self) -> dict[str, str]:
-        """Return the sources of which nothing can be collected, each with its reason."""
-        return dict(self._ask("SELECT source, refused FROM sources WHERE refused != ''").fetchall())
+        """Return the sources that cannot be collected at all, each with its reason."""
+        return dict(self._sql("SELECT source, refused FROM sources WHERE refused != ''").fetchall())
 
     # --- collected databases -------------------------------------------------------------------
 
     def goes_to(self, name: str, source: str) -> None:
-        """Note that a source has games for a collected database."""
-        self._ask("INSERT OR IGNORE INTO targets VALUES(?, ?)", (name, source))
+        """Record that a source has games for the collected database `name`."""
+        self._sql("INSERT OR IGNORE INTO targets VALUES(?, ?)", (name, source))
 
     def targets(self) -> list[str]:
         """Return the names of all collected databases."""
-        return [row[0] for row in self._ask("SELECT DISTINCT name FROM targets ORDER BY name")]
+        return [row[0] for row in self._sql("SELECT DISTINCT name FROM targets ORDER BY name")]
 
     def wrote(self, name: str, identity: str, commits: int) -> None:
-        """Note how many transactions a collected database has had."""
-        self._ask("INSERT OR REPLACE INTO written VALUES(?, ?, ?)", (name, identity, commits))
+        """Record a collected database's identity and commit count."""
+        self._sql("INSERT OR REPLACE INTO written VALUES(?, ?, ?)", (name, identity, commits))
 
     def numbered(self, name: str, sequence: int) -> None:
-        """Note the last number that a game got in a collected database."""
-        self._ask("INSERT OR REPLACE INTO numbers VALUES(?, ?)", (name, sequence))
+        """Record the last sequence number assigned in a collected database."""
+        self._sql("INSERT OR REPLACE INTO numbers VALUES(?, ?)", (name, sequence))
 
     def last_number(self, name: str) -> int:
-        """Return the last number that a game got under this name, in whatever file."""
-        found = self._ask("SELECT sequence FROM numbers WHERE name = ?", (name,)).fetchone()
+        """Return the last sequence number assigned under this database name, also in earlier files."""
+        found = self._sql("SELECT sequence FROM numbers WHERE name = ?", (name,)).fetchone()
         return 0 if found is None else int(found[0])
 
     def compare(self, name: str, identity: str, commits: int) -> None:
-        """Have what goes to a collected database read again if it is another one, or lost commits."""
-        found = self._ask("SELECT identity, commits FROM written WHERE name = ?", (name,)).fetchone()
+        """Reset the progress of a collected database's sources if it was replaced or has lost commits."""
+        found = self._sql("SELECT identity, commits FROM written WHERE name = ?", (name,)).fetchone()
         if found is None or found[0] != identity or found[1] > commits:
-            self._ask(
+            self._sql(
                 "DELETE FROM sources WHERE source IN (SELECT source FROM targets WHERE name = ?)", (name,)
             )
             self.resets += found is not None

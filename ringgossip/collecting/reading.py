@@ -1,7 +1,7 @@
-"""What programs read a collected database with: how much it has, and what came since.
+"""The API for reading a collected database: game counts, and the games added since a sequence number.
 
-Every answer is read from the file when it is asked for, in a short transaction, so
-that nobody is held up. Programs may as well open the file themselves: it is SQLite.
+Every call reads the file in one short transaction, so it does not block the collector. The file is an
+ordinary SQLite database, which programs may also open directly.
 """
 
 import sqlite3
@@ -21,7 +21,7 @@ _PAGE: Final = 1000
 
 
 class CollectedGame(NamedTuple):
-    """One game that came or changed; `revision` is 1 when it is new."""
+    """A game that was added or changed; `revision` is 1 for a new game."""
 
     sequence: int
     game_id: Any
@@ -32,38 +32,38 @@ class CollectedGame(NamedTuple):
 
 
 class Collected:
-    """One collected database. It may be empty, and its file missing, until the first game is here."""
+    """One collected database. Until its first game is collected, it is empty and its file may not exist."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
 
     @property
     def path(self) -> Path:
-        """Where the file is, or will be."""
+        """The path of the database file, which may not exist yet."""
         return self._path
 
     @property
     def games(self) -> int:
-        """How many games it has."""
-        return int(self._ask("SELECT coalesce(sum(games), 0) FROM collected_origins", 0))
+        """The number of games."""
+        return int(self._scalar("SELECT coalesce(sum(games), 0) FROM collected_origins", 0))
 
     @property
     def sequence(self) -> int:
-        """The number of the last game that came or changed; 0 if there is none."""
-        return int(self._ask("SELECT coalesce(max(sequence), 0) FROM collected_games", 0))
+        """The sequence number of the last game added or changed; 0 if there is none."""
+        return int(self._scalar("SELECT coalesce(max(sequence), 0) FROM collected_games", 0))
 
     @property
     def origins(self) -> Mapping[str, int]:
-        """How many of the games came from each node."""
+        """The number of games from each origin node."""
         with closing(self._open()) as database:
             return dict(
                 self._rows(database, "SELECT origin, sum(games) FROM collected_origins GROUP BY origin")
             )
 
     def since(self, sequence: int = 0) -> Iterator[CollectedGame]:
-        """Yield the games that came or changed after `sequence`, in that order, up to the last of now.
+        """Yield the games added or changed after `sequence`, oldest first, up to the current last one.
 
-        A game that changed again meanwhile is left out: it comes with the next call.
+        A game that changes again during the iteration may be left for the next call.
         """
         last = self.sequence
         query = (
@@ -80,7 +80,7 @@ class Collected:
             sequence = rows[-1][0]
 
     def as_dict(self) -> dict[str, Any]:
-        """Return what it has as plain data."""
+        """Return a JSON-serialisable summary."""
         return {
             "name": self._path.stem,
             "path": str(self._path),
@@ -92,7 +92,7 @@ class Collected:
     def __repr__(self) -> str:
         return f"Collected({str(self._path)!r})"
 
-    def _ask(self, query: str, default: Any) -> Any:
+    def _scalar(self, query: str, default: Any) -> Any:
         with closing(self._open()) as database:
             rows = self._rows(database, query)
         return rows[0][0] if rows else default
@@ -107,7 +107,7 @@ class Collected:
             return database.execute(query, given).fetchall()
         except sqlite3.OperationalError as problem:
             if "no such table" in str(problem):
-                return []  # It is being made.
+                return []  # The database is still being created.
             raise OperationFailed(f"{self._path} cannot be read: {problem}") from None
         except sqlite3.DatabaseError as problem:
             raise OperationFailed(f"{self._path} cannot be read: {problem}") from None
@@ -121,7 +121,7 @@ def database_name(table: str, values: list[Any]) -> str:
         )
     board, players = values
     board = BOARD_ALIASES.get(str(board), str(board))
-    # Others wrote these: each name that is let through becomes a file.
+    # These values come from other nodes and become file names, so accept only known ones.
     return f"{board}_{int(players)}p" if board in BOARDS and players in PLAYERS else ""
 
 
@@ -132,9 +132,9 @@ def pick(
     table: str = "games",
     by: Iterable[Any] = (),
 ) -> Collected:
-    """Return one of the collected databases that a peer's status tells of.
+    """Select a collected database, given the `collected` block of a peer's status.
 
-    Raises `OperationFailed` where nothing is collected, `UsageError` for values that name nothing.
+    Raises `OperationFailed` if the peer does not collect, and `UsageError` if the values name no database.
     """
     values = [board_type, num_players] if table == "games" else list(by)
     if not told or not told["enabled"]:

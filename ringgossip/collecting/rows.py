@@ -9,7 +9,7 @@ from ringgossip.collecting.tables import MARK, Layout, extend, read_stored
 
 
 class Copier:
-    """Writes the games of sources with one shape. Valid until the collected schema changes."""
+    """Writes games from sources that share one schema. Valid until the collected schema changes."""
 
     def __init__(self, database: sqlite3.Connection, shape: Shape, constants: dict[str, Any]) -> None:
         """Extend the collected schema to hold `shape`. `constants` replace these columns of the root."""
@@ -43,7 +43,7 @@ class Copier:
         """Copy only the `missing` columns and tables of a game; return whether anything changed."""
         self._plan([(source_id, game, False)])
         absent = [table for table in self.shape.children if (table.name.lower(), "") in missing]
-        # Rows that refer to renumbered rows can only come together with them.
+        # Rows that reference renumbered rows can only be copied together with those rows.
         while dependent := [
             table for table in absent if {name for _, name in table.refers} - {each.name for each in absent}
         ]:
@@ -72,7 +72,8 @@ class Copier:
         self._database.executemany("INSERT INTO temp.plan VALUES(?, ?, ?)", games)
 
     def _match(self, table: Table) -> str:
-        """Return the SQL condition under which `ours` is the row `theirs`; empty if nothing tells."""
+        """Return the SQL condition that matches row `ours` to row `theirs`; empty if there is no usable key.
+        """
         stored = self._stored[table.name]
         key = ("move_number",) if table is moves_of(self.shape) else () if table.numbered else table.key
         if not key or {name for name, _ in table.refers} & set(key):
@@ -99,14 +100,15 @@ class Copier:
         values, given = self._values(table)
         updates = ", ".join(f"{quoted(name)} = {_merged(name, table)}" for name in values)
         if table is self.shape.root and MARK in stored.columns and MARK not in map(str.lower, values):
-            values[MARK] = "0"  # A file of 0.2.0 may have another default.
+            values[MARK] = "0"  # A file written by 0.2.0 may have a different default.
         insert = (
             f"INSERT INTO main.{quoted(table.name)}({', '.join(map(quoted, (stored.link, *values)))}) "
             f"SELECT {', '.join(('plan.game_id', *values.values()))} "
             f"FROM {self.shape.rows(table, 'source')} WHERE true"
         )
         if table.numbered:
-            insert += f" ORDER BY theirs.{quoted(table.numbered)}"  # It may be all that gives their order.
+            # It may be the only record of their order.
+            insert += f" ORDER BY theirs.{quoted(table.numbered)}"
         elif self._is_upserted(table):
             action = f"UPDATE SET {updates}" if updates else "NOTHING"
             insert += f" ON CONFLICT({', '.join(map(quoted, stored.key))}) DO {action}"
@@ -135,9 +137,9 @@ class Copier:
         return f"({last}) + row_number() OVER (ORDER BY theirs.{quoted(table.numbered)})"
 
     def _rename(self, tables: Iterable[Table]) -> None:
-        """Choose new keys for rows to which others refer: those of two files may be the same."""
-        ask = self._database.execute
-        ask("DELETE FROM temp.renamed")
+        """Assign new keys to rows that other rows reference, since keys from two files may collide."""
+        run = self._database.execute
+        run("DELETE FROM temp.renamed")
         for table in tables:
             if not table.renamed:
                 continue
@@ -150,7 +152,7 @@ class Copier:
                     f"WHERE ours.{ours} = theirs.{key}) "
                     f"THEN theirs.{key} || '~' || plan.game_id ELSE theirs.{key} END"
                 )
-            ask(
+            run(
                 f"INSERT OR IGNORE INTO temp.renamed SELECT ?, theirs.{key}, {new} "
                 f"FROM {self.shape.rows(table, 'source')} WHERE theirs.{key} IS NOT NULL",
                 (table.name,),
@@ -177,7 +179,7 @@ class Copier:
 
 
 def _merged(name: str, table: Table) -> str:
-    """Return what a column of a replaced game becomes: its new value, but an exclusion stays."""
+    """Return SQL for a column of a replaced game: the new value, except that a set `MARK` stays set."""
     new = f"excluded.{quoted(name)}"
     if not same(name, MARK):
         return new

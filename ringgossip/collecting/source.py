@@ -29,12 +29,12 @@ from ringgossip.errors import OperationFailed
 BATCH_BYTES: Final = 16 * 2**20  # of moves in memory
 _SQLITE_MAX_LENGTH: Final = 10**9
 
-Anchors = list[tuple[int, str]]  # rowid, and the game's id as `repr` shows it
+Anchors = list[tuple[int, str]]  # (rowid, `repr` of the game's id)
 
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """One version of an artifact that holds games, and its file. A kept version is called `NAME@N`."""
+    """One version of a games artifact and its file. A kept older version is named `NAME@N`."""
 
     origin: str
     artifact: str
@@ -45,7 +45,7 @@ class Source:
 
     @property
     def key(self) -> str:
-        """What stays when a new version comes."""
+        """The identity of the source across versions."""
         return f"{self.origin}/{self.artifact}"
 
 
@@ -116,15 +116,15 @@ class Reading:
         self._shape: Shape = shape
         self.schema_version = read_version(self._database, "main")
         self._is_utf8 = ask("PRAGMA encoding").fetchone()[0] == "UTF-8"
-        self._places = {column.name.lower(): at for at, column in enumerate(shape.root.columns, 1)}
+        self._column_index = {column.name.lower(): at for at, column in enumerate(shape.root.columns, 1)}
         self._read = reader(self._database, rules, shape)
         self._root, self._id = quoted(shape.root.name), quoted(shape.root.link)
         self._columns = ", ".join(quoted(column.name) for column in shape.root.columns)
         try:
             last = ask(f"SELECT max(rowid) FROM {self._root}").fetchone()[0]
-            # Until some were read, a game counts as much as its share of the file.
+            # Until games have been read, estimate their size as file size / rows.
             self.bytes_per_game = max(1, self._stamp[2] // max(1, last if isinstance(last, int) else 1))
-            self.has_rowids = "rowid" not in self._places
+            self.has_rowids = "rowid" not in self._column_index
         except sqlite3.OperationalError:
             self.has_rowids = False
         self._position = "rowid" if self.has_rowids else self._id
@@ -148,7 +148,7 @@ class Reading:
     # --- rows of the root table ---------------------------------------------------------------
 
     def start(self, anchors: Anchors) -> Any:
-        """Return the last of the rows that we read before, None if all have to be read."""
+        """Return the rowid of the newest anchor that is still valid; None if all rows must be read."""
         for rowid, known in anchors if self.has_rowids else ():
             if [repr(row.id) for row in self._rows("WHERE rowid = ?", rowid)] == [known]:
                 return rowid
@@ -186,7 +186,7 @@ class Reading:
         return rows
 
     def _row(self, values: tuple[Any, ...]) -> Row:
-        rules, places = self._rules, self._places
+        rules, places = self._rules, self._column_index
         position, id_ = values[0], values[places[self._shape.root.link.lower()]]
         reason, total = "", None
         if rules.are_games:
@@ -196,7 +196,7 @@ class Reading:
         game = reason or (Wanted(id_, row_mark(values[1:]), name, total) if name else NO_GROUP)
         return _unusable(position, id_) or Row(position, id_, game)
 
-    # --- whole games --------------------------------------------------------------------------
+    # --- complete games ---------------------------------------------------------------------------
 
     def read(self, games: Sequence[Wanted]) -> list[tuple[Any, Copy | str]]:
         """Return the id of each game with its copy, or with the reason why it is left out."""
@@ -209,7 +209,7 @@ class Reading:
                 found.append((game.id, copy))
                 if isinstance(copy, Copy):
                     size += copy.size
-                    if size > 2 * BATCH_BYTES:  # The estimate by which the batch was cut was too low.
+                    if size > 2 * BATCH_BYTES:  # The batch size estimate was too low.
                         copy.forget_moves()
 
         if games:
@@ -219,7 +219,7 @@ class Reading:
 
     def attach(self, database: sqlite3.Connection) -> None:
         """Attach this source to another connection, as the schema `source`."""
-        # SQLite attaches no file with another text encoding: `stage` fills a temporary one instead.
+        # SQLite cannot attach a file with another text encoding: `stage` fills a temporary one instead.
         database.execute("ATTACH ? AS source", (self._uri if self._is_utf8 else "",))
         try:
             if self._is_utf8:
@@ -260,7 +260,7 @@ def _parameter(value: Any) -> tuple[str, Any]:
 
 
 def _unusable(position: Any, id_: Any) -> Row | None:
-    """Return the row of a game that no program could look up by its id; None if the id is fine."""
+    """Return a skipped `Row` if the id is NULL or invalid UTF-8, so unusable for lookups; else None."""
     if id_ is None:
         return Row(position, f"rowid {position}", f"{SKIPPED}its id is NULL")
     return None if _is_valid(id_) else Row(position, printable(id_), f"{SKIPPED}its id is not valid UTF-8")

@@ -21,7 +21,7 @@ from typing import Final
 
 from ringgossip.collecting.games import OURS, Column, Table, primary_key, quoted, read_columns, same
 
-MARK: Final = "excluded_from_training"  # Readers filter by it, and add it where it is missing.
+MARK: Final = "excluded_from_training"  # Readers filter by this column, and add it if it is missing.
 _TOKEN: Final = re.compile(r"""'[^']*'|"[^"]*"|`[^`]*`|\[[^]]*]|--[^\n]*|/\*.*?\*/|[(),]""", re.DOTALL)
 _KEY_CONSTRAINT: Final = re.compile(r"\s*(CONSTRAINT\s+\S+\s+)?PRIMARY\s+KEY", re.IGNORECASE)
 

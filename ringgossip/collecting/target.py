@@ -1,14 +1,16 @@
-"""One collected database: takes whole games, each once, in short transactions.
+"""One collected database: stores complete games, each once, in short transactions.
 
-Beside the users' tables stand ours. `collected_games` says of each game where its
-content came from, and numbers what came or changed; `collected_copies` knows every
-copy that was seen, so that nothing is read twice; `collected_contents` finds the game
-that has certain moves, or had them before its origin changed them; `collected_layouts`
-says which columns a game's sources had. All of it is
-written in the transaction that brings the games: a crash leaves both or neither.
+The collector keeps its own tables next to the game tables:
 
-A new database is filled under another name first, without a journal, which takes half the
-writing. `settle` gives it its name; a crash before that only costs the work.
+- `collected_games`: each game's source, and a sequence number for each addition or change.
+- `collected_copies`: every copy seen so far, so that none is read twice.
+- `collected_contents`: finds a game by its moves, including moves that its origin has since changed.
+- `collected_layouts`: the columns that a game's sources had.
+
+They are written in the same transaction as the games, so a crash leaves both or neither.
+
+A new database is first filled under a temporary name without an on-disk journal, which halves the writes.
+`settle` renames it; a crash before that only loses the work.
 """
 
 import sqlite3
@@ -30,7 +32,7 @@ from ringgossip.errors import OperationFailed
 
 BUSY_SECONDS: Final = 5.0
 _CACHE_KIB: Final = 32 * 1024
-# Games land all over the indices, whose pages are brought into the database once for many transactions.
+# Inserts touch index pages at random; infrequent checkpoints write each page once for many transactions.
 _CHECKPOINT_PAGES: Final = 8192
 
 _SCHEMA: Final = """
@@ -53,14 +55,14 @@ INSERT OR IGNORE INTO collected_state VALUES('identity', hex(randomblob(8))), ('
 
 
 class Target:
-    """One collected database, open for writing by us alone; users read it, and may add columns and marks."""
+    """One collected database. Only the collector adds games; users read it, and may add columns and flags."""
 
     def __init__(self, path: Path, rules: Rules, sequences: Sequences) -> None:
         self.path = path
         self.is_damaged = False
         self._rules = rules
         self._sequences = sequences
-        # All games here have this board, whatever their source calls it.
+        # Normalise `board_type`: a source may use an alias.
         self._constants = {"board_type": path.stem.rpartition("_")[0]} if rules.are_games else {}
         path.parent.mkdir(exist_ok=True)
         self._open()
@@ -68,44 +70,44 @@ class Target:
     def _open(self) -> None:
         self._inodes: list[int | None] = []
         self._made_at = None if self.path.exists() else time.monotonic()
-        self._place = self.path
+        self._open_path = self.path
         if self._made_at is not None:
-            self._place = self.path.with_name(f".{self.path.name}.new")
-            remove(self._place)
+            self._open_path = self.path.with_name(f".{self.path.name}.new")
+            remove(self._open_path)
         self._attached: Reading | None = None
         self._is_checked = False
         self._copiers: dict[Shape, Copier] = {}
         self._schema_version = -1  # for which the copiers are valid
         self._numbers: dict[str, int] = {}
-        self._database = connect(uri_of(self._place), self._rules.max_game_bytes, BUSY_SECONDS)
+        self._database = connect(uri_of(self._open_path), self._rules.max_game_bytes, BUSY_SECONDS)
         try:
             self._prepare()
             self._continue_numbering()
         except BaseException:
             self._database.close()
             raise
-        self._inodes = inodes(self._place)
+        self._inodes = inodes(self._open_path)
 
     def settle(self, after: float = 0.0) -> None:
-        """Let readers see a new database that is at least so many seconds old."""
+        """Rename a new database into place, making it visible to readers, once it is `after` seconds old."""
         if self._made_at is None or time.monotonic() < self._made_at + after:
             return
         self._sequences.advance(self.path.stem, self.sequence)
         self._inodes = []
         self._database.close()
         if self.path.exists():
-            remove(self._place)  # Another program created one meanwhile: that one is filled.
+            remove(self._open_path)  # Another program created the file meanwhile: fill that one instead.
         else:
             remove(self.path)  # the sidecars of a deleted database
-            sync(self._place)
-            self._place.rename(self.path)
+            sync(self._open_path)
+            self._open_path.rename(self.path)
         self._open()
 
     def _prepare(self) -> None:
         ask = self._database.execute
         ask(f"PRAGMA journal_mode = {'WAL' if self._made_at is None else 'MEMORY'}")
-        # What a reader saw must not be undone by a power cut: it would give the numbers of those games to
-        # others. Who puts an older file here does so: `commits` tells, and they are read again.
+        # A power cut must not undo commits that a reader saw, or their sequence numbers would be reused. If a
+        # user restores an older file, `commits` reveals it and the sources are read again.
         ask(f"PRAGMA synchronous = {'FULL' if self._made_at is None else 'OFF'}")
         ask(f"PRAGMA main.locking_mode = {'NORMAL' if self._made_at is None else 'EXCLUSIVE'}")
         ask(f"PRAGMA cache_size = -{_CACHE_KIB}")
@@ -113,7 +115,7 @@ class Target:
         ask("PRAGMA foreign_keys = OFF")
         self._database.executescript(f"BEGIN IMMEDIATE;{_SCHEMA}COMMIT;")
         if "layout" not in {row[1] for row in ask("PRAGMA table_info(collected_games)")}:
-            ask("ALTER TABLE collected_games ADD COLUMN layout INTEGER")  # a file of 0.2.0
+            ask("ALTER TABLE collected_games ADD COLUMN layout INTEGER")  # written by 0.2.0
         ask("CREATE TEMP TABLE plan(source_id, game_id, is_new)")
         ask("CREATE TEMP TABLE renamed(name, old, new, PRIMARY KEY(name, old)) WITHOUT ROWID")
         self.identity, self.commits = (
@@ -123,7 +125,7 @@ class Target:
 
     @property
     def sequence(self) -> int:
-        """The last number that a game got here."""
+        """The last sequence number assigned in this database."""
         found = self._database.execute("SELECT seq FROM sqlite_sequence WHERE name = 'collected_games'")
         return int((found.fetchone() or (0,))[0])
 
@@ -140,11 +142,11 @@ class Target:
 
     def is_intact(self) -> bool:
         """Return whether the file and its sidecars are still those that we write, with no damage found."""
-        return not self.is_damaged and inodes(self._place) == self._inodes
+        return not self.is_damaged and inodes(self._open_path) == self._inodes
 
     def close(self) -> None:
         """Close the file."""
-        if self._inodes and inodes(self._place)[0] == self._inodes[0] and not self.is_intact():
+        if self._inodes and inodes(self._open_path)[0] == self._inodes[0] and not self.is_intact():
             with suppress(sqlite3.Error):  # A deleted -wal is still open here, with the last commits.
                 self._database.execute("PRAGMA main.wal_checkpoint(TRUNCATE)")
         self._database.close()
@@ -169,7 +171,7 @@ class Target:
     # --- reading ----------------------------------------------------------------------------
 
     def number_of(self, source: Source) -> int:
-        """Return our short number of an artifact."""
+        """Return the integer id of a source in `collected_origins`, assigning one if needed."""
         key = (source.origin, source.artifact)
         ask = self._database.execute
         found = ask("SELECT source FROM collected_origins WHERE origin = ? AND artifact = ?", key).fetchone()
@@ -183,7 +185,7 @@ class Target:
         return int(found[0])
 
     def known(self, source: Source, ids: Sequence[Any]) -> dict[Any, bytes]:
-        """Return the marks that the rows of these games had when we saw them last in a source, by id."""
+        """Return, by id, the row hashes that these games had when they were last seen in `source`."""
         with self._detecting_damage():
             number = self._numbers.get(source.key)
             if number is None:
@@ -191,7 +193,7 @@ class Target:
             query = f"SELECT source_id, row FROM collected_copies WHERE source = {number} AND source_id"
             return dict(among(self._database, query, ids))
 
-    # --- taking -----------------------------------------------------------------------------
+    # --- writing ----------------------------------------------------------------------------------
 
     def detach(self) -> None:
         """Close the source that `take` attached."""
@@ -200,7 +202,7 @@ class Target:
         self._attached, self._is_checked = None, False
 
     def take(self, reading: Reading, copies: Sequence[Copy]) -> dict[Any, str]:
-        """Store whole games, in one transaction unless some fail; return why those did, by id."""
+        """Store complete games, in one transaction unless some fail; return the failure reasons by id."""
         if self._attached is not reading:
             self.detach()
             reading.attach(self._database)
@@ -243,7 +245,8 @@ class Target:
         if shape not in self._copiers:
             triggers = ask("SELECT name, tbl_name FROM main.sqlite_master WHERE type = 'trigger'")
             for name, table in triggers.fetchall():
-                # Readers that migrate our file to their schema create one that refuses finished games.
+                # A reader that migrates this file to its own schema adds a trigger that rejects finished
+                # games.
                 if any(same(table, each.name) for each in shape.tables()):
                     ask(f"DROP TRIGGER main.{quoted(name)}")
             copier = Copier(self._database, shape, self._constants)

@@ -116,7 +116,7 @@ def test_unreadable_databases_are_reported_and_others_collected(tmp_path: Path, 
     (tmp_path / "junk.db").write_bytes(b"junk" * 2000)
     paths = [make(tmp_path / "new.db", [1], "", rewrite), tmp_path / "junk.db", make(tmp_path / "ok.db", [2])]
     reports: list[dict[str, Any]] = []
-    monkeypatch.setattr(process, "_say", reports.append)
+    monkeypatch.setattr(process, "_send", reports.append)
     monkeypatch.setattr(process, "_MAX_BACKOFF", 0.0)
     orders = process._Orders(sources={each.key: each for each in map(source, paths)})
     settings = {"min_free_bytes": 0, "games_at_once": 10, "tables": []}
@@ -124,7 +124,7 @@ def test_unreadable_databases_are_reported_and_others_collected(tmp_path: Path, 
     with collecting._mergers[0]:
         collecting._merge_all()
         collecting._merge_all()
-        collecting._tell(0)
+        collecting._report(0)
     troubles = [report["troubles"] for report in reports if "troubles" in report][-1]
     assert troubles.pop("junk/games.db") == "file is not a database"
     assert troubles.pop("new/games.db").startswith("its schema is newer than this peer's SQLite 3.")

@@ -1,1 +1,1 @@
-"""Copies: what we hold, who else holds it, how many are missing, and which may go."""
+"""Replica management: what this peer holds, who else holds it, repair of missing copies, and eviction."""

@@ -1,9 +1,10 @@
-"""Expiry on every node: unlist artifacts whose lifetime has ended, and remove the replicas of expired ones.
+"""Expiry on every node: unlist artifacts whose lifetime has ended, and remove their replicas.
 
-The catalog unlists every record that expires by `catalog.expired_until`. This machine advances that
+The catalog unlists every record that expires by `catalog.expired_until`. This state machine advances that
 horizon, but only while the cluster confirms our clock, and persists it so that a restart relists nothing.
-Replicas go without pledges, since the author signed their end. They go only after this boot's first
-catalog exchange: a newer version may have been published while we were down.
+Expired replicas are removed without pledges from other holders, since the author signed the expiry time. They
+are removed only after the first catalog exchange since startup: a newer version may have been published while
+this peer was down.
 """
 
 from collections.abc import Callable, Iterable
@@ -48,7 +49,7 @@ class Expiry:
         self._sweep_after_exchange = True
 
     def restore(self, flags: Iterable[tuple[ArtifactKey, str, int]]) -> None:
-        """Take the persisted horizon, once the catalog has its records."""
+        """Restore the persisted horizon. Call this after the catalog has loaded its records."""
         self._persisted = next((number for _, flag, number in flags if flag == _HORIZON), 0)
         self._catalog.expired_until = self._persisted
         self._schedule_all()

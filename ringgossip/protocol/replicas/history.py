@@ -44,7 +44,7 @@ class _Query:
 
 
 class History:
-    """The machine that knows, finds and fetches older versions."""
+    """The state machine that lists, looks up and fetches older versions."""
 
     def __init__(
         self,
@@ -131,7 +131,7 @@ class History:
     # --- the cache --------------------------------------------------------------------------------
 
     def replaced(self, before: Record, record: Record) -> None:
-        """The catalog replaced `before` by `record`."""
+        """Handle the catalog replacing `before` with `record`."""
         if before.withdrawn:
             self._ended_at.pop(record.key, None)
             if record.life.since < before.sequence:
@@ -211,7 +211,7 @@ class History:
         return record.key in self._queries and bool(self._replica_map.holders(record))
 
     def verified(self, record: Record) -> Out:
-        """The signature of an older record is valid."""
+        """Handle an older record whose signature was verified."""
         if not self.awaits(record) or entry_of(record) in self._known(record.key):
             return []
         self._remember(record)
@@ -249,12 +249,12 @@ class History:
         return out + self._transfer.want(record, now)
 
     def arrived(self, record: Record, now: float) -> None:
-        """A version is complete here: if it was fetched, the artifact's download slot is free again."""
+        """Handle a completed version: if it was fetched, free the artifact's download slot."""
         if self._fetches.get(record.key, (None,))[0] == record:
             self._fetches[record.key], self._due = (record, now), now
 
     def offer_rollback(self, record: Record) -> Out:
-        """Ask the holders of the content of our rollback to complete it, whatever their roles take."""
+        """Offer our rollback to the peers that hold its content, even if their roles would not take it."""
         out: Out = []
         for peer in self._replica_map.rollback_sources(record):
             if peer in self._membership.alive():

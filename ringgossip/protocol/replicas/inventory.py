@@ -1,17 +1,17 @@
-"""The inventory: which versions this peer holds, and which of them replaces which.
+"""The inventory: which versions this peer holds, and which of them supersede which.
 
-The one table that serving, transfer and the replica map share. Roots are content:
-several versions, names or origins may have the same one.
+Uploads, downloads and the replica map share this table. A root is a content hash, so several versions, names
+or origins may have the same one.
 
 The newest version of an artifact is visible. An older one is dropped once no peer pulls it, unless it is
 kept, as `name@sequence`, for one of these reasons:
 
-- History: it is among the last `life.versions` versions that this peer received. An author's own
-  publications are not: they are the user's file, which the next version replaces.
-- Lease: a caller requested this very version in the last `LEASE` seconds.
-- Pinned: its successor does not follow from it (another store made it, or it has fewer completed games,
-  or fewer games where completed ones are not counted).
-- The visible version was lost, so the older one is all there is.
+- History: it is among the last `life.versions` versions that this peer received. An author's own publications
+  are not: they are the user's file, which the next version replaces.
+- Lease: a caller requested this exact version in the last `LEASE` seconds.
+- Pinned: its successor may lack some of its data (the successor comes from another store, or has fewer
+  completed games, or fewer games where completed ones are not counted).
+- The visible version was lost, so only the older one is left.
 """
 
 from collections.abc import Callable, Container, Mapping
@@ -24,27 +24,27 @@ from ringgossip.protocol.download.chunk_picker import ChunkSet
 
 MOST_SUPERSEDED = 2
 LEASE = 600.0
-_LOOK = 5.0
+_RECHECK = 5.0
 
 
 @dataclass(slots=True)
 class Inventory:
-    """Complete roots with the records that name them, and the chunks here of roots being pulled."""
+    """The complete roots with their records, and the chunks received so far of roots being downloaded."""
 
     _complete: dict[bytes, list[Record]] = field(default_factory=dict)
     partial: dict[bytes, tuple[Record, ChunkSet]] = field(default_factory=dict)
-    # Of the same roots: the chunks that others are known to have, as bit sets.
+    # For the roots in `partial`: the chunks that each other peer is known to have, as a bit set.
     elsewhere: dict[bytes, Mapping[PeerId, int]] = field(default_factory=dict)
 
     def add(self, record: Record) -> None:
-        """A verified, visible copy of this version is here."""
+        """Add a verified, complete copy of this version."""
         records = self._complete.setdefault(record.root, [])
         if record not in records:
             records.append(record)
         self.partial.pop(record.root, None)
 
     def remove(self, record: Record) -> None:
-        """This version is no longer here."""
+        """Remove this version."""
         records = self._complete.get(record.root)
         if records and record in records:
             records.remove(record)
@@ -52,11 +52,11 @@ class Inventory:
                 del self._complete[record.root]
 
     def holds(self, record: Record) -> bool:
-        """Tell whether this very version is complete here."""
+        """Return whether this exact version is complete here."""
         return record in self._complete.get(record.root, ())
 
     def holds_content(self, record: Record) -> bool:
-        """Tell whether another version of the same artifact with the same content is here."""
+        """Return whether any version of the same artifact with the same content is complete here."""
         return any(
             (held.key, held.size, held.chunk_size) == (record.key, record.size, record.chunk_size)
             for held in self._complete.get(record.root, ())
@@ -72,11 +72,11 @@ class Inventory:
         return list(self._complete.get(root, ()))
 
     def versions(self) -> list[Record]:
-        """Return every version held, in the order in which they came."""
+        """Return every version held, in insertion order of their roots."""
         return [record for records in self._complete.values() for record in records]
 
     def available(self, root: bytes) -> tuple[Record, ChunkSet | None] | None:
-        """Return a record with this root and the chunks here: None for all; None if it is unknown here."""
+        """Return (a record with this root, the chunks held or None for all); None for an unknown root."""
         whole = self.complete(root)
         if whole is not None:
             return whole, None
@@ -84,12 +84,12 @@ class Inventory:
 
 
 def why_shrunk(before: Record, record: Record) -> str | None:
-    """Return why `record` may lack data that its predecessor has, or None if it follows from it."""
+    """Return why `record` may lack data that its predecessor has, or None if it safely replaces it."""
     if before.root == record.root:
         return None
     if before.store != record.store:
         return "its origin published it from another data folder"
-    # All games count where a database does not tell which are completed.
+    # Fall back to the total count if the database does not mark games as completed.
     for fact, games in (("games_completed", "completed games"), ("games_total", "games")):
         had, has = before.metadata.get(fact), record.metadata.get(fact)
         if not isinstance(had, int):
@@ -101,7 +101,7 @@ def why_shrunk(before: Record, record: Record) -> str | None:
 
 
 class Versions:
-    """The machine that lets old versions go."""
+    """The state machine that tracks each artifact's visible version and drops superseded ones."""
 
     def __init__(self, inventory: Inventory, is_pulled: Callable[[bytes], bool], store: bytes = b"") -> None:
         """`store` identifies our own publications."""
@@ -111,13 +111,13 @@ class Versions:
         self._visible: dict[ArtifactKey, Record] = {}
         self._pinned: dict[ArtifactKey, list[Record]] = {}
         self._superseded: dict[ArtifactKey, list[Record]] = {}  # all other older versions
-        self._unsettled: dict[ArtifactKey, None] = {}  # where one of those may have to be dropped
-        self._leases: dict[Record, float] = {}  # until when; the earliest first
-        self._alone: dict[ArtifactKey, None] = {}  # of these, the newer one was lost
-        self._look_at = NEVER
+        self._unsettled: dict[ArtifactKey, None] = {}  # artifacts with a superseded version to check
+        self._leases: dict[Record, float] = {}  # record -> expiry time, earliest first
+        self._alone: dict[ArtifactKey, None] = {}  # artifacts whose visible version was lost
+        self._check_at = NEVER
 
     def restore(self, holdings: tuple[Record, ...], unpinned: Container[Record] = ()) -> None:
-        """Take over what the store holds: older versions are pinned unless they are in `unpinned`."""
+        """Load the store's holdings; older versions are pinned unless they are in `unpinned`."""
         for record in holdings:
             self._inventory.add(record)
             known = self._visible.get(record.key)
@@ -132,24 +132,24 @@ class Versions:
                 self._pinned.setdefault(record.key, []).append(record)
 
     def visible(self, key: ArtifactKey) -> Record | None:
-        """Return the newest whole version here."""
+        """Return the newest complete version held."""
         return self._visible.get(key)
 
     def all_visible(self) -> list[Record]:
-        """Return the newest whole version of every artifact here."""
+        """Return the newest complete version of every artifact held."""
         return list(self._visible.values())
 
     def pinned(self) -> list[Record]:
-        """Return the older versions that stay because their successor does not follow from them."""
+        """Return the older versions that are kept because their successor may lack some of their data."""
         return [record for records in self._pinned.values() for record in records]
 
     def kept(self) -> list[Record]:
-        """Return the older versions that stay beside the newest, pinned or as history, and are not leased."""
+        """Return the older versions kept as pinned or as history, except those that are leased."""
         history = (record for key in self._superseded for record in self._history(key))
         return [record for record in (*self.pinned(), *history) if record not in self._leases]
 
     def held(self, key: ArtifactKey) -> list[Record]:
-        """Return the versions of an artifact that stay here: not those that only a peer's pull keeps."""
+        """Return an artifact's retained versions, without those that only a peer's download keeps."""
         visible, history = self._visible.get(key), self._history(key)
         older = [
             record
@@ -176,10 +176,10 @@ class Versions:
             return  # its path is the user's file, which has other content by now
         self._leases.pop(record, None)
         self._leases[record] = now + LEASE
-        self._look_at = min(self._look_at, now + LEASE)
+        self._check_at = min(self._check_at, now + LEASE)
 
     def stays(self, entry: bytes) -> Record | None:
-        """Return the very version that an entry names, if it is here and not about to be dropped."""
+        """Return the exact version that an entry names, if it is held and not about to be dropped."""
         for record in self._inventory.with_content(entry[40:]):
             if (record.key.hash, record.sequence) == (entry[:32], int.from_bytes(entry[32:40])):
                 passing = record in self._superseded.get(record.key, ())
@@ -187,22 +187,22 @@ class Versions:
         return None
 
     def shrinks(self, record: Record) -> str | None:
-        """Return why this version does not follow from the visible one, or None if it does."""
+        """Return why this version may lack data of the visible one, or None."""
         before = self._visible.get(record.key)
         return None if before is None or before.sequence > record.sequence else why_shrunk(before, record)
 
     def became_visible(self, record: Record, pinned: bool, now: float) -> Record | None:
-        """A whole version is here; the one before it is superseded, or pinned.
+        """Handle a newly completed version: the previous one becomes superseded, or pinned if `pinned`.
 
-        Returns the one that it took the place of: of two records with one sequence
-        (their origin equivocated) only one is kept, under the same path.
+        Returns the record that it overwrote, if any: of two records with the same sequence (their origin
+        equivocated) only one is kept, under the same path.
         """
         before = self._visible.get(record.key)
         self._inventory.add(record)
         if before == record:
             return None
         if before is not None and before.sequence > record.sequence:
-            # It was requested, or took longer than a newer one: it is superseded already.
+            # It was fetched on request, or finished after a newer one: it is already superseded.
             self._supersede(record, now)
             return None
         self._visible[record.key] = record
@@ -224,10 +224,10 @@ class Versions:
 
     def _check(self, key: ArtifactKey, when: float) -> None:
         self._unsettled[key] = None
-        self._look_at = min(self._look_at, when)
+        self._check_at = min(self._check_at, when)
 
     def lost(self, record: Record, *, let_go: bool = False) -> None:
-        """The copy is damaged or gone; or we let it go, and older ones with it."""
+        """Handle a damaged or missing copy. With `let_go` it was evicted, so drop superseded versions too."""
         key = record.key
         self._inventory.remove(record)
         for older in (self._superseded, self._pinned):
@@ -246,12 +246,12 @@ class Versions:
 
     def drop_unpulled(self, now: float) -> tuple[list[Effect | Notice], list[Record]]:
         """Drop superseded versions that nothing keeps; return effects and what is no longer held."""
-        if now < self._look_at:
+        if now < self._check_at:
             return [], []
         for record in [record for record, until in self._leases.items() if until <= now]:
             del self._leases[record]
             self._unsettled[record.key] = None
-        self._look_at = next(iter(self._leases.values()), NEVER)
+        self._check_at = next(iter(self._leases.values()), NEVER)
         gone: list[Record] = []
         keys, self._unsettled = self._unsettled, {}
         for key in keys:
@@ -260,13 +260,13 @@ class Versions:
             pulled = [record for record in passing if self._is_pulled(record.root)][-MOST_SUPERSEDED:]
             gone += [record for record in passing if record not in pulled]
             if pulled:
-                self._check(key, now + _LOOK)
+                self._check(key, now + _RECHECK)
         for record in gone:
             self.lost(record)
         return [Drop(record) for record in gone], gone
 
     def drop_overwritten(self, key: ArtifactKey, root: bytes) -> list[Record]:
-        """Give up our own superseded publications of this content: their path has other content by now."""
+        """Drop our own superseded publications with this root: their file has been overwritten."""
         stale = [
             record
             for record in self._superseded.get(key, ())
@@ -278,7 +278,7 @@ class Versions:
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
-        return self._look_at
+        return self._check_at
 
 
 def _publication(record: Record) -> tuple[bytes, int, int]:
