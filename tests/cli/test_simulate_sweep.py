@@ -111,7 +111,7 @@ def test_without_matplotlib_it_is_said_what_to_install_before_anything_runs(
 ) -> None:
     monkeypatch.setattr(simulate_sweep, "find_spec", lambda name: None)
     assert main(["simulate", str(story), "--sweep", "peers=2", "--plot", str(story.with_name("a.svg"))]) == 2
-    assert capsys.readouterr().err == "error: --plot needs matplotlib: pip install 'ringgossip[sim]'\n"
+    assert capsys.readouterr().err == "error: --plot needs matplotlib: pip install matplotlib\n"
 
 
 def test_the_plot_has_a_panel_for_each_measure_and_is_the_same_each_time(story: Path) -> None:

@@ -315,7 +315,7 @@ _ENDINGS = (".svg", ".png", ".pdf")
 def check(path: Path, varied: Mapping[str, list[Any]]) -> None:
     """Raise `UsageError` before the runs start if the plot could not be drawn."""
     if find_spec("matplotlib") is None:
-        raise UsageError("--plot needs matplotlib: pip install 'ringgossip[sim]'")
+        raise UsageError("--plot needs matplotlib: pip install matplotlib")
     if path.suffix.lower() not in _ENDINGS:
         raise UsageError(f"--plot {path}: must end in {', '.join(_ENDINGS)}")
     if not varied:
