@@ -392,9 +392,9 @@ class Client:
         return parts
 
     def _call(
-        self, call: str, arguments: Mapping[str, Any], hook: Callable[[Mapping[str, Any]], None] | None = None
+        self, call: str, arguments: Mapping[str, Any], hear: Callable[[Mapping[str, Any]], None] | None = None
     ) -> Any:
-        conversation = self.converse(call, arguments, hook)
+        conversation = self.converse(call, arguments, hear)
         try:
             while True:
                 next(conversation).wait(self._patience)
@@ -404,7 +404,7 @@ class Client:
             conversation.close()
 
     def converse(
-        self, call: str, arguments: Mapping[str, Any], hook: Callable[[Mapping[str, Any]], None] | None = None
+        self, call: str, arguments: Mapping[str, Any], hear: Callable[[Mapping[str, Any]], None] | None = None
     ) -> Generator[Connection, None, Any]:
         """Make a call without blocking: yield the connection whenever the caller must wait to read from it.
         """
@@ -426,8 +426,8 @@ class Client:
                     if "result" in message or "error" in message:
                         break
                     kept = False
-                    if hook is not None:
-                        hook(message)
+                    if hear is not None:
+                        hear(message)
             except PeerGone:
                 connection.close()
                 # The peer closes idle connections to free slots and on restart: retry if this one was pooled.

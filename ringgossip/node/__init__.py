@@ -1,1 +1,2 @@
-"""A running peer: the engine that drives the protocol, its folders, its verbs and its chores."""
+"""A running peer: the engine that drives the protocol, the peer's API, shared folders and background tasks.
+"""

@@ -1,8 +1,8 @@
-"""Keeps the collecting process of a peer running, and tells it which databases are here.
+"""Supervise the collecting process, which merges games, and send it the list of local source databases.
 
-Sources are all replicas of listed games, kept versions included, and the snapshots of what this node itself
-publishes. They are only read.
-A user's own file is never opened: a reader holds up commits, and keeps games in the `-wal` when it is closed.
+The sources are all replicas of listed games, including kept versions, and the snapshots of this node's own
+databases. They are only read. A user's own file is never opened, because a reader can block commits, and
+leaves games in the `-wal` file when the writer closes the database.
 """
 
 import json
@@ -24,12 +24,12 @@ from ringgossip.node.engine import Engine
 from ringgossip.node.event_listeners import Audience
 from ringgossip.processes import command
 
-_LOOK_SECONDS: Final = 2.0  # what no event tells is seen after so long
-_PAUSE: Final = 0.2  # events come in swarms
+_POLL_SECONDS: Final = 2.0  # catches changes that emit no event
+_DEBOUNCE: Final = 0.2  # events arrive in bursts
 _STOP_SECONDS: Final = 1.0
-_FIRST_PAUSE, _LONGEST_PAUSE = 1.0, 60.0  # until a process that ended is started again
-_RETRY_SECONDS: Final = 60.0  # after a snapshot could not be made whole
-# A source that was being read at two crashes in a row is left alone for this long.
+_MIN_BACKOFF, _MAX_BACKOFF = 1.0, 60.0  # before restarting a process that exited
+_RETRY_SECONDS: Final = 60.0  # after failing to rebuild a snapshot from its delta
+# A source that was being read during two consecutive crashes is skipped for this long.
 _QUARANTINE_SECONDS: Final = 600.0
 _LINE: Final = 64 * 1024
 
@@ -37,7 +37,7 @@ Row = tuple[str | int, ...]  # origin, name, version, path; size and mtime if th
 
 
 class Collector:
-    """The collecting process of one peer, as the peer sees it."""
+    """The peer's handle on its collecting process."""
 
     def __init__(self, settings: Collect, engine: Engine, audience: Audience) -> None:
         self._settings = settings
@@ -45,13 +45,13 @@ class Collector:
         self._audience = audience
         self._told: dict[str, Any] = {}
         self._reading = ""  # the source that the process is reading
-        self._fatal = ""  # why the process ended, if it could say so
-        self._crash = ""  # why the last process ended, until another has finished a round
-        self._quarantined: dict[str, tuple[float, str]] = {}  # by source: until when, and why
-        self._unreadable: dict[str, str] = {}  # snapshots that could not be made whole
+        self._fatal = ""  # the fatal error that the process reported, if any
+        self._crash = ""  # why the last process exited; cleared when its successor has caught up
+        self._quarantined: dict[str, tuple[float, str]] = {}  # source -> (until when, reason)
+        self._unreadable: dict[str, str] = {}  # snapshots that could not be rebuilt from their deltas
 
     def shape(self) -> dict[str, Any]:
-        """Return what `status` says of it."""
+        """Return the `collected` section of `status`."""
         return {
             "enabled": self._settings.enabled,
             "folder": str(self._engine.store.data / FOLDER),
@@ -83,14 +83,14 @@ class Collector:
         return f"collecting fails: {what}: {why}{more}"
 
     async def run(self) -> None:
-        """Collect for ever, if this node is to."""
+        """Collect until cancelled; return at once if `collect:` is off."""
         if self._settings.enabled:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._make_snapshots_whole)
                 nursery.start_soon(self._keep_process_running)
 
     async def _make_snapshots_whole(self) -> None:
-        """Turn what was kept as changes before this node collected into files that SQLite can open."""
+        """Rebuild full SQLite files from snapshots that were stored as deltas before collecting was on."""
         store, ended = self._engine.store, Event()
         try:
             while True:
@@ -110,7 +110,7 @@ class Collector:
             ended.set()
 
     async def _keep_process_running(self) -> None:
-        pause, suspect = _FIRST_PAUSE, ""
+        pause, suspect = _MIN_BACKOFF, ""
         while True:
             started = trio.current_time()
             self._reading = self._fatal = ""
@@ -123,20 +123,20 @@ class Collector:
             if self._reading and self._reading == suspect:
                 why = f"the collecting process ended twice while reading it ({cause})"
                 self._quarantined[suspect] = (trio.current_time() + _QUARANTINE_SECONDS, why)
-                pause = _FIRST_PAUSE
+                pause = _MIN_BACKOFF
             suspect = self._reading
-            if trio.current_time() > started + _LONGEST_PAUSE:
-                pause = _FIRST_PAUSE
+            if trio.current_time() > started + _MAX_BACKOFF:
+                pause = _MIN_BACKOFF
             log.warning(
                 "the process that collects games ended (%s); it begins again in %g s, and nothing is lost",
                 cause,
                 pause,
             )
             await trio.sleep(pause)
-            pause = min(2 * pause, _LONGEST_PAUSE)
+            pause = min(2 * pause, _MAX_BACKOFF)
 
     async def _run_process(self) -> int:
-        """Run it until it ends by itself; return its exit code."""
+        """Run the process until it exits; return its exit code."""
         process = await trio.lowlevel.open_process(
             command("ringgossip.collecting.process"), stdin=subprocess.PIPE, stdout=subprocess.PIPE, cwd="/"
         )
@@ -144,7 +144,7 @@ class Collector:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._tell, process.stdin)
-                await self._hear(process.stdout)
+                await self._read_reports(process.stdout)
                 nursery.cancel_scope.cancel()
             return await process.wait()
         finally:
@@ -166,19 +166,19 @@ class Collector:
             "max_game_bytes": settings.max_game_bytes,
             "tables": [(table.root, table.by) for table in settings.tables],
         }
-        with suppress(trio.BrokenResourceError):  # `_hear` sees its end.
+        with suppress(trio.BrokenResourceError):  # `_read_reports` detects the exit.
             await orders.send_all(json.dumps(first).encode() + b"\n")
-            told: list[Row] | None = None
+            sent: list[Row] | None = None
             while True:
                 here = self._sources()
-                if here != told:
+                if here != sent:
                     await orders.send_all(json.dumps({"sources": here}).encode() + b"\n")
-                    told = here
-                await trio.sleep(_PAUSE)
-                await self._audience.changed(_LOOK_SECONDS)
+                    sent = here
+                await trio.sleep(_DEBOUNCE)
+                await self._audience.changed(_POLL_SECONDS)
 
     def _databases(self) -> list[tuple[str, Record]]:
-        """Return each source with its name. Kept versions come last, newest first: a first copy wins."""
+        """Return (name, record) per source. Kept versions come last, because a game's first copy wins."""
         core = self._engine.core
 
         def listed(records: Iterable[Record]) -> list[Record]:
@@ -206,8 +206,8 @@ class Collector:
                 rows.append((record.origin, name, record.sequence, str(path), *stamp))
         return rows
 
-    async def _hear(self, reports: trio.abc.ReceiveStream) -> None:
-        """Take the messages of the process until it ends."""
+    async def _read_reports(self, reports: trio.abc.ReceiveStream) -> None:
+        """Handle the messages of the process until it exits."""
         rest = b""
         while data := await reports.receive_some(_LINE):
             *lines, rest = (rest + data).split(b"\n")

@@ -1,4 +1,4 @@
-"""Give what lies here to those who speak HTTP: each chunk proven, and within this node's limits."""
+"""Read local artifacts for HTTPS clients. Every chunk is verified, and this node's send limits apply."""
 
 import hashlib
 from collections.abc import AsyncGenerator, Mapping, Sequence
@@ -16,19 +16,19 @@ from ringgossip.protocol.core import NEVER
 
 Spans = Sequence[tuple[int, int]]
 
-_HASHED_AT_ONCE = 1 << 25  # bytes; whole chunks, whatever their size
-_MOST_HASHES = 1000  # remembered
-_AT_ONCE = 1 << 20  # bytes that are read by one call, in whole chunks
+_HASHED_AT_ONCE = 1 << 25  # bytes per step; a multiple of every chunk size
+_MAX_CACHED_HASHES = 1000
+_READ_BYTES = 1 << 20  # per read call, rounded to whole chunks
 
 
 class Contents:
-    """The whole versions that lie here, and who may read them by HTTPS."""
+    """Read access to this node's complete versions, and the checks that the HTTPS port needs."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._hashes: dict[tuple[bytes, tuple[tuple[int, int], ...]], str] = {}
         self._hashing = trio.Lock()
-        self._folder: tuple[bytes, Mapping[str, Spans]] | None = None  # the last that was asked for
+        self._folder: tuple[bytes, Mapping[str, Spans]] | None = None  # cache of the last folder listing
 
     @property
     def port(self) -> HttpsPort | None:
@@ -36,12 +36,13 @@ class Contents:
         return self._engine.web
 
     def all(self) -> list[Record]:
-        """Return the newest whole version of everything that is listed and lies here."""
+        """Return the newest complete local version of every listed artifact."""
         core = self._engine.core
         return [record for record in core.versions.all_visible() if not core.catalog.unlisted(record)]
 
     def find(self, key: ArtifactKey) -> Record | None:
-        """Return the newest whole version here, if its artifact is listed."""
+        """Return the newest complete local version of an artifact; None if there is none or it is unlisted.
+        """
         core = self._engine.core
         record = core.versions.visible(key)
         return None if record is None or core.catalog.unlisted(record) else record
@@ -58,7 +59,7 @@ class Contents:
         return intact
 
     def holders(self, key: ArtifactKey) -> tuple[str, ...]:
-        """Return which other nodes hold the newest version of an artifact; empty if nobody knows it."""
+        """Return the other nodes that hold an artifact's newest version; empty if unknown or unlisted."""
         core = self._engine.core
         record = core.catalog.get(key)
         if record is None or core.catalog.unlisted(record):
@@ -66,7 +67,7 @@ class Contents:
         return core.views.artifact_view(record).holders
 
     def ended(self, certificate: NodeCertificate) -> bool:
-        """Tell whether the authority has retired a node, or given it newer credentials."""
+        """Return whether the authority has retired this certificate's node, or replaced the certificate."""
         return self._engine.core.catalog.ended(certificate) is not None
 
     def count_refused(self) -> None:
@@ -74,26 +75,26 @@ class Contents:
         self._engine.count("https_refused")
 
     def is_budget_spent(self) -> bool:
-        """Tell whether nothing more may leave this node today."""
+        """Return whether this node's send budget is exhausted."""
         return self._engine.core.may_send(trio.current_time()) == NEVER
 
     async def files_of(self, record: Record) -> Mapping[str, Spans]:
-        """Return the files of a folder by their path, and where each stands in the content."""
+        """Return the files of a folder artifact, as path -> byte spans in its content."""
         if self._folder is None or self._folder[0] != record.root:
             store = self._engine.store
 
-            def look() -> dict[str, Spans]:
+            def list_files() -> dict[str, Spans]:
                 listing = store.listing(record)
                 if listing is None:
                     return {}
                 places = zip(listing.entries, listing.places(), strict=True)
                 return {entry.path: spans for entry, spans in places if entry.is_file}
 
-            self._folder = record.root, await self._engine.pools.index.call(look)
+            self._folder = record.root, await self._engine.pools.index.call(list_files)
         return self._folder[1]
 
     async def sha256(self, record: Record, spans: Spans) -> str:
-        """Return the hash of these bytes that people have tools for. Raises `StoreError`."""
+        """Return the SHA-256 of the given spans, as `sha256sum` would. Raises `StoreError`."""
         key = (record.root, tuple(spans))
         async with self._hashing:  # one at a time: a large file takes minutes
             if key not in self._hashes:
@@ -102,7 +103,7 @@ class Contents:
                     for first in range(start - start % record.chunk_size, stop, _HASHED_AT_ONCE):
                         part = max(start, first), min(stop, first + _HASHED_AT_ONCE)
                         await self._engine.pools.downloads.call(partial(self._hash, record, found, *part))
-                if len(self._hashes) >= _MOST_HASHES:
+                if len(self._hashes) >= _MAX_CACHED_HASHES:
                     self._hashes.pop(next(iter(self._hashes)))
                 self._hashes[key] = found.hexdigest()
             return self._hashes[key]
@@ -115,9 +116,9 @@ class Contents:
             found.update(chunk[max(0, start - index * size) : stop - index * size])
 
     async def read(self, record: Record, spans: Spans) -> AsyncGenerator[memoryview, None]:
-        """Yield these bytes of a version, each (from, to).
+        """Yield the bytes of a version in the given (start, stop) spans.
 
-        Raises `StoreError` if it is no longer here as it was, `OperationFailed` when the budget is spent.
+        Raises `StoreError` if the copy is gone or damaged, and `OperationFailed` if the send budget runs out.
         """
         for start, stop in spans:
             async with aclosing(self._read(record, start, stop)) as pieces:
@@ -126,9 +127,9 @@ class Contents:
 
     async def _read(self, record: Record, start: int, stop: int) -> AsyncGenerator[memoryview, None]:
         engine, size = self._engine, record.chunk_size
-        step = max(1, _AT_ONCE // size)
+        step = max(1, _READ_BYTES // size)
         firsts = range(start // size, -(-stop // size), step)
-        # While one buffer is sent, the next is read.
+        # Double buffering: read into one buffer while the other is sent.
         buffers = [memoryview(bytearray(step * size)) for _ in firsts[:2]]
 
         def begin(number: int) -> _Reading | None:
@@ -137,11 +138,11 @@ class Contents:
             chunks = range(firsts[number], min(firsts[number] + step, firsts.stop))
             return _Reading(engine, record, chunks, buffers[number % 2])
 
-        under_way = begin(0)
+        pending = begin(0)
         for number, first in enumerate(firsts):
-            assert under_way is not None
-            data = await under_way.data()
-            under_way = begin(number + 1)
+            assert pending is not None
+            data = await pending.data()
+            pending = begin(number + 1)
             piece = data[max(0, start - first * size) : stop - first * size]
             wait = engine.core.may_send(trio.current_time())
             if wait == NEVER:
@@ -153,7 +154,7 @@ class Contents:
 
 
 class _Reading:
-    """A thread reads chunks into a buffer, while others do something else."""
+    """A background read of chunks into a buffer, in a worker thread."""
 
     def __init__(self, engine: Engine, record: Record, chunks: range, buffer: memoryview) -> None:
         self._ready = trio.Event()
@@ -178,7 +179,7 @@ class _Reading:
         self._ready.set()
 
     async def data(self) -> memoryview:
-        """Wait for the bytes, or raise what went wrong."""
+        """Wait for the read to finish; return its bytes or raise its error."""
         await self._ready.wait()
         if self._problem is not None:
             raise self._problem

@@ -1,10 +1,10 @@
-"""Perform every effect that touches the disk: call the store in a thread, and give the core the result.
+"""Perform the effects that touch the disk: call the store in a thread, and feed the result to the core.
 
-All of it runs in threads; a failure of any kind becomes the input that says so,
-and, where there is none, a `StorageTrouble`.
+Every failure is passed to the core as the matching failure input. If the effect has none, a `StorageTrouble`
+event is emitted instead.
 """
 
-# Else the annotations of inner functions are worked out anew for every file that comes.
+# Without this import, the annotations of nested functions would be re-evaluated for every file received.
 from __future__ import annotations
 
 from collections.abc import Callable
@@ -53,17 +53,17 @@ from ringgossip.storage.disk import trouble
 from ringgossip.storage.store import ChunkMissing, Store
 from ringgossip.wire.messages import Busy, NoChunks, Page, Placed
 
-_MOST_PAGE_READS = 16  # questions for pages that one peer may have waiting
-_MOST_PERSISTED = 256  # records, and certificates, written in one transaction
-_VERIFIED_HERE = 2  # so many signatures are no more work than to ask a thread
-_REHASHED_AT_ONCE = 1 << 25  # bytes; other work gets the thread in between
+_MAX_PAGE_READS = 16  # pending manifest page requests per peer
+_MAX_BATCH = 256  # records, and certificates, per transaction
+_MAX_INLINE_SIGNATURES = 2  # verifying this many is no slower than a handoff to a thread
+_REHASHED_AT_ONCE = 1 << 25  # bytes per step; other jobs can use the thread between steps
 
 
-_Keeper = Workers | Batches[Callable[[], Any], Any]
+_Queue = Workers | Batches[Callable[[], Any], Any]
 
 
 class DiskHost(Protocol):
-    """Whoever holds the core."""
+    """The owner of the core: in production, the `Engine`."""
 
     @property
     def core(self) -> PeerCore: ...
@@ -74,7 +74,7 @@ class DiskHost(Protocol):
 
 
 def explain(error: Exception) -> str:
-    """Return an error in one line; one that nobody foresaw says what it is."""
+    """Describe an error in one line; use the exception's type name if it has no message."""
     if isinstance(error, OSError):
         error = trouble(error, f"{error.filename or 'a file of the peer'} cannot be used")
     text = " ".join(str(error).split())
@@ -82,7 +82,7 @@ def explain(error: Exception) -> str:
 
 
 class DiskEffects:
-    """Performs the effects of storage and of signatures."""
+    """Performs the storage and signature verification effects."""
 
     def __init__(
         self, host: DiskHost, store: Store, pools: ThreadPools, cluster: str, shared: SharedDisk
@@ -100,34 +100,34 @@ class DiskEffects:
         self._tiny_finishing: Batches[tuple[Record, bool], Path] = Batches(
             pools.tiny, lambda versions: store.finalise_all(versions)
         )
-        self._tiny_books: _Keeper = Batches(pools.tiny, one_by_one)
-        self._keepers: dict[bytes, tuple[_Keeper, int]] = {}  # who works on a content, and on how many jobs
+        self._tiny_queue: _Queue = Batches(pools.tiny, one_by_one)
+        self._queues: dict[bytes, tuple[_Queue, int]] = {}  # by content root: (job queue, pending jobs)
 
     # --- records ------------------------------------------------------------------------
 
     def verify(self, effect: VerifyRecords) -> None:
-        """Check signatures, about 150 us each: a few right here, since a thread answers later than that."""
+        """Verify record signatures (about 150 us each). A few are verified inline, which beats a thread."""
         cluster, records = self._cluster, effect.records
 
         def check() -> tuple[str | None, ...]:
             return tuple(_fault(record, cluster, der) for record, der in records)
 
-        if len(records) <= _VERIFIED_HERE and not self._pools.signatures.waiting:
+        if len(records) <= _MAX_INLINE_SIGNATURES and not self._pools.signatures.waiting:
             reasons = check()
             core, batch = self._host.core, effect.batch
-            self._host.next(lambda: self._told(core.records_verified(batch, reasons, _now())))
+            self._host.next(lambda: self._perform(core.records_verified(batch, reasons, _now())))
             return
         self._pools.signatures.submit(
             check,
-            lambda reasons: self._told(self._host.core.records_verified(effect.batch, reasons, _now())),
-            # Not verified is not admitted; the next comparison offers them again.
-            lambda error: self._told(
+            lambda reasons: self._perform(self._host.core.records_verified(effect.batch, reasons, _now())),
+            # Unverified records are not admitted; the next anti-entropy round offers them again.
+            lambda error: self._perform(
                 self._host.core.records_verified(effect.batch, (explain(error),) * len(records), _now())
             ),
         )
 
     def persist(self, effect: Persist) -> None:
-        """Write a record; those of others together, in one transaction for as many as wait."""
+        """Write a record to the index. Pending records of other nodes share one transaction."""
         record = effect.record
         if record.store != self._store.restored.store:
             self.adopt(record)
@@ -136,17 +136,17 @@ class DiskEffects:
             return
 
         core = self._host.core
-        if record.root in self._keepers:  # after an older version with this content is dropped
-            self._keep_books(record.root, lambda: None, lambda _: [effect], lambda _: [effect])
+        if record.root in self._queues:  # wait until an older version with the same content is dropped
+            self._submit_in_order(record.root, lambda: None, lambda _: [effect], lambda _: [effect])
             return
         self._own.submit(
             record,
-            lambda _: self._told(core.record_persisted(record, _now())),
-            lambda error: self._told(core.persist_failed(record, explain(error), _now())),
+            lambda _: self._perform(core.record_persisted(record, _now())),
+            lambda error: self._perform(core.persist_failed(record, explain(error), _now())),
         )
 
     def _persist_own(self, records: list[Record]) -> list[Path | Exception | None]:
-        """In a thread: write records of ours, and have copies kept of what will be written over."""
+        """Write our own records (in a thread), then schedule copies of files that will be overwritten."""
         results, pools = self._store.persist_all(records), self._pools
         pools.post(lambda: pools.copiers.submit(self._store.keep_copies, _nothing, self._failed))
         return results
@@ -155,41 +155,41 @@ class DiskEffects:
         if self._writing or not (self._unwritten or self._unkept):
             return
         self._writing = True
-        batch, self._unwritten = self._unwritten[:_MOST_PERSISTED], self._unwritten[_MOST_PERSISTED:]
-        certificates, self._unkept = self._unkept[:_MOST_PERSISTED], self._unkept[_MOST_PERSISTED:]
+        batch, self._unwritten = self._unwritten[:_MAX_BATCH], self._unwritten[_MAX_BATCH:]
+        certificates, self._unkept = self._unkept[:_MAX_BATCH], self._unkept[_MAX_BATCH:]
 
         def written(_: None) -> None:
             self._writing = False
             for record in batch:
-                self._told(self._host.core.record_persisted(record, _now()))
+                self._perform(self._host.core.record_persisted(record, _now()))
             self._write_more()
 
         def failed(error: Exception) -> None:
             self._writing = False
             what = f"{len(batch)} records and {len(certificates)} certificates"
             self._trouble(f"{what} are not on disk: {explain(error)}")
-            # The core tries records again; certificates go with what is written next, not at once for ever.
+            # The core retries the records. The certificates wait for the next write, to avoid a busy loop.
             self._unkept = certificates + self._unkept
             for record in batch:
-                self._told(self._host.core.persist_failed(record, explain(error), _now()))
+                self._perform(self._host.core.persist_failed(record, explain(error), _now()))
             if self._unwritten:
                 self._write_more()
 
         self._pools.index.submit(lambda: self._store.persist_batch(batch, certificates), written, failed)
 
     def persist_certificate(self, effect: PersistCertificate) -> None:
-        """Keep a certificate; nothing comes back. Many come at once when we join, and share a sync."""
+        """Store a certificate, with no reply to the core. Many arrive when we join; they share one fsync."""
         self._unkept.append(effect.certificate)
         self._write_more()
 
     def remember(self, effect: Remember) -> None:
-        """Keep what a user decided; nothing comes back."""
+        """Store a flag that a user set on an artifact, with no reply to the core."""
         self._pools.index.submit(
             lambda: self._store.remember(effect.key, effect.flag, effect.sequence), _nothing, self._failed
         )
 
     def persist_spent(self, effect: PersistSpent) -> None:
-        """Keep what has left of the byte budgets; nothing comes back."""
+        """Store the bytes charged to the send budgets, with no reply to the core."""
         self._pools.index.submit(lambda: self._store.persist_spent(effect.spent), _nothing, self._failed)
 
     # --- serving ------------------------------------------------------------------------------
@@ -198,11 +198,11 @@ class DiskEffects:
         """Read pages of a manifest and send them."""
         peer, request, root = effect.peer, effect.request, effect.root
         if not effect.bases and (cached := self._store.cached_pages(root, effect.pages)) is not None:
-            self._told([Send(peer, page, LINK) for page in answers_to(effect, cached, {})])
+            self._perform([Send(peer, page, LINK) for page in answers_to(effect, cached, {})])
             return
         reading = self._page_reads.get(peer, 0)
-        if reading >= _MOST_PAGE_READS:
-            self._told([Send(peer, Busy(request, 1.0), LINK)])
+        if reading >= _MAX_PAGE_READS:
+            self._perform([Send(peer, Busy(request, 1.0), LINK)])
             return
         self._page_reads[peer] = reading + 1
 
@@ -212,7 +212,7 @@ class DiskEffects:
                 self._page_reads[peer] = left
             else:
                 del self._page_reads[peer]
-            self._told(effects)
+            self._perform(effects)
 
         def read() -> list[Page]:
             pages = self._store.pages(root, effect.pages)
@@ -225,7 +225,7 @@ class DiskEffects:
 
         def failed(error: Exception) -> None:
             if not isinstance(error, ChunkMissing):
-                self._trouble(explain(error))  # it may name our paths: for our own log
+                self._trouble(explain(error))  # only for our own log: the error may reveal local paths
             answer([Send(peer, NoChunks(request, root, (), "no such page here"), LINK)])
 
         self._pools.readers.submit(read, found, failed)
@@ -233,9 +233,9 @@ class DiskEffects:
     # --- receiving ------------------------------------------------------------------------------
 
     def reserve(self, effect: Reserve) -> None:
-        """Set space aside."""
+        """Reserve disk space for a download."""
         root = effect.record.root
-        self._keep_books(
+        self._submit_in_order(
             root,
             lambda: (self._store.reserve(effect.record), self._store.older(effect.record)),
             lambda found: self._host.core.reserved(root, found[0], _now(), found[1]),
@@ -244,18 +244,18 @@ class DiskEffects:
         )
 
     def find_pages(self, effect: FindPages) -> None:
-        """Look for manifest pages that are here."""
+        """Find the manifest pages that are already stored locally."""
         root = effect.root
-        self._keep_books(
+        self._submit_in_order(
             root,
             lambda: self._store.find_pages(effect.pages),
             lambda found: self._host.core.pages_found(root, found, _now()),
-            # What is not found is fetched.
+            # Pages that are not found locally are downloaded.
             lambda reason: self._host.core.pages_found(root, {}, _now()),
         )
 
     def begin_partial(self, effect: BeginPartial) -> None:
-        """Open the partial file, then copy what lies elsewhere in the store."""
+        """Open the partial file, then copy into it the chunks that the store already has elsewhere."""
         record, manifest = effect.record, effect.manifest
 
         def opened(sets: tuple[int, int]) -> list[Effect]:
@@ -265,7 +265,7 @@ class DiskEffects:
                 self._copy(record, manifest, copying)
             return effects
 
-        self._keep_books(
+        self._submit_in_order(
             record.root,
             lambda: self._store.begin_partial(record, manifest, effect.base),
             opened,
@@ -280,14 +280,14 @@ class DiskEffects:
         def progressed(copied: int, failed: int) -> None:
             nonlocal left
             left &= ~(copied | failed)
-            self._told(self._host.core.chunks_copied(root, copied, failed, _now()))
+            self._perform(self._host.core.chunks_copied(root, copied, failed, _now()))
 
         def copy() -> None:
             for copied, failed in self._store.copy_local(root):
                 post(lambda copied=copied, failed=failed: progressed(copied, failed))  # type: ignore[misc]
 
         def ended(_: None) -> None:
-            # Whatever was not copied has to be fetched.
+            # The chunks that were not copied must be downloaded.
             if left:
                 progressed(0, left)
 
@@ -298,24 +298,24 @@ class DiskEffects:
         self._pools.copiers.submit(copy, ended, failed)
 
     def abandon(self, effect: Abandon) -> None:
-        """Stop receiving."""
-        self._keep_books(
+        """Stop a download, and keep or delete its partial file."""
+        self._submit_in_order(
             effect.root,
             lambda: self._store.abandon(effect.root, effect.keep),
             lambda _: [],
-            self._tell_trouble,
+            self._error_effects,
         )
 
     def finalise(self, effect: Finalise) -> None:
-        """Make a whole version visible."""
+        """Make a completely downloaded version visible."""
         record = effect.record
 
         def failed(error: Exception) -> None:
             final = isinstance(error, ArtifactRefused)
-            self._told(self._host.core.rejected(record, explain(error), final, _now()))
+            self._perform(self._host.core.rejected(record, explain(error), final, _now()))
 
         def done(path: Path) -> None:
-            self._told(self._host.core.finalised(record, str(path), _now()))
+            self._perform(self._host.core.finalised(record, str(path), _now()))
 
         version = record, effect.keep_predecessor
         if record.size <= TINY_BYTES:
@@ -325,27 +325,27 @@ class DiskEffects:
 
     def drop(self, effect: Drop | Evict) -> None:
         """Delete a version that is superseded, or not needed here."""
-        self._keep_books(
+        self._submit_in_order(
             effect.record.root,
             lambda: self._store.drop(
                 effect.record, superseded=isinstance(effect, Drop), evicted=isinstance(effect, Evict)
             ),
             lambda _: [],
-            self._tell_trouble,
+            self._error_effects,
         )
 
     def verify_copy(self, effect: VerifyCopy) -> None:
-        """Hash all of a copy, part by part."""
+        """Rehash a whole copy, in steps."""
         record = effect.record
 
         def step(start: int | None) -> None:
             if start is None:
-                self._told(self._host.core.copy_verified(record, True, _now()))
+                self._perform(self._host.core.copy_verified(record, True, _now()))
                 return
             self._pools.copiers.submit(
                 lambda: self._store.rehash(record, start, _REHASHED_AT_ONCE),
                 step,
-                lambda _: self._told(self._host.core.copy_verified(record, False, _now())),
+                lambda _: self._perform(self._host.core.copy_verified(record, False, _now())),
             )
 
         step(0)
@@ -354,36 +354,36 @@ class DiskEffects:
         """Check the files, then pledge those that are intact."""
         self._pools.readers.submit(
             lambda: [self._store.is_intact(record) for _, record in effect.copies],
-            lambda intact: self._told(pledge_answers(effect, intact)),
+            lambda intact: self._perform(pledge_answers(effect, intact)),
             self._failed,  # No answer counts as a refusal.
         )
 
     def adopt(self, record: Record) -> None:
         """Hash an unknown file that may be this version. Its download, if one begins, waits for that."""
         if self._store.may_adopt(record):
-            self._keep_books(
+            self._submit_in_order(
                 record.root,
                 lambda: self._store.adopt(record),
                 lambda path: [] if path is None else self._host.core.copy_found(record, _now()),
-                self._tell_trouble,
+                self._error_effects,
             )
 
-    # --- the disk that others share ------------------------------------------------------------
+    # --- shared storage ---------------------------------------------------------------------------
 
     def tell_place(self, effect: TellPlace) -> None:
-        """Say where on the shared disk our copy lies."""
+        """Send a peer the path of our copy on the shared disk."""
         path = None if effect.record is None else self._store.path_of(effect.record)
         place = self._shared.place_of(path)
-        # What is no text, or too long for a message, others cannot be told.
-        sayable = place.isprintable() and len(place.encode(errors="replace")) <= 4096
-        self._told([Send(effect.peer, Placed(effect.entry, place if sayable else ""), LINK)])
+        # A path that is not printable, or too long for a message, is sent as empty.
+        sendable = place.isprintable() and len(place.encode(errors="replace")) <= 4096
+        self._perform([Send(effect.peer, Placed(effect.entry, place if sendable else ""), LINK)])
 
     def look_at(self, effect: LookAt) -> None:
-        """Look whether another member's file can be read here, and is what was signed."""
+        """Check that another member's file on the shared disk is readable here and matches its record."""
         record = effect.record
 
         def answer(path: str | None, reason: str) -> None:
-            self._told(self._host.core.looked(record, path, reason, _now()))
+            self._perform(self._host.core.looked(record, path, reason, _now()))
 
         self._pools.shared.submit(
             lambda: self._shared.look(record, effect.place),
@@ -393,7 +393,7 @@ class DiskEffects:
 
     # --- common -----------------------------------------------------------------------------------
 
-    def _keep_books(
+    def _submit_in_order(
         self,
         root: bytes,
         job: Callable[[], Any],
@@ -401,29 +401,29 @@ class DiskEffects:
         failed: Callable[[str], list[Effect]],
         tiny: bool = False,
     ) -> None:
-        """Do a job after all others of the same content."""
-        keeper, jobs = self._keepers.get(
-            root, (self._tiny_books if tiny else self._pools.bookkeeper(root), 0)
+        """Run `job` in a worker thread, after all earlier jobs for the same content root."""
+        queue, jobs = self._queues.get(
+            root, (self._tiny_queue if tiny else self._pools.bookkeeper(root), 0)
         )
-        self._keepers[root] = keeper, jobs + 1
+        self._queues[root] = queue, jobs + 1
 
         def ended(answer: Callable[[Any], list[Effect]], result: object) -> None:
-            if left := self._keepers.pop(root)[1] - 1:
-                self._keepers[root] = keeper, left
-            self._told(answer(result))
+            if left := self._queues.pop(root)[1] - 1:
+                self._queues[root] = queue, left
+            self._perform(answer(result))
 
-        keeper.submit(job, lambda result: ended(done, result), lambda error: ended(failed, explain(error)))
+        queue.submit(job, lambda result: ended(done, result), lambda error: ended(failed, explain(error)))
 
-    def _told(self, effects: list[Effect]) -> None:
+    def _perform(self, effects: list[Effect]) -> None:
         self._host.perform(effects)
 
     def _failed(self, error: Exception) -> None:
         self._trouble(explain(error))
 
     def _trouble(self, reason: str) -> None:
-        self._told(self._tell_trouble(reason))
+        self._perform(self._error_effects(reason))
 
-    def _tell_trouble(self, reason: str) -> list[Effect]:
+    def _error_effects(self, reason: str) -> list[Effect]:
         return [Tell(StorageTrouble(reason))]
 
 
@@ -433,7 +433,7 @@ def _certificate(der: bytes) -> NodeCertificate:
 
 
 def _fault(record: Record, cluster: str, der: bytes) -> str | None:
-    """Return why a record is not its author's, or None. The certificate was checked by the core."""
+    """Return why a record fails verification, or None. The core has already checked the certificate."""
     try:
         return verify_record(record, cluster, _certificate(der))
     except PeerMisbehaved as error:
@@ -445,4 +445,4 @@ def _now() -> float:
 
 
 def _nothing(_: object) -> None:
-    """Nobody waits for it."""
+    """Ignore the result."""

@@ -60,7 +60,7 @@ class DiskForecast:
         return bisect_left(range(disk.free), True, key=stops) / growth
 
     def warnings(self, rules: DiskRules) -> list[str]:
-        """Return one line if the limit is ahead within three days. Once it is reached, health says so."""
+        """Return a warning if the limit is less than three days away. The health check covers a full disk."""
         left = self.seconds_left(rules)
         if not left or left > HORIZON:
             return []
@@ -88,7 +88,7 @@ class DiskForecast:
 
 
 async def sample_disk(forecast: DiskForecast, engine: Engine) -> None:
-    """Feed a forecast for ever."""
+    """Add a sample to `forecast` every `INTERVAL` seconds, until cancelled."""
     while True:
         if (disk := engine.core.rules.disk) is not None:
             held: Counter[str] = Counter()

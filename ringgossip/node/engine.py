@@ -1,8 +1,8 @@
-"""Drive the core of a running peer: feed it, perform its effects in order, and wake it in time.
+"""The driver of a real peer: feeds inputs to the core, performs its effects in order, and runs its timer.
 
-Everything here runs in trio's thread. Performing an effect never waits and never
-calls the core; what takes time comes back through the mailbox. An exception out
-of the core ends the peer; any other ends only what it touches (`node/faults.py`).
+Everything here runs in the trio thread. Performing an effect never blocks and never
+calls the core; slow work returns its result through the mailbox. An exception from
+the core stops the peer; any other fails only the affected task (`node/faults.py`).
 """
 
 import os
@@ -83,16 +83,16 @@ from ringgossip.scheduling import follow_lag
 from ringgossip.storage.store import Store
 from ringgossip.wire.seal import Opener, Sealer
 
-# Chunks read and about to be sent; those asked for have their own, configured budget.
+# Buffer space for chunks about to be sent. Requested chunks have a separate, configurable budget.
 _SENDING_BYTES = 32 * 2**20
 _MANY_OPEN_FILES = 1024
-_WORTH_MOVING = 0.2  # seconds
-# Bodies from bulk connections that are not written yet; more would not stay in the processor's cache.
+_MIN_TIMER_SHIFT = 0.2  # seconds
+# Buffer space for chunks from bulk connections that are not yet written. More would not fit the CPU cache.
 _ARRIVING_BYTES = 8 * 2**20
 
 
 class Engine:
-    """A core on real sockets, threads and disks. Make it inside trio, then `run` it."""
+    """Runs a `PeerCore` on real sockets, threads and disks. Create it inside trio, then call `run`."""
 
     def __init__(
         self,
@@ -122,14 +122,14 @@ class Engine:
         self._mailbox = mailbox
         mailbox.contain = self.contain
         self._on_event = on_event
-        # Until when the timer sleeps; an earlier deadline moves it, and so does one that is much later.
+        # The timer. Its deadline is moved when the next wakeup becomes earlier, or much later.
         self._alarm = trio.CancelScope()
         self._batching = False
         self._next: deque[Call] = deque()
         self._performing = False
         self._stopped = trio.Event()
         self._credentials = credentials
-        # By a token: without the gossip key that all know, it says and hears everything on links.
+        # A token node lacks the shared gossip key, so it uses no datagrams: all its messages go over links.
         self._joined = credentials.certificate.grant is not None
         nonce = boot_nonce()
         self._notary = notary = CredentialsNotary(credentials)
@@ -169,24 +169,24 @@ class Engine:
 
     @property
     def links(self) -> Links:
-        """The links; there while the engine runs."""
+        """The links to other peers. Available only while the engine runs."""
         assert self._links is not None
         return self._links
 
     @property
     def counters(self) -> dict[str, int]:
-        """What was counted by the world and by the core."""
+        """The counters of the driver and of the core, merged."""
         return {**self._counters, **self._core.counters}
 
     @property
     def gossip_key(self) -> str:
-        """The id of the gossip key that we seal with, which tells nothing of the key."""
+        """The id of the gossip key that we encrypt with. It reveals nothing about the key."""
         return self._credentials.gossip_keys.used.hex()
 
     # --- running ------------------------------------------------------------------------------
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run until cancelled, or until the core says that this peer must not go on."""
+        """Run until cancelled or stopped, by `stop` or by a `Stop` effect of the core."""
         async with trio.open_nursery() as nursery:
             inbox = Inbox(self, self.store, self.pools.writers, self.receiving, self.arriving)
             self._links = Links(
@@ -220,7 +220,7 @@ class Engine:
             nursery.cancel_scope.cancel()
 
     def _routes(self, nursery: trio.Nursery) -> list[Route]:
-        """Return the ways to other peers that this node has."""
+        """Return the routes by which this node can connect to other peers."""
         core, direct = self._core, DirectRoute(self.resolver, self._black_holes)
         routes: list[Route] = [direct, HttpsRoute(direct, self._https_port)]
         if self.config.proxy is not None:
@@ -238,7 +238,7 @@ class Engine:
         return None if member is None else https_port(member.facts.abilities)
 
     def _is_linked(self, node: str) -> bool:
-        """Tell whether ssh would gain nothing: it is shorter only than a way through a third member."""
+        """Return whether we have an unrelayed link to `node`. An ssh tunnel improves only on a relay."""
         return any(link.certificate.name == node and not link.bridged for link in self.links.all())
 
     async def _wake(self) -> None:
@@ -258,7 +258,7 @@ class Engine:
 
     @contextmanager
     def together(self) -> Iterator[None]:
-        """Send what is performed in this block, and move the timer, once at its end."""
+        """Batch the effects performed in this block: flush the links and reset the timer once, at the end."""
         self._batching = True
         try:
             yield
@@ -268,13 +268,13 @@ class Engine:
 
     def _set_alarm(self) -> None:
         due, asleep_until = self._core.next_wakeup(), self._alarm.deadline
-        # An answered probe puts the next deadline off; to wake for nothing costs an idle peer a quarter
-        # of all it costs. Under load the timer is not moved each time.
-        if due < asleep_until or due > asleep_until + _WORTH_MOVING:
+        # An answered probe postpones the next deadline. Follow it, because useless wakeups would be a quarter
+        # of an idle peer's CPU time. Ignore small shifts, which are frequent under load.
+        if due < asleep_until or due > asleep_until + _MIN_TIMER_SHIFT:
             self._alarm.deadline = due
 
     def reload(self, config: PeerConfig) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Let a configuration hold from now on; return what changed, and what waits for a restart."""
+        """Apply a new configuration; return the keys applied, and the changed keys that need a restart."""
         self.config, changed, waiting = taken_over(self.config, config)
         core, now = self._core, trio.current_time()
         me = core.membership.member(core.me)
@@ -287,10 +287,10 @@ class Engine:
         https = None if self.web is None else self.web.address.port
         return facts_of(self.config, self.ports.address, self._embedded, self._joined, https)
 
-    # --- the host of the core -------------------------------------------------------------------
+    # --- hosting the core -------------------------------------------------------------------------
 
     def perform(self, effects: Sequence[Effect]) -> None:
-        """Perform effects in order, and move the timer if something is due earlier now."""
+        """Perform effects in order, then flush the links and update the timer."""
         inside, self._performing = self._performing, True
         try:
             for effect in effects:
@@ -306,7 +306,7 @@ class Engine:
             self._settle()
 
     def next(self, call: Call) -> None:
-        """Make `call`, an input of the core, as soon as the effects of the present one are performed."""
+        """Schedule `call`, an input to the core, to run after the effects of the current input."""
         self._next.append(call)
 
     def _settle(self) -> None:
@@ -319,18 +319,18 @@ class Engine:
         self._counters[name] = self._counters.get(name, 0) + amount
 
     def contain(self, what: str, error: Exception) -> None:
-        """An exception ended `what`; raises it again if the core is broken."""
+        """Log an exception that aborted `what`; re-raise it if it came from the core."""
         self.faults.contain(what, error)
 
     def copy_lost(self, record: Record, reason: str) -> None:
-        """From any thread: a copy is damaged or changed."""
+        """Report a damaged or modified copy to the core. Thread-safe."""
         deleted = self.store.is_given_up(record)
         self._mailbox.post(
             lambda: self.perform(self._core.copy_lost(record, reason, trio.current_time(), deleted))
         )
 
     def trouble(self, reason: str) -> None:
-        """From any thread: something is wrong with our disk."""
+        """Emit a `StorageTrouble` event. Thread-safe."""
         self._mailbox.post(lambda: self.perform([Tell(StorageTrouble(reason))]))
 
     def _table(self) -> dict[type, Callable[[Any], None]]:
@@ -377,7 +377,7 @@ class Engine:
             self.links.send(effect.message, effect.to)
 
     def _change_keys(self, effect: ChangeKeys) -> None:
-        """Sealers, openers and links see the change at once; a restart finds it on disk."""
+        """Update the key ring, which datagrams and links see at once, and persist it for the next start."""
         ring, order = self._credentials.gossip_keys, self._notary.read_key_order(effect.order)
         change_keys(ring, order, effect.step)
         text = ring.text()
@@ -396,7 +396,7 @@ class Engine:
             answer(effect)
 
     def _synced(self, effect: SyncAnswered) -> None:
-        """Report, once what stays asked for is on disk: the index's one thread does things in order."""
+        """Report the result once the sync's pending requests are on disk: the index thread is FIFO."""
 
         def report(_: object) -> None:
             self._report(effect)
@@ -412,13 +412,14 @@ class Engine:
         self.stop(effect.reason)
 
     def stop(self, reason: str | None) -> None:
-        """End `run`; a reason is why this peer must not go on."""
+        """Make `run` return. `reason` is the error that forces the peer to stop, or None for a normal stop.
+        """
         self.stop_reason = self.stop_reason or reason
         self._stopped.set()
 
 
 def _within_open_files(settings: ProtocolSettings) -> ProtocolSettings:
-    """Each pull keeps a file open: where few may be, tiny ones are pulled like any other."""
+    """Disable the extra parallelism for tiny files if the open file limit is low: each download uses one."""
     allowed, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if not 0 <= allowed < _MANY_OPEN_FILES:
         return settings
@@ -426,15 +427,15 @@ def _within_open_files(settings: ProtocolSettings) -> ProtocolSettings:
 
 
 def boot_of(store: Store) -> int:
-    """Return this start's number, on disk already; blocks."""
+    """Allocate, persist and return the boot number of this start. Blocks."""
     return store.next_boot(int(time.time()))
 
 
-# --- chance --------------------------------------------------------------------------------
+# --- randomness -----------------------------------------------------------------------------------
 
 
 class BufferedRandom:
-    """The kernel's random numbers, fetched in blocks: each system call hands the interpreter to a thread."""
+    """Random numbers from `os.urandom`, fetched in blocks because each system call releases the GIL."""
 
     def __init__(self) -> None:
         self._block = b""
@@ -456,7 +457,7 @@ class BufferedRandom:
 
 
 class CredentialsNotary:
-    """The `Notary` of a peer that was enrolled."""
+    """The signer (`Notary`) of a real peer, backed by its credentials."""
 
     def __init__(self, credentials: Credentials) -> None:
         self._credentials = credentials
@@ -471,7 +472,7 @@ class CredentialsNotary:
         return self._credentials.sign(data)
 
     def read_certificate(self, der: bytes) -> NodeCertificate:
-        """Return a certificate of our cluster's authority, or raise `PeerMisbehaved`; about 200 us."""
+        """Parse a certificate; raise `PeerMisbehaved` unless our authority signed it. Takes about 200 us."""
         certificate = NodeCertificate.parse(der)
         reason = self._credentials.authority.verify(certificate)
         if reason is not None:
@@ -479,17 +480,17 @@ class CredentialsNotary:
         return certificate
 
     def read_key_order(self, packed: bytes) -> KeyOrder:
-        """Return an order for a gossip key that our authority signed, or raise `PeerMisbehaved`."""
+        """Parse a key rotation order; raise `PeerMisbehaved` unless our authority signed it."""
         return KeyOrder.read(packed, self._credentials.cluster, self._credentials.authority.verify_signature)
 
     def verify(self, certificate: NodeCertificate, signature: bytes, data: bytes) -> bool:
-        """Tell whether the holder of `certificate` signed `data`."""
+        """Return whether the holder of `certificate` signed `data`."""
         return certificate.verify_signature(signature, data)
 
 
-# --- the date ------------------------------------------------------------------------------
+# --- the wall clock -------------------------------------------------------------------------------
 
-_CALENDAR_LOOK = 30.0  # Clocks are set, and machines sleep: the next midnight is no deadline to wait for.
+_CALENDAR_INTERVAL = 30.0  # Poll instead of sleeping until midnight: clocks get set, and machines suspend.
 _DAY = 86400
 
 
@@ -499,8 +500,8 @@ def today() -> int:
 
 
 async def watch_calendar(core: PeerCore, perform: Callable[[list[Effect]], None]) -> None:
-    """Tell the core what time it is, for ever."""
+    """Periodically pass the wall clock time and the date to the core."""
     while True:
         perform(core.clock_read(time.time(), trio.current_time()))
         perform(core.day_changed(today(), trio.current_time()))
-        await trio.sleep(_CALENDAR_LOOK)
+        await trio.sleep(_CALENDAR_INTERVAL)

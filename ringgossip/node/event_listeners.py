@@ -1,7 +1,7 @@
-"""Pass events to listeners, without one slow listener holding up the peer.
+"""Deliver events to listeners, so that a slow listener cannot block the peer.
 
-Every listener has its own bounded queue. When it is full the oldest event is dropped,
-and the next one that is read says how many were lost.
+Every listener has its own bounded queue. When the queue is full, the oldest event is dropped,
+and the next read returns an `EventsMissed` with the number of lost events.
 """
 
 from collections import deque
@@ -11,48 +11,48 @@ import trio
 from ringgossip.events import Event, EventsMissed
 
 MOST_WAITING = 1000
-_AT_A_TURN = 64
+_CHECKPOINT_EVERY = 64
 
 
 class Listener:
-    """An async iterator of events; ends when the peer does."""
+    """An async iterator of events. It ends when the peer stops."""
 
     def __init__(self, most: int = MOST_WAITING) -> None:
         self._most = most
         self._events: deque[Event] = deque()
         self._missed = self._taken = 0
         self._closed = False
-        self._bell = trio.Event()
+        self._ready = trio.Event()
 
     def put(self, event: Event) -> None:
-        """Queue an event; never waits."""
+        """Queue an event without blocking."""
         if len(self._events) >= self._most:
             self._events.popleft()
             self._missed += 1
         if not self._events:
-            self._bell.set()
+            self._ready.set()
         self._events.append(event)
 
     def close(self) -> None:
-        """No event will come any more."""
+        """End the iteration after the queued events."""
         self._closed = True
-        self._bell.set()
+        self._ready.set()
 
     def __aiter__(self) -> "Listener":
         return self
 
     async def __anext__(self) -> Event:
-        # A turn of the loop for each of many events would cost more than they do.
+        # Yielding to the event loop for every event would cost more than handling the events.
         self._taken += 1
-        if self._taken % _AT_A_TURN == 0:
+        if self._taken % _CHECKPOINT_EVERY == 0:
             await trio.lowlevel.checkpoint()
         else:
             await trio.lowlevel.checkpoint_if_cancelled()
         while not self._events and not self._missed:
             if self._closed:
                 raise StopAsyncIteration
-            self._bell = trio.Event()
-            await self._bell.wait()
+            self._ready = trio.Event()
+            await self._ready.wait()
         if self._missed:
             missed, self._missed = self._missed, 0
             return EventsMissed(missed)
@@ -60,16 +60,16 @@ class Listener:
 
 
 class Audience:
-    """All listeners of one peer, and whoever waits for anything to change."""
+    """Broadcasts one peer's events to its listeners, and wakes the tasks that wait for any change."""
 
     def __init__(self) -> None:
         self._listeners: list[Listener] = []
-        self._opening: list[Event] = []  # the first that were told, while the peer was being opened
+        self._opening: list[Event] = []  # the first events emitted during startup
         self._is_open = False
-        self._changed: trio.Event | None = None  # made when somebody waits
+        self._changed: trio.Event | None = None  # created on demand by `changed`
 
     def tell(self, event: Event) -> None:
-        """Give an event to everybody."""
+        """Deliver an event to all listeners, and wake the tasks that wait in `changed`."""
         if not self._is_open and len(self._opening) < MOST_WAITING:
             self._opening.append(event)
         for listener in self._listeners:
@@ -79,7 +79,7 @@ class Audience:
             self._changed = None
 
     def add(self, opening: bool = False) -> Listener:
-        """Return a new listener, who also hears what was told while the peer `opening`; `remove` it."""
+        """Return a new listener; `remove` it when done. With `opening`, it also gets the startup events."""
         listener = Listener()
         for event in self._opening if opening else ():
             listener.put(event)
@@ -87,22 +87,22 @@ class Audience:
         return listener
 
     def opened(self) -> None:
-        """Whoever wants to hear everything listens by now."""
+        """End the startup phase, and discard the startup events that were kept for late listeners."""
         self._is_open = True
         self._opening.clear()
 
     def remove(self, listener: Listener) -> None:
-        """Forget a listener."""
+        """Close and unregister a listener."""
         listener.close()
         self._listeners.remove(listener)
 
     def close(self) -> None:
-        """Let all iterations end."""
+        """Close all listeners."""
         for listener in self._listeners:
             listener.close()
 
     async def changed(self, at_most: float) -> None:
-        """Wait until something was told, or so many seconds."""
+        """Wait for the next event, for up to `at_most` seconds."""
         event = self._changed = trio.Event() if self._changed is None else self._changed
         with trio.move_on_after(at_most):
             await event.wait()

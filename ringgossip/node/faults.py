@@ -1,8 +1,8 @@
-"""Keep a fault where it happened.
+"""Fault isolation: a bug fails only the task in which it occurs.
 
-An exception in one link, publication, folder or chore is a bug of ringgossip, and
-ends that one thing: its traceback goes to the log, and `status` counts it. Only an
-exception out of the protocol ends the peer, since its state may be half changed.
+An unexpected exception in one link, publication, folder or background task aborts only that.
+Its traceback is logged, and `status` counts it. Only an exception from the protocol
+core stops the peer, because the core's state may then be inconsistent.
 """
 
 from collections.abc import Awaitable, Callable
@@ -12,32 +12,32 @@ import trio
 from ringgossip.log import log
 
 _PROTOCOL = "ringgossip.protocol."
-# A chore that fails begins again after so many seconds, twice as many each time.
-_FIRST_PAUSE, _LONGEST_PAUSE = 1.0, 60.0
+# A failed background task restarts with exponential backoff, in seconds.
+_MIN_BACKOFF, _MAX_BACKOFF = 1.0, 60.0
 
 
 class Faults:
-    """What went wrong inside one peer."""
+    """Logs and counts the unexpected exceptions of one peer."""
 
     def __init__(self) -> None:
         self.count = 0
         self.last: str | None = None
 
     def contain(self, what: str, error: Exception) -> None:
-        """Log and count what ended `what`; raise it again if the protocol is broken."""
+        """Log and count the `error` that aborted `what`, or re-raise it if it came from the protocol core."""
         if out_of_protocol(error):
             raise error
         self.note(what, error)
 
     def note(self, what: str, error: Exception) -> None:
-        """Log and count what ended `what`, which changes nothing in the protocol."""
+        """Log and count the `error` that aborted `what`. Never raises."""
         self.count += 1
         self.last = f"{what}: {first_of(error)!r}"
         log.error("a bug of ringgossip ended %s", what, exc_info=error)
 
     async def keep_running(self, what: str, work: Callable[[], Awaitable[None]]) -> None:
-        """Run what has to go on as long as the peer; begin it again when it fails."""
-        pause = _FIRST_PAUSE
+        """Run a long-lived background task, and restart it with backoff when it fails."""
+        pause = _MIN_BACKOFF
         while True:
             started = trio.current_time()
             try:
@@ -45,21 +45,21 @@ class Faults:
                 return
             except Exception as error:
                 self.contain(what, error)
-            if trio.current_time() > started + _LONGEST_PAUSE:
-                pause = _FIRST_PAUSE
+            if trio.current_time() > started + _MAX_BACKOFF:
+                pause = _MIN_BACKOFF
             await trio.sleep(pause)
-            pause = min(2 * pause, _LONGEST_PAUSE)
+            pause = min(2 * pause, _MAX_BACKOFF)
 
 
 def first_of(error: BaseException) -> BaseException:
-    """Return what went wrong first, out of the groups that nurseries make."""
+    """Return the first exception inside any nested exception groups."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error
 
 
 def out_of_protocol(error: BaseException) -> bool:
-    """Tell whether it, or one of its group, left a function of the protocol."""
+    """Return whether `error`, or any exception in its group, passed through `ringgossip.protocol`."""
     if isinstance(error, BaseExceptionGroup):
         return any(map(out_of_protocol, error.exceptions))
     trace = error.__traceback__

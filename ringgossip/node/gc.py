@@ -1,4 +1,4 @@
-"""`gc`: show what takes the space under `data:`; remove copies of unlisted artifacts, and `damaged/`."""
+"""`gc`: report disk usage under `data:`, delete copies of unlisted artifacts, and empty `damaged/`."""
 
 from functools import partial
 from typing import Any, Final
@@ -10,7 +10,7 @@ from ringgossip.node.engine import Engine
 from ringgossip.storage import usage
 from ringgossip.storage.folders import remove_all
 
-PLEDGE_SECONDS: Final = 10.0  # that the holders of one batch have to answer
+PLEDGE_SECONDS: Final = 10.0  # how long to wait for other holders' pledges, per batch
 _BATCH: Final = 200
 _POLL: Final = 0.1
 _REASON: Final = "`gc` removed it"
@@ -18,7 +18,7 @@ _FORCE: Final = "--force removes it"
 
 
 async def collect_garbage(engine: Engine, *, dry_run: bool, force: bool) -> dict[str, Any]:
-    """Return `usage` as it was before, and what is `removed` and `kept`, each with the reason."""
+    """Return the `usage` before the run, and the `removed` and `kept` items with their reasons."""
     workers, data = engine.pools.downloads, engine.store.data
     before = await workers.call(partial(usage.usage, data))
     removed: list[dict[str, Any]] = []
@@ -66,7 +66,7 @@ def _row(engine: Engine, record: Record) -> dict[str, Any]:
 
 
 async def _remove(engine: Engine, batch: list[Record], *, dry_run: bool, force: bool) -> dict[Record, str]:
-    """Remove what may go; return the others, each with the reason."""
+    """Delete the copies in `batch` that are safe to delete; return the others, each with the reason."""
     core, deadline = engine.core, trio.current_time() + PLEDGE_SECONDS
 
     def obstacle(record: Record) -> str:
@@ -95,5 +95,5 @@ async def _remove(engine: Engine, batch: list[Record], *, dry_run: bool, force: 
     }
     for record in () if dry_run else batch:
         if record not in staying:
-            await engine.pools.bookkeeper(record.root).call(lambda: None)  # It runs after the deletion.
+            await engine.pools.bookkeeper(record.root).call(lambda: None)  # waits for the deletion
     return staying

@@ -1,7 +1,7 @@
-"""Keep the gossip keys as the authority's orders have changed them, in the data folder.
+"""Persist rotated gossip keys in the data folder.
 
-The credentials may lie where a peer can write nothing, so what `enroll` wrote there
-stays as it is. A line is the order, as it came; the others are the key ring.
+The credentials folder may be read-only, so the keys that `enroll` wrote there are never changed.
+The file's first line is the authority's signed rotation order, in hex; the rest is the key ring.
 """
 
 from pathlib import Path
@@ -16,9 +16,9 @@ KEPT_KEYS = "gossip.keys"
 
 
 def restore_keys(ring: KeyRing, folder: Path, notary: Notary) -> tuple[bytes, KeyStep]:
-    """Change a ring as it was changed before; return the last order, and the step that was taken.
+    """Load the persisted keys into `ring`; return the last rotation order and the step that it reached.
 
-    A file that is damaged is told and left out: other members give the order again.
+    A damaged file is logged and ignored, because other members will send the order again.
     """
     path = folder / KEPT_KEYS
     if not path.exists():
@@ -38,7 +38,7 @@ def restore_keys(ring: KeyRing, folder: Path, notary: Notary) -> tuple[bytes, Ke
 
 
 def change_keys(ring: KeyRing, order: KeyOrder, step: KeyStep) -> None:
-    """Take one step of a change of keys; the next order may come before the last step of this one."""
+    """Apply one step of a key rotation. The next rotation may begin before this one has finished."""
     ring.make_room(order.key)
     name = ring.add(order.key)
     if step is not KeyStep.OPEN:
@@ -48,5 +48,5 @@ def change_keys(ring: KeyRing, order: KeyOrder, step: KeyStep) -> None:
 
 
 def keep_keys(text: str, order: KeyOrder, folder: Path) -> None:
-    """Write down a ring that was changed, as its `text`; raises `OSError`."""
+    """Atomically write `order` and the serialised key ring `text`. Raises `OSError`."""
     write_whole(folder / KEPT_KEYS, f"{order.packed.hex()}\n{text}".encode(), PRIVATE)

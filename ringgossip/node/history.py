@@ -1,4 +1,4 @@
-"""The verbs on older versions: list them, wait for one, and publish one again (rollback).
+"""Operations on older versions: list them, wait for one, and republish one (rollback).
 
 `protocol/replicas/history.py` finds and downloads the versions; this module waits for it.
 """
@@ -42,7 +42,7 @@ class HistoryVerbs:
     # --- listing ----------------------------------------------------------------------------------
 
     async def versions(self, kind: str, name: str, origin: str | None) -> list[Version]:
-        """Return the versions of a name that living members hold, the one that counts first."""
+        """Return the versions of `name` that live members hold, the current one first."""
         kind, name = normalise_kind(kind), require_artifact_name(name)
         found = await self._find(kind, name, origin, math.inf)
         return [
@@ -170,7 +170,7 @@ class HistoryVerbs:
     async def rollback(
         self, kind: str, name: str, origin: str | None, sequence: int, deadline: float
     ) -> tuple[Published, tuple[str, ...]]:
-        """Publish the content of a version as the next one; return the answer and warnings.
+        """Republish a version's content as the next version; return the core's answer and any warnings.
 
         Waits until the new version is complete here, or anywhere if this node does not receive its kind.
         """

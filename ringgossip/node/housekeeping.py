@@ -1,13 +1,13 @@
-"""What a peer looks after by itself: its copies, its data folder and its certificate.
+"""Periodic checks of a peer's copies, data folder and certificate.
 
-- Every few seconds some copies are compared with their recorded size, time and inode. Those that differ,
-  because another program wrote to them or the data folder was moved, are hashed at once.
-- All copies are hashed again slowly (scrubbing; field notes, incident 18). While chunks move, scrubbing
-  slows down; it never stops. A damaged copy is repaired from peers that still have it.
+- Every few seconds, some copies are compared with their recorded size, mtime and inode. Those that differ,
+  because another program wrote to them or the data folder was moved, are rehashed at once.
+- All copies are slowly rehashed (scrubbing), to find corruption that leaves those three unchanged. Scrubbing
+  slows down during transfers, but never stops. A damaged copy is repaired from other peers.
 - A published file that the user deleted is reported to the core, which releases our copy once that is safe.
-- How full the disk is decides what this peer takes.
-- A data folder that cannot be written, or was removed while the peer runs, is reported as long as that lasts.
-- A certificate that is about to expire is reported in time: afterwards nobody lets us in.
+- Disk usage is reported to the core, which uses it to decide what this peer accepts.
+- A data folder that is not writable, or was removed, is reported for as long as the problem lasts.
+- Certificate expiry is reported in advance, because no peer accepts an expired certificate.
 """
 
 import math
@@ -35,18 +35,18 @@ SCRUB_INTERVAL = 2.0
 SOURCES_INTERVAL = 4.0
 SOURCE_FILES = 2000  # per interval
 SWEEP_FILES = 500  # per interval: a few milliseconds
-UNSURE_BYTES_PER_SECOND = 128 * 2**20  # A guess: a disk of today notices it little.
-BUSY_SHARE = 0.1  # of the rate, while chunks come or go
+UNSURE_BYTES_PER_SECOND = 128 * 2**20  # an estimate of what a modern disk handles with little impact
+BUSY_SHARE = 0.1  # fraction of the scrub rate that is used during transfers
 FOLDER_INTERVAL = 30.0
 CERTIFICATE_INTERVAL = 3600.0
 CERTIFICATE_WARNING = 30 * 86400.0
 TOKEN_WARNING = 86400.0
-_TOLD_AGAIN = 86400.0
-_SOON = 0.5  # whoever opened this peer listens by then
+_WARN_INTERVAL = 86400.0
+_STARTUP_DELAY = 0.5  # gives the program that opened this peer time to start listening for events
 
 
 class Housekeeping:
-    """The chores of one peer; `run` does them for ever."""
+    """The periodic checks of one peer."""
 
     def __init__(
         self,
@@ -57,10 +57,10 @@ class Housekeeping:
         host: CoreHost,
         disk_changed: Callable[[DiskUse | None, float], list[Effect]],
     ) -> None:
-        """`disk_changed` is the core's input of that name."""
+        """`disk_changed` is `PeerCore.disk_changed`."""
         self._scrubbing = config.scrub
-        # `/health` takes three intervals of silence for a disk that is well again.
-        self._look = min(FOLDER_INTERVAL, 2 * config.interval_seconds)
+        # Report errors often enough: `/health` assumes recovery after three intervals without a report.
+        self._folder_interval = min(FOLDER_INTERVAL, 2 * config.interval_seconds)
         self._credentials = config.credentials
         self._certificate = certificate
         self._store = store
@@ -69,7 +69,7 @@ class Housekeeping:
         self._disk_changed = disk_changed
 
     async def run(self) -> None:
-        """Look after everything, for ever."""
+        """Run all checks until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch_certificate)
             nursery.start_soon(self._watch_folder)
@@ -78,15 +78,15 @@ class Housekeeping:
     # --- copies ---------------------------------------------------------------------------
 
     async def _scrub(self) -> None:
-        moved, rest_until = 0, -math.inf
+        moved, idle_until = 0, -math.inf
         while True:
-            # Not in step with the others: peers that share a disk were often started together.
+            # Add jitter, because peers that share a disk were often started together.
             await trio.sleep(SCRUB_INTERVAL * (0.75 + random.random() / 2))
             before, moved = moved, self._moved()
             try:
                 swept = await self._workers.call(partial(self._store.sweep_next, SWEEP_FILES))
                 self._host.count("damaged_copies", len(swept))
-                rate = self._scrubbing.bytes_per_second if trio.current_time() >= rest_until else 0
+                rate = self._scrubbing.bytes_per_second if trio.current_time() >= idle_until else 0
                 is_resting = not rate
                 if self._store.unsure()[0]:
                     rate = max(self._scrubbing.bytes_per_second, UNSURE_BYTES_PER_SECOND)
@@ -95,50 +95,52 @@ class Housekeeping:
                 budget = rate * SCRUB_INTERVAL * (1 if moved == before else BUSY_SHARE)
                 scrubbed = await self._workers.call(partial(self._store.scrub_next, int(budget), is_resting))
             except (StoreError, OperationFailed):
-                continue  # The disk or its index refuses, and is told of; or there is no thread for a moment.
+                continue  # Disk and index errors are reported elsewhere; a lack of threads is temporary.
             self._host.count("scrubbed_bytes", scrubbed.length)
             self._host.count("damaged_copies", len(scrubbed.damaged))
             if scrubbed.round_done:
                 self._host.count("scrub_rounds")
-                rest_until = trio.current_time() + self._scrubbing.rest_seconds * (0.75 + random.random() / 2)
+                idle_until = trio.current_time() + self._scrubbing.rest_seconds * (0.75 + random.random() / 2)
 
     def _moved(self) -> int:
         counters = self._host.counters
         return counters.get("chunk_bytes_received", 0) + counters.get("chunk_bytes_sent", 0)
 
     async def _watch_folder(self) -> None:
-        await trio.sleep(_SOON)
+        await trio.sleep(_STARTUP_DELAY)
         while True:
             try:
                 use = await self._workers.call(self._store.disk_use)
                 self._host.perform(self._disk_changed(use, trio.current_time()))
                 reason = await self._workers.call(self._store.trouble)
-            except OperationFailed as error:  # no thread
+            except OperationFailed as error:  # no worker thread could be started
                 reason = str(error)
             if reason is not None:
                 self._host.perform([Tell(StorageTrouble(reason))])
-            await trio.sleep(self._look)
+            await trio.sleep(self._folder_interval)
 
     # --- certificate ------------------------------------------------------------------------
 
     async def _watch_certificate(self) -> None:
-        await trio.sleep(_SOON)
-        told_at, was_over = -math.inf, False
+        await trio.sleep(_STARTUP_DELAY)
+        warned_at, was_over = -math.inf, False
         warning = CERTIFICATE_WARNING if self._certificate.grant is None else TOKEN_WARNING
         while True:
-            # The wall clock, looked at again and again: the machine may sleep, and clocks are set.
+            # Reread the wall clock each time: the machine may suspend, and clocks get set.
             left, now = self._certificate.not_after - time.time(), trio.current_time()
             over = left <= 0
-            if left <= warning and (over != was_over or now >= told_at + _TOLD_AGAIN):
-                told_at, was_over = now, over
+            if left <= warning and (over != was_over or now >= warned_at + _WARN_INTERVAL):
+                warned_at, was_over = now, over
                 reason = expiry(self._certificate, left, self._credentials)
                 self._host.perform([Tell(CertificateExpires(self._certificate.not_after, reason))])
-            await trio.sleep(CERTIFICATE_INTERVAL if over else min(CERTIFICATE_INTERVAL, left + _SOON))
+            await trio.sleep(
+                CERTIFICATE_INTERVAL if over else min(CERTIFICATE_INTERVAL, left + _STARTUP_DELAY)
+            )
 
 
 async def watch_sources(engine: Engine) -> None:
     """Report deleted sources to the core, and clear away damaged replicas that no peer will repair."""
-    workers = engine.pools.folders  # The user's disk may hang; the other chores must not wait for it.
+    workers = engine.pools.folders  # The user's disk may hang, and must not block the other checks.
     catalog = engine.core.catalog
     while True:
         await trio.sleep(SOURCES_INTERVAL)
@@ -153,7 +155,7 @@ async def watch_sources(engine: Engine) -> None:
 
 
 def expiry(certificate: NodeCertificate, left: float, folder: Path) -> str:
-    """Say that a certificate has so many seconds left, and what to run."""
+    """Return the warning for a certificate that expires in `left` seconds, with the command to renew it."""
     state = f"expires in {_days(left)}" if left > 0 else "has expired: nobody links with this peer any more"
     remedy = f"run `ringgossip enroll DIR --node {certificate.name} -o {folder}` and restart this peer"
     if certificate.grant is not None:

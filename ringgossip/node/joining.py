@@ -1,8 +1,8 @@
-"""Load a peer's settings on a machine that may have become a member by a token.
+"""Load a peer's configuration on a machine that may join, or may have joined, with a token.
 
-All of node.yaml and the environment holds as for any other peer. Of what they do not
-say, the token says whom to ask first and whether the machine may vanish, and the
-credentials lie in the data folder. A machine that has joined needs the token no more.
+node.yaml and the environment apply as for any other peer. The token supplies defaults for
+the cluster name, the seeds and `ephemeral`. A token node stores its credentials in its
+data folder, and does not need the token again after it has joined.
 """
 
 import contextlib
@@ -17,12 +17,12 @@ from ringgossip.identity import Address
 from ringgossip.identity.tokens import Token, alone, join, joined_before, read_token
 from ringgossip.net.ports import open_ports
 
-_CREDENTIALS = "credentials"  # a folder of the data folder
-_MOST_CHARACTERS = 1 << 16
+_CREDENTIALS = "credentials"  # subfolder of the data folder
+_MAX_TOKEN_BYTES = 1 << 16
 
 
 class Joining:
-    """One machine, whose settings may be loaded again and again."""
+    """Loads and reloads one machine's configuration, joining with a token if one is given."""
 
     def __init__(
         self,
@@ -33,10 +33,10 @@ class Joining:
         starts: bool = True,
         **beside: str | None,
     ) -> None:
-        """`token` is the text of one, or `@FILE`; empty: the machine may have joined before.
+        """`token` is a token, `@FILE`, or empty to reuse the credentials of an earlier join, if any.
 
-        `starts`: a peer is to run, so a port is looked for that is free. `beside`: what `load_config`
-        takes. Raises `UsageError` if the token is not whole.
+        `starts` means that a peer will be started, so a free port is chosen. `beside` is passed to
+        `load_config`. Raises `UsageError` if the token is truncated or malformed.
         """
         self._token: Token | None = None
         if token:
@@ -48,7 +48,7 @@ class Joining:
         self._listen: str | None = None
 
     def load(self, read: Callable[..., PeerConfig]) -> PeerConfig:
-        """Return the configuration that `read` finds; a token first makes credentials, if need be."""
+        """Load the configuration with `read`. With a token, first create credentials if they are missing."""
         path = existing_config(self._path)
         if self._token is None:
             try:
@@ -56,27 +56,29 @@ class Joining:
             except ConfigError:
                 before = None
                 with contextlib.suppress(ConfigError, UsageError):
-                    data = self._place(path, read, {"cluster": "unknown"})
+                    data = self._data_folder(path, read, {"cluster": "unknown"})
                     before = joined_before(data / _CREDENTIALS)
                 if before is None:
                     raise
-            said = _said(before.cluster, before.seeds, before.ephemeral)
-            return self._read(path, read, said, data, before.name)
+            defaults = _token_defaults(before.cluster, before.seeds, before.ephemeral)
+            return self._read(path, read, defaults, data, before.name)
         token = self._token
-        said = _said(token.authority.cluster, token.seeds, token.ephemeral)
-        data = self._place(path, read, said)
+        defaults = _token_defaults(token.authority.cluster, token.seeds, token.ephemeral)
+        data = self._data_folder(path, read, defaults)
         with alone(data / _CREDENTIALS):
             name = join(token, data / _CREDENTIALS).name
-        return self._read(path, read, said, data, name)
+        return self._read(path, read, defaults, data, name)
 
-    def _place(self, path: Path | None, read: Callable[..., PeerConfig], said: dict[str, str]) -> Path:
-        """Return where the data lies, which decides who we are; a file is read for that alone.
+    def _data_folder(
+        self, path: Path | None, read: Callable[..., PeerConfig], defaults: dict[str, str]
+    ) -> Path:
+        """Return the data folder, which determines this node's identity. `path` is read only for that.
 
-        Raises `UsageError` if the file is that of a node that was enrolled.
+        Raises `UsageError` if `path` configures an enrolled node.
         """
-        said = {"data": str(default_data())} | said
+        defaults = {"data": str(default_data())} | defaults
         if path is not None:
-            config = read(path, data=self._data, token=said | {"node": "unnamed", "credentials": "/"})
+            config = read(path, data=self._data, token=defaults | {"node": "unnamed", "credentials": "/"})
             if config.origin("node").startswith(path.name):
                 raise UsageError(
                     f"{path} is the configuration of {config.node}, and a token brings a name of its own: "
@@ -84,20 +86,25 @@ class Joining:
                 )
             return Path(config.data)
         around = from_environment(os.environ).get("data")
-        return Path(self._data or (said["data"] if around is None else around.text)).absolute()
+        return Path(self._data or (defaults["data"] if around is None else around.text)).absolute()
 
     def _read(
-        self, path: Path | None, read: Callable[..., PeerConfig], said: dict[str, str], data: Path, name: str
+        self,
+        path: Path | None,
+        read: Callable[..., PeerConfig],
+        defaults: dict[str, str],
+        data: Path,
+        name: str,
     ) -> PeerConfig:
         credentials = data / _CREDENTIALS
         if self._starts and "listen" not in from_environment(os.environ):
-            # Whoever opens an embedded peer holds the same lock: he must not find the port taken by a trial.
+            # An embedded peer starts under the same lock, so it never finds the port taken by our probe.
             with alone(credentials):
-                said = said | {"listen": self._free_port()}
-        return read(path, node=name, data=str(data), credentials=str(credentials), token=said)
+                defaults = defaults | {"listen": self._free_port()}
+        return read(path, node=name, data=str(data), credentials=str(credentials), token=defaults)
 
     def _free_port(self) -> str:
-        """Return where to listen unless told: the usual port, or any if another program has that."""
+        """Return the default listen address: the standard port, or port 0 if that one is in use."""
         if self._listen is None:
             self._listen = f"0.0.0.0:{DEFAULT_PORT}"
             try:
@@ -107,15 +114,15 @@ class Joining:
         return self._listen
 
 
-def _said(cluster: str, seeds: tuple[str, ...], ephemeral: bool) -> dict[str, str]:
-    """Return settings for what nobody set, as they would stand in the environment."""
-    said = {"cluster": cluster, "seeds": ",".join(seeds), "ephemeral": "1" if ephemeral else ""}
-    return {key: text for key, text in said.items() if text}
+def _token_defaults(cluster: str, seeds: tuple[str, ...], ephemeral: bool) -> dict[str, str]:
+    """Return the defaults that a token supplies, formatted like environment values."""
+    defaults = {"cluster": cluster, "seeds": ",".join(seeds), "ephemeral": "1" if ephemeral else ""}
+    return {key: text for key, text in defaults.items() if text}
 
 
 def _contents(file: str) -> str:
     try:
         with Path(file).open("rb") as opened:
-            return opened.read(_MOST_CHARACTERS).decode("ascii", errors="replace")
+            return opened.read(_MAX_TOKEN_BYTES).decode("ascii", errors="replace")
     except OSError as error:
         raise UsageError(f"{file} cannot be read ({error.strerror}): it must hold a token") from None

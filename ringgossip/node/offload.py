@@ -1,4 +1,4 @@
-"""`offload`: publish a file's final state, have lasting nodes verify their copies, then delete the file."""
+"""`offload`: publish a file's final state, have non-ephemeral nodes verify their copies, then delete it."""
 
 from functools import partial
 from pathlib import Path
@@ -30,7 +30,7 @@ async def offload(
     dry_run: bool,
     timeout: float,
 ) -> dict[str, Any]:
-    """Return what was done. Every refusal raises, and leaves the file as it is."""
+    """Offload `path` and return a summary. On any error, raise and leave the file untouched."""
     core, store, workers = engine.core, engine.store, engine.pools.publishers
     deadline = trio.current_time() + timeout
     if copies < 1:
@@ -57,7 +57,7 @@ async def offload(
             "holders": sorted(each.name for each in eligible),
         }
 
-    # The same metadata and terms, so that an unchanged file stays the same version.
+    # Reuse the metadata and retention settings, so that an unchanged file stays the same version.
     metadata = {} if before is None else before.metadata
     publication = Publication(
         kind, path, key.name, metadata, revive=False, versions=life.versions, lifetime=life.lifetime
@@ -83,7 +83,7 @@ def _original(path: Path, kind: str, data: Path) -> Original:
 
 
 def _require_lasting(engine: Engine, key: ArtifactKey, life: Life, force: bool) -> None:
-    """Raise `OperationFailed` if the other nodes may remove their copies by rule."""
+    """Raise `OperationFailed` if other nodes could drop their copies: it is unlisted or will expire."""
     core = engine.core
     newest = core.catalog.get(key)
     if newest is not None and (why := core.catalog.unlisted(newest)):

@@ -1,7 +1,7 @@
-"""Start a peer, and end it in order, whatever goes wrong in between.
+"""Start a peer, and shut it down cleanly whatever fails in between.
 
-It starts in this order: configuration, credentials, ports, store, core. It ends in the
-opposite order, and always completely: threads stop before the store closes, and the
+The startup order is: configuration, credentials, ports, store, core. Shutdown runs in
+reverse order, and always to completion: threads stop before the store closes, and the
 store closes before its lock is released.
 """
 
@@ -37,12 +37,12 @@ from ringgossip.protocol.core import Tell
 from ringgossip.storage.store import Store
 
 _CLOSE_SECONDS = 10.0
-_SOON = 0.5
-_OPENING = 2.0
+_STARTUP_DELAY = 0.5
+_STARTUP_SECONDS = 2.0
 
 
-class _Relay:
-    """What the store tells before there is an engine waits here."""
+class _StoreReports:
+    """Forwards the store's reports to the engine, and buffers them until the engine exists."""
 
     def __init__(self) -> None:
         self._engine: Engine | None = None
@@ -65,15 +65,15 @@ class _Relay:
         self._engine.copy_lost(record, reason)
 
     def connect(self, engine: Engine) -> None:
-        """From now on `engine` hears everything, and first which copies were lost so far."""
+        """Forward future reports to `engine`, starting with the copies lost so far."""
         with self._lock:
             self._engine = engine
         for record, reason in self._lost:
             engine.copy_lost(record, reason)
 
     async def tell_early_troubles(self) -> None:
-        """Tell what opening found, once those who open this peer have had the time to listen."""
-        await trio.sleep(_SOON)
+        """Emit the storage errors found during startup, once the caller has had time to start listening."""
+        await trio.sleep(_STARTUP_DELAY)
         if self._engine is not None:
             for reason in self._troubles:
                 self._engine.trouble(reason)
@@ -81,17 +81,19 @@ class _Relay:
 
 @asynccontextmanager
 async def open_runtime_peer(config: PeerConfig | str | Path, *, embedded: bool = True) -> AsyncIterator[Peer]:
-    """Run a peer while the block runs; it leaves gracefully at the block's end.
+    """Run a peer for the duration of the block; on exit it leaves the cluster gracefully.
 
-    `embedded`: it lives in a program that may stall, and tells others to be patient.
-    Raises `ConfigError`, `CredentialsError`, `StoreError` or `OperationFailed` before
-    anything is sent; a peer that has to stop cancels the block and raises why.
+    `embedded` means that the peer shares its process with a program that may stall, so it asks other members
+    for a longer failure detection timeout.
+
+    Raises `ConfigError`, `CredentialsError`, `StoreError` or `OperationFailed` before anything is sent. If
+    the peer later stops on an error, the block is cancelled and the error is raised.
     """
     try:
         async with _opened(config, embedded) as peer:
             yield peer
     except BaseExceptionGroup as group:
-        # The nursery is ours alone: whoever opened a peer sees his own exception.
+        # The nursery is an implementation detail: give the caller the plain exception.
         if len(group.exceptions) == 1:
             raise group.exceptions[0] from group.exceptions[0].__cause__
         raise
@@ -104,15 +106,15 @@ async def _opened(config: PeerConfig | str | Path, embedded: bool) -> AsyncItera
     _check_identity(settings, credentials)
     ports = open_ports(settings.listen)
     try:
-        relay = _Relay()
+        reports = _StoreReports()
         store = await trio.to_thread.run_sync(
             lambda: Store.open(
                 settings.data,
-                # Members of a storage group read our files where they lie.
+                # Members of a storage group read our files in place.
                 shared=settings.storage_group is not None,
                 whole=settings.collect.enabled,
-                on_trouble=relay.trouble,
-                on_lost=relay.lost,
+                on_trouble=reports.trouble,
+                on_lost=reports.lost,
             )
         )
         mailbox = Mailbox()
@@ -145,7 +147,7 @@ async def _opened(config: PeerConfig | str | Path, embedded: bool) -> AsyncItera
             failure: list[Exception] = []
             async with trio.open_nursery() as nursery:
                 await nursery.start(_guard, engine, peer, failure, nursery.cancel_scope)
-                relay.connect(engine)
+                reports.connect(engine)
                 chores = Housekeeping(
                     settings, credentials.certificate, store, pools.chores, engine, engine.core.disk_changed
                 )
@@ -157,7 +159,7 @@ async def _opened(config: PeerConfig | str | Path, embedded: bool) -> AsyncItera
                 )
                 for what, work in (
                     ("watching published files", partial(watch_sources, engine)),
-                    ("what opening found", relay.tell_early_troubles),
+                    ("what opening found", reports.tell_early_troubles),
                     ("housekeeping", chores.run),
                     ("shared folders", peer.share_folders),
                     ("collecting games", collector.run),
@@ -167,7 +169,7 @@ async def _opened(config: PeerConfig | str | Path, embedded: bool) -> AsyncItera
                 ):
                     kept = partial(engine.faults.keep_running, what, work)
                     nursery.start_soon(_guard_work, kept, failure, nursery.cancel_scope)
-                nursery.start_soon(_opened_by_now, audience)
+                nursery.start_soon(_end_startup, audience)
                 try:
                     yield peer
                 finally:
@@ -186,7 +188,7 @@ async def _opened(config: PeerConfig | str | Path, embedded: bool) -> AsyncItera
             with trio.CancelScope(shield=True), trio.move_on_after(_CLOSE_SECONDS):
                 try:
                     await trio.to_thread.run_sync(_close, pools, store, abandon_on_cancel=True)
-                except RuntimeError:  # There is no thread for a moment: trio has to wait.
+                except RuntimeError:  # No thread can be started, so block the event loop instead.
                     _close(pools, store)
     finally:
         ports.close()
@@ -207,8 +209,8 @@ def _open_https(
     return HttpsPort(sock, address.host, web, credentials)
 
 
-async def _opened_by_now(audience: Audience) -> None:
-    await trio.sleep(_OPENING)
+async def _end_startup(audience: Audience) -> None:
+    await trio.sleep(_STARTUP_SECONDS)
     audience.opened()
 
 
@@ -219,7 +221,7 @@ async def _guard(
     scope: trio.CancelScope,
     task_status: trio.TaskStatus[None],
 ) -> None:
-    """Run the engine; when it ends by itself, end the block it belongs to."""
+    """Run the engine. If it fails or stops on an error, cancel `scope`, which ends the caller's block."""
     try:
         await engine.run(task_status)
     except Exception as error:
@@ -233,11 +235,11 @@ async def _guard(
 async def _guard_work(
     work: Callable[[], Awaitable[None]], failure: list[Exception], scope: trio.CancelScope
 ) -> None:
-    """Run what goes on beside the engine."""
+    """Run a background task. If it fails, record the error and stop the peer."""
     try:
         await work()
     except PeerGone:
-        pass  # It was closed meanwhile.
+        pass  # The peer was closed meanwhile.
     except Exception as error:
         log.exception("a bug of ringgossip stops this peer")
         failure.append(error)

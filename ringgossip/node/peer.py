@@ -1,7 +1,7 @@
-"""One peer in this process: what it can be asked to do. `opening.open_runtime_peer` makes it.
+"""The API of a peer that runs in this process. `opening.open_runtime_peer` creates it.
 
-All of it is for trio's thread. Answers are frozen copies; what a verb waits for
-is looked at again whenever the core has told something.
+Call it only from the trio thread. Results are frozen copies of the peer's state.
+A method that waits rechecks its condition whenever the core emits an event.
 """
 
 import os
@@ -98,18 +98,18 @@ from ringgossip.storage.disk import only
 from ringgossip.storage.publishing import Progress
 
 _LEAVE_SECONDS = 2.0
-_SHARED_TIMEOUT = 3600.0  # for a file of a shared folder; it is tried again then
-_LOOK = 0.25
-_MOST_WAYS = 3  # of which `explain` tells
-_ECHO_AGAIN = 0.5  # a datagram that has not come back by then is sent again
-_LOOK_AGAIN = 0.5  # what no event tells is seen after so long
-_LOOK_SOON = 0.02
-_LAST_WORDS = 0.05  # datagrams have left by then; links say themselves when they are done
+_SHARED_TIMEOUT = 3600.0  # for publishing a file of a shared folder; then it is retried
+_ANSWER_POLL = 0.25
+_MAX_ROUTES = 3  # described by `explain`
+_ECHO_RETRY = 0.5  # resend a test datagram that has not been echoed by then
+_COPIES_POLL = 0.5  # catches changes that emit no event
+_REPORTS_POLL = 0.02
+_DATAGRAM_FLUSH = 0.05  # time for the final datagrams to be sent; links report when they are flushed
 
 
 @dataclass(slots=True)
 class _Outcomes:
-    """What became of the artifacts that were to come here; seconds on trio's clock."""
+    """Download statistics for `status`. Times are on trio's clock."""
 
     completed: int = 0
     failures: int = 0
@@ -129,7 +129,7 @@ class _Outcomes:
                 self.last_trouble = event.reason
 
     def missing_seconds(self, missing: int, now: float) -> float:
-        """Return for how long something was missing, of which there is so much now."""
+        """Record the number of `missing` artifacts; return for how long it has been above zero."""
         if not missing:
             self.missing_since = None
         elif self.missing_since is None:
@@ -148,7 +148,7 @@ class Peer:
         self._tickets = count(1)
         self._publisher = Publisher(engine)
         self._closed = False
-        self.skipped = Skipped()  # the files of shared folders that are not published
+        self.skipped = Skipped()  # the files in shared folders that are not published
         self._warnings: list[str] = []
         self._share_records: dict[object, ShareRecords] = {}
         self.contents = Contents(engine)
@@ -156,14 +156,14 @@ class Peer:
         self.forecast = DiskForecast()
         self._waiter = Waiter(engine, audience, self.contents, self._still_open)
         self._history = HistoryVerbs(engine, self._publisher, self.contents, self._waiter)
-        # Whoever watches over this peer's health; the doors do.
+        # The health check; `service/host.py` installs it.
         self.judge: Callable[[], Health] | None = None
 
-    # --- looking at it ------------------------------------------------------------------
+    # --- queries ----------------------------------------------------------------------------------
 
     @property
     def config(self) -> PeerConfig:
-        """What this peer was told at its start."""
+        """The configuration currently in effect."""
         return self._engine.config
 
     @property
@@ -173,42 +173,42 @@ class Peer:
 
     @property
     def address(self) -> Address:
-        """Where it listens, TCP and UDP."""
+        """The address on which the peer listens, for both TCP and UDP."""
         return self._engine.ports.address
 
     @property
     def closed(self) -> bool:
-        """Whether it was closed or has stopped."""
+        """Whether the peer was closed or has stopped."""
         return self._closed
 
     @property
     def listed_here(self) -> tuple[int, int]:
-        """How many artifacts are listed, and the newest version of how many can be read here."""
+        """The number of listed artifacts, and of those whose newest version is readable locally."""
         return self._engine.core.views.listed_here()
 
     @property
     def counters(self) -> dict[str, int]:
-        """Everything that was counted since the start."""
+        """All counters, since startup."""
         return self._engine.counters
 
     @property
     def checking(self) -> tuple[int, int]:
-        """How many copies, and bytes, of a moved or restored data folder are still to be read again."""
+        """The number and total bytes of copies in a moved or restored data folder that await verification."""
         return self._engine.store.unsure()
 
     @property
     def other_seeds(self) -> int:
-        """How many of the seeds are not this very peer."""
+        """The number of seeds other than this peer."""
         return self._engine.core.membership.seeds()
 
     @property
     def missing(self) -> int:
-        """How many wanted artifacts are not complete here."""
+        """The number of wanted artifacts with no complete local copy."""
         return self._missing()
 
     @property
     def lost(self) -> int:
-        """How many listed artifacts no living member holds."""
+        """The number of listed artifacts that no live member holds."""
         return self._engine.core.survivors.lost()
 
     def recent_members(self) -> list[Member]:
@@ -216,15 +216,15 @@ class Peer:
         return self._engine.core.survivors.recent_members(trio.current_time())
 
     def members(self) -> tuple[Member, ...]:
-        """Return everybody we know of, ourselves included."""
+        """Return all known members, including this node."""
         return self._engine.core.membership.members()
 
     def artifacts(
         self, kind: str | None = None, *, unlisted: bool = False, **filters: object
     ) -> list[Artifact]:
-        """Return what is listed; filters are `origin`, `name`, `complete`, or metadata.
+        """Return the listed artifacts. `filters` match `origin`, `name`, `complete` or metadata fields.
 
-        `unlisted`: also what its origin withdrew, or the authority retired.
+        With `unlisted`, also return artifacts that were withdrawn or whose origin is retired.
         """
         kind = None if kind is None else normalise_kind(kind)
         catalog = self._engine.core.catalog
@@ -233,12 +233,12 @@ class Peer:
         return [artifact for artifact in found if artifact.matches(filters)]
 
     def artifact(self, kind: str, origin: str, name: str) -> Artifact | None:
-        """Return one artifact in its newest version, or None."""
+        """Return the newest version of one artifact, or None if it is unknown."""
         record = self._record(ArtifactKey(normalise_kind(kind), origin, name))
         return None if record is None else self._artifact(record)
 
     def _record(self, key: ArtifactKey) -> Record | None:
-        """Return the newest record of an artifact; that of a folder also without the `/` in its name."""
+        """Return the newest record of an artifact. A folder's name may omit its trailing `/`."""
         get = self._engine.core.catalog.get
         return get(key) or get(key._replace(name=f"{key.name}/"))
 
@@ -250,25 +250,25 @@ class Peer:
         table: str = "games",
         by: Iterable[Any] = (),
     ) -> Collected:
-        """Return the one database of all games of this board and number of players.
+        """Return the merged database of all games for this board type and number of players.
 
-        Of another collected `table`: the one with these values of the columns in its `by`.
-        Raises `OperationFailed` where `collect:` is off.
+        For another collected `table`, pass the values of its partition columns as `by`.
+        Raises `OperationFailed` if `collect:` is off.
         """
         return pick(self._collector.shape(), board_type, num_players, table, by)
 
     def transfers(self) -> list[TransferView]:
-        """Return what is being pulled."""
+        """Return the downloads in progress."""
         return self._engine.core.views.transfers()
 
     def uploads(self) -> list[UploadView]:
-        """Return who is being sent what."""
+        """Return the uploads in progress."""
         return self._engine.core.views.uploads(trio.current_time())
 
     async def cluster(self) -> dict[str, Any]:
-        """Return how the whole cluster is: a verdict in words, nodes, transfers, and what to do.
+        """Return the status of the whole cluster: a summary, nodes, transfers, and problems with fixes.
 
-        The others are asked. One that does not answer is waited for once, five seconds at most.
+        Queries the other members. An unresponsive member delays only the first call, by up to five seconds.
         """
         core = self._engine.core
         self.say_trouble()
@@ -276,12 +276,12 @@ class Peer:
             self._engine.perform(core.look(trio.current_time()))
             with trio.move_on_after(PATIENCE):
                 while core.reports.awaited() and not self._closed:
-                    await trio.sleep(_LOOK_SOON)
+                    await trio.sleep(_REPORTS_POLL)
                     self._engine.perform(core.look(trio.current_time()))
         return overview_shape(core, trio.current_time())
 
     def say_trouble(self) -> None:
-        """Let others know what somebody should do here, if they ask how we are."""
+        """Update the problem that this peer reports to members that query its status."""
         health, skipped = self.health_check(), len(self.skipped.files())
         text = "" if health.status == "healthy" else health.message
         if skipped and not text:
@@ -291,15 +291,16 @@ class Peer:
 
     @property
     def is_asked(self) -> bool:
-        """Whether another member asked lately how we are."""
+        """Whether another member has recently queried this peer's status."""
         return self._engine.core.reports.is_asked(trio.current_time())
 
     async def search(
         self, kind: str = "", text: str = "", node: str = "", lacking: bool = False, after: str = ""
     ) -> dict[str, Any]:
-        """Return a page of what is listed: of a kind, with `text` in its name, on (or `lacking` at) a node.
+        """Return one page of listed artifacts, filtered by `kind` and by `text` in the name.
 
-        `after`: the artifact at which the page before this one ended.
+        With `node`, return only what that node holds, or with `lacking` what it does not hold. `after` is the
+        last artifact of the previous page.
         """
         steps = self._engine.core.search.find(Wanted(kind, text, node, lacking, after))
         while True:
@@ -310,24 +311,24 @@ class Peer:
             await trio.lowlevel.checkpoint()
 
     def explain(self, artifact: str, node: str) -> Explanation:
-        """Say why a node has, lacks or will get an artifact, written `kind/origin/name`.
+        """Explain why a node has, lacks or will get an artifact (`kind/origin/name`).
 
-        Raises `UsageError` for what is no artifact, `OperationFailed` for one nobody knows.
+        Raises `UsageError` for a malformed artifact name, and `OperationFailed` for an unknown artifact.
         """
         core, links = self._engine.core, self._engine.links
         key = ArtifactKey.parse(artifact)
         record = self._record(key)
         key = key if record is None else record.key
         answer = core.explainer.explain(key, node, trio.current_time())
-        # Here it comes from its holders; to another node it goes from here.
+        # Describe the routes to the holders if `node` is this node, and otherwise the route to `node`.
         others = answer.holders if node == self.name else (node,)
         peers = [peer for name in others if (peer := core.membership.peer_named(name)) is not None]
-        ways = [text for peer in peers if (text := way_text(links.current(peer)))]
-        return replace(answer, sentence=" ".join([answer.sentence, *ways[:_MOST_WAYS]]))
+        routes = [text for peer in peers if (text := way_text(links.current(peer)))]
+        return replace(answer, sentence=" ".join([answer.sentence, *routes[:_MAX_ROUTES]]))
 
     def _artifact(self, record: Record) -> Artifact:
         core = self._engine.core
-        # While a new version is on its way, the one before it is what can be opened.
+        # While a new version is downloading, the path is that of the previous version.
         shown = core.versions.visible(record.key)
         path = None if shown is None else self._engine.store.path_of(shown)
         return artifact_of(core.views.artifact_view(record), None if path is None else str(path))
@@ -352,18 +353,20 @@ class Peer:
     ) -> Receipt:
         """Publish a file, or a folder as one version, and wait until `copies` other peers hold it.
 
-        It waits at most `timeout` seconds. The name of a folder ends in `/`.
-        `keep_versions` and `expires` (in seconds) take precedence over `retention:` for this version.
+        Waits up to `timeout` seconds. Too few copies is not an error: the receipt lists which peers hold it
+        and which do not. A database snapshot that is postponed is retried until the timeout. The name of a
+        folder ends in `/`.
 
-        Raises `UsageError` for arguments, `ArtifactRefused` or `SnapshotPostponed`
-        for the file, `OperationFailed` for a name that is taken, `TimedOut` when
-        not even the record is on disk by then. A database that cannot be copied now is tried again
-        until then. `progress` hears (phase, done, total),
-        `snapshot` and `hash` in bytes and from a worker thread, then `copies`. Too few
-        copies are no error: the receipt says who has it and who has not.
+        `progress` is called with (phase, done, total): `snapshot` and `hash` count bytes and are reported
+        from a worker thread, then `copies` counts nodes. `keep_versions` and `expires` (in seconds) take
+        precedence over `retention:` for this version.
+
+        Raises `UsageError` for bad arguments, `ArtifactRefused` or `SnapshotPostponed` for a problem with the
+        file, `OperationFailed` if the name is taken, and `TimedOut` if the record is not even on the local
+        disk within `timeout`.
         """
         self._still_open()
-        source = Path(os.path.abspath(path))  # noqa: PTH100  Links are not resolved: they are the name.
+        source = Path(os.path.abspath(path))  # noqa: PTH100  Symlinks keep their own name.
         metadata = describe(board_type, num_players, quality)
         check_terms(keep_versions, expires)
         name = source.name if name is None else name
@@ -383,7 +386,7 @@ class Peer:
                     lifetime=round(expires or 0),
                 )
             except SnapshotPostponed:
-                # As long a rest as the attempt took: it may have read much.
+                # Back off for as long as the attempt took, since it may have read a lot of data.
                 now = trio.current_time()
                 pause = max(1.0, now - started)
                 if now + pause >= deadline:
@@ -407,10 +410,10 @@ class Peer:
         versions: int = 1,
         lifetime: int = 0,
     ) -> Receipt:
-        """Publish with any metadata.
+        """Publish `source` with arbitrary metadata; see `publish`.
 
-        Not `revive`: what was withdrawn stays so until its content or metadata change.
-        With `inside`, `source` must lie below that folder, wherever links lead. `crew` reads it.
+        With `revive=False`, a withdrawn artifact stays withdrawn until its content or metadata change. With
+        `inside`, `source` must resolve to a path under that folder. `crew` is the thread pool that reads it.
         """
         self._still_open()
         what = Publication(
@@ -433,10 +436,10 @@ class Peer:
         copies: int = 0,
         timeout: float = 60.0,
     ) -> Receipt:
-        """Publish the content of version `to` as the next version; wait for `copies` as `publish` does.
+        """Republish the content of version `to` as the next version; wait for `copies` as `publish` does.
 
-        Raises `UsageError` if several authors have that number and `origin` does not say whose,
-        `OperationFailed` if no living member holds it, or this node may not publish the name.
+        Raises `UsageError` if several authors have a version `to` and `origin` is not given.
+        Raises `OperationFailed` if no live member holds that version, or this node may not publish the name.
         """
         self._still_open()
         deadline = trio.current_time() + timeout
@@ -445,7 +448,7 @@ class Peer:
         return self._receipt(answer, copies, warnings)
 
     async def versions(self, kind: str, name: str, *, origin: str | None = None) -> list[Version]:
-        """Return the versions of a name that living members hold, of all authors, the latest first."""
+        """Return the versions of `name` that live members hold, from all authors, newest first."""
         self._still_open()
         return await self._history.versions(kind, name, origin)
 
@@ -464,7 +467,7 @@ class Peer:
             left = deadline - trio.current_time()
             if left <= 0 or self._closed:
                 return
-            await self._audience.changed(min(left, _LOOK_AGAIN))
+            await self._audience.changed(min(left, _COPIES_POLL))
 
     def _receipt(
         self, answer: Published, copies: int, warnings: tuple[str, ...], snapshot_seconds: float = 0.0
@@ -481,7 +484,7 @@ class Peer:
             snapshot_seconds=snapshot_seconds,
         )
 
-    # --- waiting and ending -------------------------------------------------------------
+    # --- waiting and artifact lifecycle -----------------------------------------------------------
 
     async def wait_for(
         self,
@@ -493,11 +496,11 @@ class Peer:
         version: int | None = None,
         timeout: float = 60.0,
     ) -> Artifact:
-        """Return the newest obtainable version once it is here; without `origin` the latest of all authors.
+        """Wait for a verified local copy of the newest obtainable version, and return the artifact.
 
-        With `version`, exactly that one.
-        If only an older copy is here after `timeout` seconds, it is returned with a `warning`. Without
-        any copy, raises `TimedOut` with what is known by then.
+        Without `origin`, use the latest version from any author. With `version`, use exactly that one. If
+        only an older copy is here after `timeout` seconds, return it with a `warning`. If there is no copy,
+        raise `TimedOut` with the artifact's current status.
         """
         self._still_open()
         if version is not None:
@@ -508,10 +511,10 @@ class Peer:
         return self._artifact(record).noted(warning=warning)
 
     async def withdraw(self, artifact: str, *, timeout: float = 60.0) -> Artifact:
-        """End an artifact of this node, `kind/origin/name`: listed and wanted no more; no file is touched.
+        """Unlist one of this node's artifacts (`kind/origin/name`) and stop replicating it.
 
-        Publishing it again begins anew. Withdrawn twice it is withdrawn once. Raises
-        `UsageError` for what is no artifact, `OperationFailed` for one of another node.
+        No file is deleted, and the call is idempotent. Publishing the artifact again lists it again. Raises
+        `UsageError` for a malformed artifact name, and `OperationFailed` for another node's artifact.
         """
         self._still_open()
         key = ArtifactKey.parse(artifact)
@@ -520,7 +523,10 @@ class Peer:
         return self._artifact(await self._publisher.withdraw(key, trio.current_time() + timeout))
 
     async def pin(self, artifact: str, *, timeout: float = 60.0) -> Artifact:
-        """Exempt an artifact from expiry and `keep:` on this node; on its author, from expiry everywhere."""
+        """Exempt an artifact from expiry and `keep:` on this node.
+
+        Pinning it on its author's node exempts it from expiry on all nodes.
+        """
         return await self._pin(artifact, True, timeout)
 
     async def unpin(self, artifact: str, *, timeout: float = 60.0) -> Artifact:
@@ -545,22 +551,22 @@ class Peer:
         dry_run: bool = False,
         timeout: float = 3600.0,
     ) -> dict[str, Any]:
-        """Publish a file or folder, have `copies` lasting nodes verify it, then delete it."""
+        """Publish a file or folder, wait until `copies` non-ephemeral nodes verify it, then delete it."""
         self._still_open()
         source = Path(os.path.abspath(path))  # noqa: PTH100
         what = (self._engine, self._publisher, normalise_kind(kind), source)
         return await offload(*what, name=name, copies=copies, force=force, dry_run=dry_run, timeout=timeout)
 
     async def gc(self, *, dry_run: bool = False, force: bool = False) -> dict[str, Any]:
-        """Measure the data folder; remove copies of unlisted artifacts, and `damaged/`."""
+        """Report disk usage, delete local copies of unlisted artifacts, and empty `damaged/`."""
         self._still_open()
         return await collect_garbage(self._engine, dry_run=dry_run, force=force)
 
     def retire(self, order: bytes) -> tuple[str, int]:
-        """Take an order of the cluster's authority that retires a node; every peer will hear of it.
+        """Submit the cluster authority's signed order to retire a node. It is gossiped to every peer.
 
-        Returns the node's name and the generation up to which it is retired. Raises `UsageError`
-        for what is no such order.
+        Returns the node's name and the generation up to which it is retired. Raises `UsageError` for an
+        invalid order.
         """
         self._still_open()
         taken, effects = self._engine.core.order(order, trio.current_time())
@@ -568,15 +574,15 @@ class Peer:
         return taken.name, taken.generation
 
     def new_gossip_key(self, order: bytes) -> list[str]:
-        """Take an order of the cluster's authority for a new gossip key; every peer will hear of it.
+        """Submit the cluster authority's signed order to rotate the gossip key. It is gossiped to every peer.
 
-        Returns which members are too old to hear of it: while they are there, nobody seals with
-        the new key. Raises `UsageError` for what is no such order.
+        Returns the members whose software is too old to support rotation. While they remain in the cluster,
+        no peer encrypts with the new key. Raises `UsageError` for an invalid order.
         """
         self._still_open()
-        deaf, effects = self._engine.core.new_gossip_key(order, trio.current_time())
+        too_old, effects = self._engine.core.new_gossip_key(order, trio.current_time())
         self._engine.perform(effects)
-        return deaf
+        return too_old
 
     # --- sync, drain, signals -----------------------------------------------------------
 
@@ -597,13 +603,13 @@ class Peer:
         reason: str = "",
         progress: Progress | None = None,
     ) -> SyncResult:
-        """Bring artifacts to nodes and return what became of each (artifact, target).
+        """Replicate artifacts to `targets`, and return the outcome for each (artifact, target) pair.
 
-        `targets` None or ["all"]: every node that may receive the kind. With
-        `source_node` what that node holds is brought here instead. `bandwidth_limit`
-        is in bytes a second, for what each target pulls. `progress` hears
-        ("sync", bytes done, bytes in all). Raises `UsageError` for arguments only:
-        what could not be moved is in the result.
+        `targets` None or ["all"] means every node that may receive the kind. With `source_node`, download
+        that node's artifacts to this node instead. `bandwidth_limit` caps each target's download, in bytes
+        per second. `progress` is called with ("sync", bytes done, total bytes).
+
+        Raises `UsageError` for bad arguments only; failed transfers are reported in the result.
         """
         if timeout is None:
             timeout = self._engine.config.sync_timeout_seconds
@@ -635,7 +641,8 @@ class Peer:
         *,
         timeout: float | None = None,
     ) -> SyncResult:
-        """Pull what `source_node` holds, at critical priority, confirmed; None: from whoever has it."""
+        """Download the artifacts of `source_node` (None: any node) at critical priority, with confirmation.
+        """
         board, players = (None, None) if config_key is None else parse_config_key(config_key)
         return await self.sync(
             data_type,
@@ -664,7 +671,7 @@ class Peer:
         try:
             self._engine.perform(core.sync(ticket, asked, trio.current_time()))
             while not answered.is_set():
-                with trio.move_on_after(_LOOK):
+                with trio.move_on_after(_ANSWER_POLL):
                     await answered.wait()
                 so_far = core.requests.progress(ticket, core.views.arrived)
                 if progress is not None and so_far is not None:
@@ -677,11 +684,11 @@ class Peer:
         return answers[0]
 
     async def reachability(self, timeout: float = 8.0) -> list[dict[str, Any]]:
-        """Ask up to three members whether they reach this one, and wait for what they say.
+        """Ask up to three members to connect back to this node, and return one report per member.
 
-        Of each: `addresses` of ours, with why it did not get there (empty: it did; None: no answer),
-        the size of the largest `datagram` that came back (None: it takes none; 0: none came back), and
-        by how many seconds its `clock` is ahead of ours.
+        - `addresses`: our addresses, each with the connection error (empty: success; None: no answer).
+        - `datagram`: size of the largest datagram echoed (None: the member accepts none; 0: none came back).
+        - `clock`: the seconds by which the member's clock is ahead of ours.
         """
         self._still_open()
         engine, core = self._engine, self._engine.core
@@ -689,7 +696,7 @@ class Peer:
         heard = core.reachability.heard
         with trio.move_on_after(_positive(timeout, "timeout")):
             while not all(each.complete for each in heard):
-                await trio.sleep(_ECHO_AGAIN)
+                await trio.sleep(_ECHO_RETRY)
                 self._still_open()
                 engine.perform(core.ask_reachability(True, trio.current_time()))
         return [reach_shape(each, time.time() - trio.current_time()) for each in heard]
@@ -700,18 +707,18 @@ class Peer:
 
     @property
     def disk_use(self) -> DiskUse | None:
-        """How full the disk below `data:` was when it was last looked at."""
+        """The usage of the disk that holds `data:`, as last measured."""
         return self._engine.core.rules.disk
 
     @property
     def certificate_ends(self) -> int:
-        """When our certificate ends, in Unix seconds."""
+        """When our certificate expires, in Unix seconds."""
         ours = self._engine.core.catalog.certificate(self._engine.core.me)
         assert ours is not None
         return ours.not_after
 
     def budget_spent(self) -> str:
-        """Say until when our byte budget lets nothing leave; empty while something may."""
+        """Return a message that says until when the send budget is exhausted; empty if it is not."""
         return self._engine.core.serving.account.spent_until()
 
     def collecting_problem(self) -> str:
@@ -723,27 +730,29 @@ class Peer:
         return self._engine.core.explainer.held_back(trio.current_time())
 
     def blocked(self) -> str:
-        """Say why the download queue does not move; empty if it does."""
+        """Return why the download queue is blocked; empty if it is not."""
         return self._engine.core.explainer.blocked()
 
     def only_here(self) -> tuple[int, str, float] | None:
-        """Return how many of our artifacts have long had no other copy, the oldest, and for how long."""
+        """Return (count, oldest, its age in seconds) for our artifacts that have long had no other copy."""
         found = self._engine.core.repair.only_here(trio.current_time())
         return (len(found), found[0][0].key.text, found[0][1]) if found else None
 
     def flowing(self) -> list[str]:
-        """Return the artifacts whose chunks come in just now."""
+        """Return the artifacts whose chunks are arriving now."""
         return self._engine.core.transfer.flowing()
 
     def below_copies(self) -> tuple[int, float]:
-        """Return how many artifacts have too few copies elsewhere, and the seconds since the oldest has."""
+        """Return the number of under-replicated artifacts, and for how many seconds the oldest has been so.
+        """
         below = self._engine.core.repair.below(trio.current_time())
         return len(below), max((short.age for short in below), default=0.0)
 
     async def drain(self, deadline: float | None = None) -> DrainResult:
-        """Bring what only this node holds to others, the most endangered first, and say what is not safe.
+        """Copy the artifacts that only this node holds to others, most at risk first.
 
-        `deadline`: how many seconds it may take, `drain_seconds` of the configuration unless given.
+        The result lists those still at risk. `deadline` is the time limit in seconds, and defaults to the
+        configured `drain_seconds`.
         """
         self._still_open()
         seconds = self._engine.config.drain_seconds if deadline is None else deadline
@@ -761,7 +770,7 @@ class Peer:
         try:
             self._engine.perform(core.drain(ticket, seconds, trio.current_time()))
             while not answered.is_set():
-                with trio.move_on_after(_LOOK):
+                with trio.move_on_after(_ANSWER_POLL):
                     await answered.wait()
                 if not answered.is_set():
                     self._still_open()
@@ -770,27 +779,27 @@ class Peer:
         return drain_result(answers[0])
 
     async def termination_noticed(self, where: str, deadline: float | None = None) -> None:
-        """The provider says that this machine goes away: drain now; SIGTERM drains once more."""
+        """Handle a termination notice for this machine by draining now. SIGTERM later drains again."""
         self._engine.perform([Tell(TerminationNoticed(where))])
         await self.drain(deadline)
 
     def notify(self, name: str, /, **fields: Any) -> None:
-        """Tell what happened at a node, one of `events.SIGNALS`: TRAINING_STARTED, node_id="gpu-3".
+        """Report an application event from `events.SIGNALS`: `notify("TRAINING_STARTED", node_id="gpu-3")`.
 
-        That node is told too. Raises `UsageError` for a word we do not know,
-        `OperationFailed` for a node we do not know.
+        The event is also sent to the named node. Raises `UsageError` for an unknown event name, and
+        `OperationFailed` for an unknown node.
         """
         self._still_open()
         try:
-            told = signal(name, fields)
-            if isinstance(told, OrphanGamesDetected) and told.config_key:
-                parse_config_key(told.config_key)
+            event_signal = signal(name, fields)
+            if isinstance(event_signal, OrphanGamesDetected) and event_signal.config_key:
+                parse_config_key(event_signal.config_key)
         except ValueError as error:
             raise UsageError(str(error)) from None
         core = self._engine.core
-        if told.node_id != core.name and core.membership.peer_named(told.node_id) is None:
-            raise OperationFailed(f"no node {told.node_id} is known: `ringgossip members` names them")
-        self._engine.perform(core.signal(told, trio.current_time()))
+        if event_signal.node_id != core.name and core.membership.peer_named(event_signal.node_id) is None:
+            raise OperationFailed(f"no node {event_signal.node_id} is known: `ringgossip members` names them")
+        self._engine.perform(core.signal(event_signal, trio.current_time()))
 
     def _still_open(self) -> None:
         if self._closed:
@@ -799,7 +808,7 @@ class Peer:
     # --- events -----------------------------------------------------------------------------------
 
     def hear(self, event: Event) -> None:
-        """Take in what the engine tells, and pass it on to all listeners."""
+        """Count an event from the engine, and pass it on to all listeners."""
         now = trio.current_time()
         self._outcomes.note(event, now)
         self._outcomes.missing_seconds(self._missing(), now)
@@ -807,9 +816,9 @@ class Peer:
 
     @asynccontextmanager
     async def listen(self, *, opening: bool = False) -> AsyncIterator[Listener]:
-        """Iterate over events from now on; a slow listener loses the oldest and is told how many.
+        """Iterate over future events. A slow listener loses the oldest ones and gets an `EventsMissed`.
 
-        With `opening` also over those that were told while the peer was being opened, if that was just now.
+        With `opening`, also yield the events emitted during startup, if the peer has only just started.
         """
         listener = self._audience.add(opening)
         try:
@@ -817,10 +826,10 @@ class Peer:
         finally:
             self._audience.remove(listener)
 
-    # --- how it does ----------------------------------------------------------------------
+    # --- status and health ------------------------------------------------------------------------
 
     def status(self) -> dict[str, Any]:
-        """Return what `ringgossip status --json` prints; from memory."""
+        """Return what `ringgossip status --json` prints. Does no I/O."""
         engine, core, now = self._engine, self._engine.core, trio.current_time()
         health = self.health_check()
         members = self.recent_members()
@@ -879,7 +888,7 @@ class Peer:
             "collected": self._collector.shape(),
             "kept": self.predecessors.to_json(),
             "disk": self.forecast.to_json(self.config.disk),
-            # To whom chunks go over TLS since the fast connection failed, and why.
+            # Peers whose chunks go over TLS because the bulk connection failed, each with the reason.
             "chunks_over_tls": {
                 breaker.peer: breaker.reason for breaker in self.breakers() if breaker.route == BY_BULK
             },
@@ -897,46 +906,46 @@ class Peer:
         return self._engine.core.transfer.missing()
 
     def health_check(self) -> Health:
-        """Return whether this peer does its work; from memory, in no time."""
+        """Return this peer's health. Does no I/O."""
         if self.judge is not None:
             return self.judge()
         status, message = ("stopped", "closed") if self._closed else ("healthy", "all is well")
         return Health(not self._closed, status, message, time.time(), {})
 
     def reload(self, config: PeerConfig) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Let rules and limits of `config` hold from now on.
+        """Apply the rules and limits of `config`.
 
-        Returns the keys that changed, and those that changed and wait for a restart.
+        Returns the keys that were applied, and the changed keys that take effect only after a restart.
         """
         self._still_open()
         return self._engine.reload(config)
 
     def warn(self, text: str) -> None:
-        """Log what somebody should know of this peer although it works; `status` shows it too."""
+        """Log a warning about a problem that does not stop the peer, and list it in `status`."""
         self._warnings.append(text)
         log.warning("%s", text)
 
     def note_fault(self, what: str, error: Exception) -> None:
-        """Log and count a bug that ended one call or page."""
+        """Log and count a bug that failed one control call or status page."""
         self._engine.faults.note(what, error)
 
-    # --- the end ----------------------------------------------------------------------------
+    # --- shared folders and shutdown --------------------------------------------------------------
 
     async def share_folders(self) -> None:
-        """Publish finished files of the configured folders, for ever."""
+        """Publish the finished files in the `share:` folders, until cancelled."""
         engine = self._engine
         async with trio.open_nursery() as nursery:
             for share in self.config.share:
                 records = self._share_records[share] = ShareRecords(share, engine, self._publisher)
                 pause = self.config.min_interval_seconds
-                lookers, readers, tiny = engine.pools.for_folder()
+                scanners, readers, tiny = engine.pools.for_folder()
                 publish = partial(self._publish_shared, readers)
                 contain = engine.contain
                 ended = partial(engine.core.catalog.retired, self.name)
                 folder = SharedFolder(
                     share,
                     publish,
-                    lookers,
+                    scanners,
                     self._tell,
                     pause,
                     records,
@@ -947,7 +956,7 @@ class Peer:
                 )
                 nursery.start_soon(engine.faults.keep_running, f"shared folder {share.folder}", folder.run)
                 if share.fetch:
-                    fetched = FetchedFolder(share, self.config.ssh, lookers, self.skipped)
+                    fetched = FetchedFolder(share, self.config.ssh, scanners, self.skipped)
                     nursery.start_soon(engine.faults.keep_running, f"fetching {share.fetch}", fetched.run)
             if self.config.share:
                 nursery.start_soon(warn_of_unshared, self.config.share, engine.pools.folders)
@@ -960,7 +969,7 @@ class Peer:
         self._engine.perform([Tell(event)])
 
     async def close(self, graceful: bool = True) -> None:
-        """Leave the cluster and stop; gracefully within 2 seconds, else at once."""
+        """Leave the cluster and stop: within 2 seconds if `graceful`, otherwise immediately."""
         if self._closed:
             return
         self._closed = True
@@ -969,14 +978,14 @@ class Peer:
             if graceful and engine.stop_reason is None:
                 engine.perform(engine.core.leave(trio.current_time()))
                 with trio.move_on_after(_LEAVE_SECONDS):
-                    await trio.sleep(_LAST_WORDS)
+                    await trio.sleep(_DATAGRAM_FLUSH)
                     while not engine.links.flushed():
                         await trio.sleep(0.01)
             engine.stop(None)
         self._audience.close()
 
     def _ended(self) -> None:
-        """The engine stopped by itself."""
+        """Mark the peer as closed after its engine has stopped on an error."""
         self._closed = True
         self._audience.close()
 

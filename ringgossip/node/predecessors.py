@@ -38,7 +38,7 @@ class _Stays:
 
 
 class Predecessors:
-    """Compares the kept predecessors of one peer with its other versions; `run` does so for ever."""
+    """Compares the kept predecessors of one peer with its other versions, and removes redundant ones."""
 
     def __init__(self, engine: Engine, contents: Contents) -> None:
         self._engine = engine
@@ -49,7 +49,7 @@ class Predecessors:
         return [record for record in self._engine.core.versions.pinned() if KINDS[record.kind].live]
 
     def to_json(self) -> dict[str, Any]:
-        """Return what `status` shows: their number and size, and the largest with the reason."""
+        """Return the `kept` section of `status`: count, total size, and the largest with why they stay."""
         kept = sorted(self._kept(), key=lambda record: -record.size)
         return {
             "count": len(kept),
@@ -65,7 +65,7 @@ class Predecessors:
         }
 
     async def run(self) -> None:
-        """Compare and remove, for ever."""
+        """Compare and remove predecessors until cancelled."""
         stop = Event()
         try:
             while True:
@@ -76,7 +76,7 @@ class Predecessors:
                 for record in kept:
                     by_key[record.key].append(record)
                 for records in by_key.values():
-                    # Newest first: the oldest usually has the most games, and then stands for the others.
+                    # Newest first: the oldest usually has the most games, and makes the others redundant.
                     for record in sorted(records, key=lambda record: -record.sequence):
                         await self._consider(record, records, stop)
         finally:

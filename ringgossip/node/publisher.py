@@ -1,7 +1,7 @@
-"""Publish files of this node: have the store prepare them, and the core number and sign them.
+"""Publish this node's files: the store prepares them, then the core assigns a sequence and signs them.
 
-Several files can go this way together. They then share the way to a thread, one transaction and one
-message, which for tiny files is most of what they cost. One that fails takes no other with it.
+Files can be published in a batch that shares one thread handoff, one transaction and one
+message, which are most of the cost for tiny files. One failing file does not fail the batch.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -34,10 +34,10 @@ class Publication:
     source: Path
     name: str
     metadata: Mapping[str, Scalar]
-    replace: bool = False  # the name may have belonged to another file
+    replace: bool = False  # allow a name that was published from another path before
     progress: Progress | None = None
-    revive: bool = True  # False: what was withdrawn stays so until its content or metadata change
-    inside: Path | None = None  # `source` must lie below this folder, wherever links lead
+    revive: bool = True  # False: a withdrawn artifact stays so until its content or metadata change
+    inside: Path | None = None  # `source` must resolve to a path under this folder
     versions: int = 1  # how many versions holders keep; 1: as `retention:` says
     lifetime: int = 0  # seconds until it expires; 0: as `retention:` says
     preexisting: bool = False  # found by the first scan of a shared folder, so possibly a leftover
@@ -50,17 +50,17 @@ Outcome = tuple[Published, Prepared] | Exception
 
 
 class Publisher:
-    """Publications of one name take turns, in the order in which they came."""
+    """Publishes this node's artifacts. Publications of the same name run one at a time, in FIFO order."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._tickets = count(1)
-        self._turns: dict[tuple[str, str], list[trio.Event]] = {}  # by kind and name; set when it is over
+        self._turns: dict[tuple[str, str], list[trio.Event]] = {}  # by (kind, name); each is set when done
 
     async def publish(self, batch: Sequence[Publication], readers: Workers, deadline: float) -> list[Outcome]:
-        """Publish files with different names, which `readers` read; return what became of each."""
+        """Publish files with distinct names, reading them in `readers`; return each file's outcome."""
         with ExitStack() as held:
-            for earlier in held.enter_context(self._turn([(each.kind, each.name) for each in batch])):
+            for earlier in held.enter_context(self._queue_for([(each.kind, each.name) for each in batch])):
                 await earlier.wait()
             jobs = one_by_one([partial(self._begin, each, held) for each in batch])
             ready = [place for place, job in enumerate(jobs) if not isinstance(job, Exception)]
@@ -87,7 +87,7 @@ class Publisher:
                 each.signed.set()
 
     async def withdraw(self, key: ArtifactKey, deadline: float) -> Record:
-        """End an artifact of this node, and return its last record."""
+        """Withdraw one of this node's artifacts, and return its last record."""
         core = self._engine.core
         [answer] = await self._ask([(lambda ticket, now: core.withdraw(ticket, key, now), None)], deadline)
         if answer is None:
@@ -109,10 +109,10 @@ class Publisher:
         return answer.record
 
     async def roll_back(self, target: Record, current: Record, deadline: float) -> Published:
-        """Publish the content of `target` in place of `current`, the version that counts."""
+        """Republish the content of `target` so that it supersedes the version `current`."""
         core, kind, name = self._engine.core, target.kind, target.name
         with ExitStack() as held:
-            for earlier in held.enter_context(self._turn([(kind, name)])):
+            for earlier in held.enter_context(self._queue_for([(kind, name)])):
                 await earlier.wait()
             if core.catalog.get(ArtifactKey(kind, core.name, name)) is None:
                 held.enter_context(self._names.claim(kind, name))
@@ -126,8 +126,8 @@ class Publisher:
             return answer
 
     @contextmanager
-    def _turn(self, keys: list[tuple[str, str]]) -> Iterator[list[trio.Event]]:
-        """Get in line for these names; give the turns that must be over first."""
+    def _queue_for(self, keys: list[tuple[str, str]]) -> Iterator[list[trio.Event]]:
+        """Join the queues of these names; yield the events of the earlier publications to wait for."""
         over = trio.Event()
         earlier = [turn for key in keys for turn in self._turns.get(key, ())]
         for key in keys:
@@ -150,7 +150,7 @@ class Publisher:
         return names
 
     def _begin(self, what: Publication, held: ExitStack) -> Callable[[], Prepared]:
-        """Claim the name while `held` is open, and return the work that is left for a thread."""
+        """Claim the name until `held` closes, and return the blocking work to run in a thread."""
         core = self._engine.core
         key = ArtifactKey(what.kind, core.name, require_artifact_name(what.name))
         if f"{what.source}/".startswith(f"{self._engine.store.data}/{FOLDER}/"):
@@ -158,7 +158,7 @@ class Publisher:
                 f"{what.source} is collected from what others publish: "
                 "switch `collect:` on where it is wanted"
             )
-        if core.catalog.get(key) is None:  # New versions change nothing, whatever lies beside them.
+        if core.catalog.get(key) is None:  # Only a new name can introduce a conflict.
             held.enter_context(self._names.claim(what.kind, what.name))
         before = core.versions.visible(key)
         return partial(self._prepare, what, before is not None and not core.serving.is_pulled(before.root))
@@ -182,10 +182,13 @@ class Publisher:
     async def _ask(
         self, questions: Sequence[tuple[_Question, Prepared | None]], deadline: float
     ) -> list[_Answer | None]:
-        """Return the core's answers, None where none came in time. What it does not sign is discarded."""
+        """Submit requests to the core; return its answers, with None for those that time out.
+
+        Prepared content that the core does not sign is discarded.
+        """
         engine, answers, answered = self._engine, dict[int, _Answer](), trio.Event()
 
-        def hear(place: int, answer: _Answer) -> None:
+        def on_answer(place: int, answer: _Answer) -> None:
             answers[place] = answer
             if len(answers) == len(questions):
                 answered.set()
@@ -195,7 +198,7 @@ class Publisher:
         with engine.together():
             for place, (question, _) in enumerate(questions):
                 ticket = next(self._tickets)
-                engine.answers[ticket] = partial(hear, place)
+                engine.answers[ticket] = partial(on_answer, place)
                 engine.perform(question(ticket, trio.current_time()))
         if questions:
             with trio.move_on_at(deadline):
@@ -206,35 +209,35 @@ class Publisher:
         if answer is None:
             return TimedOut(f"{prepared.kind} {prepared.name} is prepared, but its record is not on disk yet")
         if isinstance(answer, PublishRefused):
-            # Our own disk is no fault of the file's: whoever watches over it tries again.
+            # `StoreError` marks a local disk problem, not a bad file, so a shared folder retries it.
             error = StoreError if answer.again else OperationFailed
             return error(f"{prepared.kind} {prepared.name} was not published: {answer.reason}")
         self._names.add(prepared.kind, prepared.name)
         return answer, prepared
 
     def _discard(self, found: Sequence[object]) -> None:
-        """Nobody signs what was prepared: a snapshot may be as large as its database."""
+        """Delete prepared content that will not be signed: a snapshot may be as large as its database."""
         for one in found:
             if isinstance(one, Prepared):
                 job = partial(self._engine.store.discard, one)
                 self._engine.pools.publishers.submit(job, lambda _: None, lambda _: None)
 
 
-# --- names that some disk would take for the same file -------------------------------------
+# --- name conflicts on case-insensitive filesystems -----------------------------------------------
 
 
 class OwnNames:
-    """The names that one peer has published or is publishing.
+    """Detects conflicts among the names that one peer has published or is publishing.
 
-    Disks of Macs and Windows ignore case: there `Best.pth` and `best.pth` are one file, and `A/x`
-    cannot lie beside a file `a`. Only publishing asks this: what is admitted must not depend on
-    what else is there.
+    macOS and Windows filesystems ignore case: there `Best.pth` and `best.pth` are one file, and `A/x`
+    conflicts with a file `a`. Only publishing checks this, because admitting a record from another peer must
+    not depend on which other records exist.
     """
 
     def __init__(self) -> None:
-        self._names: dict[tuple[str, str], str] = {}  # folded -> as it was published
-        self._folders: dict[tuple[str, str], str] = {}  # -> some name that lies in it
-        # The same two of what is being published.
+        self._names: dict[tuple[str, str], str] = {}  # (kind, folded name) -> name as published
+        self._folders: dict[tuple[str, str], str] = {}  # (kind, folded folder) -> some name inside it
+        # The same two tables, for publications in progress.
         self._claimed: dict[tuple[str, str], str] = {}
         self._claimed_in: dict[tuple[str, str], dict[str, None]] = {}
 
@@ -247,9 +250,9 @@ class OwnNames:
 
     @contextmanager
     def claim(self, kind: str, name: str) -> Iterator[None]:
-        """Keep names that collide with `name` from being published meanwhile.
+        """Reserve `name` during the block, so that no conflicting name can be published.
 
-        Raises `OperationFailed` if another one was published, or is being published.
+        Raises `OperationFailed` if a conflicting name was published or is being published.
         """
         other = self.collision(kind, name)
         if other is not None:
@@ -270,8 +273,8 @@ class OwnNames:
                     del self._claimed_in[folder]
 
     def collision(self, kind: str, name: str) -> str | None:
-        """Return another name that cannot lie beside `name` everywhere, or None."""
-        folded = fold_name(name).removesuffix("/")  # a folder and a file have no place for both
+        """Return another name that conflicts with `name` on some filesystem, or None."""
+        folded = fold_name(name).removesuffix("/")  # a folder conflicts with a file of the same name
         alike = self._taken_by(kind, folded)
         if alike is not None:
             return None if alike == name else alike

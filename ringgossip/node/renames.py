@@ -1,20 +1,20 @@
 """Detect renames inside a shared folder by comparing one scan with the next.
 
 A rename keeps a file's size, mtime and inode. A published name that disappears while another name
-appears with those three was renamed; any other disappearance is a deletion, which ends nothing.
+appears with those three was renamed. Any other disappearance is a deletion, which withdraws nothing.
 """
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-Look = tuple[int, ...]  # size, mtime, ctime, inode; for a database those of its WAL too
+Look = tuple[int, ...]  # stat signature: size, mtime, ctime, inode; for a database also its WAL's
 
 _MAX_MISSES: Final = 2  # A scan that races with a rename can miss both names.
 
 
 def identity(look: Look) -> Look:
-    """Return the part of a look that a rename keeps."""
+    """Return the part of a stat signature that a rename keeps: all but the ctime."""
     return look[:2] + look[3:]
 
 

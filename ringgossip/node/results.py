@@ -1,7 +1,7 @@
-"""What a peer returns to programs: frozen copies with the fields that scripts rely on, and their JSON.
+"""Convert the core's views into the frozen results and JSON that a peer returns to programs.
 
-The command line, the control socket and HTTP all speak these. Keys may be added; none is
-renamed. Source: design section 9; field notes, section 1 (sync response).
+The command line, the control socket and HTTP all use these formats. Scripts rely on
+them, so keys may be added but never renamed.
 """
 
 from collections import Counter
@@ -32,16 +32,16 @@ if TYPE_CHECKING:
     from ringgossip.net.link import Link
     from ringgossip.protocol.peer import PeerCore
 
-_MOST_ERRORS = 100
-# Of an overview, which is made anew each second; its verdict counts everybody.
-_MOST_NODES = 500
-_MOST_TRANSFERS = 100
-_MOST_TROUBLES = 50
-_MOST_WAITING = 100
+_MAX_ERRORS = 100
+# Row limits of the cluster overview, which is rebuilt every second. Its summary still counts all nodes.
+_MAX_NODES = 500
+_MAX_TRANSFERS = 100
+_MAX_PROBLEMS = 50
+_MAX_WAITING = 100
 
 
 def artifact_of(view: ArtifactView, path: str | None) -> Artifact:
-    """Return what is handed out of a view of the core."""
+    """Convert the core's view of an artifact into an `Artifact`."""
     record = view.record
     return Artifact(
         record.kind,
@@ -61,16 +61,16 @@ def artifact_of(view: ArtifactView, path: str | None) -> Artifact:
 
 
 def breaker_shape(named: tuple[str, BreakerView]) -> BreakerShape:
-    """Return what is handed out of a breaker."""
+    """Convert a (peer name, circuit breaker view) pair into a `BreakerShape`."""
     name, view = named
     return BreakerShape(name, view.route, view.state, view.failures, round(view.seconds, 1), view.reason)
 
 
 def link_shape(link: "Link") -> dict[str, Any]:
-    """Return one link; rates in bytes a second.
+    """Return a link as JSON. Rates are in bytes per second.
 
-    `route` is the way by which we opened it, and `failed` says why the ways before it did not lead there.
-    `connections` are those that carry chunks; `loss` and `congestion` describe what this node sends.
+    `route` is the route by which we opened the link, and `failed` says why the routes tried before it failed.
+    `connections` counts those that carry chunks; `loss` and `congestion` describe what this node sends.
     """
     return {
         "peer": link.certificate.name,
@@ -90,7 +90,7 @@ def link_shape(link: "Link") -> dict[str, Any]:
 
 
 def way_text(link: "Link | None") -> str:
-    """Say by which way a node is reached, if that is not the plain one; empty otherwise."""
+    """Return a sentence that names the route of a link and why others failed; empty for a direct link."""
     if link is None or link.way is None or link.way.route.name == "direct":
         return ""
     why = "; ".join(f"{name}: {reason}" for name, reason in link.way.failed.items())
@@ -98,7 +98,7 @@ def way_text(link: "Link | None") -> str:
 
 
 def plan_shape(plan: Plan) -> dict[str, Any]:
-    """Return how one kind is spread: each so many seconds, to how many peers, how many copies are urgent."""
+    """Return a kind's replication plan as JSON: interval, gossip fanout, and number of immediate copies."""
     if plan.interval == NEVER:
         return {"plan": plan.name}
     return {
@@ -110,7 +110,7 @@ def plan_shape(plan: Plan) -> dict[str, Any]:
 
 
 def kinds_shape(members: Iterable[Member]) -> dict[str, dict[str, list[str]]]:
-    """Return where members differ in the kinds that they know: each such kind, with names of nodes."""
+    """Return the kinds that are unknown here or at other members, each with the nodes concerned."""
     unknown_here: dict[str, list[str]] = {}
     unknown_at: dict[str, list[str]] = {}
     for member in members:
@@ -125,7 +125,7 @@ def kinds_shape(members: Iterable[Member]) -> dict[str, dict[str, list[str]]]:
 
 
 def forwarding_shape(core: "PeerCore", connections: int) -> dict[str, Any]:
-    """Return how far we connect others: how many pairs now, the bytes of today, and the bound."""
+    """Return the relay status as JSON: relayed connections, bytes relayed today, and the limits."""
     bound = core.forwarding.settings
     return {
         "enabled": bound.enabled,
@@ -137,8 +137,8 @@ def forwarding_shape(core: "PeerCore", connections: int) -> dict[str, Any]:
 
 
 def queue_shape(core: "PeerCore", now: float) -> dict[str, Any]:
-    """Return how much is wanted and does not come, and of the first why, and when it is tried next."""
-    first = core.waiting.first(_MOST_WAITING, now)
+    """Return the number of waiting downloads, and for the first ones the reason and next retry."""
+    first = core.waiting.first(_MAX_WAITING, now)
     return {
         "waiting": core.waiting.count(),
         "first": [
@@ -155,7 +155,7 @@ def queue_shape(core: "PeerCore", now: float) -> dict[str, Any]:
 
 
 def limits_shape(core: "PeerCore", now: float) -> list[dict[str, Any]]:
-    """Return which member or token reached which limit on what it may cost this peer, the latest first."""
+    """Return the members and tokens that hit a rate limit or quota on this peer, most recent first."""
     name_of = core.membership.name_of
     return [
         {
@@ -169,7 +169,7 @@ def limits_shape(core: "PeerCore", now: float) -> list[dict[str, Any]]:
 
 
 def overview_shape(core: "PeerCore", now: float) -> dict[str, Any]:
-    """Return how the whole cluster is: what the page of the status port and `ringgossip top` show."""
+    """Return the cluster status that the cluster page and `ringgossip top` show."""
     seen = overview(core.survivors.recent_members(now), core.reports, now)
     arriving = [arrival for node in seen.nodes for arrival in node.arriving]
     arriving.sort(key=lambda arrival: (arrival.seconds_left is None, arrival.seconds_left, arrival.artifact))
@@ -179,11 +179,11 @@ def overview_shape(core: "PeerCore", now: float) -> dict[str, Any]:
         "mood": seen.mood,
         "cluster": core.catalog.cluster,
         "node": core.name,
-        "trouble": [{"node": node, "text": text} for node, text in troubles(seen.nodes)[:_MOST_TROUBLES]],
-        "nodes": [_node_shape(node) for node in nodes[:_MOST_NODES]],
-        "more_nodes": max(0, len(nodes) - _MOST_NODES),
-        "transfers": [_arrival_shape(arrival) for arrival in arriving[:_MOST_TRANSFERS]],
-        "more_transfers": max(0, len(arriving) - _MOST_TRANSFERS),
+        "trouble": [{"node": node, "text": text} for node, text in troubles(seen.nodes)[:_MAX_PROBLEMS]],
+        "nodes": [_node_shape(node) for node in nodes[:_MAX_NODES]],
+        "more_nodes": max(0, len(nodes) - _MAX_NODES),
+        "transfers": [_arrival_shape(arrival) for arrival in arriving[:_MAX_TRANSFERS]],
+        "more_transfers": max(0, len(arriving) - _MAX_TRANSFERS),
         "artifacts": _amounts_shape(starmap(Amount, core.reports.listed.at(now))),
         "last_day": [{"received": came, "sent": left} for came, left in core.reports.last_day.hours()],
     }
@@ -228,13 +228,13 @@ def _amounts_shape(amounts: Iterable[Amount]) -> list[dict[str, Any]]:
 
 
 def found_shape(found: Found) -> dict[str, Any]:
-    """Return a page of artifacts; `count` and `bytes` are of all that fit."""
+    """Return one page of search results. `count` and `bytes` cover all matches, not only this page."""
     artifacts = [artifact_of(view, None).as_dict() for view in found.artifacts]
     return {"artifacts": artifacts, "count": found.count, "bytes": found.bytes, "more": found.more}
 
 
 def copies_shape(below: Sequence[Short]) -> dict[str, Any]:
-    """Return how many artifacts have too few copies, the age of the oldest, and the most endangered ones."""
+    """Return the number of under-replicated artifacts, the age of the oldest, and the ten most at risk."""
     return {
         "below_copies": len(below),
         "oldest_below_copies_seconds": max((short.age for short in below), default=0.0),
@@ -243,9 +243,9 @@ def copies_shape(below: Sequence[Short]) -> dict[str, Any]:
 
 
 def member_shape(member: Member, breakers: Mapping[str, str] | None = None) -> dict[str, Any]:
-    """Return one member; `boot` and `incarnation` tell restarts from refutations.
+    """Return a member as JSON. `boot` rises with each restart, and `incarnation` with each refutation.
 
-    `breakers`: of those routes to it that failed and have not worked since, how they are.
+    `breakers` maps each currently failing route to that member to its circuit breaker's state.
     """
     facts = member.facts
     return {
@@ -274,7 +274,7 @@ def member_shape(member: Member, breakers: Mapping[str, str] | None = None) -> d
 
 
 def reach_shape(heard: Heard, wall_offset: float) -> dict[str, Any]:
-    """Return what a member says of the way to us; `wall_offset` makes Unix seconds of the core's time."""
+    """Return a member's dial-back report as JSON. `wall_offset` converts core time to Unix time."""
     clock = None if heard.clock is None else round(heard.clock[0] - heard.clock[1] - wall_offset, 1)
     return {
         "member": heard.name,
@@ -285,12 +285,12 @@ def reach_shape(heard: Heard, wall_offset: float) -> dict[str, Any]:
 
 
 def explanation_shape(answer: Explanation) -> dict[str, Any]:
-    """Return why a node has, lacks or will get an artifact; `limit` is in bytes a second."""
+    """Return an `Explanation` as JSON. `limit` is in bytes per second."""
     return {**asdict(answer), "holders": list(answer.holders)}
 
 
 def transfer_shape(transfer: TransferView) -> dict[str, Any]:
-    """Return one transfer; `from` are those who serve it, `done` and `total` are bytes."""
+    """Return a download as JSON. `from` lists its sources; `done` and `total` are in bytes."""
     return {
         "artifact": transfer.artifact,
         "sequence": transfer.sequence,
@@ -307,19 +307,19 @@ def transfer_shape(transfer: TransferView) -> dict[str, Any]:
 
 
 def upload_shape(upload: UploadView) -> dict[str, Any]:
-    """Return what one node is being sent."""
+    """Return the uploads to one node as JSON."""
     return {**asdict(upload), "artifacts": list(upload.artifacts)}
 
 
-# --- what `sync` and `drain` answer ---------------------------------------------------------
+# --- results of `sync` and `drain` ----------------------------------------------------------------
 
 
-def sync_result(report: SyncReport, asked: SyncRequest) -> SyncResult:
-    """Return what is handed out of a report."""
+def sync_result(report: SyncReport, request: SyncRequest) -> SyncResult:
+    """Convert the core's sync report into a `SyncResult`."""
     bad = [row for row in report.rows if not row.good]
     errors = [*report.errors, *(f"{row.artifact} at {row.target}: {row.text}" for row in bad)]
-    if len(errors) > _MOST_ERRORS:
-        errors = [*errors[:_MOST_ERRORS], f"and {len(errors) - _MOST_ERRORS} more"]
+    if len(errors) > _MAX_ERRORS:
+        errors = [*errors[:_MAX_ERRORS], f"and {len(errors) - _MAX_ERRORS} more"]
     counts = Counter(row.outcome for row in report.rows)
     return SyncResult(
         report.success,
@@ -329,7 +329,7 @@ def sync_result(report: SyncReport, asked: SyncRequest) -> SyncResult:
         report.duration,
         tuple(errors),
         {
-            "message": _sentence(report, asked, counts),
+            "message": _sentence(report, request, counts),
             "counts": dict(counts),
             "items": [
                 {
@@ -345,17 +345,17 @@ def sync_result(report: SyncReport, asked: SyncRequest) -> SyncResult:
     )
 
 
-def _sentence(report: SyncReport, asked: SyncRequest, counts: "Counter[str]") -> str:
+def _sentence(report: SyncReport, request: SyncRequest, counts: "Counter[str]") -> str:
     if report.errors:
         return report.errors[0]
     if not report.rows:
-        return f"nothing to move: no artifact of {asked.data_type} is published that this asks for"
+        return f"nothing to move: no artifact of {request.data_type} is published that this asks for"
     if set(counts) == {"already_present"}:
         return "nothing to move: everything was already there"
     return ", ".join(f"{number} {outcome.replace('_', ' ')}" for outcome, number in sorted(counts.items()))
 
 
 def drain_result(report: DrainReport) -> DrainResult:
-    """Return what is handed out of a report."""
+    """Convert the core's drain report into a `DrainResult`."""
     below = tuple(asdict(short) for short in report.below)
     return DrainResult(not below, report.copied, below, report.duration)

@@ -1,4 +1,4 @@
-"""Turn a configuration into what the core needs, and say what of a new one holds without a restart."""
+"""Build this node's metadata from its configuration, and decide which keys reload without a restart."""
 
 import ipaddress
 import socket
@@ -9,15 +9,16 @@ from ringgossip.config import PeerConfig
 from ringgossip.identity import Address
 from ringgossip.protocol.membership.node_metadata import LEAF, MemberFacts, our_abilities
 
-_LONGEST_HOST = 64  # as Linux allows; what we say of ourselves has its limit
+_MAX_HOST_LENGTH = 64  # Linux's limit; node metadata has a size limit too
 
 
 def facts_of(
     config: PeerConfig, bound: Address, embedded: bool, joined: bool = False, https: int | None = None
 ) -> MemberFacts:
-    """Return what we tell about ourselves; a standalone peer has no host that could stall it.
+    """Return the node metadata that we advertise.
 
-    `joined`: we are a member by a token; `https`: the number of our HTTPS port.
+    Only an `embedded` peer asks for a longer failure detection timeout, since its program may stall it.
+    `joined` marks a token node, and `https` is our HTTPS port number.
     """
     return MemberFacts(
         addresses=config.advertise or own_addresses(bound),
@@ -34,13 +35,13 @@ def facts_of(
 
 
 def _host_name() -> str:
-    """Return what this machine calls itself, by which people find it rather than by the hash in its name."""
+    """Return the host name, which users recognise more easily than the hash in a token node's name."""
     name = socket.gethostname()
-    return name if len(name) <= _LONGEST_HOST and name.isprintable() else ""
+    return name if len(name) <= _MAX_HOST_LENGTH and name.isprintable() else ""
 
 
 def own_addresses(bound: Address) -> tuple[Address, ...]:
-    """Return where others may reach a socket bound to `bound`: for a wildcard, our main address."""
+    """Return the addresses to advertise for a socket: for a wildcard, those of our default routes."""
     try:
         if not ipaddress.ip_address(bound.host).is_unspecified:
             return (bound,)
@@ -52,7 +53,7 @@ def own_addresses(bound: Address) -> tuple[Address, ...]:
             continue
         try:
             with socket.socket(family, socket.SOCK_DGRAM) as sock:
-                # Nothing is sent: this only asks which address would be used.
+                # Connecting a UDP socket sends nothing; it only selects the source address.
                 sock.connect((outside, 9))
                 found.append(Address(sock.getsockname()[0], bound.port))
         except OSError:
@@ -60,9 +61,9 @@ def own_addresses(bound: Address) -> tuple[Address, ...]:
     return tuple(found) or (Address("127.0.0.1", bound.port),)
 
 
-# --- a configuration that was read again ---------------------------------------------------
+# --- reloading ------------------------------------------------------------------------------------
 
-# Everything that is a rule, a limit or a word about ourselves.
+# The keys that a reload applies immediately: rules, limits and node metadata.
 AT_ONCE = (
     "role",
     "state",
@@ -94,9 +95,9 @@ _SILENT = ("origins", "notices")
 
 
 def taken_over(old: PeerConfig, new: PeerConfig) -> tuple[PeerConfig, tuple[str, ...], tuple[str, ...]]:
-    """Return the configuration that holds from now on, the keys that changed, and those that wait.
+    """Return (configuration in effect, keys applied, changed keys that need a restart).
 
-    What waits for a restart keeps its old value.
+    Keys that need a restart keep their old values.
     """
     changed = [
         entry.name

@@ -1,7 +1,8 @@
 """What the catalog and the store know about the files of one shared folder.
 
-The scanner (`node/shared_folders.py`) sees only files. It asks here what is published already, which
-file is a leftover, and when the old name of a renamed file can be withdrawn.
+The scanner (`node/shared_folders.py`) sees only files. It asks this module what is already published, when
+the old name of a renamed file can be withdrawn, and which files are leftovers: files that were there at
+startup and are older than the current version of their name.
 """
 
 from collections.abc import Mapping
@@ -86,7 +87,7 @@ class ShareRecords:
             self._leftovers[record.name] = file, record
 
     def warnings(self) -> list[str]:
-        """Return a line for each leftover that still differs from the version that counts."""
+        """Return a warning for each leftover that still differs from the current version."""
         lines = []
         for name, (file, record) in list(self._leftovers.items()):
             current = self._catalog.latest(record.kind, name)

@@ -1,10 +1,10 @@
 """Find a file that another node put on a shared disk, and verify it against its signed record.
 
-Each node mounts the disk where it likes; paths are relative to its root,
-`shared_folder`, or the mount that the data folder lies on. The path that another node
-names is not trusted: it must lie below that root and be a regular file of the right
-size, and every byte of it must be verified before anybody is shown it. A file
-that was verified is not read again while its size, times and inode stay.
+Nodes may mount the disk at different paths, so they exchange paths relative to its root:
+`shared_folder`, or else the mount point of the data folder. A path from another node is
+untrusted. It must be under that root and name a regular file of the right size, and every
+byte is verified before the path is shown to a program. A verified file is not read again
+while its size, times and inode are unchanged.
 """
 
 import os
@@ -18,46 +18,46 @@ from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.storage.disk import Handle, Signature, trouble
 from ringgossip.storage.folders import FolderFiles, list_folder, look, signature
 
-_MOST_PROVEN = 50_000  # what was forgotten is read again
+_MAX_VERIFIED = 50_000  # cache size; an evicted file is verified again
 
 _OPEN = os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOCTTY
 
 
 class SharedDisk:
-    """The disk as this node sees it; `look` blocks, and is called by one thread at a time."""
+    """This node's view of the shared disk. `look` blocks, and must be called by one thread at a time."""
 
     def __init__(self, folder: Path | None, data: Path) -> None:
         self._root = folder if folder is not None else mount_of(data)
         self._resolved = self._root.resolve()
-        self._proven: dict[bytes, tuple[Path, Signature]] = {}
+        self._verified: dict[bytes, tuple[Path, Signature]] = {}
 
     def place_of(self, path: Path | None) -> str:
-        """Return how others find a file of ours; empty for one that is not on the shared disk."""
+        """Return `path` relative to the shared disk's root; empty if it is not on that disk."""
         for root in (self._resolved, self._root):
             if path is not None and path.is_relative_to(root):
                 return str(path.relative_to(root))
         return ""
 
     def look(self, record: Record, place: str) -> Path:
-        """Return where the file can be read here. Raises `StoreError` with the reason why it cannot."""
+        """Verify the copy at the relative path `place`, and return its local path. Raises `StoreError`."""
         path = self._root / place
         if place.startswith("/") or "\0" in place or ".." in Path(place).parts:
             raise StoreError("its place leaves the shared disk")
         try:
             if record.is_folder:
-                self._prove_folder(record, path)
+                self._verify_folder(record, path)
                 return path
             with Handle(os.open(path, _OPEN)) as fd:
-                self._prove(record, path, fd)
+                self._verify_file(record, path, fd)
         except OSError as problem:
             raise trouble(problem, f"{path} cannot be read") from None
         return path
 
-    def _prove_folder(self, record: Record, path: Path) -> None:
+    def _verify_folder(self, record: Record, path: Path) -> None:
         try:
             listing, looks = list_folder(path, record.chunk_size)
             before = signature(path, listing, looks)
-            if self._proven.get(record.root) == (path, before):
+            if self._verified.get(record.root) == (path, before):
                 return
             if listing.size != record.size:
                 raise StoreError(f"{path} is not the folder that was published: it has other files")
@@ -78,13 +78,13 @@ class SharedDisk:
             raise StoreError(f"{path} is damaged, or was replaced")
         self._remember(record, path, before)
 
-    def _prove(self, record: Record, path: Path, fd: int) -> None:
+    def _verify_file(self, record: Record, path: Path, fd: int) -> None:
         found = os.fstat(fd)
         if not stat.S_ISREG(found.st_mode) or found.st_size != record.size:
-            self._proven.pop(record.root, None)
+            self._verified.pop(record.root, None)
             raise StoreError(f"{path} is not the file that was published: its size or kind is another")
         before = Signature.of(found)
-        if self._proven.get(record.root) == (path, before):
+        if self._verified.get(record.root) == (path, before):
             return
         with os.fdopen(os.dup(fd), "rb", buffering=0) as file:
             try:
@@ -98,12 +98,12 @@ class SharedDisk:
         self._remember(record, path, before)
 
     def _remember(self, record: Record, path: Path, signature: Signature) -> None:
-        self._proven[record.root] = (path, signature)
-        if len(self._proven) > _MOST_PROVEN:
-            del self._proven[next(iter(self._proven))]
+        self._verified[record.root] = (path, signature)
+        if len(self._verified) > _MAX_VERIFIED:
+            del self._verified[next(iter(self._verified))]
 
 
 def mount_of(folder: Path) -> Path:
-    """Return the root of the file system that a folder lies on, as it is mounted here."""
+    """Return the mount point of the filesystem that contains `folder`."""
     folder = folder.resolve()
     return next((above for above in (folder, *folder.parents) if above.is_mount()), Path("/"))

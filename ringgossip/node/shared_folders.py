@@ -1,17 +1,15 @@
-"""Publish the finished files of shared folders, each once per content.
+"""Publish the finished files in shared folders, once per distinct content.
 
-A folder is looked through twice a second, in a thread; nothing is opened for it.
-A file counts as finished when it lay still for the settle time, or, at the
-second look, when it was renamed into place: a rename is the last thing that
-happened to it, after its last write. The store looks once more after hashing,
-so a writer that was only slow is found out. A live database is never finished:
-it is published when it or its WAL changed, as often as snapshots may cost.
+A thread scans each folder twice a second, without opening files. A file is finished once it has been
+unchanged for the settle time. A file that was renamed into place after its last write is finished at the
+second scan. The store checks the file again after hashing it, which catches a writer that was merely slow. A
+live database is never finished: it is published whenever it or its WAL has changed, as often as the snapshot
+pacer allows.
 
-Links are followed inside the folder, never out of it; when it opens a file the
-store looks again (`storage.inside`). What matches and is not published is told,
-and what was refused is tried again when it changes. So is what no `match:` fits: a
-typing error there would otherwise be found when the machine is gone. Source: field
-notes, incidents 1, 13, 14 and 21.
+Symlinks are followed only within the folder, and the store checks this again when it opens a file
+(`storage.inside`). Matching files that cannot be published are logged, and a refused file is retried when it
+changes. Files that fit no `match:` are logged too, because a typo in a pattern would otherwise be noticed
+only after the machine is gone.
 
 With `folders: true` whole folders are published instead. Models and npz that finish in one scan are
 published in order of their modification times; with `as:`, one at a time as versions of one name.
@@ -61,36 +59,37 @@ from ringgossip.storage.folders import list_folder, scan, signature
 from ringgossip.storage.snapshots.helper import SnapshotPacer
 
 # --- whole folders ----------------------------------------------------------------------------
+# Find the finished subfolders of a shared folder, so that each can be published as one version.
 #
-# Find the folders below a shared one that are whole, so that each can be published as one version.
-#
-# Every folder whose path matches is looked at with all its files. It is finished when it was renamed into
-# place, when its newest file is the top-level `.metadata` of torch.distributed.checkpoint, or after the
-# settle time. A complete Hugging Face index or a `.metadata` in a subfolder is not enough: the Trainer writes
-# the optimizer state after them. What a writer adds later is the next version.
+# Every matching folder is scanned with all its files. It is finished when it was renamed into place, when its
+# newest file is the top-level `.metadata` of torch.distributed.checkpoint, or after the settle time. A
+# complete Hugging Face index or a `.metadata` in a subfolder is not enough: the Trainer writes the optimizer
+# state after them. Files that a writer adds later become the next version.
 
-# A rename gives the folder and the one above their times one after the other, by a clock that ticks.
-_ONE_INSTANT: Final = 10_000_000  # nanoseconds
+# A rename sets the entry's ctime and its parent's mtime one after the other, from a clock that ticks every 1
+# to 10 ms. Timestamps this close together are taken to come from the same rename.
+_CLOCK_TICK_NS: Final = 10_000_000
 
 
 class FoundFolders:
-    """The folders of one `share:`, as they looked last. One call at a time."""
+    """The matching subfolders of one `share:`, as of the last scan. Not thread-safe."""
 
     def __init__(self, share: ShareFolder) -> None:
-        self.whole: dict[str, Look] = {}  # how those look that need not lie still
+        self.whole: dict[str, Look] = {}  # signatures of folders that need not wait for the settle time
         self.modified: dict[str, int] = {}  # the mtime of each folder's newest file
         self._share = share
         self._chunk_size = KINDS[share.kind].chunk_size
-        self._known: dict[str, tuple[int, Look]] = {}  # what their files said, and the look made of it
+        self._known: dict[str, tuple[int, Look]] = {}  # name -> (hash of its files' stats, signature)
 
     def look_through(self, skipped: dict[str, str]) -> dict[str, Look]:
-        """Return name and look of every folder that matches; blocks. Raises `OSError` for the shared one.
+        """Return name -> stat signature for every matching folder. Blocks.
 
-        `skipped` is given name and reason of those that cannot be published.
+        Adds name -> reason to `skipped` for folders that cannot be published. Raises `OSError` if the shared
+        folder itself is unreadable.
         """
         found: dict[str, Look] = {}
         for name, top, changed in self._matching(skipped):
-            with suppress(OSError):  # What is written or renamed just now is looked at again.
+            with suppress(OSError):  # It is being written or renamed; the next scan retries.
                 try:
                     look = self._look(name, top, changed)
                 except ArtifactRefused as problem:
@@ -105,7 +104,7 @@ class FoundFolders:
         return found
 
     def _matching(self, skipped: dict[str, str]) -> Iterator[tuple[str, Path, int]]:
-        """Yield name and path of every folder that matches, and when names beside it changed."""
+        """Yield (name, path, mtime of its parent) for every matching folder."""
         top = self._share.folder.resolve(strict=True)
         pending = [""]
         while pending:
@@ -117,7 +116,7 @@ class FoundFolders:
             except OSError:
                 if not below:
                     raise
-                continue  # It went.
+                continue  # It was removed meanwhile.
             for folder in folders:
                 name = f"{below}{folder}/"
                 if not fnmatchcase(name[:-1], self._share.match):
@@ -128,24 +127,24 @@ class FoundFolders:
                     yield name, top / name, changed
 
     def _look(self, name: str, top: Path, changed: int) -> Look | None:
-        """Return how a folder looks, None while there is no file in it."""
+        """Return a folder's stat signature, or None if it contains no file yet."""
         found = dict(scan(top))
         if not any(entry.is_file for entry in found):
             return None
         state = top.stat()
         files = frozenset((entry, Signature.of(state)) for entry, state in found.items())
-        said = hash((state.st_ino, files))
+        digest = hash((state.st_ino, files))
         before = self._known.get(name)
-        if before is not None and before[0] == said:
-            return before[1]  # as nearly always: its listing is not made again
+        if before is not None and before[0] == digest:
+            return before[1]  # unchanged, the common case: skip rebuilding the listing
         listing, looks = list_folder(top, self._chunk_size)
         look = tuple(signature(top, listing, looks))
-        self._known[name] = said, look
+        self._known[name] = digest, look
         self.modified[name] = max((file.mtime for file in looks), default=0)
         last_written = max(max(file.mtime, file.ctime) for file in looks)
-        # A rename is the last thing that happened to it, and the folder above has the same time.
+        # It was renamed into place if its ctime follows all writes and matches its parent's mtime.
         renamed = state.st_ctime_ns > max(state.st_mtime_ns, last_written)
-        if (renamed and abs(state.st_ctime_ns - changed) < _ONE_INSTANT) or _is_marked(found):
+        if (renamed and abs(state.st_ctime_ns - changed) < _CLOCK_TICK_NS) or _is_marked(found):
             self.whole[name] = look
         return look
 
@@ -158,16 +157,15 @@ def _is_marked(files: Mapping[Entry, os.stat_result]) -> bool:
 
 # --- shared folders ---------------------------------------------------------------------------
 
-FETCHING = ".ringgossip-fetching"  # a folder for what rsync has not brought whole (`node/shared_folders.py`)
+FETCHING = ".ringgossip-fetching"  # staging subfolder for files that rsync has not finished
 LOOK_INTERVAL = 0.5
-# A folder of 100,000 files takes long to look through: at most a tenth of the time goes there.
-_SHARE_OF_TIME = 0.1
-_TRY_AGAIN = 5.0
-_AT_ONCE = 8  # publications under way; the store's threads are fewer
+# Scanning 100,000 files is slow, so spend at most this fraction of the time on scans.
+_MAX_SCAN_DUTY = 0.1
+_RETRY_SECONDS = 5.0
+_MAX_PUBLICATIONS = 8  # concurrent; more than the store has threads
 _TINY_BATCH = 64  # tiny files that are published together
 _TINY_BATCHES = 2  # one is read while the other waits for the disk
 _SIDECARS = ("-wal", "-shm", "-journal")
-# A rename gives folder and file their times one after the other, by a clock that ticks every 1 to 10 ms.
 
 
 Publish = Callable[[Sequence[Publication]], Awaitable[Sequence[Outcome]]]
@@ -175,15 +173,15 @@ Publish = Callable[[Sequence[Publication]], Awaitable[Sequence[Outcome]]]
 
 @dataclass(slots=True)
 class _Seen:
-    """What is known of one file."""
+    """The scanner's state for one file."""
 
     look: Look
-    since: float  # since when it looks like this
+    since: float  # when this signature was first seen
     looks: int = 1
-    done: Look | None = None  # how it looked when it was published or refused
+    done: Look | None = None  # its signature when it was published or refused
     busy: bool = False
     not_before: float = 0.0
-    noted: bool = False  # what its author should know was logged
+    noted: bool = False  # its publication warnings were logged
     preexisting: bool = False  # found by the first scan, and not changed since
     last_found: float = 0.0  # the time of the last scan that found it
     after: trio.Event | None = None  # see `Publication`
@@ -197,7 +195,7 @@ class _Seen:
 
 
 class _Backlog:
-    """Files that wait to be published, and the tasks that do it: one for each of 20,000 would take 100 MB."""
+    """A publication queue with a bounded number of tasks: a task each for 20,000 files would take 100 MB."""
 
     def __init__(
         self,
@@ -226,7 +224,7 @@ class _Backlog:
 
 
 class SharedFolder:
-    """One `share:` of the configuration."""
+    """Scans and publishes the folder of one `share:` entry."""
 
     def __init__(
         self,
@@ -241,11 +239,11 @@ class SharedFolder:
         ended: Callable[[], object] = lambda: None,
         publish_tiny: Publish | None = None,
     ) -> None:
-        """`contain` hears of exceptions that are bugs, and ended the publication of one file.
+        """`contain` receives any unexpected exception that aborts the publication of a file.
 
-        `skipped` is told what is not published. When the answer of `ended` changes, what was
-        published counts no more, and the folder is looked through as at the start.
-        `publish_tiny` is for tiny files, which wait for no large one.
+        `skipped` records the files that are not published. When the result of `ended()` changes (this node
+        was retired), earlier publications are void and the folder is rescanned as at startup. `publish_tiny`
+        publishes tiny files, so that they never wait behind large ones.
         """
         self._ended = ended
         self._share = share
@@ -263,20 +261,20 @@ class SharedFolder:
         self._renamed: dict[str, int] = {}  # inodes of the files that were renamed into place, by name
         self._pacers: dict[str, SnapshotPacer] = {}
         self._skipped = skipped or Skipped()
-        self._refused: dict[str, str] = {}  # name -> why, until it is published or gone
+        self._refused: dict[str, str] = {}  # name -> reason, until it is published or gone
         self._complained = False
 
     async def run(self) -> None:
-        """Publish what is finished, for ever."""
+        """Scan and publish until cancelled."""
         ended, first = self._ended(), True
         async with trio.open_nursery() as nursery:
-            usual = _Backlog(nursery, self.publish, 1 if self._share.as_ else _AT_ONCE, 1)
+            usual = _Backlog(nursery, self.publish, 1 if self._share.as_ else _MAX_PUBLICATIONS, 1)
             tiny = _Backlog(nursery, self.publish, _TINY_BATCHES, _TINY_BATCH)
             while True:
                 started = trio.current_time()
                 try:
                     found, skipped = await self._workers.call(self._look)
-                except (OSError, RuntimeError) as error:  # links in a circle are the latter
+                except (OSError, RuntimeError) as error:  # a symlink loop raises RuntimeError
                     self._complain(error)
                     found, skipped = {}, {"": f"the folder cannot be read: {_reason(error)}"}
                 else:
@@ -294,12 +292,12 @@ class SharedFolder:
                 skipped.update(islice(self._refused.items(), MOST_SKIPPED))
                 folder = self._share.folder
                 self._skipped.update(self, {str(folder / name): why for name, why in skipped.items()})
-                # A database is looked at as soon as its next snapshot is allowed.
+                # Rescan as soon as a database's next snapshot is allowed.
                 due = [pacer.due - now for pacer in self._pacers.values() if pacer.due > now]
-                await trio.sleep(max(min([LOOK_INTERVAL, *due]), (now - started) / _SHARE_OF_TIME))
+                await trio.sleep(max(min([LOOK_INTERVAL, *due]), (now - started) / _MAX_SCAN_DUTY))
 
     async def _first_scan(self, found: Mapping[str, Look], now: float) -> None:
-        """Note which files were there before us, and which of them are published already."""
+        """Note which files existed at startup, and which of them are already published."""
         if self._live:
             return
         done: set[str] = set()
@@ -319,7 +317,7 @@ class SharedFolder:
         return look[1] if self._folders is None else self._folders.modified.get(name, 0)
 
     def _in_order(self, names: Iterable[str], found: Mapping[str, Look]) -> list[str]:
-        """Sort by mtime. Where it is coarse, `step-9` comes before `step-10`."""
+        """Sort by mtime. Break ties so that `step-9` comes before `step-10`."""
         return sorted(names, key=lambda name: (self._modified(name, found[name]), len(name), name))
 
     def _enqueue(self, names: list[str], usual: _Backlog, tiny: _Backlog) -> None:
@@ -335,14 +333,14 @@ class SharedFolder:
             backlog.add(name, seen.look)
 
     def _look(self) -> tuple[dict[str, Look], dict[str, str]]:
-        """Return what `look_through` yields, and what it skips; blocks."""
+        """Scan the folder; return (name -> stat signature, skipped name -> reason). Blocks."""
         skipped: dict[str, str] = {}
         if self._folders is not None:
             return self._folders.look_through(skipped), skipped
         return dict(look_through(self._share, self._renamed, skipped)), skipped
 
     def finished(self, found: Mapping[str, Look], now: float) -> list[str]:
-        """Take one look into account and return the names that are to be published now."""
+        """Process one scan, and return the names that are ready to publish."""
         gone = [name for name, seen in self._seen.items() if name not in found and not seen.busy]
         if not self._live and not self._share.as_:
             self._follow_renames(gone, found)
@@ -368,7 +366,7 @@ class SharedFolder:
                 ready.append(name)
             elif seen.preexisting:
                 settling.append(self._modified(name, look))
-        if settling:  # At a start, a file that looks renamed must not overtake older ones.
+        if settling:  # At startup, a file that looks renamed must not overtake older ones.
             oldest = min(settling)
             early = {name for name in ready if self._modified(name, found[name]) > oldest}
             ready = [name for name in ready if not (name in early and self._seen[name].preexisting)]
@@ -392,7 +390,7 @@ class SharedFolder:
         if self._folders is not None and self._folders.whole.get(name) == seen.look and seen.looks >= 2:
             return True
         _, mtime, ctime, inode, *_ = seen.look
-        # What is written to after the rename has one time for both again.
+        # A write after the rename makes ctime and mtime equal again.
         renamed = ctime > mtime and self._renamed.get(name) == inode
         return (renamed and seen.looks >= 2) or now - seen.since >= self._share.settle_seconds
 
@@ -444,9 +442,9 @@ class SharedFolder:
         return True
 
     def _note(self, name: str, look: Look, outcome: Outcome, started: float) -> None:
-        """Remember what became of a file, and when it is tried again."""
+        """Record the outcome of a file's publication, and when to retry it."""
         seen = self._seen[name]
-        reading: float | None = None  # seconds for which a database was read; None: as long as it all took
+        reading: float | None = None  # seconds spent reading a database; None: the whole attempt
         try:
             if isinstance(outcome, Exception):
                 raise outcome
@@ -466,13 +464,13 @@ class SharedFolder:
         except SnapshotPostponed as error:
             self._tell(SnapshotDeferred(str(self._share.folder / name), str(error)))
             now = trio.current_time()
-            seen.not_before = now + max(_TRY_AGAIN, now - started)
-            reading = 0.0  # most of that was waiting
+            seen.not_before = now + max(_RETRY_SECONDS, now - started)
+            reading = 0.0  # most of the attempt was spent waiting, not reading
         except (StoreError, TimedOut) as error:
             self._tell(StorageTrouble(f"{self._share.folder / name} is not published yet: {error}"))
-            seen.not_before = trio.current_time() + _TRY_AGAIN
+            seen.not_before = trio.current_time() + _RETRY_SECONDS
         except (OperationFailed, UsageError) as error:
-            # Torn, unsafe, or a name that is taken: the next attempt is when it changes.
+            # The file is corrupt or unsafe, or its name is taken: retry only when it changes.
             path = f"{self._share.folder / name} "
             text = str(error)
             self._refused[name] = f"it {text.removeprefix(path)}" if text.startswith(path) else text
@@ -502,10 +500,11 @@ def _reason(error: OSError | RuntimeError) -> str:
 def look_through(
     share: ShareFolder, renamed: dict[str, int] | None = None, skipped: dict[str, str] | None = None
 ) -> Iterator[tuple[str, Look]]:
-    """Yield name and look of every file that matches; blocks. Raises `OSError` for the folder itself.
+    """Yield (name, stat signature) for every matching file. Blocks.
 
-    `renamed` is given name and inode of each file that was just renamed into place, `skipped` name
-    and reason of each file or folder whose content should be published and cannot be.
+    Adds name -> inode to `renamed` for files that were just renamed into place, and name -> reason to
+    `skipped` for files and folders that should be published but cannot be. Raises `OSError` if the shared
+    folder itself is unreadable.
     """
     top = share.folder.resolve(strict=True)
     live = KINDS[share.kind].live
@@ -518,7 +517,7 @@ def look_through(
     while pending:
         below = pending.pop()
         try:
-            # Before the names are read: what is renamed meanwhile is seen to be so next time.
+            # Stat before listing, so that a concurrent rename is recognised by the next scan.
             changed = (top / below).stat().st_mtime_ns
             entries = list(os.scandir(top / below))
         except OSError as error:
@@ -531,7 +530,7 @@ def look_through(
             if entry.name == FETCHING:
                 continue
             name = f"{below}/{entry.name}" if below else entry.name
-            with suppress(OSError):  # It is told below.
+            with suppress(OSError):  # `_examine` reports the error below.
                 if entry.is_dir(follow_symlinks=False):
                     pending.append(name)
                     continue
@@ -546,10 +545,10 @@ def look_through(
                 if renamed is None:
                     pass
                 elif look.ctime <= look.mtime:
-                    renamed.pop(name, None)  # Written last: a chmod after that is no rename either.
-                elif abs(look.ctime - changed) < _ONE_INSTANT:
+                    renamed.pop(name, None)  # Its last change was a write, so a later chmod is no rename.
+                elif abs(look.ctime - changed) < _CLOCK_TICK_NS:
                     renamed[name] = look.inode
-                # A WAL lies beside the file, not beside a link to it.
+                # The WAL is next to the real file, not next to a symlink to it.
                 real = os.path.realpath(entry.path) if live and entry.is_symlink() else entry.path
                 yield name, look + (_sidecar(real + "-wal") if live else ())
 
@@ -557,9 +556,9 @@ def look_through(
 def _examine(
     entry: "os.DirEntry[str]", name: str, top: Path, matches: bool
 ) -> tuple[os.stat_result | None, str | None]:
-    """Return how a file looks that can be published, or why one cannot; two times None if there is no file.
+    """Return (stat, None) for a publishable file, (None, reason) to skip it, or (None, None) to ignore it.
 
-    A link to a folder is none: what lies in a folder is shared where it lies, if that is below `top`.
+    A symlink to a folder under `top` is ignored, because its files are published under their real paths.
     """
     try:
         found = entry.stat()
@@ -570,7 +569,7 @@ def _examine(
             return None, "it is a link that leads out of the shared folder"
     except FileNotFoundError:
         return None, "it is a link that leads nowhere" if matches and entry.is_symlink() else None
-    except (OSError, RuntimeError) as error:  # links in a circle are the latter
+    except (OSError, RuntimeError) as error:  # a symlink loop raises RuntimeError
         return None, f"it cannot be read: {_reason(error)}" if matches else None
     why = None if is_folder else check_artifact_name(name)
     return (None, why) if is_folder or why else (found, None)
@@ -578,81 +577,81 @@ def _examine(
 
 def _sidecar(path: str) -> Look:
     try:
-        return Signature.of(os.stat(path))  # noqa: PTH116  Called for every database at every look.
+        return Signature.of(os.stat(path))  # noqa: PTH116  Called for every database in every scan.
     except OSError:
         return ()
 
 
-# --- what is not published, and why --------------------------------------------------------
+# --- skipped files --------------------------------------------------------------------------------
 
-MOST_SKIPPED = 1000  # remembered of one `share:`
-MOST_LISTED = 100  # in `status`, and told in the log
+MOST_SKIPPED = 1000  # tracked per `share:`
+MOST_LISTED = 100  # listed in `status` and in the log
 
 
 class Skipped:
-    """What one peer skips in its shared folders: told once in the log, and listed while it lasts.
+    """The files that a peer skips in its shared folders. Each is logged once, and listed in `status`.
 
-    Both are bounded: a wrong folder can hold millions of files.
+    Both lists are bounded, because a misconfigured folder can hold millions of files.
     """
 
     def __init__(self) -> None:
-        self._found: dict[Hashable, Mapping[str, str]] = {}  # by `share:`; path -> why
-        self._told: dict[str, str] = {}
-        self._more = False  # whether it was said that there are more than the log names
+        self._found: dict[Hashable, Mapping[str, str]] = {}  # by `share:`; path -> reason
+        self._logged: dict[str, str] = {}
+        self._more = False  # whether the "more than N files" warning was logged
 
     def update(self, share: Hashable, found: Mapping[str, str]) -> None:
-        """Take what is skipped in one `share:` now, path -> why; what is not in it any more is mended."""
+        """Replace the skipped files (path -> reason) of one `share:`, and log the new ones."""
         if found == self._found.get(share, {}):
             return
         self._found[share] = found
         now = self.files()
-        self._told = {path: why for path, why in self._told.items() if path in now}
+        self._logged = {path: why for path, why in self._logged.items() if path in now}
         if not now:
             self._more = False
         for path, why in now.items():
-            if self._told.get(path) == why:
+            if self._logged.get(path) == why:
                 continue
-            if path not in self._told and len(self._told) >= MOST_LISTED:
+            if path not in self._logged and len(self._logged) >= MOST_LISTED:
                 if not self._more:
                     log.warning(
                         "more than %d shared files are not published: see `ringgossip status`", MOST_LISTED
                     )
                 self._more = True
                 return
-            self._told[path] = why
+            self._logged[path] = why
             log.warning("%s is not published: %s", path, why)
 
     def files(self) -> dict[str, str]:
-        """Return path -> why of everything that is skipped now."""
+        """Return path -> reason for all currently skipped files."""
         return {path: why for found in self._found.values() for path, why in found.items()}
 
     def shape(self) -> dict[str, Any]:
-        """Return what `status` shows: how many, and the first of them."""
+        """Return the `shared` section of `status`: the number of skipped files, and the first few."""
         files = self.files()
         listed = [{"path": path, "reason": why} for path, why in islice(files.items(), MOST_LISTED)]
         return {"skipped": len(files), "files": listed}
 
 
-# --- what no `match:` fits -----------------------------------------------------------------
+# --- files that fit no `match:` -------------------------------------------------------------------
 
 _UNSHARED_INTERVAL = 60.0
-_MOST_UNSHARED = 1000  # files that are remembered: more are not told more exactly
+_MAX_UNSHARED = 1000  # a scan stops counting at this many files
 
 
 class Unshared:
-    """One folder, with all the rules that are about it.
+    """Finds the files in one folder that fit none of its `share:` rules.
 
-    It is looked through once a minute. What lies still from one look to the next is counted,
-    and told when there is twice as much as was told.
+    The folder is scanned once a minute. Files that are unchanged between two scans are counted, and a new
+    warning is logged each time their number has doubled.
     """
 
     def __init__(self, shares: list[ShareFolder]) -> None:
         self._shares = shares
         self._before: dict[str, Look] = {}
-        self._told = 0
+        self._logged = 0
 
     def look(self) -> str | None:
-        """Look through the folder; return what is to be told. Blocks; raises `OSError`."""
+        """Scan the folder; return a warning to log, or None. Blocks; raises `OSError`."""
         everything = replace(self._shares[0], match="*")
         found: dict[str, Look] = {}
         for name, look in look_through(everything):
@@ -660,15 +659,15 @@ class Unshared:
             marks = last.startswith(".") or last.endswith(".writing")
             if not marks and not any(fnmatchcase(name, share.match) for share in self._shares):
                 found[name] = look
-                if len(found) >= _MOST_UNSHARED:
+                if len(found) >= _MAX_UNSHARED:
                     break
         still = [name for name, look in found.items() if self._before.get(name) == look]
         self._before = found
         if not still:
-            self._told = 0
-        if not still or len(still) < 2 * self._told:
+            self._logged = 0
+        if not still or len(still) < 2 * self._logged:
             return None
-        self._told = len(still)
+        self._logged = len(still)
         files = f"{len(still)} files fit" if len(still) > 1 else "1 file fits"
         return (
             f"not published from {self._shares[0].folder}: {files} no `match:` of `share:`, "
@@ -677,41 +676,40 @@ class Unshared:
 
 
 def by_folder(shares: Iterable[ShareFolder]) -> list[Unshared]:
-    """Return one for each folder, wherever it is named."""
+    """Group `shares` by folder, and return one `Unshared` per folder."""
     folders: dict[Path, list[ShareFolder]] = {}
     for share in shares:
         folders.setdefault(share.folder, []).append(share)
     for folder in [folder for folder, rules in folders.items() if any(rule.folders for rule in rules)]:
-        del folders[folder]  # What lies beside whole folders is nobody's mistake.
+        del folders[folder]  # Other files are expected next to folder artifacts.
     return [Unshared(rules) for rules in folders.values()]
 
 
 async def warn_of_unshared(shares: Iterable[ShareFolder], workers: Workers) -> None:
-    """Say so in the log, for ever."""
+    """Periodically log a warning about files that fit no `match:`."""
     folders = by_folder(shares)
     while True:
         for folder in folders:
             try:
                 told = await workers.call(folder.look)
             except (OSError, RuntimeError):
-                continue  # whoever shares it tells what is the matter with the folder itself
+                continue  # `SharedFolder` reports errors of the folder itself
             if told is not None:
                 log.warning("%s", told)
         await trio.sleep(_UNSHARED_INTERVAL)
 
 
-# --- folders that rsync fills -----------------------------------------------------------------
+# --- fetching with rsync --------------------------------------------------------------------------
+# Use rsync to copy finished files from a machine without a peer into a shared folder, which publishes them.
 #
-# Bring finished files by rsync from a machine without a peer into a shared folder, which publishes them.
-#
-# They are published under this node's name, since it alone can say what arrived: nobody over there signs
-# anything. From then on they are proven like all others. A file counts as finished over there when one look
-# after the other finds the same; until then it lies aside.
+# They are published under this node's name, because the remote machine signs nothing. From then on they are
+# verified like any other artifact. A file counts as finished when two consecutive rsync runs leave it
+# unchanged; until then it stays in a staging folder.
 
-LOOK_SECONDS = 30.0  # between two looks
-_LONGEST_PAUSE = 900.0  # after failures
-_PARTIAL = ".rsync-partial"  # in it lies what was broken off; the next look goes on with it
-_SOME_FAILED = (23, 24)  # of rsync: not all files could be read, or some vanished meanwhile
+LOOK_SECONDS = 30.0  # between rsync runs
+_MAX_BACKOFF = 900.0  # after failures
+_PARTIAL = ".rsync-partial"  # holds interrupted transfers, which the next run resumes
+_SOME_FAILED = (23, 24)  # rsync exit codes: some files were unreadable, or vanished
 _NOISE = (
     "rsync error:",
     "rsync: connection unexpectedly closed",
@@ -720,10 +718,10 @@ _NOISE = (
 
 
 def command_of(share: ShareFolder, hosts: Sequence[SshHost]) -> list[str]:
-    """Return the whole command; `hosts` say how to log in, or else the user's ssh configuration does."""
+    """Return the rsync command. The login comes from `hosts`, or else from the user's ssh configuration."""
     name, _, there = share.fetch.partition(":")
     host = next((each for each in hosts if each.node == name), None) or SshHost(node=name)
-    # A pattern without a slash means the same to rsync; with one, all is fetched.
+    # rsync reads a pattern without a slash as we do. For a pattern with a slash, fetch everything.
     only = (
         [f"--include={share.match}", "--exclude=*"] if share.match != "*" and "/" not in share.match else []
     )
@@ -736,12 +734,12 @@ def command_of(share: ShareFolder, hosts: Sequence[SshHost]) -> list[str]:
 
 
 class FetchedFolder:
-    """One `share:` with `fetch:`."""
+    """Runs rsync for one `share:` entry with `fetch:`."""
 
     def __init__(
         self, share: ShareFolder, hosts: Sequence[SshHost], workers: Workers, skipped: Skipped
     ) -> None:
-        """`skipped` is told when nothing can be fetched, and why."""
+        """Fetch failures are recorded in `skipped`."""
         self._share = share
         self._command = command_of(share, hosts)
         self._workers = workers
@@ -749,19 +747,19 @@ class FetchedFolder:
         self._before: dict[Path, Signature] = {}
 
     async def run(self) -> None:
-        """Fetch what is new, for ever."""
+        """Fetch new files until cancelled, with exponential backoff after failures."""
         pause = LOOK_SECONDS
         while True:
             why = await self._fetch()
-            pause = min(2 * pause, _LONGEST_PAUSE) if why else LOOK_SECONDS
+            pause = min(2 * pause, _MAX_BACKOFF) if why else LOOK_SECONDS
             self._skipped.update(self, {self._share.fetch: f"it cannot be fetched: {why}"} if why else {})
             await trio.sleep(pause)
 
     async def _fetch(self) -> str:
-        """Have one look, and return why it failed; empty: it did not."""
-        aside = self._share.folder / FETCHING
+        """Run rsync once; return the error, or an empty string on success."""
+        staging = self._share.folder / FETCHING
         try:
-            await self._workers.call(lambda: aside.mkdir(parents=True, exist_ok=True))
+            await self._workers.call(lambda: staging.mkdir(parents=True, exist_ok=True))
             done = await trio.run_process(
                 self._command, check=False, capture_stderr=True, stdout=subprocess.DEVNULL
             )
@@ -776,18 +774,18 @@ class FetchedFolder:
         return why if done.returncode else ""
 
     def _take(self) -> None:
-        """Move to its place what the last look left as it was; blocks."""
-        aside = self._share.folder / FETCHING
+        """Move the staged files that the last rsync run left unchanged into the shared folder. Blocks."""
+        staging = self._share.folder / FETCHING
         found = {}
-        for folder, _, names in os.walk(aside, topdown=False):
+        for folder, _, names in os.walk(staging, topdown=False):
             for name in names if Path(folder).name != _PARTIAL else ():
                 path = Path(folder, name)
                 found[path] = Signature.of(path.stat())
                 if self._before.get(path) == found[path]:
-                    place = self._share.folder / path.relative_to(aside)
+                    place = self._share.folder / path.relative_to(staging)
                     place.parent.mkdir(parents=True, exist_ok=True)
                     path.replace(place)
                     del found[path]
-            with suppress(OSError):  # It is not empty.
+            with suppress(OSError):  # fails if the folder is not empty
                 Path(folder).rmdir()
         self._before = found

@@ -1,8 +1,8 @@
-"""Watch for notices that this machine is about to go away.
+"""Watch for notices that this machine is about to be terminated.
 
-A notice is a file that appears, an address that answers 200, or what the metadata
-service of a cloud provider says. They come 30 seconds to an hour ahead, and one may
-follow another: a maintenance in an hour, then a preemption in 30 seconds.
+A notice is a file that appears, a URL that returns 200, or an entry in the cloud provider's
+metadata service. Notices come 30 seconds to an hour ahead, and one may follow
+another: for example, maintenance in an hour, then a preemption in 30 seconds.
 
 Sources: Amazon EC2 User Guide, Spot Instance interruption notices; Google Compute
 Engine, Create and use Spot VMs, and Query metadata server for maintenance event
@@ -21,10 +21,10 @@ from ringgossip.config.settings import Termination
 from ringgossip.errors import OperationFailed
 from ringgossip.events import Event, TerminationNoticesUnavailable
 
-# Azure may take two minutes to answer the first question. Later than this, something is wrong.
+# Azure may take two minutes to answer the first request. A longer silence means a real problem.
 _SILENCE = 150.0
 
-# Who says that this machine goes away, and how many seconds a drain may take (None: as configured).
+# (description of the notice, seconds available for draining or None for the configured time)
 Notice = tuple[str, float | None]
 
 
@@ -34,39 +34,39 @@ async def watch_termination(
     tell: Callable[[Event], None],
     silence: float = _SILENCE,
 ) -> None:
-    """Await `noticed` for every new notice; return at once if there is nowhere to look.
+    """Await `noticed` for every new notice; return at once if no source of notices is configured.
 
-    After `silence` seconds without a proper answer of the provider, tell so once.
+    If the provider gives no valid answer for `silence` seconds, emit one event through `tell`.
     """
     async with trio.open_nursery() as nursery:
-        for look in _places(termination):
-            nursery.start_soon(_watch, look, termination.every_seconds, noticed, tell, silence)
+        for poll in _pollers(termination):
+            nursery.start_soon(_watch, poll, termination.every_seconds, noticed, tell, silence)
 
 
-def _places(termination: Termination) -> list[Callable[[], Notice | None]]:
-    """Return a function for each place to look at; they block."""
-    places: list[Callable[[], Notice | None]] = []
+def _pollers(termination: Termination) -> list[Callable[[], Notice | None]]:
+    """Return a blocking poll function for each configured source of notices."""
+    pollers: list[Callable[[], Notice | None]] = []
     if termination.file is not None:
-        places.append(partial(_file_notice, termination.file))
+        pollers.append(partial(_file_notice, termination.file))
     if termination.url is not None:
-        places.append(partial(url_notice, termination.url))
+        pollers.append(partial(url_notice, termination.url))
     if termination.provider is not None:
-        places.append(partial(provider_notice, termination.provider, termination.endpoint))
-    return places
+        pollers.append(partial(provider_notice, termination.provider, termination.endpoint))
+    return pollers
 
 
 async def _watch(
-    look: Callable[[], Notice | None],
+    poll: Callable[[], Notice | None],
     interval: float,
     noticed: Callable[[str, float | None], Awaitable[None]],
     tell: Callable[[Event], None],
     silence: float,
 ) -> None:
     seen: set[str] = set()
-    answered: float | None = trio.current_time()  # None: it was told that nobody answers
+    answered: float | None = trio.current_time()  # None once the outage has been reported
     while True:
         try:
-            notice = await trio.to_thread.run_sync(look, abandon_on_cancel=True)
+            notice = await trio.to_thread.run_sync(poll, abandon_on_cancel=True)
         except OperationFailed as error:
             if answered is not None and trio.current_time() - answered >= silence:
                 answered = None
@@ -88,58 +88,58 @@ def _file_notice(path: Path) -> Notice | None:
 
 # --- over HTTP -----------------------------------------------------------------------------
 
-_TIMEOUT = 2.0  # seconds for an answer: it comes from the machine's own host
-_MOST = 1024 * 1024  # bytes of an answer that are read
+_TIMEOUT = 2.0  # seconds; the service runs on the VM's own host
+_MAX_BODY = 1024 * 1024  # bytes read from a response
 
 
 def url_notice(url: str) -> tuple[str, None] | None:
-    """Return the address if it answers with 200, which is the notice."""
+    """Return a notice if `url` responds with status 200."""
     try:
-        _ask(url)
+        _call(url)
     except (OSError, ValueError):
         return None
     return url, None
 
 
 def provider_notice(provider: str, endpoint: str | None) -> tuple[str, float] | None:
-    """Return what the provider says, and how many seconds a drain may take; None: the machine stays.
+    """Return the provider's notice and the seconds available for draining; None if there is no notice.
 
-    Raises `OperationFailed` if its metadata service does not answer as documented.
+    Raises `OperationFailed` if the metadata service does not answer as documented.
     """
     service = _SERVICES[provider]
     base = (endpoint or service.endpoint).rstrip("/")
     try:
-        said = service.look(base)
+        notice_text = service.look(base)
     except OSError as error:
         raise OperationFailed(f"no answer from {base}: {error.strerror or error}") from None
     except (ValueError, LookupError, TypeError):
         raise OperationFailed(f"{base} does not answer as {provider} documents it") from None
-    return None if said is None else (f"{provider}: {said}", service.seconds)
+    return None if notice_text is None else (f"{provider}: {notice_text}", service.seconds)
 
 
 class _Status(OSError):
-    """An answer with an HTTP status that is an error."""
+    """An HTTP response with an error status."""
 
     def __init__(self, code: int, text: str) -> None:
         super().__init__(text)
         self.code = code
 
 
-def _ask(url: str, headers: Mapping[str, str] | None = None, method: str = "GET") -> str:
-    """Return the body of an answer 200; raises `OSError` if none comes, `ValueError` for rubbish."""
-    # Imported only where it is used: urllib costs memory.
+def _call(url: str, headers: Mapping[str, str] | None = None, method: str = "GET") -> str:
+    """Return the body of a 200 response. Raises `OSError` on failure, `ValueError` for a bad response."""
+    # Imported lazily, because urllib costs memory.
     from http.client import HTTPException
     from urllib.error import HTTPError, URLError
     from urllib.request import ProxyHandler, Request, build_opener
 
-    # No proxy: the address is the host's own, and a proxy would answer in its place.
+    # Bypass proxies: the address is local to this machine, and a proxy would answer for its own host.
     opener = build_opener(ProxyHandler({}))
     try:
         request = Request(url, headers=dict(headers or {}), method=method)
         with opener.open(request, timeout=_TIMEOUT) as answer:
             if answer.status != 200:
                 raise ValueError(f"{url} answers with status {answer.status}")
-            return str(answer.read(_MOST), "utf-8", "replace")
+            return str(answer.read(_MAX_BODY), "utf-8", "replace")
     except HTTPError as error:
         error.close()
         raise _Status(error.code, str(error)) from None
@@ -151,15 +151,15 @@ def _ask(url: str, headers: Mapping[str, str] | None = None, method: str = "GET"
         raise ValueError(str(error)) from None
 
 
-# --- what each provider documents ---------------------------------------------------------
+# --- the providers' metadata services -------------------------------------------------------------
 
 
 def _aws(endpoint: str) -> str | None:
-    """IMDSv2 wants a session token, which lasts for this one look; 404: no interruption is planned."""
+    """Poll EC2's IMDSv2 with a fresh session token. A 404 means that no interruption is planned."""
     latest = f"{endpoint}/latest"
-    token = _ask(f"{latest}/api/token", {"X-aws-ec2-metadata-token-ttl-seconds": "60"}, "PUT")
+    token = _call(f"{latest}/api/token", {"X-aws-ec2-metadata-token-ttl-seconds": "60"}, "PUT")
     try:
-        answer = _ask(f"{latest}/meta-data/spot/instance-action", {"X-aws-ec2-metadata-token": token})
+        answer = _call(f"{latest}/meta-data/spot/instance-action", {"X-aws-ec2-metadata-token": token})
     except _Status as error:
         if error.code == 404:
             return None
@@ -169,14 +169,14 @@ def _aws(endpoint: str) -> str | None:
 
 
 def _gcp(endpoint: str) -> str | None:
-    """The answer is in the body. A migration is no notice: the machine lives on elsewhere."""
+    """Poll GCP's metadata server. A live migration is not a notice, because the VM keeps running."""
     instance, headers = f"{endpoint}/computeMetadata/v1/instance", {"Metadata-Flavor": "Google"}
-    preempted = _ask(f"{instance}/preempted", headers).strip()
+    preempted = _call(f"{instance}/preempted", headers).strip()
     if preempted == "TRUE":
         return "preempted"
     if preempted != "FALSE":
         raise ValueError(f"instance/preempted is {preempted[:40]!r}, neither TRUE nor FALSE")
-    event = _ask(f"{instance}/maintenance-event", headers).strip()
+    event = _call(f"{instance}/maintenance-event", headers).strip()
     return event if event == "TERMINATE_ON_HOST_MAINTENANCE" else None
 
 
@@ -185,9 +185,9 @@ _AZURE_LEAVES = ("Preempt", "Terminate", "Redeploy")
 
 
 def _azure(endpoint: str) -> str | None:
-    """Events of the whole placement group arrive here: `Resources` names the machines they are about."""
+    """Poll Azure's Scheduled Events. They cover the placement group, so filter them by `Resources`."""
     headers = {"Metadata": "true"}
-    answer = json.loads(_ask(f"{endpoint}/metadata/scheduledevents?api-version=2020-07-01", headers))
+    answer = json.loads(_call(f"{endpoint}/metadata/scheduledevents?api-version=2020-07-01", headers))
     leaving = [event for event in answer["Events"] if event["EventType"] in _AZURE_LEAVES]
     if not leaving:
         return None
@@ -199,9 +199,9 @@ def _azure(endpoint: str) -> str | None:
 
 
 def _azure_name(endpoint: str, headers: Mapping[str, str]) -> str | None:
-    """Return this machine's name; None if it cannot be learnt: then every event is taken for ours."""
+    """Return this VM's name, or None if it is unavailable; the caller then treats every event as ours."""
     try:
-        name = _ask(f"{endpoint}/metadata/instance/compute/name?api-version=2021-02-01&format=text", headers)
+        name = _call(f"{endpoint}/metadata/instance/compute/name?api-version=2021-02-01&format=text", headers)
     except (OSError, ValueError):
         return None
     return name.strip().casefold() or None
@@ -209,11 +209,11 @@ def _azure_name(endpoint: str, headers: Mapping[str, str]) -> str | None:
 
 @dataclass(frozen=True, slots=True)
 class _Service:
-    """A provider's metadata service: where it is, how to look, and how long a drain may take."""
+    """A provider's metadata service: its URL, its poll function, and the time available for draining."""
 
     endpoint: str
     look: Callable[[str], str | None]
-    seconds: float  # the shortest documented notice, less one look and a moment to end
+    seconds: float  # the shortest documented notice, minus one poll interval and time to shut down
 
 
 _SERVICES: Mapping[str, _Service] = {

@@ -1,7 +1,7 @@
 """`wait_for`: wait until the newest obtainable version of a name is here.
 
-The target is fixed when the call begins, so an author that publishes faster than we download cannot make
-the caller wait for ever. It only moves down, when the version turns out to have no living holder.
+The target version is fixed when the call begins, so an author that publishes faster than we download cannot
+make the caller wait forever. The target only moves to an older version, if it has no live holder.
 """
 
 from collections.abc import Callable
@@ -17,7 +17,7 @@ from ringgossip.node.engine import Engine
 from ringgossip.node.event_listeners import Audience
 from ringgossip.protocol.policy.eligibility import No
 
-FIRST_EXCHANGE = 10.0  # seconds after the start for which a wait holds out for the cluster's catalog
+FIRST_EXCHANGE = 10.0  # for this many seconds after startup, a wait first needs a catalog exchange
 _EXCHANGE_POLL = 0.1
 _POLL = 0.5  # Changes without an event are noticed after this long.
 
@@ -47,7 +47,7 @@ def _latest(records: list[Record | None]) -> Record | None:
 
 
 class Waiter:
-    """Carries out the waits of one peer."""
+    """Implements `wait_for` for one peer."""
 
     def __init__(
         self, engine: Engine, audience: Audience, contents: Contents, still_open: Callable[[], None]
@@ -120,7 +120,8 @@ class Waiter:
 
     def _listed(self, query: Query) -> list[Record]:
         listed = [record for record in self._records(query) if not self._engine.core.catalog.unlisted(record)]
-        return [record for record in listed if record.name == listed[0].name]  # a file goes before a folder
+        # a file takes precedence over a folder
+        return [record for record in listed if record.name == listed[0].name]
 
     def _local(self, newest: Record) -> Record | None:
         """Return the newest version of an artifact that can be read here, also on a shared disk."""

@@ -146,7 +146,7 @@ class _Site:
     pages: Pages
     check: HostCheck
     note_fault: NoteFault
-    open_slots: Slots
+    places: Slots
 
 
 @asynccontextmanager
@@ -194,7 +194,7 @@ async def serving_pages(
 async def _accept(
     listener: trio.SocketListener, site: _Site, scope: trio.CancelScope, nursery: trio.Nursery
 ) -> None:
-    open_slots = site.open_slots
+    open_slots = site.places
     async with listener:
         with scope:
             while True:
@@ -215,7 +215,7 @@ async def _accept(
 
 async def _connection(stream: trio.SocketStream, site: _Site, slot: trio.CancelScope) -> None:
     ends = trio.current_time() + _CONNECTION_SECONDS
-    open_slots = site.open_slots
+    open_slots = site.places
 
     def on_idle() -> None:
         if slot in open_slots:

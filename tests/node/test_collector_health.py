@@ -76,7 +76,7 @@ async def test_source_that_kills_the_process_degrades_and_costs_only_itself(
     nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ringgossip.node.collecting.command", lambda _: [sys.executable, "-c", KILLED])
-    monkeypatch.setattr("ringgossip.node.collecting._FIRST_PAUSE", 0.05)
+    monkeypatch.setattr("ringgossip.node.collecting._MIN_BACKOFF", 0.05)
     async with collecting(nodes, tmp_path) as peer:
         await peer.publish("games", make(tmp_path / "a.db", [1]))
         await peer.publish("games", make(tmp_path / "b.db", [2]))

@@ -329,7 +329,7 @@ async def test_a_closed_peer_says_so(config, tmp_path) -> None:
 async def test_a_member_whose_certificate_ends_is_none_any_more_and_its_files_stay(
     config, tmp_path, monkeypatch, set_date_ahead
 ):
-    monkeypatch.setattr("ringgossip.node.engine._CALENDAR_LOOK", 0.1)
+    monkeypatch.setattr("ringgossip.node.engine._CALENDAR_INTERVAL", 0.1)
     monkeypatch.setattr("ringgossip.net.links._WATCH_INTERVAL", 0.1)
     create_cluster(tmp_path / "authority", "ringrift")
     here = [enroll(tmp_path / "authority", name) for name in ("alice", "bob")]
@@ -392,7 +392,7 @@ async def test_strangers_at_many_addresses_cost_two_lines_and_are_counted(config
 async def test_strangers_learn_no_name_once_all_members_know_how_to_show_themselves(
     config, monkeypatch
 ) -> None:
-    monkeypatch.setattr("ringgossip.node.engine._CALENDAR_LOOK", 0.1)
+    monkeypatch.setattr("ringgossip.node.engine._CALENDAR_INTERVAL", 0.1)
 
     def shown(address: Address) -> bytes:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -231,7 +231,7 @@ async def test_a_folder_whose_link_leads_in_a_circle_is_told_and_ends_nothing(co
 @pytest.mark.trio
 async def test_what_our_disk_refused_is_published_when_it_takes_it(configs, tmp_path, monkeypatch) -> None:
     # The file does not change any more: whoever gives up at the first attempt never publishes it.
-    monkeypatch.setattr(shared_folders, "_TRY_AGAIN", 0.1)
+    monkeypatch.setattr(shared_folders, "_RETRY_SECONDS", 0.1)
     shared = tmp_path / "shared"
     shared.mkdir()
     persist, refusals = Store.persist_all, ["the index cannot be written: the disk is full"] * 2
