@@ -1,11 +1,11 @@
-"""Decide what is beyond this node's `keep:`: which copies may go, and what is not worth pulling.
+"""Apply this node's `keep:` rules: which copies may be evicted, and what is not worth downloading.
 
 A version's age runs from the earlier of its publication and the time this node first saw its record. The
-second matters only for records of 0.1.0 and 0.2.0, which have no publication time, and for authors whose
-clock is ahead; only then is it stored.
+first-seen time matters, and is stored, only for records of 0.1.0 and 0.2.0, which have no publication time,
+and for authors whose clock is ahead.
 
-What `keep:` would evict at once is treated as evicted: it is pulled only if a user asks for it, or if
-another node offers it because copies fall short.
+A version that `keep:` would evict immediately is treated as already evicted: it is downloaded only if a user
+requests it, or if another node offers it because it has too few copies.
 """
 
 from collections.abc import Iterable
@@ -58,13 +58,14 @@ class KeepRules:
         self._time = 0  # Unix milliseconds at the last input; 0 before the first reading of the clock
         self._first_seen: dict[ArtifactKey, dict[int, int]] = {}  # by sequence
         self._persisted: dict[ArtifactKey, int] = {}
-        # By kind: the newest version that is beyond the rules, and how many more records that serves.
+        # kind -> (newest version that the rules evict, new records left until this is recomputed).
         self._cutoffs: dict[str, tuple[_Order | None, int]] = {}
 
     # --- age ----------------------------------------------------------------------------------------
 
     def restore(self, flags: Iterable[tuple[ArtifactKey, str, int]], held: Iterable[Record]) -> None:
-        """Take the persisted times. One is stored per artifact, and stands for all of its held versions."""
+        """Restore the persisted first-seen times: one per artifact, which applies to all its held versions.
+        """
         self._persisted = {key: number for key, flag, number in flags if flag == _FIRST_SEEN}
         for record in held:
             if record.key in self._persisted:
@@ -76,7 +77,7 @@ class KeepRules:
         self._cutoffs.clear()
 
     def admitted(self, record: Record, now: float) -> None:
-        """Note when a listed record of another node was first seen."""
+        """Record when a listed record of another node was first seen."""
         self._time = int(1000 * self._clock.wall(now))
         if not 0 < record.life.published_at <= self._time + _TOLERANCE:
             held = self._placement.held_sequence(record.key)
@@ -147,13 +148,13 @@ class KeepRules:
         return found
 
     def would_evict(self, record: Record) -> bool:
-        """Return whether a version that is not here would be beyond `keep:` as soon as it arrived."""
+        """Return whether `keep:` would evict a version that we lack as soon as it arrived."""
         settings = self._rules.settings
         rules = [rule for rule in settings.keep if rule.kind == record.kind]
         if not rules or record.origin == self._name or self._flags.is_pinned(record.key):
             return False
         if settings.collects and KINDS[record.kind].live:
-            return False  # The collector must read it once; after that it is evicted, which is remembered.
+            return False  # The collector must read it once; its eviction is then remembered.
         if not self._time:
             return True  # The first scan of the catalog decides, a few seconds after the start.
         order = self._order(record)

@@ -1,7 +1,8 @@
-"""Count where copies of a version lie and how many are wanted, and choose who is offered another one.
+"""Count the copies of a version, compute how many are wanted, and choose peers to offer another one to.
 
-Copies count by place: peers of one storage group share a disk and are one place.
-Neither our own place nor the origin's counts (see `strategy.wanting`).
+Copies are counted per failure domain (`place`): peers in one storage group share a disk and count once.
+Neither our own failure domain nor the origin's counts (see `policy.wanting`). A "spot" is an ephemeral node
+that repair spares from holding games once a non-ephemeral ("lasting") node has them.
 """
 
 from collections.abc import Iterable
@@ -26,7 +27,7 @@ _NORMAL, _HIGH, _CRITICAL = map(PRIORITIES.index, ("normal", "high", "critical")
 
 
 class Placement:
-    """What this peer knows about copies, its own and those of others."""
+    """This peer's view of all copies, its own and those of other peers."""
 
     def __init__(
         self,
@@ -50,16 +51,16 @@ class Placement:
         self._versions = versions
         self._replica_map = replica_map
         self._rng = rng
-        self.leaving = False  # this node drains: it takes nothing more, and its own copies count no longer
-        self.spares_spots = True  # False during a drain, for which an ephemeral node is better than none
-        # Artifacts whose newest version no living member holds (`survivors`): the version that counts
-        # instead, or None if the artifact is lost.
+        self.leaving = False  # draining: this node accepts nothing new, and its own copies do not count
+        self.spares_spots = True  # False during a drain, when an ephemeral holder is better than none
+        # Artifacts whose newest version no live member holds (see `survivors`), each with its fallback
+        # version, or None if the artifact is lost.
         self.fallbacks: dict[ArtifactKey, Record | None] = {}
 
-    # --- who has it ----------------------------------------------------------------------------
+    # --- holders ----------------------------------------------------------------------------------
 
     def current(self, newest: Record) -> Record | None:
-        """Return the version that counts in place of the catalog's newest record; None: it is lost."""
+        """Return the current version: `newest` or its fallback; None if the artifact is lost."""
         return self.fallbacks.get(newest.key, newest)
 
     def living(self, peers: Iterable[PeerId]) -> list[PeerId]:
@@ -68,7 +69,7 @@ class Placement:
         return [peer for peer in peers if peer in alive]
 
     def held_sequence(self, key: ArtifactKey) -> int:
-        """Return the sequence of the newest version here; 0: there is none."""
+        """Return the sequence of the newest version held here; 0 if there is none."""
         held = self._versions.visible(key)
         return 0 if held is None else held.sequence
 
@@ -79,12 +80,12 @@ class Placement:
         return held if held is not None and held.sequence >= version_of(entry)[0] else None
 
     def holders(self, record: Record) -> list[PeerId]:
-        """Return who holds this or a later version, ourselves included."""
+        """Return the peers that hold this or a later version, including this peer."""
         holders = [peer for peer in self._replica_map.confirmed(record) if peer != self._me]
         return [*holders, self._me] if self.held_sequence(record.key) >= record.sequence else holders
 
     def sources(self, record: Record) -> list[PeerId]:
-        """Return which others can be asked for this very version: those who said so, and its origin."""
+        """Return the other peers that may serve this exact version: its known holders and its origin."""
         known = self._replica_map.holders(record)
         known += [peer for peer in self._replica_map.rollback_sources(record) if peer not in known]
         origin = self._membership.peer_named(record.origin)
@@ -92,15 +93,15 @@ class Placement:
             known.append(origin)
         return [peer for peer in known if peer != self._me]
 
-    # --- at how many places ----------------------------------------------------------------------
+    # --- counting copies --------------------------------------------------------------------------
 
     def _places(self, record: Record) -> dict[object, None]:
-        """Return the places with copies that count."""
+        """Return the failure domains whose copies count."""
         places: dict[object, None] = {}
         there = self._membership.alive()
         for peer in self._replica_map.confirmed(record):
             candidate = self._rules.candidate(peer)
-            # Who was lost a moment ago comes back, mostly.
+            # Count a recently lost peer too: it usually comes back.
             if candidate is not None and (peer in there or self._rules.is_remembered(peer)):
                 places[candidate.place] = None
         places.pop(self._rules.myself().place, None)
@@ -114,7 +115,7 @@ class Placement:
         return None if home is None else self._rules.candidate(home)
 
     def copies(self, record: Record) -> int:
-        """Return at how many other places this or a later version is."""
+        """Return the number of other failure domains that hold this or a later version."""
         return len(self._places(record))
 
     def is_lasting(self, peer: PeerId) -> bool:
@@ -139,12 +140,12 @@ class Placement:
         return len(places) >= 2
 
     def wanted(self, record: Record) -> int:
-        """Return how many copies at other places are wanted."""
+        """Return the target number of copies in other failure domains."""
         copies = self._rules.settings.copies_of(record.kind)
         if record.origin == self._name:
             copies = max(copies, self._rules.plan(record.kind).copies)
         elif not self.leaving:
-            copies = max(0, copies - 1)  # our own counts
+            copies = max(0, copies - 1)  # our own copy is one of them
         if not self.spares_spots or not self.is_archived(record):
             return copies
         # Copies that only ephemeral nodes could hold are not missing.
@@ -152,26 +153,26 @@ class Placement:
         return census.without_spots(copies, (self._name, record.origin))
 
     def is_archived(self, record: Record) -> bool:
-        """Return whether these are games that a lasting node holds: repair then leaves spots out."""
+        """Return whether this is a games artifact that a lasting node holds; repair then skips spots."""
         if not KINDS[record.kind].live:
             return False
         return any(map(self.is_lasting, self.living(self.holders(self.current(record) or record))))
 
     def is_spared(self, peer: PeerId, record: Record) -> bool:
-        """Return whether a member that was chosen to hold a version need not get it after all."""
+        """Return whether a member chosen to hold a version is exempt: a spot that lacks archived games."""
         if not self._is_spot(peer, record.kind) or not self.is_archived(record):
             return False
         return peer not in self.holders(self.current(record) or record)
 
     def attainable(self, record: Record) -> int:
-        """Return at how many other places there could be copies now."""
+        """Return how many of the wanted copies are possible with the members that are alive now."""
         places = self._places(record)
         for candidate in self._receivers(record):
             places[candidate.place] = None
         return min(self.wanted(record), len(places))
 
     def most_copies(self, kind: str) -> int:
-        """Return at how many other places copies could be, if all members that we know were here."""
+        """Return how many other failure domains could hold a copy if all known members were alive."""
         me, places = self._rules.myself(), dict[object, None]()
         for member in self._membership.members():
             candidate = None if member.peer == self._me else self._rules.candidate(member.peer)
@@ -179,13 +180,13 @@ class Placement:
             if candidate is None or ended:
                 continue
             verdict = may_push(me, candidate, kind)
-            # A full disk is a reason for an alarm, a rule is none.
+            # A peer with a full disk counts, so that it raises the alarm; one excluded by a rule does not.
             if verdict or (isinstance(verdict, No) and verdict.code == "disk"):
                 places[candidate.place] = None
         return len(places)
 
     def enough(self, record: Record, holders: Iterable[PeerId]) -> bool:
-        """Tell whether these holders lie in enough distinct places to do without our copy."""
+        """Return whether these holders cover enough failure domains for our copy to be evicted."""
         origin = self._origin(record)
         mine = [self._rules.myself().place, *([] if origin is None else [origin.place])]
         candidates = [self._rules.candidate(peer) for peer in holders]
@@ -193,7 +194,7 @@ class Placement:
         return len(dict.fromkeys(places)) >= max(1, self._rules.settings.copies_of(record.kind))
 
     def answers_for(self, record: Record) -> bool:
-        """Tell whether it is up to us to see that this version has its copies."""
+        """Return whether this peer is responsible for repairing this version's copy count."""
         newest = self._catalog.get(record.key)
         if newest is None or self._versions.visible(record.key) != record or self.current(newest) != record:
             return False
@@ -207,10 +208,10 @@ class Placement:
         others = [peer for peer in self._replica_map.confirmed(record) if peer in there and peer != self._me]
         return not others if self.leaving else all(self._me < peer for peer in others)
 
-    # --- one more -----------------------------------------------------------------------------------
+    # --- offers -----------------------------------------------------------------------------------
 
     def _receivers(self, record: Record) -> list[Candidate]:
-        """Return who is there and may be given this by us, wherever copies are already."""
+        """Return the live peers that we may push this version to, whether or not they already hold it."""
         me, set_ = self._rules.myself(), self._rules.catalog.set_of(record)
         found, archived = [], self.spares_spots and self.is_archived(record)
         for peer in self._membership.alive():
@@ -225,7 +226,7 @@ class Placement:
         return found
 
     def offer_to_spots(self, record: Record, copies: int, tried: dict[PeerId, None]) -> Out:
-        """A caller waits for `copies`: request them from the chosen spots that repair leaves out."""
+        """Offer a version to the chosen spots that repair skips, because a caller waits for `copies`."""
         census = self._rules.census(self._catalog.set_of(record))
         chosen = census.holders(record.key.hash, record.origin)
         alive = [one.peer for one in chosen if one.peer in self._membership.alive() and one.peer != self._me]
@@ -244,10 +245,10 @@ class Placement:
     def offer(
         self, record: Record, count: int, tried: dict[PeerId, None], insist: bool, linked: bool = False
     ) -> Out:
-        """Offer it to up to `count` peers that lack it and are not in `tried`, to which they are added.
+        """Offer a version to up to `count` peers that lack it and are not in `tried`; add them to `tried`.
 
-        `insist`: also to those that would not be chosen by the rules, and before everything else.
-        `linked`: only to those that can pull it at once.
+        `insist`: also offer it to peers that the placement rules did not choose, at high priority.
+        `linked`: offer it only to peers with an open link, which can download it immediately.
         """
         places, set_ = self._places(record), self._rules.catalog.set_of(record)
         holders = self._rules.census(set_).holders(record.key.hash, record.origin)
@@ -262,7 +263,7 @@ class Placement:
         }
         weights = {peer: push_weight(candidate).value for peer, candidate in pool.items()}
         order = sample(weights, len(weights), self._rng)
-        # A machine that may vanish as we may is asked last, and those that should have it anyway first.
+        # Ephemeral peers last; within each group, the peers chosen by the placement rules first.
         order.sort(key=lambda peer: (pool[peer].ephemeral, peer not in chosen))
         priority = _NORMAL if not insist else _CRITICAL if self.leaving else _HIGH
         out: Out = []

@@ -1,4 +1,4 @@
-"""Make more copies of what we hold: repair, the drain, and the pushes that a strategy began."""
+"""Make more copies of what this peer holds: repair, drain, and tracking of a strategy's initial pushes."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -25,28 +25,25 @@ from ringgossip.protocol.upload.serving import Serving
 from ringgossip.strategies import Plan
 
 # --- repair -----------------------------------------------------------------------------------
+# A new version is offered immediately to the peers that `rules` chooses. While it has too few copies it is
+# offered again in each cycle of its plan, the most endangered version first: to its chosen holders, or under
+# a write-through plan to any eligible peer. A drain suspends these cycles until its deadline, and keeps few
+# offers in flight so that a slow uplink carries the most endangered data first.
 #
-# What is published is offered at once (`rules` says to whom); what still has too few copies is offered again
-# each cycle of its plan, the most endangered first, to those who should have it, and for write-through plans
-# to whoever may. A drain does nothing else until the time is over: few offers at a time, so that a thin
-# uplink carries the most endangered first.
+# The chosen holders may be unreachable: two peers that both cannot accept connections never link. So if no
+# peer is downloading a version, and it has no copy after half a cycle or too few after two cycles, it is
+# offered to any eligible linked peer. The chosen holders then download it from there.
 #
-# Those who should have it may be out of reach: of two peers that both cannot accept a connection neither can
-# link the other. What nobody pulls from us and has no copy after half a cycle, or too few after two, is
-# offered to whoever is linked and may; those who should have it get it there.
-#
-# For what another node published we answer only when that node is gone and no holder with a smaller id is
-# there: somebody always does, and nobody twice.
-#
-# Source: reference, "Sync Strategies" (write-through, ephemeral); field notes, incidents 13 and 15.
+# This peer repairs another node's artifact only if that node is gone and no live holder has a smaller peer
+# id, so exactly one holder is responsible.
 
-_IN_ONE_CYCLE = 200  # offers
+_MAX_OFFERS_PER_CYCLE = 200  # offers
 _ONLY_HERE = 600.0  # seconds without another copy until our own artifact degrades the health verdict
-# Cycles after which others than the chosen holders are asked. A guess: longer than a restart,
-# shorter than the wait until somebody looks at the alarm.
+# Cycles until a version is offered beyond its chosen holders. An estimate: longer than a restart, shorter
+# than an operator's reaction to the alarm.
 _OUT_OF_REACH_ALONE = 0.5
 _OUT_OF_REACH = 2.0
-# Under way at one time in a drain.
+# Limits on the artifacts and bytes in flight during a drain.
 _DRAIN_ITEMS = 256
 _DRAIN_BYTES = 2 * 2**20
 
@@ -60,12 +57,12 @@ class _Item:
     copies: int
     quality: float | None
     tried: dict[PeerId, None] = field(default_factory=dict)
-    declined: dict[PeerId, None] = field(default_factory=dict)  # of those that were tried
+    declined: dict[PeerId, None] = field(default_factory=dict)  # a subset of `tried`
     offered_at: float = -NEVER
     copied_at: float = -NEVER  # when another node last had, or confirmed, any version of the artifact
 
     def begin_round(self) -> None:
-        """Everybody may be asked again, and may decline again."""
+        """Start a new round of offers, in which every peer may be tried again."""
         self.tried.clear()
         self.declined.clear()
 
@@ -77,12 +74,12 @@ class _Drain:
     deadline: float
     copied: int = 0
     window: dict[ArtifactKey, _Item] = field(default_factory=dict)
-    bare_left: bool = False  # something without any copy has not found room in the window
+    bare_left: bool = False  # an artifact with no copy at all did not fit into the window
     look_at: float = NEVER
 
 
 class Repair:
-    """The machine that looks after copies."""
+    """The state machine that offers under-replicated versions, raises copy alarms, and drains."""
 
     def __init__(
         self,
@@ -101,35 +98,36 @@ class Repair:
         self._serving = serving
         self._rng = rng
         self._items: dict[ArtifactKey, _Item] = {}
-        self._alarmed: dict[str, int] = {}  # kind -> how many copies are enough to end the alarm
+        self._alarmed: dict[str, int] = {}  # kind -> the number of copies that clears the alarm
         self._drain: _Drain | None = None
         self._scan: Iterator[Record] | None = None
         self._scan_at = now + settings.first_offers
 
-    # --- what changes --------------------------------------------------------------------------
+    # --- inputs -----------------------------------------------------------------------------------
 
     def published(self, record: Record, now: float) -> Out:
-        """A version of ours is visible; whoever `rules` chose was told. Write-through begins at once."""
-        item = self._look(record, now)
+        """Handle a new version of ours, already announced as `rules` chose: start write-through offers."""
+        item = self._recount(record, now)
         if item is None:
             return []
         missing = self._rules.plan(record.kind).copies - item.copies
         out = self._placement.offer(record, missing, item.tried, insist=True) if missing > 0 else []
-        return out + self._drain_on(now)
+        return out + self._continue_drain(now)
 
     def copied(self, key: ArtifactKey, now: float) -> Out:
-        """Somebody confirmed a copy."""
+        """Handle a peer's confirmation of a copy."""
         item = self._items.get(key)
         if item is None:
             return []
         item.copied_at = now
-        self._look(item.record, now)
-        return self._quiet(item.record.kind) + self._drain_on(now)
+        self._recount(item.record, now)
+        return self._clear_alarm(item.record.kind) + self._continue_drain(now)
 
     def refused(self, key: ArtifactKey, peer: PeerId, now: float) -> Out:
-        """Somebody will not hold it: ask the next one now, if it is urgent.
+        """Handle a declined offer: offer to the next peer now if draining, else in the next cycle.
 
-        Only whoever was asked is heard, once; and when all have refused, the next round has its time.
+        Only the first refusal of a peer that we offered it to counts. Once all peers have declined, the next
+        round waits for its timer.
         """
         item = self._items.get(key)
         if item is None or peer not in item.tried or peer in item.declined:
@@ -142,11 +140,11 @@ class Repair:
         return []
 
     def gone(self, key: ArtifactKey) -> None:
-        """We no longer hold it, or it is no longer listed."""
+        """Stop tracking an artifact that we no longer hold, or that is no longer listed."""
         self._items.pop(key, None)
 
-    def _look(self, record: Record, now: float) -> _Item | None:
-        """Count the copies of one version; return it if they are too few."""
+    def _recount(self, record: Record, now: float) -> _Item | None:
+        """Count the copies of one version; return its item if it has too few."""
         placement, key = self._placement, record.key
         item = self._items.get(key)
         if not placement.answers_for(record):
@@ -163,7 +161,7 @@ class Repair:
         if item is None or item.record != record:
             quality = record.metadata.get("quality")
             known = quality if isinstance(quality, int | float) and not isinstance(quality, bool) else None
-            # A newer version of what was never safe has been unsafe for as long.
+            # A new version of an under-replicated artifact inherits how long that has lasted.
             since, copied_at = (now, now) if item is None else (item.since, item.copied_at)
             item = self._items[key] = _Item(record, since, copies, known, copied_at=copied_at)
         return item
@@ -171,11 +169,11 @@ class Repair:
     # --- the cycle --------------------------------------------------------------------------------
 
     def wake(self, now: float) -> Out:
-        """Look at some more of what we hold; offer what is missing copies; go on draining."""
+        """Scan the next batch of holdings, offer under-replicated versions, and continue a drain."""
         out: Out = []
         if now >= self._scan_at:
             out += self._cycle(now)
-        return out + self._drain_on(now)
+        return out + self._continue_drain(now)
 
     def _cycle(self, now: float) -> Out:
         if self._scan is None:
@@ -183,16 +181,16 @@ class Repair:
         for _ in range(self._settings.scan_batch):
             record = next(self._scan, None)
             if record is None:
-                # Never in step with those who started when we did (incident 12).
+                # Jitter, so that peers that started together do not scan in lockstep.
                 self._scan, self._scan_at = None, now + self._interval() * (0.9 + 0.1 * self._rng.random())
                 again = [] if self._drain is not None else self._offer_again(now)
                 return again + self._alarm(now)
-            self._look(record, now)
+            self._recount(record, now)
         self._scan_at = now + self._settings.scan_pause
         return []
 
     def _interval(self) -> float:
-        """Return the shortest cycle of our plans; who spreads nothing looks now and then."""
+        """Return the shortest cycle of our plans, or 60 s if no plan has one."""
         least = min(self._rules.plan(kind).interval for kind in KINDS)
         return least if least < NEVER else 60.0
 
@@ -201,7 +199,7 @@ class Repair:
         offered = 0
         for item in self._in_order(now):
             plan = self._rules.plan(item.record.kind)
-            if offered >= _IN_ONE_CYCLE or plan.interval == NEVER:
+            if offered >= _MAX_OFFERS_PER_CYCLE or plan.interval == NEVER:
                 continue
             if now < item.offered_at + 0.9 * plan.interval:
                 continue
@@ -219,12 +217,12 @@ class Repair:
         return out
 
     def _out_of_reach(self, item: _Item, plan: Plan, now: float) -> bool:
-        """Tell whether those who should hold it seem to be unable to get it."""
+        """Return whether the chosen holders seem unable to download this version."""
         patience = plan.interval * (_OUT_OF_REACH if item.copies else _OUT_OF_REACH_ALONE)
         return now >= item.since + patience and not self._serving.is_pulled(item.record.root)
 
     def _in_order(self, now: float, items: Iterable[_Item] | None = None) -> list[_Item]:
-        """Return what is missing copies (or `items` of that), the most endangered first."""
+        """Return `items` (default: all under-replicated versions), the most endangered first."""
 
         def danger(item: _Item) -> tuple[int, float, float]:
             return endangerment(item.copies, item.quality, now - item.since)
@@ -237,7 +235,7 @@ class Repair:
         out: Out = []
         patience = self._settings.alarm_after * self._interval()
         for kind in KINDS:
-            # Of two nodes nobody can make three copies; but what only one has is always in danger.
+            # Expect no more copies than the cluster can hold, but always at least one other copy.
             most = max(1, self._placement.most_copies(kind)) if self._items else 0
             ages = [now - item.since for item in self._short(kind, most)]
             if ages and max(ages) >= patience and kind not in self._alarmed:
@@ -245,14 +243,14 @@ class Repair:
                 self._alarmed[kind] = most
             elif kind in self._alarmed:
                 self._alarmed[kind] = most
-                out += self._quiet(kind)
+                out += self._clear_alarm(kind)
         return out
 
     def _short(self, kind: str, most: int) -> list[_Item]:
-        """Return what of a kind has fewer copies than are wanted and can be had."""
+        """Return the under-replicated items of a kind that have fewer than `most` copies."""
         return [item for item in self._items.values() if item.record.kind == kind and item.copies < most]
 
-    def _quiet(self, kind: str) -> Out:
+    def _clear_alarm(self, kind: str) -> Out:
         if kind not in self._alarmed or self._short(kind, self._alarmed[kind]):
             return []
         del self._alarmed[kind]
@@ -279,7 +277,7 @@ class Repair:
         return sorted((one for one in found if possible[set_of(one[0])]), key=lambda one: -one[1])
 
     def below(self, now: float) -> list[Short]:
-        """Return what is missing copies, the most endangered first."""
+        """Return the under-replicated versions, the most endangered first."""
         return [
             Short(
                 item.record.key.text,
@@ -295,26 +293,26 @@ class Repair:
     # --- the drain ---------------------------------------------------------------------------------------
 
     def drain(self, ticket: int, seconds: float, now: float) -> Out:
-        """Bring what we hold to safety; `DrainAnswered` comes when all is, or after so many seconds."""
+        """Start copying our holdings to other peers; `DrainAnswered` follows when done or after `seconds`."""
         out: Out = []
         if self._drain is not None:
             out += self._end_drain(now)
         self._placement.spares_spots = False
         for record in self._versions.all_visible():
-            self._look(record, now)
+            self._recount(record, now)
         for item in self._items.values():
             item.begin_round()
             item.offered_at = -NEVER
         self._drain = _Drain(ticket, now, now + seconds)
         self._placement.leaving = True
-        return out + self._drain_on(now)
+        return out + self._continue_drain(now)
 
     @property
     def draining(self) -> bool:
         """Whether a drain is under way."""
         return self._drain is not None
 
-    def _drain_on(self, now: float) -> Out:
+    def _continue_drain(self, now: float) -> Out:
         drain = self._drain
         if drain is None:
             return []
@@ -325,7 +323,7 @@ class Repair:
                 drain.copied += 1
         if now >= drain.deadline:
             return self._end_drain(now)
-        # Sorting costs; what is under way is worth little less than what would come next.
+        # Refill only a half-empty window: sorting is costly, and exact order gains little.
         bare = sum(not item.copies for item in drain.window.values()) if drain.bare_left else _DRAIN_ITEMS
         if min(len(drain.window), bare) < _DRAIN_ITEMS // 2:
             self._refill(drain)
@@ -336,13 +334,13 @@ class Repair:
         out = self._serving.give_first([item.record.root for item in window], now)
         for item in window:
             if now >= item.offered_at + self._settings.drain_patience:
-                out += self._press(item)
+                out += self._offer_to_next(item)
                 item.offered_at = now
             drain.look_at = min(drain.look_at, item.offered_at + self._settings.drain_patience)
         return out
 
     def _refill(self, drain: _Drain) -> None:
-        # What has one copy spreads from there: it keeps nothing waiting that has none, and gives way.
+        # An artifact with one copy can spread from there, so it yields its slot to those with none.
         drain.window = {key: item for key, item in drain.window.items() if not item.copies}
         size = sum(item.record.size for item in drain.window.values())
         drain.bare_left = False
@@ -355,13 +353,13 @@ class Repair:
             drain.window[item.record.key] = item
             size += 0 if item.copies else item.record.size
 
-    def _press(self, item: _Item) -> Out:
-        """Ask one more peer to hold it; when all were asked, begin again: somebody may have room by now."""
-        said = self._placement.offer(item.record, 1, item.tried, insist=True)
-        if not said and item.tried:
+    def _offer_to_next(self, item: _Item) -> Out:
+        """Offer an item to one more peer. After all were tried, start over: one may have space by now."""
+        offers = self._placement.offer(item.record, 1, item.tried, insist=True)
+        if not offers and item.tried:
             item.begin_round()
-            said = self._placement.offer(item.record, 1, item.tried, insist=True)
-        return said
+            offers = self._placement.offer(item.record, 1, item.tried, insist=True)
+        return offers
 
     def _end_drain(self, now: float) -> Out:
         drain = self._drain
@@ -383,16 +381,12 @@ class Repair:
 
 
 # --- pushes -----------------------------------------------------------------------------------
+# Track the initial push of each new version, to emit the `DataSync*` events of the legacy sync daemon.
 #
-# Follow what our strategy began to spread until it has arrived, for the events of the older sync daemon.
-#
-# Whatever is published is told to some peers first. That is a synchronisation of its own: it begins with
-# them, is complete when each has confirmed its copy of this or a later version, and has failed when one has
-# not in the time a sync has.
-#
-# Source: reference, "Events Emitted"; field notes, section 1 (events).
+# A new version is first announced to a few target peers, which counts as one sync. It completes when every
+# target has confirmed a copy of this or a later version, and fails if one has not within the sync timeout.
 
-_MOST = 10_000
+_MAX_PUSHES = 10_000
 
 
 @dataclass(slots=True)
@@ -404,31 +398,31 @@ class _Push:
     began: float
 
     def common(self, node: str) -> tuple[str, str, tuple[str, ...], str, str, str]:
-        """Return the first fields of each of its events."""
+        """Return the leading fields that all events of this push share."""
         metadata = self.record.metadata
         board, players = metadata.get("board_type"), metadata.get("num_players")
         return self.plan, self.record.kind, self.targets, node, node, config_key(board, players)
 
 
 class Pushes:
-    """The machine that tells of them; a newer version of an artifact takes the place of an older one."""
+    """The state machine that emits the events of pushes. A newer version replaces an older one's push."""
 
     def __init__(self, node: str, patience: float) -> None:
         self._node = node
-        self._patience = patience
-        self._pushes: dict[bytes, _Push] = {}  # key hash -> push, in the order in which they began
+        self._timeout = patience
+        self._pushes: dict[bytes, _Push] = {}  # key hash -> push, oldest first
 
     def began(self, record: Record, plan: str, targets: Sequence[str], now: float) -> Out:
-        """A version of ours is told to these nodes first."""
+        """Start tracking the push of one of our versions to `targets`."""
         self._pushes.pop(record.key.hash, None)
-        if not targets or len(self._pushes) >= _MOST:
+        if not targets or len(self._pushes) >= _MAX_PUSHES:
             return []
         push = _Push(record, plan, tuple(targets), dict.fromkeys(targets), now)
         self._pushes[record.key.hash] = push
         return [Tell(DataSyncStarted(*push.common(self._node)))]
 
     def confirmed(self, key_hash: bytes, sequence: int, holder: str, now: float) -> Out:
-        """A node has a verified copy."""
+        """Handle a node's confirmation of a verified copy."""
         push = self._pushes.get(key_hash)
         if push is None or sequence < push.record.sequence:
             return []
@@ -442,7 +436,7 @@ class Pushes:
         return [Tell(DataSyncCompleted(*push.common(self._node), target, *moved))]
 
     def wake(self, now: float) -> Out:
-        """Tell what has taken too long; it is offered again in each cycle, whatever is told."""
+        """Report timed-out pushes as failed. Repair keeps offering those versions regardless."""
         out: Out = []
         while self._pushes and now >= self.next_wakeup():
             push = self._pushes.pop(next(iter(self._pushes)))
@@ -455,4 +449,4 @@ class Pushes:
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
-        return next(iter(self._pushes.values())).began + self._patience if self._pushes else NEVER
+        return next(iter(self._pushes.values())).began + self._timeout if self._pushes else NEVER

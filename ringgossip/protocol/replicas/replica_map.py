@@ -1,17 +1,17 @@
-"""The replica map: who has confirmed a verified copy of what.
+"""The replica map: which peers have confirmed a verified copy of which version.
 
-Peers announce on their links what they hold and no longer hold: whom a copy
-concerns (its origin, who counts copies) at once, the others soon, with what else
-has changed by then. Every such word carries a digest of the holdings (a count and an
-exclusive or), which also goes alone when a link opens and after 30 seconds without
-a word, then ever more rarely; only if it differs from the book here the whole list
-travels.
-The statement is the holder's own, on an authenticated link, about a copy that
-is verified, synced and renamed: that is what a receipt counts (promise S6). Of an
-author alone, whom no receipt counts, it is enough that it tells us of the record.
+Peers announce on their links the versions that they gained or dropped. Peers that a copy concerns (such as
+its origin, which counts copies) are notified immediately; the others get batched updates. Each batch carries
+a digest of all holdings (a count and an XOR of entry hashes). The digest is also sent alone when a link opens
+and after 30 seconds of silence, then with backoff. The full list is requested only if the digest differs from
+our record of that peer's holdings (its `_Book`).
 
-Peers are bits: the holders of a version are one integer, so that the books of
-fifty peers over 20,000 artifacts cost one small object per version.
+An announcement comes from the holder itself, on an authenticated link, about a copy that is verified, fsynced
+and renamed into place. Receipts count only such copies (promise S6). The exception is the author, whom
+receipts do not count: announcing the record is enough.
+
+The holders of a version are a bit set in one integer, so tracking fifty peers and 20,000 artifacts costs one
+small object per version.
 """
 
 from collections.abc import Callable, Container, Iterable, Sequence, Set
@@ -35,13 +35,13 @@ from ringgossip.wire.messages import Holding, HoldingsDigest, HoldingsList, Hold
 
 ENTRY = 72
 PART = 1000  # entries in one message: 72 kB
-_MOST_PEERS = 8192
-_MOST_VERSIONS = 2_000_000
-_MOST_IN_BOOK = 500_000  # one peer that invents holdings must leave room for the others
-_CALMEST = 8  # times the interval between two comparisons, after long silence
-LIST_PAUSE = 5.0  # seconds between two lists for the same peer
-GATHER = 1.0  # seconds that what concerns nobody in particular waits for more of it
-_TOGETHER = 3.0  # books that are to be compared within so many seconds are compared at one turn
+_MAX_PEERS = 8192
+_MAX_VERSIONS = 2_000_000
+_MOST_IN_BOOK = 500_000  # per peer, so that one that invents holdings cannot fill the map
+_MAX_BACKOFF = 8  # maximum multiple of the digest interval while nothing changes
+LIST_PAUSE = 5.0  # minimum seconds between two full lists for the same peer
+GATHER = 1.0  # seconds for which non-urgent updates are batched
+_TOGETHER = 3.0  # digests due within this many seconds are sent in one wakeup
 
 
 def entry_of(record: Record) -> bytes:
@@ -50,31 +50,31 @@ def entry_of(record: Record) -> bytes:
 
 
 def version_of(entry: bytes) -> tuple[int, bytes]:
-    """Return sequence and root of an entry."""
+    """Return the sequence and root of an entry."""
     return int.from_bytes(entry[32:40]), entry[40:]
 
 
-@lru_cache(maxsize=1024)  # every holder of a new version tells of the same entry
+@lru_cache(maxsize=1024)  # every holder of a new version announces the same entry
 def fingerprint(entry: bytes) -> int:
-    """Return what stands for an entry in a digest, which is the exclusive or of all."""
+    """Return the 128-bit hash of an entry. A digest is the XOR of these hashes."""
     return int.from_bytes(hash_bytes(entry)[:16])
 
 
 @dataclass(slots=True)
 class _Book:
     slot: int
-    count: int = 0  # what it said that it holds, with what had no room here
+    count: int = 0  # entries that the peer announced, including `left_out`
     xor: int = 0
-    left_out: int = 0  # what had no room; else the digests would differ, and the list travel, for ever
+    left_out: int = 0  # entries over the limit; counted so that digests match and lists are not resent
     asked_at: float = -NEVER
-    told_at: float = -NEVER  # when we listed our holdings for this peer
-    asked: bool = False  # for a list that has not begun to come
-    # What stood here before the list that is being read now.
+    told_at: float = -NEVER  # when we last sent this peer our full list
+    asked: bool = False  # we requested a list, and its first part has not arrived
+    # While a full list is arriving: the entries that the book had before.
     before: set[bytes] | None = None
 
 
 class ReplicaMap:
-    """The machine that keeps the books."""
+    """The state machine that tracks each peer's holdings and announces ours."""
 
     def __init__(self, inventory: Inventory, rng: Draw, interval: float = 30.0) -> None:
         self._inventory = inventory
@@ -84,24 +84,24 @@ class ReplicaMap:
         self._peers: list[PeerId] = []  # by slot
         self._versions: dict[bytes, int] = {}  # entry -> holders
         self._by_key: dict[bytes, list[bytes]] = {}
-        self._linked: dict[PeerId, float] = {}  # -> when to compare books again
-        self._due: float | None = NEVER  # the nearest of these; None: it must be looked for
+        self._linked: dict[PeerId, float] = {}  # peer -> when to send the next digest
+        self._due: float | None = NEVER  # the earliest of these; None: recompute
         self._own: dict[bytes, None] = {}  # entries
         self._own_xor = 0
-        self._news: dict[bytes, list[PeerId]] = {}  # entries that came or went -> who was told already
+        self._news: dict[bytes, list[PeerId]] = {}  # changed entry -> peers already notified
         self._news_at = NEVER
         self._dropped: list[bytes] = []  # entries that lost a holder since `take_dropped`
-        self._calm = 1  # so many intervals between two comparisons: more while nothing of ours changes
+        self._backoff = 1  # multiplier of the digest interval; grows while our holdings are unchanged
 
     # --- what we hold -------------------------------------------------------------------
 
     def restore(self) -> None:
-        """Count what the inventory held when the peer started."""
+        """Load our own holdings from the inventory at startup."""
         for record in self._inventory.versions():
             self._note_own(entry_of(record))
 
     def has(self, entry: bytes) -> bool:
-        """Tell whether we say that we hold this."""
+        """Return whether we announce this entry as held."""
         return entry in self._own
 
     def _note_own(self, entry: bytes) -> bool:
@@ -112,16 +112,16 @@ class ReplicaMap:
         return True
 
     def held(self, record: Record, concerned: Iterable[PeerId], now: float) -> Out:
-        """We have a whole copy now (the inventory says so already); `concerned` hear of it at once."""
+        """Announce a copy just added to the inventory; `concerned` peers are notified immediately."""
         entry = entry_of(record)
         if not self._note_own(entry):
             return []
         first = [peer for peer in concerned if peer in self._linked]
-        self._note_news(entry, first, now)
+        self._queue_update(entry, first, now)
         return [Send(peer, Holding(entry, b""), LINK) for peer in first]
 
     def dropped(self, record: Record, concerned: Iterable[PeerId], now: float) -> Out:
-        """We no longer have it (the inventory says so already); `concerned` hear of it at once."""
+        """Announce a copy just removed from the inventory; `concerned` peers are notified immediately."""
         entry = entry_of(record)
         # An origin may have signed two records that differ in metadata only: one entry stands for both.
         twins = [held for held in self._inventory.with_content(record.root) if entry_of(held) == entry]
@@ -130,22 +130,22 @@ class ReplicaMap:
         del self._own[entry]
         self._own_xor ^= fingerprint(entry)
         first = [peer for peer in concerned if peer in self._linked]
-        self._note_news(entry, first, now)
+        self._queue_update(entry, first, now)
         return [Send(peer, Holding(b"", entry), LINK) for peer in first]
 
-    def _note_news(self, entry: bytes, told: list[PeerId], now: float) -> None:
-        self._calm = 1
+    def _queue_update(self, entry: bytes, told: list[PeerId], now: float) -> None:
+        self._backoff = 1
         if self._linked:
             self._news[entry] = told
             self._news_at = min(self._news_at, now + GATHER)
 
-    def _tell_news(self, now: float) -> Out:
-        """Tell every neighbour what came and went; whoever was told of all of it is left alone."""
+    def _send_updates(self, now: float) -> Out:
+        """Send the batched changes to every linked peer that has not been notified of all of them."""
         news, self._news, self._news_at = self._news, {}, NEVER
         if not news:
             return []
         parts = _parts(list(news))
-        words = [self._word(part, last=part is parts[-1]) for part in parts]
+        words = [self._update_message(part, last=part is parts[-1]) for part in parts]
         due = now + self._interval * (0.75 + 0.5 * self._rng.random())
         out: Out = []
         for peer in self._linked:
@@ -156,24 +156,24 @@ class ReplicaMap:
         self._due = None
         return out
 
-    def _word(self, entries: list[bytes], last: bool) -> Holding:
+    def _update_message(self, entries: list[bytes], last: bool) -> Holding:
         here = b"".join(entry for entry in entries if entry in self._own)
         gone = b"".join(entry for entry in entries if entry not in self._own)
-        if not last:  # a book is right when all parts are read
+        if not last:  # the digest only matches once all parts are applied
             return Holding(here, gone)
         return Holding(here, gone, len(self._own), self._own_xor.to_bytes(16))
 
     # --- links -----------------------------------------------------------------------------
 
     def link_opened(self, peer: PeerId, now: float) -> Out:
-        """Compare books with a new neighbour."""
-        out = self._tell_news(now)
+        """Send our digest to a newly linked peer."""
+        out = self._send_updates(now)
         self._linked[peer] = now + self._interval * (0.75 + 0.5 * self._rng.random())
         self._due = None
         return [*out, self._digest_for(peer)]
 
     def link_broken(self, peer: PeerId) -> None:
-        """What it held, it still holds; only its announcements stop."""
+        """Stop announcing to a peer. Its holdings stay in the map."""
         self._linked.pop(peer, None)
         self._due = None
         book = self._books.get(peer)
@@ -185,15 +185,15 @@ class ReplicaMap:
         return Send(peer, HoldingsDigest(len(self._own), self._own_xor.to_bytes(16)), LINK)
 
     def wake(self, now: float) -> Out:
-        """Tell news, and compare books when it is time."""
-        out = self._tell_news(now) if now >= self._news_at else []
+        """Send the updates and digests that are due."""
+        out = self._send_updates(now) if now >= self._news_at else []
         if now < self._nearest():
             return out
-        out += self._tell_news(now)
-        self._calm = min(_CALMEST, 2 * self._calm)
+        out += self._send_updates(now)
+        self._backoff = min(_MAX_BACKOFF, 2 * self._backoff)
         for peer, due in self._linked.items():
             if now + _TOGETHER >= due:
-                self._linked[peer] = now + self._calm * self._interval * (0.75 + 0.5 * self._rng.random())
+                self._linked[peer] = now + self._backoff * self._interval * (0.75 + 0.5 * self._rng.random())
                 out.append(self._digest_for(peer))
         self._due = None
         return out
@@ -213,7 +213,7 @@ class ReplicaMap:
     def receive(
         self, message: Message, sender: PeerId, source: Address | LinkId, now: float
     ) -> tuple[Out, list[bytes]]:
-        """Handle a word about holdings; return effects and the entries that are new in this sender's book."""
+        """Handle a holdings message; return the effects and the entries that are new for this sender."""
         match message:
             case Holding():
                 added = self.note(message, sender)
@@ -224,9 +224,9 @@ class ReplicaMap:
             case HoldingsWanted():
                 book = self._book(sender)
                 if now < book.told_at + 0.8 * LIST_PAUSE:
-                    return [], []  # a list is long: whoever asks faster than we would must wait
+                    return [], []  # rate limit: a full list is expensive
                 book.told_at = now
-                return self._tell_news(now) + self._list_all(sender), []
+                return self._send_updates(now) + self._list_all(sender), []
             case HoldingsList():
                 book = self._book(sender)
                 if message.first and book.asked:
@@ -241,7 +241,7 @@ class ReplicaMap:
         return [], []
 
     def _overfull(self, peer: PeerId) -> Out:
-        """Say so of a peer that tells of more copies than one may."""
+        """Return a `LimitHit` if a peer has announced more copies than the per-peer limit."""
         book = self._book(peer)
         over = book.left_out and book.count - book.left_out >= _MOST_IN_BOOK
         return [LimitHit(peer, "copies that it says it holds")] if over else []
@@ -255,7 +255,7 @@ class ReplicaMap:
         return [Send(sender, HoldingsWanted(), LINK)]
 
     def note(self, message: Holding, holder: PeerId) -> list[bytes]:
-        """Write down what a holder said; return the entries that are new in its book."""
+        """Apply a holder's announcement; return the entries that are new for that holder."""
         book = self._book(holder)
         added = [entry for entry in entries_of(message.added) if self._add(book, entry)]
         for entry in entries_of(message.dropped):
@@ -269,12 +269,12 @@ class ReplicaMap:
             for place, part in enumerate(parts)
         ]
 
-    # --- the books -----------------------------------------------------------------------------
+    # --- per-peer holdings ------------------------------------------------------------------------
 
     def _book(self, peer: PeerId) -> _Book:
         book = self._books.get(peer)
         if book is None:
-            if len(self._books) >= _MOST_PEERS:
+            if len(self._books) >= _MAX_PEERS:
                 oldest = next(other for other in self._books if other not in self._linked)
                 book = self._books.pop(oldest)
                 self._empty(book)
@@ -289,7 +289,7 @@ class ReplicaMap:
         bit = 1 << book.slot
         holders = self._versions.get(entry)
         if holders is None:
-            if len(self._versions) >= _MOST_VERSIONS or book.count - book.left_out >= _MOST_IN_BOOK:
+            if len(self._versions) >= _MAX_VERSIONS or book.count - book.left_out >= _MOST_IN_BOOK:
                 book.left_out += 1
                 book.count += 1
                 book.xor ^= fingerprint(entry)
@@ -338,20 +338,20 @@ class ReplicaMap:
         return dropped
 
     def booked(self, peer: PeerId, keys: Container[bytes]) -> list[bytes]:
-        """Return what stands in a peer's book of artifacts with these key hashes; looks at every version."""
+        """Return a peer's entries for the artifacts with these key hashes. Scans every version."""
         book = self._books.get(peer)
         bit = 0 if book is None else 1 << book.slot
         return [entry for entry, holders in self._versions.items() if holders & bit and entry[:32] in keys]
 
     def counted(self, keys: Set[bytes]) -> list[PeerId]:
-        """Return the peers in whose books any version of these artifacts stands."""
+        """Return the peers that hold any version of the artifacts with these key hashes."""
         holders = 0
         for key in self._by_key.keys() & keys:  # iterates over the smaller of the two
             for entry in self._by_key[key]:
                 holders |= self._versions[entry]
         return self._names(holders)
 
-    # --- questions ---------------------------------------------------------------------------------
+    # --- queries ----------------------------------------------------------------------------------
 
     def holders(self, record: Record) -> list[PeerId]:
         """Return the peers that hold exactly this version."""
@@ -362,7 +362,7 @@ class ReplicaMap:
         return {entry: self._names(self._versions[entry]) for entry in self._by_key.get(key_hash, ())}
 
     def rollback_sources(self, record: Record) -> list[PeerId]:
-        """Return the peers that hold the content of a rollback as the version that it came from."""
+        """Return the peers that hold a rollback's content under the version that it was taken from."""
         source, holders = source_of(record), 0
         for entry in () if source is None else self._by_key.get(source.hash, ()):
             if version_of(entry)[1] == record.root:
@@ -370,14 +370,14 @@ class ReplicaMap:
         return self._names(holders) if holders else []
 
     def has_copy(self, peer: PeerId, record: Record) -> bool:
-        """Tell whether a peer holds exactly this version."""
+        """Return whether a peer holds exactly this version."""
         book = self._books.get(peer)
         return book is not None and bool(self._versions.get(entry_of(record), 0) & 1 << book.slot)
 
     def confirmed(self, record: Record) -> list[PeerId]:
         """Return the peers that hold this or a later version of the artifact.
 
-        Of two versions with one sequence only this one counts: nothing says that the other follows it.
+        A different version with the same sequence does not count: it need not include this one's data.
         """
         holders, this = 0, entry_of(record)
         for entry in self._by_key.get(record.key.hash, ()):
@@ -390,7 +390,7 @@ class ReplicaMap:
 
 
 def entries_of(joined: bytes) -> Iterable[bytes]:
-    """Return the entries that were joined for a message."""
+    """Split the concatenated entries of a message."""
     if len(joined) <= ENTRY:
         return (joined,) if joined else ()
     return (joined[start : start + ENTRY] for start in range(0, len(joined), ENTRY))
@@ -400,50 +400,48 @@ def _parts(entries: list[bytes]) -> list[list[bytes]]:
     return [entries[start : start + PART] for start in range(0, len(entries), PART)]
 
 
-# --- through a third member -------------------------------------------------------------------
+# --- relayed announcements ------------------------------------------------------------------------
+# Report holdings to an origin through a third member (the relay) when holder and origin have no link.
 #
-# Tell an origin who holds its artifacts through a third member, when it has no link to the holder.
+# Two peers that both cannot accept connections never link. The holder then signs the messages that it would
+# have sent on the link, and a relay forwards them one hop without inspecting them. So a receipt still rests
+# on the holder's own statement about a verified, fsynced and visible copy (promise S6).
 #
-# Two peers that both cannot accept connections never link. What a holder would say on the link
-# (`replica_map`) it signs then and hands to a third member, which passes it on, once and without a look
-# inside. So a receipt still rests on the holder's own word about a verified, synced and visible copy (promise
-# S6).
-#
-# Only artifacts of the recipient are spoken of: it is the one who counts copies. News goes at once, through
-# two members; every 30 seconds a digest goes through one drawn at random, and only if it differs the list
-# follows. Who holds nothing says nothing: a holder that we count and that has been silent for long is asked
-# for its list. Words that come late are dropped by their number, words for an earlier boot by the signature.
-# Whoever passes on does so at a bounded rate for each sender.
+# Only the recipient's own artifacts are reported, since it is the peer that counts their copies. Updates go
+# immediately, through two relays. Every 30 seconds a digest goes through a random relay, and the full list
+# follows only if the digest differs. A peer that holds nothing sends nothing, so the origin requests the list
+# from a counted holder that has long been silent. Late messages are rejected by their sequence number, and
+# messages for an earlier boot by the signature. A relay rate-limits each sender.
 
-MOST_TOLD = 10_000  # entries that one holder may tell one origin in this way: 720 kB
+MOST_TOLD = 10_000  # entries that one holder may report to one origin by relay: 720 kB
 MOST_HOLDERS = 1024
-_GAP = 0.25  # seconds between two words of news for the same origin
-_CHOICE = 8  # links of which one is drawn
-# Passing on, for each sender: bytes a second, and at once; every word costs some, however short.
+_GAP = 0.25  # minimum seconds between two updates for the same origin
+_CHOICE = 8  # a random relay is drawn from this many best candidates
+# A relay's token bucket per sender: bytes per second, burst size, and the minimum cost of a message.
 PASS_RATE = 64 * 1024
 PASS_BURST = 1 << 20
-_WORD_COST = 4096
-_SILENT = 3  # rounds without a word after which a holder is asked: it may have lost everything
-_FEW = 8  # silent holders for which there is no room that are asked in a round
+_MIN_MESSAGE_COST = 4096
+_SILENT = 3  # silent rounds until a holder's list is requested: it may have lost everything
+_FEW = 8  # holders queried per round even when the table of holders is full
 
 _DOMAIN = b"ringgossip relayed 1\0"
 
 
 @dataclass(slots=True)
-class _Told:
-    """What a holder told us: its entries, and their digest."""
+class _Reported:
+    """The entries that one holder has reported through relays, and their digest."""
 
     entries: dict[bytes, None] = field(default_factory=dict)
     xor: int = 0
     heard_at: float = -NEVER
     asked_at: float = -NEVER
-    listed: bool = False  # else more may stand in its book than it told us: of a link that is no more
-    asked: bool = False  # for a list that has not begun to come
-    coming: dict[bytes, None] | None = None  # the list, as far as it has come
+    listed: bool = False  # a full list has arrived; until then the map may have stale entries from a link
+    asked: bool = False  # we requested a list, and its first part has not arrived
+    coming: dict[bytes, None] | None = None  # the parts of the list received so far
 
 
 class Relaying:
-    """The machine that tells origins, hears holders, and passes on."""
+    """The state machine for all three roles of relayed announcements: holder, origin and relay."""
 
     def __init__(
         self,
@@ -473,68 +471,68 @@ class Relaying:
         self._member = member
         self._named = named
         self._certificate = certificate
-        self._booked = booked  # what stands in a holder's book of artifacts of ours
-        self._counted = counted  # in whose books anything of ours stands
+        self._booked = booked  # a holder's entries for our own artifacts
+        self._counted = counted  # the peers that hold any of our own artifacts
         self._interval = interval
         self._number = 0
         self._round_at = now + interval * rng.random()
-        # As a holder: news for origins, when it may go, and when each was given our list.
+        # As a holder, per origin: pending updates, when they may be sent, and when our list was last sent.
         self._news: dict[PeerId, dict[bytes, bool]] = {}
         self._news_at: dict[PeerId, float] = {}
         self._listed_at: dict[PeerId, float] = {}
         # As an origin.
-        self._told: dict[PeerId, _Told] = {}
+        self._told: dict[PeerId, _Reported] = {}
         self._heard: dict[PeerId, tuple[int, int]] = {}
-        # As a third: what each sender may still have passed on, and since when.
+        # As a relay, per sender: (tokens left, time of the last refill).
         self._budget: dict[PeerId, tuple[float, float]] = {}
 
     # --- links ------------------------------------------------------------------------------
 
     def link_opened(self, peer: PeerId) -> None:
-        """Both will say everything on the link."""
+        """Drop the relay state for a peer: announcements now use the link."""
         for table in (self._news, self._news_at, self._listed_at, self._told):
             table.pop(peer, None)
 
     def link_broken(self, peer: PeerId) -> None:
-        """Nothing of it is passed on any more."""
+        """Drop a peer's token bucket."""
         self._budget.pop(peer, None)
 
     # --- what we hold --------------------------------------------------------------------------
 
     def held(self, record: Record, now: float) -> None:
-        """We have a verified, synced and visible copy."""
+        """Queue the announcement of a verified, fsynced and visible copy."""
         self._note(record, True, now)
 
     def dropped(self, record: Record, now: float) -> None:
-        """We no longer have it."""
+        """Queue the announcement that we dropped a copy."""
         self._note(record, False, now)
 
     def _note(self, record: Record, here: bool, now: float) -> None:
         origin = self._named(record.origin)
-        if origin is None or not self._is_far(origin):
+        if origin is None or not self._is_unlinked(origin):
             return
         news = self._news.setdefault(origin, {})
-        if len(news) < MOST_TOLD:  # beyond that the list will say it
+        if len(news) < MOST_TOLD:  # the full list covers any overflow
             news[entry_of(record)] = here
         self._news_at.setdefault(origin, now)
 
-    def _is_far(self, peer: PeerId) -> bool:
-        """Tell whether this is a living member that we can only reach through others."""
+    def _is_unlinked(self, peer: PeerId) -> bool:
+        """Return whether this is a live member that we have no link to."""
         if peer == self._me or self._linked(peer):
             return False
         member = self._member(peer)
         return member is not None and member.state in ("alive", "suspect")
 
     def wake(self, now: float) -> Out:
-        """Tell what is due."""
+        """Send the updates, digests and list requests that are due."""
         out: Out = []
         for origin, at in list(self._news_at.items()):
             if at <= now:
-                out += self._tell_news(origin, now)
+                out += self._send_updates(origin, now)
         if now >= self._round_at:
             self._round_at = now + self._interval * (0.75 + 0.5 * self._rng.random())
             if self._links():
-                out += self._tell_digests()
+                out += self._send_digests()
                 out += self._ask_silent(now)
         return out
 
@@ -542,10 +540,10 @@ class Relaying:
         """Return the nearest deadline."""
         return min(self._round_at, *self._news_at.values()) if self._news_at else self._round_at
 
-    def _tell_news(self, origin: PeerId, now: float) -> Out:
+    def _send_updates(self, origin: PeerId, now: float) -> Out:
         news = self._news.pop(origin, None)
         if not news:
-            self._news_at.pop(origin, None)  # nothing came in the gap
+            self._news_at.pop(origin, None)  # no change since the last update
             return []
         self._news_at[origin] = now + _GAP
         part = list(news.items())[:PART]
@@ -553,30 +551,30 @@ class Relaying:
             self._news[origin] = dict(list(news.items())[PART:])
         added = b"".join(entry for entry, here in part if here)
         dropped = b"".join(entry for entry, here in part if not here)
-        # The same two each time, so that words mostly come in order.
-        return self._say(origin, [Holding(added, dropped)], self._relays(origin)[:2])
+        # Use the same two relays each time, so that messages mostly arrive in order.
+        return self._send_signed(origin, [Holding(added, dropped)], self._relays(origin)[:2])
 
-    def _tell_digests(self) -> Out:
+    def _send_digests(self) -> Out:
         out: Out = []
         for name, entries in self._entries_by_origin().items():
             origin = self._named(name)
-            if origin is not None and self._is_far(origin):
+            if origin is not None and self._is_unlinked(origin):
                 digest = HoldingsDigest(len(entries), _xor(entries).to_bytes(16))
-                out += self._say(origin, [digest], self._any_relay(origin))
+                out += self._send_signed(origin, [digest], self._any_relay(origin))
         return out
 
     def _ask_silent(self, now: float) -> Out:
-        """Ask whom we count, and who has long said nothing, what it holds."""
+        """Request the full list from counted holders that have long been silent."""
         out: Out = []
         unknown: list[PeerId] = []
         for holder in self._counted():
-            if self._is_far(holder):
+            if self._is_unlinked(holder):
                 told = self._told.get(holder)
                 if told is None:
                     unknown.append(holder)
                 elif now >= max(told.heard_at + _SILENT * self._interval, told.asked_at + self._interval):
                     out += self._ask(holder, told, now)
-        # Where more are counted than there is room for, a few a round: else all would displace each other.
+        # With more holders than table slots, query a few per round, or they would all evict each other.
         room = max(_FEW, MOST_HOLDERS - len(self._told))
         start = int(self._rng.random() * len(unknown)) if len(unknown) > room else 0
         for holder in (unknown[start:] + unknown[:start])[:room]:
@@ -591,7 +589,7 @@ class Relaying:
                 entries.append(entry_of(record))
         return {origin: list(dict.fromkeys(entries)) for origin, entries in found.items()}
 
-    def _tell_list(self, origin: PeerId, now: float) -> Out:
+    def _send_list(self, origin: PeerId, now: float) -> Out:
         if now < self._listed_at.get(origin, -NEVER) + 0.8 * LIST_PAUSE:
             return []
         self._listed_at[origin] = now
@@ -601,12 +599,12 @@ class Relaying:
             HoldingsList(start == 0, start + PART >= len(entries), b"".join(entries[start : start + PART]))
             for start in range(0, max(1, len(entries)), PART)
         ]
-        # One way for all parts: they must come in order.
-        return self._say(origin, parts, self._any_relay(origin))
+        # Use one relay for all parts: they must arrive in order.
+        return self._send_signed(origin, parts, self._any_relay(origin))
 
-    # --- saying ------------------------------------------------------------------------------------
+    # --- sending ----------------------------------------------------------------------------------
 
-    def _say(self, to: PeerId, messages: Sequence[Message], relays: Sequence[PeerId]) -> Out:
+    def _send_signed(self, to: PeerId, messages: Sequence[Message], relays: Sequence[PeerId]) -> Out:
         member = self._member(to)
         if member is None or not relays:
             return []
@@ -620,11 +618,12 @@ class Relaying:
         return out
 
     def _relays(self, to: PeerId) -> list[PeerId]:
-        """Return our links, the likeliest to have one to `to` first (see `connections`)."""
+        """Return our linked peers, those most likely to be linked to `to` first (see `connections`)."""
         return sorted(self._links(), key=lambda peer: hash_bytes(min(peer, to) + max(peer, to)))
 
     def _any_relay(self, to: PeerId) -> list[PeerId]:
-        """Return one of the likeliest, drawn: one without a link to `to` must not be asked for ever."""
+        """Return a random one of the likeliest relays, so that one with no link to `to` is not always used.
+        """
         relays = self._relays(to)[:_CHOICE]
         return [relays[int(self._rng.random() * len(relays))]] if relays else []
 
@@ -632,13 +631,14 @@ class Relaying:
         numbers = b"".join(each.to_bytes(8) for each in (to_boot, boot, number))
         return _DOMAIN + self._cluster.encode() + b"\0" + sender + to + numbers + body
 
-    # --- hearing -------------------------------------------------------------------------------------
+    # --- receiving --------------------------------------------------------------------------------
 
     def receive(self, message: Relayed, sender: PeerId, now: float) -> tuple[Out, Holding | None]:
-        """Pass a word on, or take it; a `Holding` that comes back is the word of `message.sender`."""
+        """Forward or handle a relayed message. A returned `Holding` is an announcement by `message.sender`.
+        """
         author, to = PeerId(message.sender), PeerId(message.to)
         if to != self._me:
-            # Not of a third's: a word goes through one member only, so it cannot go round.
+            # Forward only the sender's own messages: with a single hop there can be no loops.
             if author != sender or not self._linked(to):
                 return [], None
             if not self._may_pass(sender, len(message.body), now):
@@ -652,19 +652,19 @@ class Relaying:
             return [], None
         match word:
             case Holding():
-                return [], self._hear_news(author, word, now)
+                return [], self._receive_update(author, word, now)
             case HoldingsDigest():
-                return self._hear_digest(author, word, now), None
+                return self._receive_digest(author, word, now), None
             case HoldingsWanted():
-                return self._tell_list(author, now), None
+                return self._send_list(author, now), None
             case HoldingsList():
-                return [], self._hear_list(author, word, now)
+                return [], self._receive_list(author, word, now)
         return [], None
 
     def _may_pass(self, sender: PeerId, size: int, now: float) -> bool:
         left, since = self._budget.get(sender, (float(PASS_BURST), now))
         left = min(PASS_BURST, left + (now - since) * PASS_RATE)
-        cost = max(size, _WORD_COST)
+        cost = max(size, _MIN_MESSAGE_COST)
         self._budget[sender] = (left - cost if left >= cost else left, now)
         return left >= cost
 
@@ -682,19 +682,19 @@ class Relaying:
             del self._heard[next(iter(self._heard))]
         return True
 
-    def _heard_from(self, author: PeerId, now: float) -> _Told:
+    def _heard_from(self, author: PeerId, now: float) -> _Reported:
         told = self._book(author)
         told.heard_at = now
         return told
 
-    def _book(self, author: PeerId) -> _Told:
-        told = self._told.pop(author, None) or _Told()
+    def _book(self, author: PeerId) -> _Reported:
+        told = self._told.pop(author, None) or _Reported()
         self._told[author] = told
         if len(self._told) > MOST_HOLDERS:
             del self._told[next(iter(self._told))]
         return told
 
-    def _hear_news(self, author: PeerId, word: Holding, now: float) -> Holding:
+    def _receive_update(self, author: PeerId, word: Holding, now: float) -> Holding:
         told = self._heard_from(author, now)
         for entry in entries_of(word.added):
             if entry not in told.entries and len(told.entries) < MOST_TOLD:
@@ -706,18 +706,18 @@ class Relaying:
                 told.xor ^= fingerprint(entry)
         return word
 
-    def _hear_digest(self, author: PeerId, word: HoldingsDigest, now: float) -> Out:
+    def _receive_digest(self, author: PeerId, word: HoldingsDigest, now: float) -> Out:
         told = self._heard_from(author, now)
         same = len(told.entries) == word.count and told.xor.to_bytes(16) == word.xor
         if (told.listed and same) or now < told.asked_at + LIST_PAUSE:
             return []
         return self._ask(author, told, now)
 
-    def _ask(self, author: PeerId, told: _Told, now: float) -> Out:
+    def _ask(self, author: PeerId, told: _Reported, now: float) -> Out:
         told.asked_at, told.asked, told.coming = now, True, None
-        return self._say(author, [HoldingsWanted()], self._any_relay(author))
+        return self._send_signed(author, [HoldingsWanted()], self._any_relay(author))
 
-    def _hear_list(self, author: PeerId, word: HoldingsList, now: float) -> Holding | None:
+    def _receive_list(self, author: PeerId, word: HoldingsList, now: float) -> Holding | None:
         told = self._heard_from(author, now)
         if word.first and told.asked:
             told.asked, told.coming = False, {}

@@ -1,18 +1,14 @@
-"""Evict copies beyond what `keep` says, once enough others pledge to keep theirs.
+"""Evict copies that exceed the `keep:` rules, once enough other holders pledge to keep theirs.
 
-A pledge is a holder's own word, on its link, that it keeps its verified copy
-for ten minutes, given after a check of the file.
-Holders that are evicting the same version themselves refuse,
-so two never rely on each other. What a user made here is never evicted, nor
-what somebody pulls from us just now. What its author withdrew, or had no right to
-publish, needs no pledges. The artifacts of a retired or revoked node do: ending a
-node's credentials says nothing about the value of its data.
+A pledge is a holder's promise, sent on its own link after a check of the file, to keep its verified copy for
+ten minutes. A holder that is itself evicting that version refuses, so two peers never rely on each other.
+This node's own publications are never evicted, nor is a copy that a peer is downloading. Artifacts that their
+author withdrew, or was not permitted to publish, need no pledges. Those of a retired or revoked node do:
+ending a node's credentials says nothing about the value of its data.
 
-Versions that are kept beside a newer one (`name@sequence`) count like any other:
-else one origin could fill every disk with them. No later version stands for
-one of these: it goes only if others pledge to keep this very one.
-
-Source: design section 4 (Who holds what; No remote deletion); incident 3.
+Older versions kept next to a newer one (`name@sequence`) count against `keep:` like any other; otherwise one
+origin could fill every disk with them. A later version is no substitute for them: they are evicted only if
+other holders pledge that exact version.
 """
 
 from collections.abc import Iterable
@@ -33,16 +29,16 @@ from ringgossip.protocol.settings import ReplicaSettings
 from ringgossip.protocol.upload.serving import Serving
 from ringgossip.wire.messages import Message, Pledged, PledgeWanted
 
-_SOON = 2.0  # when `keep` was changed
-_PATIENCE = 10.0  # seconds that holders have to answer
-_AT_ONCE = 200  # evictions that are prepared together
+_SOON = 2.0  # seconds until the next scan after `keep:` changed
+_TIMEOUT = 10.0  # seconds that holders have to answer
+_MAX_PENDING = 200  # evictions waiting for pledges at one time
 _DIALED = 3  # holders to connect to, if none is linked
 _MOST_PLEDGES = 100_000
 
 
 @dataclass(slots=True, eq=False)
-class _Leaving:
-    """A copy that is about to go."""
+class _Eviction:
+    """A copy whose eviction is waiting for pledges."""
 
     record: Record
     reason: str
@@ -53,7 +49,7 @@ class _Leaving:
 
 
 class Retention:
-    """The machine that evicts, and that pledges to others."""
+    """The state machine that evicts local copies and grants pledges to other peers."""
 
     def __init__(
         self,
@@ -79,21 +75,21 @@ class Retention:
         self._replica_map = replica_map
         self._placement = placement
         self._rng = rng
-        self._leaving: dict[bytes, _Leaving] = {}  # entry -> what goes
-        self._pledges: dict[bytes, float] = {}  # entry -> until when we keep it
+        self._leaving: dict[bytes, _Eviction] = {}  # by entry
+        self._pledges: dict[bytes, float] = {}  # entry -> when our pledge expires
         self._collected: dict[Record, None] = {}  # databases that the local collector has read
         self._look_at = now + settings.evict_interval * (0.5 + rng.random())
 
     def gone(self, record: Record) -> None:
-        """It is no longer here."""
+        """Cancel the pending eviction of a copy that is no longer here."""
         self._leaving.pop(entry_of(record), None)
 
     def rules_changed(self, now: float) -> None:
-        """`keep` says something else: whoever changed it is looking."""
+        """Schedule an eviction scan soon, because `keep:` changed."""
         self._look_at = min(self._look_at, now + _SOON * (0.5 + self._rng.random()))
 
     def collector_read(self, records: Iterable[Record]) -> None:
-        """Take all versions that the local collector has read; `keep` evicts no other listed database."""
+        """Set the versions that the local collector has read; `keep:` evicts no other listed database."""
         self._collected = dict.fromkeys(records)
 
     def awaits_collector(self, record: Record) -> bool:
@@ -109,7 +105,7 @@ class Retention:
         return self._pledges.get(entry_of(record), now) > now or self._serving.is_pulled(record.root)
 
     def other_holders(self, record: Record) -> list[PeerId]:
-        """Return the living holders on other disks. A later version stands for the newest one here."""
+        """Return the live holders on other disks. For our newest version, later versions count too."""
         is_newest = self._versions.visible(record.key) == record
         known = self._replica_map.confirmed(record) if is_newest else self._replica_map.holders(record)
         mine = self._rules.myself().place
@@ -123,7 +119,7 @@ class Retention:
             return []
         leaving = self._leaving.get(entry)
         if leaving is None or not leaving.needs_one or now >= leaving.until:
-            leaving = self._leaving[entry] = _Leaving(record, reason, now + _PATIENCE, {}, needs_one=True)
+            leaving = self._leaving[entry] = _Eviction(record, reason, now + _TIMEOUT, {}, needs_one=True)
         holders = self.other_holders(record)
         linked = [peer for peer in holders if self._dialing.linked(peer)]
         if not linked:
@@ -133,25 +129,25 @@ class Retention:
         return [Send(peer, PledgeWanted(entry, exact), LINK) for peer in new]
 
     def pledge_verified(self, record: Record, now: float) -> bool:
-        """Pledge a copy that was hashed just now; return False if it is about to go."""
+        """Pledge a copy that was just hashed; return False if the pledge must be refused."""
         return self._pledge(entry_of(record), True, now) is not None
 
     # --- time -----------------------------------------------------------------------------------
 
     def wake(self, now: float) -> Out:
-        """Look for what is beyond the rules; give up on what found too few pledges."""
+        """Start evicting copies that exceed the rules; abandon evictions that got too few pledges in time."""
         for entry, leaving in list(self._leaving.items()):
             if now >= leaving.until:
                 del self._leaving[entry]
         if now < self._look_at:
             return []
-        # Two nodes that always look at the same moment would refuse each other for ever.
+        # Jitter: two nodes that always scanned at the same moment would always refuse each other.
         self._look_at = now + self._settings.evict_interval * (0.5 + self._rng.random())
         self._pledges = {entry: until for entry, until in self._pledges.items() if until > now}
         self._keep.tick(now)
         out = self._keep.persist()
         for record, reason in self._beyond():
-            if len(self._leaving) >= _AT_ONCE:
+            if len(self._leaving) >= _MAX_PENDING:
                 break
             entry = entry_of(record)
             if entry in self._leaving or entry in self._pledges or self.awaits_collector(record):
@@ -164,7 +160,7 @@ class Retention:
             holders = [peer for peer in known if self._dialing.linked(peer)]
             if not self._placement.enough(record, holders):
                 continue
-            self._leaving[entry] = _Leaving(record, reason, now + _PATIENCE, dict.fromkeys(holders))
+            self._leaving[entry] = _Eviction(record, reason, now + _TIMEOUT, dict.fromkeys(holders))
             out += [Send(peer, PledgeWanted(entry, exact), LINK) for peer in holders]
         return out
 
@@ -195,7 +191,7 @@ class Retention:
     # --- messages -----------------------------------------------------------------------------------
 
     def receive(self, message: Message, sender: PeerId, now: float) -> Out:
-        """Pledge to keep what we hold, or hear a pledge."""
+        """Handle a request for pledges, or a granted pledge."""
         match message:
             case PledgeWanted():
                 kept: list[tuple[bytes, Record]] = []
@@ -210,7 +206,7 @@ class Retention:
             case Pledged(granted=True):
                 out: Out = []
                 for entry in entries_of(message.entries):
-                    out += self._heard(entry, sender, now)
+                    out += self._receive_pledge(entry, sender, now)
                 return out
         return []
 
@@ -226,12 +222,12 @@ class Retention:
         self._pledges[ours] = now + self._settings.pledge
         return held
 
-    def _heard(self, entry: bytes, sender: PeerId, now: float) -> Out:
+    def _receive_pledge(self, entry: bytes, sender: PeerId, now: float) -> Out:
         leaving = self._leaving.get(entry)
         if leaving is None or now >= leaving.until:
             return []
         if sender not in leaving.asked:
-            return []  # it never confirmed a copy
+            return []  # we did not request a pledge from this peer
         leaving.pledged[sender] = None
         if not leaving.needs_one and not self._placement.enough(leaving.record, leaving.pledged):
             return []

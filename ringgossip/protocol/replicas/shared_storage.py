@@ -1,18 +1,15 @@
-"""Show files that others put on a shared disk as if they were here.
+"""Shared storage: expose ("show") files that other members put on a shared disk as if they were local.
 
-In a storage group one live member pulls. Who holds a copy says, on its link,
-where on the shared disk it lies; our world looks whether that can be read here
-and is what the record says, chunk for chunk (promise S1), and only then it is
-shown. No byte moves over the network, and nothing shown is a copy of ours: it
-is in no receipt, no pledge and no book of holdings.
+In a storage group only one live member downloads an artifact. On request, a holder reports over its link
+where the file is on the shared disk. The driver checks that the file is readable here and matches the record
+chunk for chunk (promise S1); only then is it shown. No content crosses the network, and a shown file is not
+our copy: it counts in no receipt, pledge or holdings announcement.
 
-What was shown is looked at again each cycle: its file may have gone, with its
-member's rules or by somebody's hand.
+Shown files are checked again in each cycle, because their holder may have evicted them or a user may have
+deleted them.
 
-A member may only claim to share our disk, or be told so by mistake. So what
-stays unreadable, or is not put there in time, is pulled like anything else.
-
-Source: design section 4 ("Wanting").
+A member's claim to share our disk may be false or a configuration mistake. So a version that stays
+unreadable, or does not appear on the disk in time, is downloaded as usual.
 """
 
 from collections.abc import Iterator
@@ -44,17 +41,17 @@ from ringgossip.protocol.settings import ReplicaSettings
 from ringgossip.wire.messages import PlaceWanted
 
 _FIRST = 2.0
-_AT_ONCE = 16  # files asked for or looked at
-_PATIENCE = 10.0  # seconds that a member has to answer
-_MOST_ASKED = 10_000
-_STALE = 60.0  # seconds for which an NFS client may show what was there before (acregmax, acdirmax)
-_PULLED = 600.0  # seconds that others of the group have to put a version there,
-_PULLED_RATE = 1_000_000  # and a second more for so many bytes
+_MAX_IN_FLIGHT = 16  # location requests and file checks in flight
+_REPLY_TIMEOUT = 10.0  # seconds that a member has to answer
+_MAX_REQUESTED = 10_000
+_STALE = 60.0  # seconds for which an NFS client may serve stale metadata (acregmax, acdirmax)
+_PULLED = 600.0  # seconds that the group has to put a version on the disk,
+_PULLED_RATE = 1_000_000  # plus its size at this many bytes per second
 
 
 @dataclass(frozen=True, slots=True)
 class Shown:
-    """A version that can be read at `path`, where the member `via` put it."""
+    """A version that is readable at `path`, where the member `via` stored it."""
 
     record: Record
     path: str
@@ -62,15 +59,15 @@ class Shown:
 
 
 @dataclass(slots=True)
-class _Question:
+class _Lookup:
     record: Record
     mate: PeerId
-    place: str  # as its member named it; empty while we wait for that
+    place: str  # the location that the member reported; empty until it answers
     until: float
 
 
 class SharedStorage:
-    """The machine of one peer; it does nothing where no disk is shared."""
+    """The state machine for shared storage; idle unless this peer is in a storage group."""
 
     def __init__(
         self,
@@ -92,49 +89,49 @@ class SharedStorage:
         self._replica_map = replica_map
         self._placement = placement
         self._rng = rng
-        self._shown: dict[ArtifactKey, tuple[Shown, str]] = {}  # with the place as its member named it
-        self._asked: dict[ArtifactKey, None] = {}  # by users here, whatever our role takes
+        self._shown: dict[ArtifactKey, tuple[Shown, str]] = {}  # with the reported location
+        self._asked: dict[ArtifactKey, None] = {}  # requested by local users, regardless of our role
         self._queue: dict[ArtifactKey, Record] = {}
-        self._open: dict[ArtifactKey, _Question] = {}
-        self._unreadable: dict[ArtifactKey, tuple[int, float]] = {}  # the sequence, and since when
-        self._awaited: dict[ArtifactKey, tuple[int, float]] = {}  # the same of what nobody put there yet
-        self._given_up: dict[ArtifactKey, int] = {}  # the sequence that we pull ourselves
+        self._open: dict[ArtifactKey, _Lookup] = {}
+        self._unreadable: dict[ArtifactKey, tuple[int, float]] = {}  # (sequence, since when)
+        self._awaited: dict[ArtifactKey, tuple[int, float]] = {}  # likewise, for versions not on the disk yet
+        self._given_up: dict[ArtifactKey, int] = {}  # the sequence that we download ourselves
         self._scan: Iterator[Record] | None = None
         self._scan_at = now + _FIRST
 
-    # --- the disk and who shares it ---------------------------------------------------------
+    # --- the storage group ------------------------------------------------------------------------
 
     def shares(self) -> bool:
-        """Tell whether we share a disk with anybody."""
+        """Return whether this peer is in a storage group."""
         return self._rules.storage_group is not None
 
     def is_mate(self, peer: PeerId) -> bool:
-        """Tell whether a member says that it shares our disk."""
+        """Return whether a member claims to be in our storage group."""
         candidate = self._rules.candidate(peer) if self.shares() else None
         return candidate is not None and candidate.storage_group == self._rules.storage_group
 
     def mate_with(self, record: Record) -> PeerId | None:
-        """Return a linked member on our disk that holds this very version."""
+        """Return a linked member of our storage group that holds this exact version."""
         if not self.shares():
             return None
         mates = [peer for peer in self._replica_map.holders(record) if self.is_mate(peer)]
         return min((peer for peer in mates if self._dialing.linked(peer)), default=None)
 
     def concerned(self, record: Record) -> list[PeerId]:
-        """Return who hears of a copy here at once: its origin counts them, our disk's others show it."""
+        """Return the peers to notify immediately of our copy: its origin, and our storage group."""
         origin = self._membership.peer_named(record.origin)
         mates = [peer for peer in self._dialing.peers() if self.is_mate(peer)] if self.shares() else []
         return mates if origin is None or origin in mates else [origin, *mates]
 
     def _may_show(self, record: Record) -> bool:
-        """Tell whether this version is still listed, and not here as a copy of ours."""
+        """Return whether this version is still listed and we have no copy of our own."""
         if self._placement.held_sequence(record.key) >= record.sequence or not self.shares():
             return False
         newest = self._catalog.get(record.key)
         return newest is not None and not self._catalog.unlisted(newest)
 
     def _would_show(self, record: Record) -> bool:
-        """Tell whether we want to show it: asked for here, or another member of the group pulls it for us."""
+        """Return whether to show a version: a user requested it, or a group member downloads it for us."""
         if not self._may_show(record):
             return False
         verdict = self._rules.wanting(record)
@@ -143,37 +140,37 @@ class SharedStorage:
     # --- what is shown ------------------------------------------------------------------
 
     def shown(self, key: ArtifactKey) -> Shown | None:
-        """Return the version of an artifact that can be read where another member put it."""
+        """Return the version of an artifact that is readable where another member stored it."""
         found = self._shown.get(key)
         return None if found is None else found[0]
 
     def shows(self, record: Record) -> bool:
-        """Tell whether this or a later version is shown."""
+        """Return whether this or a later version is shown."""
         found = self.shown(record.key)
         return found is not None and found.record.sequence >= record.sequence
 
     def is_unreadable(self, record: Record, asked: bool = True) -> bool:
-        """Tell whether our disk does not show this version; unless a user asked, one look proves nothing."""
+        """Return whether to bypass the shared disk. One failed check suffices only if a user `asked`."""
         if self._given_up.get(record.key) == record.sequence:
             return True
         return asked and self._unreadable.get(record.key, (0, 0.0))[0] == record.sequence
 
-    # --- what changes ----------------------------------------------------------------------
+    # --- inputs -----------------------------------------------------------------------------------
 
     def ask(self, record: Record, now: float) -> Out:
-        """A user here asks for what lies on our disk."""
-        if len(self._asked) < _MOST_ASKED:
+        """Handle a local user's request for a version that is on the shared disk."""
+        if len(self._asked) < _MAX_REQUESTED:
             self._asked[record.key] = None
         return self._consider(record, now)
 
     def entered(self, record: Record, now: float) -> Out:
-        """A record is new here; its holder may have said so before."""
+        """Handle a new catalog record, whose holder may have announced its copy already."""
         if self.mate_with(record) is not None and self._would_show(record):
             return self._consider(record, now)
         return []
 
     def copied(self, holder: PeerId, entries: list[bytes], now: float) -> Out:
-        """A member has confirmed copies."""
+        """Handle copies that a member has confirmed."""
         out: Out = []
         for entry in entries if self.is_mate(holder) else ():
             record = self._catalog.with_key_hash(entry[:32])
@@ -182,7 +179,7 @@ class SharedStorage:
         return out
 
     def _consider(self, record: Record, now: float) -> Out:
-        """Somebody may have this on our disk."""
+        """Queue a location request for a version that may be on the shared disk."""
         busy = self._open.get(record.key)
         if self.shows(record) or (busy is not None and busy.record == record):
             return []
@@ -190,11 +187,11 @@ class SharedStorage:
         return self._ask(now)
 
     def hurry(self, now: float) -> None:
-        """A member came, or its card changed: look through everything soon."""
+        """Schedule a full scan soon, because a member joined or its node metadata changed."""
         self._scan, self._scan_at = None, min(self._scan_at, now + _FIRST)
 
     def forget(self, key: ArtifactKey) -> None:
-        """It is here as a copy of ours, or is listed no more."""
+        """Forget an artifact that we now hold ourselves, or that is no longer listed."""
         self._asked.pop(key, None)
         self._hide(key)
 
@@ -204,34 +201,35 @@ class SharedStorage:
         self._readable(key)
 
     def _readable(self, key: ArtifactKey) -> None:
-        """Nothing stands against what lies on our disk."""
+        """Clear the recorded failures and timeouts of an artifact."""
         for table in (self._unreadable, self._awaited, self._given_up):
             table.pop(key, None)
 
     def _ask(self, now: float) -> Out:
         out: Out = []
-        while self._queue and len(self._open) < _AT_ONCE:
+        while self._queue and len(self._open) < _MAX_IN_FLIGHT:
             key = next(iter(self._queue))
             record = self._queue.pop(key)
             mate = self.mate_with(record)
             if mate is not None and self._may_show(record):
-                self._open[key] = _Question(record, mate, "", now + _PATIENCE)
+                self._open[key] = _Lookup(record, mate, "", now + _REPLY_TIMEOUT)
                 out.append(Send(mate, PlaceWanted(entry_of(record)), LINK))
         return out
 
     def placed(self, mate: PeerId, entry: bytes, place: str, now: float) -> Out:
-        """A member says where on the disk its copy lies; empty: on another disk."""
+        """Handle a member's reply with the location of its copy; empty means that it is on another disk."""
         found = next((q for q in self._open.values() if entry_of(q.record) == entry), None)
         if found is None or found.mate != mate or found.place:
             return []
         if not place:
             return self._ended(found, "its file lies on another disk", now)
-        # A disk answers when it answers.
+        # No timeout for the disk check.
         found.place, found.until = place, NEVER
         return [LookAt(found.record, place, mate)]
 
     def looked(self, record: Record, path: str | None, reason: str, now: float) -> Out:
-        """The world has looked: it is readable at `path` and whole, or is not, for a reason."""
+        """Handle the driver's check: the file is intact at `path`, or `path` is None and `reason` says why.
+        """
         key = record.key
         question = self._open.get(key)
         if question is None or question.record != record:
@@ -249,10 +247,10 @@ class SharedStorage:
         if before is not None and (before.record, before.path) == (record, path):
             return out
         via = self._membership.name_of(question.mate)
-        told = Tell(ArtifactShown(key.text, record.sequence, record.size, path, via))
-        return [told, ReadableHere(record), *out]
+        event = Tell(ArtifactShown(key.text, record.sequence, record.size, path, via))
+        return [event, ReadableHere(record), *out]
 
-    def _ended(self, question: _Question, reason: str, now: float) -> Out:
+    def _ended(self, question: _Lookup, reason: str, now: float) -> Out:
         record = question.record
         del self._open[record.key]
         shown = self.shown(record.key)
@@ -263,19 +261,19 @@ class SharedStorage:
             return out
         if self._waited(self._unreadable, record, now) >= _STALE:
             out += self._give_up(record)
-        # What a user asked for is pulled then.
+        # If a user requested it, fall back to downloading it.
         asked = record.key in self._asked and self._catalog.get(record.key) == record
         if asked:
             del self._asked[record.key]
         return [*out, UnreadableHere(record, question.mate, reason, asked)]
 
     def _give_up(self, record: Record) -> Out:
-        """From now on it is judged as if we shared no disk."""
+        """Treat this version as if we shared no disk, so that it is downloaded if wanted."""
         self._given_up[record.key] = record.sequence
         return [WantChanged(record, True, "")] if self._rules.wanting(record) else []
 
     def _waited(self, table: dict[ArtifactKey, tuple[int, float]], record: Record, now: float) -> float:
-        """Return for how long this version has stood in a table; it is entered if it does not."""
+        """Return how long this version has been in `table`, adding it if it is new."""
         sequence, since = table.get(record.key, (0, now))
         if sequence != record.sequence:
             since = now
@@ -283,16 +281,16 @@ class SharedStorage:
         return now - since
 
     def _overdue(self, record: Record, now: float) -> bool:
-        """Tell whether others of the group had time enough to put it on the disk, and did not."""
+        """Return whether the group has failed to put this version on the disk in time."""
         if not any(self._dialing.linked(peer) for peer in self._replica_map.holders(record)):
-            self._awaited.pop(record.key, None)  # they can get it from nobody
+            self._awaited.pop(record.key, None)  # no source to download it from
             return False
         return self._waited(self._awaited, record, now) >= _PULLED + record.size / _PULLED_RATE
 
     # --- time ----------------------------------------------------------------------------------
 
     def wake(self, now: float) -> Out:
-        """Look again at what is shown, and for more; give up on who does not answer."""
+        """Time out location requests, recheck shown files, and scan for more."""
         out: Out = []
         for key, question in list(self._open.items()):
             if now >= question.until and self._open.get(key) is question:
@@ -306,7 +304,7 @@ class SharedStorage:
                     self._hide(key)
                 self._scan_at = self._next_cycle(now)
                 return out
-            out += self._look_again()
+            out += self._recheck_shown()
             self._scan = (record for record in list(self._catalog.listed()) if self._would_show(record))
         for _ in range(self._settings.scan_batch):
             record = next(self._scan, None)
@@ -321,10 +319,10 @@ class SharedStorage:
         return out
 
     def _next_cycle(self, now: float) -> float:
-        """All who share the disk would look at it at the same moment."""
+        """Return the next scan time, with jitter so that the group does not hit the disk all at once."""
         return now + self._settings.shared_disk_interval * (0.9 + 0.1 * self._rng.random())
 
-    def _look_again(self) -> Out:
+    def _recheck_shown(self) -> Out:
         out: Out = []
         for key, (shown, place) in list(self._shown.items()):
             if key in self._open:
@@ -332,7 +330,7 @@ class SharedStorage:
             if not self._may_show(shown.record):
                 self._hide(key)
                 continue
-            self._open[key] = _Question(shown.record, shown.via, place, NEVER)
+            self._open[key] = _Lookup(shown.record, shown.via, place, NEVER)
             out.append(LookAt(shown.record, place, shown.via))
         return out
 

@@ -1,13 +1,13 @@
 """Which version of each artifact survives: the newest, an older one (the fallback), or none (lost).
 
-The catalog's newest record counts as long as a living member holds it, or may: an origin that is alive but
-not linked has had no chance to tell us. Otherwise, after `GRACE`, the newest version that a living member
-does hold takes its place for downloads, repair and `wait`. `history` supplies the older records, and
-never any from before a withdrawal or an expiry.
+The catalog's newest record is current as long as a live member holds it, or may hold it: an origin that is
+alive but not linked has had no chance to announce its copy. Otherwise, after `GRACE`, the newest version that
+a live member does hold replaces it for downloads, repair and `wait`. `history` supplies the older records,
+but never any from before a withdrawal or an expiry.
 
-The state is derived from the replica map and the member list, so nothing is stored or sent. It is
-recomputed for one artifact when its copies change, and for all, in batches, when members change. An idle
-cluster causes no work, however many artifacts are lost.
+The state is derived from the replica map and the member list, so nothing is stored or sent. It is recomputed
+for one artifact when its copies change, and for all, in batches, when members change. An idle cluster causes
+no work, however many artifacts are lost.
 """
 
 from collections.abc import Iterator
@@ -31,14 +31,14 @@ from ringgossip.protocol.replicas.replica_map import ReplicaMap, entry_of
 from ringgossip.results import Member
 
 GRACE = 6.0  # seconds for links to open and holdings to arrive before a version counts as gone
-FORGET_EPHEMERAL = 3600.0  # seconds until an ephemeral node that is gone leaves verdicts and metrics
+FORGET_EPHEMERAL = 3600.0  # seconds until a departed ephemeral node is left out of health and metrics
 _SCAN_DELAY = 1.0  # Changes of membership within this time share one scan.
 _BATCH = 500
 _PAUSE = 0.01
 
 
 class Survivors:
-    """The machine that notices when versions lose their last living holder, and when one returns."""
+    """The state machine that detects when a version loses its last live holder, and when one returns."""
 
     def __init__(
         self,
@@ -73,9 +73,9 @@ class Survivors:
         self._scan: Iterator[Record] | None = None
         self._scan_at = self._rescan_at = NEVER
         self._decide_at = -NEVER
-        self._gone_at: dict[PeerId, float] = {}  # members that went in the last hour
+        self._gone_at: dict[PeerId, float] = {}  # members that left or died in the last hour
 
-    # --- questions --------------------------------------------------------------------------------
+    # --- queries ----------------------------------------------------------------------------------
 
     def substitute(self, record: Record) -> Record | None:
         """Return the version to download in place of a wanted one; None if there is nothing to get."""
@@ -91,7 +91,7 @@ class Survivors:
         return sum(fallback is None for fallback in self._fallbacks.values())
 
     def recent_members(self, now: float) -> list[Member]:
-        """Return all members, except ephemeral ones that went over an hour ago, or before we came."""
+        """Return all members, except ephemeral ones that departed over an hour ago or before we started."""
         return [
             member
             for member in self._membership.members()
@@ -100,28 +100,28 @@ class Survivors:
             or now < self._gone_at.get(member.peer, -NEVER) + FORGET_EPHEMERAL
         ]
 
-    # --- what changes -----------------------------------------------------------------------------
+    # --- inputs -----------------------------------------------------------------------------------
 
     def members_changed(self, now: float) -> None:
-        """A member came or went, or a link opened."""
+        """Schedule a scan because a member joined or departed, or a link opened."""
         if len(self._catalog):
             self._rescan_at = min(self._rescan_at, now + _SCAN_DELAY)
 
     def member_down(self, peer: PeerId, now: float) -> None:
-        """A member left or was declared dead."""
+        """Handle a member that left or was declared dead."""
         self._gone_at = {one: at for one, at in self._gone_at.items() if now < at + FORGET_EPHEMERAL}
         self._gone_at[peer] = now
         self.members_changed(now)
 
     def admitted(self, record: Record, now: float) -> None:
-        """The catalog has a new listed record: whatever was decided about its predecessor is void."""
+        """Handle a new listed record: discard any decision about its predecessor."""
         self._reset(record.key)
         if self._membership.peer_named(record.origin) in self._membership.alive():
             self._seen.add(record.key.hash)
         self._suspect(record, now)
 
     def ended(self, key: ArtifactKey) -> None:
-        """An artifact is no longer listed."""
+        """Forget an artifact that is no longer listed."""
         self._reset(key)
         self._seen.discard(key.hash)
 
@@ -131,18 +131,18 @@ class Survivors:
         self._queried.discard(key)
 
     def copy_dropped(self, entry: bytes, now: float) -> None:
-        """A member, or this peer, no longer holds a version."""
+        """Handle a member, or this peer, dropping a version."""
         newest = self._catalog.with_key_hash(entry[:32])
         current = None if newest is None else self._placement.current(newest)
         if newest is not None and current is not None and entry_of(current) == entry:
             self._suspect(newest, now)
 
     def copy_found(self, key: ArtifactKey, now: float) -> Out:
-        """A member, or this peer, holds a version."""
+        """Handle a member, or this peer, gaining a version."""
         return self._decide(key, now) if key in self._fallbacks else []
 
     def older_version_known(self, key: ArtifactKey, now: float) -> Out:
-        """The record of an older version has arrived."""
+        """Handle the arrival of an older version's record."""
         return self._decide(key, now) if key in self._fallbacks or key in self._suspects else []
 
     # --- deciding ---------------------------------------------------------------------------------
@@ -168,7 +168,7 @@ class Survivors:
             self._suspects.setdefault(record.key, now + GRACE)
 
     def _decide(self, key: ArtifactKey, now: float) -> Out:
-        """Choose the version that counts, and act if that is a change."""
+        """Choose the current version of an artifact, and act if it changed."""
         newest = self._catalog.get(key)
         if newest is None or self._catalog.unlisted(newest):
             self.ended(key)

@@ -1,7 +1,7 @@
-"""Have other members hash their copy of one version now, before its author deletes the original.
+"""Have other members hash their copy of a version now, before its author deletes the original.
 
-A pledge rests on a file's size and time. A verification reads every byte, and ends with a pledge. Only
-members with the `LIFECYCLE` ability know the request.
+A plain pledge checks only a file's size and mtime. A verification reads every byte, and ends with a pledge.
+Only members with the `LIFECYCLE` ability support the request.
 """
 
 from collections.abc import Callable
@@ -32,7 +32,7 @@ class Check:
 
     record: Record
     copies: int
-    asked: dict[PeerId, float] = field(default_factory=dict)  # when last
+    asked: dict[PeerId, float] = field(default_factory=dict)  # time of the last request
     answers: dict[PeerId, bool] = field(default_factory=dict)
     offered: dict[PeerId, None] = field(default_factory=dict)
     offer_at: float = 0.0
@@ -61,7 +61,7 @@ class Verification:
         self._retention = retention
         self._is_pulled = is_pulled
         self._checks: list[Check] = []
-        self._hashing: dict[bytes, dict[PeerId, None]] = {}  # by entry: who waits for the result
+        self._hashing: dict[bytes, dict[PeerId, None]] = {}  # entry -> peers waiting for the result
 
     # --- the requester --------------------------------------------------------------------------
 
@@ -97,7 +97,7 @@ class Verification:
             each.peer: check.answers[each.peer] for each in holders if each.peer in check.answers
         }
         done = {each.place: None for each in self.verified(check)}
-        # Those that never refused first, and no more disks than are needed.
+        # Prefer holders that never refused, and use no more disks than needed.
         holders.sort(key=lambda each: (check.answers.get(each.peer) is False, each.peer not in check.asked))
         for holder in holders:
             if holder.place in done or len(done) >= check.copies:
@@ -126,7 +126,7 @@ class Verification:
             self._checks.remove(check)
 
     def receive(self, message: VerifyWanted | Verified, sender: PeerId) -> Out:
-        """Begin to hash a copy, or take an answer."""
+        """Handle a request by starting to hash the copy, or record an answer."""
         entry = message.entry
         if isinstance(message, Verified):
             for check in self._checks:
@@ -146,7 +146,7 @@ class Verification:
     # --- the holder -----------------------------------------------------------------------------
 
     def hashed(self, record: Record, intact: bool, now: float) -> Out:
-        """Answer all who wait for this version."""
+        """Answer all peers that are waiting for this version's verification."""
         entry = entry_of(record)
         granted = intact and self._retention.pledge_verified(record, now)
         waiting = self._hashing.pop(entry, {})
