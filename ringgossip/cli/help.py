@@ -1,7 +1,7 @@
 """`ringgossip help TOPIC`: show a page of the manual, which is installed with the package.
 
-A terminal gets the page laid out by rich. A pipe or a file gets the page's own
-text, so that `ringgossip help configuration | grep seeds` finds whole lines.
+On a terminal, rich renders the page. A pipe or a file gets plain Markdown, so that `ringgossip help
+configuration | grep seeds` finds whole lines.
 """
 
 import difflib
@@ -16,7 +16,7 @@ from ringgossip.cli.options import json_option, unused_data_option
 from ringgossip.cli.output import emit, table
 from ringgossip.errors import UsageError
 
-# The pages in the order in which a new user needs them: topic -> what it is about.
+# topic -> summary, in the order in which a new user needs them.
 TOPICS = {
     "configuration": "every key of node.yaml, and the environment variables",
     "commands": "every command, its exit codes and what --json prints",
@@ -52,7 +52,7 @@ def help_command(topic: str | None, as_json: bool) -> None:
         emit({"topics": rows}, as_json, _list_of_topics)
         return
     if topic in COMMANDS and topic not in TOPICS:
-        # `ringgossip help publish` is what users of git type.
+        # Accept `ringgossip help publish`, as git does.
         app.main([topic, "--help"], prog_name="ringgossip", standalone_mode=False)
         return
     text = page(topic)
@@ -63,15 +63,15 @@ def help_command(topic: str | None, as_json: bool) -> None:
 
 
 def page(topic: str) -> str:
-    """Return the Markdown of one page. Raises `UsageError` for an unknown topic, with the nearest one."""
+    """Return the Markdown of one page. For an unknown topic, raise `UsageError` with the closest match."""
     if topic not in TOPICS:
         close = difflib.get_close_matches(topic, [*TOPICS, *COMMANDS], n=1, cutoff=0.5)
         hint = f"did you mean {close[0]!r}?" if close else f"the topics are {', '.join(TOPICS)}"
         raise UsageError(f"there is no page about {topic!r}; {hint}")
     text = (files("ringgossip") / "docs" / f"{topic}.md").read_text(encoding="utf-8")
-    # Comments tell the tests how to run an example.
+    # Strip HTML comments: they are directives for the tests that run the examples.
     text = re.sub(r"^<!--.*?-->\n", "", text, flags=re.MULTILINE | re.DOTALL)
-    # A link to another page is the command that shows it.
+    # Replace links to other pages with the command that shows them.
     return re.sub(r"\[([^]]+)\]\((\w+)\.md\)", r"\1 (`ringgossip help \2`)", text)
 
 

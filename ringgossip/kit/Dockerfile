@@ -1,10 +1,10 @@
-# An image of a ringgossip peer. Build it in the folder that holds ringgossip's pyproject.toml:
+# Docker image for a ringgossip peer. Build it in the folder that contains ringgossip's pyproject.toml:
 #
 #   docker build -t ringgossip .
 #   docker run -d --init --network host --stop-timeout @STOP@ -e RINGGOSSIP_JOIN=TOKEN \
 #       -v ringgossip:/var/lib/ringgossip ringgossip
 #
-# `ringgossip token` prints a TOKEN. `ringgossip export compose` prints the same for docker compose.
+# `ringgossip token` prints a TOKEN. `ringgossip export compose` prints the equivalent Compose file.
 FROM python:3.12-slim AS build
 COPY . /src
 RUN pip install --no-cache-dir --prefix=/install /src
@@ -18,7 +18,7 @@ ENV RINGGOSSIP_DATA=/var/lib/ringgossip \
     RINGGOSSIP_DRAIN_SECONDS=@DRAIN@
 VOLUME /var/lib/ringgossip
 EXPOSE 7946/tcp 7946/udp
-# A peer that is asked to end copies what only it holds to others, if the machine may vanish, and leaves.
+# On SIGTERM the peer leaves the cluster; an ephemeral peer first copies its unreplicated data to others.
 STOPSIGNAL SIGTERM
 HEALTHCHECK --interval=30s --timeout=10s --start-period=60s CMD ["ringgossip", "status"]
 CMD ["ringgossip", "peer"]

@@ -1,4 +1,4 @@
-# Alert rules for Prometheus. Save them beside prometheus.yml, and add to that:
+# Alert rules for Prometheus. Save this file next to prometheus.yml, and add to prometheus.yml:
 #
 #   rule_files: [ringgossip.rules.yaml]
 #   scrape_configs:
@@ -6,7 +6,7 @@
 #       static_configs:
 #         - targets: ["gpu-1:8790", "gpu-2:8790"]
 #
-# A peer answers if node.yaml says `status: 0.0.0.0:8790`, and `status_names:` names its host.
+# To be scraped, a peer needs `status: 0.0.0.0:8790` in node.yaml, and its host name in `status_names:`.
 groups:
   - name: ringgossip
     rules:

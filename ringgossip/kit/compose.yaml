@@ -5,10 +5,10 @@ services:
   ringgossip:
     image: @IMAGE@
     init: true
-    # Others reach this peer at the machine's own address.
+    # Other nodes reach this peer at the host's address.
     network_mode: host
     restart: unless-stopped
-    # Longer than the drain, so that what only this node holds is copied before it ends.
+    # Longer than the drain, so that data held only by this node is copied before the container stops.
     stop_grace_period: @STOP@s
     environment:
       RINGGOSSIP_JOIN: ${RINGGOSSIP_JOIN:-}

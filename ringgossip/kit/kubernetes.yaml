@@ -1,19 +1,19 @@
 # Ringgossip peers in Kubernetes. `ringgossip export docker` prints the Dockerfile of their image.
 #
-# Make a token whose first seed is the first of these peers, or a peer elsewhere, and start them:
+# Create a token whose first seed is pod 0 or a peer outside Kubernetes, then start the pods:
 #
 #   ringgossip token authority --names 'k8s-*' --expires 90d --seeds ringgossip-0.ringgossip:7946 -o token
 #   kubectl create secret generic ringgossip --from-file=token
 #   kubectl apply -f kubernetes.yaml
 #
-# A pod that has joined keeps its credentials on its volume, and needs the token no more.
+# A pod that has joined keeps its credentials on its volume, and no longer needs the token.
 apiVersion: v1
 kind: Service
 metadata:
   name: ringgossip
   labels: {app.kubernetes.io/name: ringgossip}
 spec:
-  # No address of its own: each peer is reached by its name, from the moment when it starts.
+  # Headless service: each pod is reachable by its DNS name, even before it is ready.
   clusterIP: None
   publishNotReadyAddresses: true
   selector: {app.kubernetes.io/name: ringgossip}
@@ -49,7 +49,7 @@ spec:
         prometheus.io/scrape: "true"
         prometheus.io/port: "8790"
     spec:
-      # Longer than the drain, so that what only one pod holds is copied before it ends.
+      # Longer than the drain, so that data held by only one pod is copied before the pod stops.
       terminationGracePeriodSeconds: @STOP@
       automountServiceAccountToken: false
       securityContext:
@@ -58,7 +58,7 @@ spec:
         fsGroup: 1000
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
-      # Copies on one machine are lost together.
+      # Spread the pods over machines: copies on the same machine are lost together.
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -78,7 +78,7 @@ spec:
             - {name: peer, containerPort: 7946, protocol: TCP}
             - {name: peer-udp, containerPort: 7946, protocol: UDP}
             - {name: status, containerPort: 8790, protocol: TCP}
-          # Ready while it does its work; restarted only if it says nothing at all.
+          # Ready while the peer can do its work; restarted only if it stops responding.
           readinessProbe:
             httpGet: {path: /health, port: status}
             periodSeconds: 10

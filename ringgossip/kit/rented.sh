@@ -1,12 +1,12 @@
 #!/bin/bash
-# Start script of a rented machine: on Vast the on-start script, elsewhere what the image runs at its start.
+# Start script for a rented machine: use it as the on-start script on Vast, or as the image's start command.
 #
 # Docker options on Vast (elsewhere set the same variables):
 #   -p 7946:7946 -p 7946:7946/udp -e RINGGOSSIP_JOIN=TOKEN -e RINGGOSSIP_PACKAGE=WHAT_PIP_INSTALLS
 #
-# `ringgossip token AUTHORITY --ephemeral` prints a TOKEN, by which the machine becomes a member.
-# RINGGOSSIP_PACKAGE is a wheel or the address of ringgossip's code, as `pip install` takes it.
-# The peer tells others the address to which the provider maps port 7946.
+# `ringgossip token AUTHORITY --ephemeral` prints the TOKEN with which the machine joins the cluster.
+# RINGGOSSIP_PACKAGE is a ringgossip wheel, source path or git URL, as accepted by `pip install`.
+# The peer advertises the public address to which the provider maps port 7946.
 set -u
 export RINGGOSSIP_DATA="${RINGGOSSIP_DATA:-/var/lib/ringgossip}"
 export RINGGOSSIP_EPHEMERAL="${RINGGOSSIP_EPHEMERAL:-1}"
@@ -19,8 +19,8 @@ if ! command -v ringgossip > /dev/null; then
     ln -sf /opt/ringgossip/bin/ringgossip /usr/local/bin/ringgossip
 fi
 
-# A peer that ends by itself is started again: nothing on disk is harmed by a crash. 0: it was asked to end,
-# and has copied what only it held. 2: wrong configuration, which would come again.
+# Restart the peer if it crashes; the data on disk is crash-safe. Do not restart after exit code 0 (stopped
+# and drained) or 2 (configuration error, which would recur).
 keep_running() {
     trap 'asked=1; kill -TERM "$peer" 2> /dev/null' TERM INT
     asked=0 code=1
@@ -29,7 +29,7 @@ keep_running() {
         peer=$!
         wait "$peer"
         code=$?
-        # A signal interrupts `wait`; the peer may need the time of its drain.
+        # A signal interrupts `wait`; wait again while the peer drains.
         [ "$asked" = 1 ] && wait "$peer" && code=0
         [ "$asked" = 0 ] && [ "$code" != 0 ] && [ "$code" != 2 ] && sleep 5
     done
@@ -37,7 +37,7 @@ keep_running() {
 }
 
 if [ "$$" = 1 ] || [ "${1:-}" = --stay ]; then
-    keep_running # the container ends with the peer, and `docker stop` reaches it
+    keep_running # in the foreground: the container exits with the peer, and `docker stop` signals it
 fi
 keep_running >> "$log" 2>&1 < /dev/null &
 echo "ringgossip runs as process $!, and writes to $log"
