@@ -1,6 +1,5 @@
-"""Files, partial files and the index on disk, and snapshots of live databases.
+"""On-disk storage: complete files, partial downloads, the index, and snapshots of live databases.
 
-Everything here blocks and is called from worker threads; nothing here knows
-trio or the protocol. `store.Store` is the whole room seen from outside.
-The snapshot helper process imports this package too: keep it light.
+All code here blocks and runs in worker threads; it does not depend on trio or the protocol. `store.Store` is
+the entry point. The snapshot helper process imports this package too, so keep this module free of imports.
 """

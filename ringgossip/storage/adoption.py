@@ -26,7 +26,7 @@ _VERSION = re.compile(r"@[0-9]+\Z")
 
 
 class Strays:
-    """The unknown files and folder versions that were in replicas/ at the start. Thread-safe."""
+    """Files and folder versions found in replicas/ at startup that the index does not list. Thread-safe."""
 
     def __init__(self, holdings: Holdings) -> None:
         self._holdings = holdings
@@ -56,7 +56,7 @@ class Strays:
             return False
 
     def adopt(self, record: Record) -> Place | None:
-        """Hold the stray at this version's path if it has the right bytes; return its place."""
+        """Adopt the unknown file at this version's path if its hash matches; return its `Place`."""
         holdings = self._holdings
         with self._lock:
             if not self.may_have(record) or record.withdrawn:
@@ -73,7 +73,8 @@ class Strays:
             return None
         holdings.manifests.store(manifest)
         if sqlite_files.is_database(first):
-            place.proven = bit_set((1 << manifest.chunk_count) - 2, manifest.chunk_count)  # but the header
+            # all chunks but the first, which has the header
+            place.proven = bit_set((1 << manifest.chunk_count) - 2, manifest.chunk_count)
 
         def work(database: sqlite3.Connection) -> None:
             tables.put_holding(database, holdings.row(record, place))
@@ -99,7 +100,10 @@ def _place(record: Record, path: Path) -> Place:
 
 
 def _manifest(place: Place, root: bytes) -> tuple[Manifest, memoryview]:
-    """Hash a stray; also return its first chunk. A switch to WAL mode is undone if that gives `root`."""
+    """Hash an unknown file; return its manifest and its first chunk.
+
+    A reader's switch to WAL mode is undone in the header if that makes the hash equal `root`.
+    """
     offset, first = 0, memoryview(bytearray(min(place.size, place.chunk_size)))
     with contextlib.closing(place.open()) as handle, handle as file:
 

@@ -1,7 +1,6 @@
-"""System calls on files: whole reads and writes, clones and syncs, and one clear line when they fail.
+"""File system calls: complete reads and writes, reflinks, syncs, and one-line error messages.
 
-Nothing is ever mapped into memory: a file that somebody cuts would kill the
-process with SIGBUS.
+Files are never memory-mapped: if another program truncated one, SIGBUS would kill this process.
 """
 
 import contextlib
@@ -23,44 +22,45 @@ from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.protocol.policy.eligibility import DiskUse
 
 _FICLONE: Final = 0x40049409
-# What `copy_file_range` says of two file systems, and of those that do not support it.
-_NOT_BY_KERNEL: Final = (errno.EXDEV, errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, errno.EPERM)
+# Errors from `copy_file_range` across file systems, or where it is not supported.
+_COPY_UNSUPPORTED: Final = (errno.EXDEV, errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, errno.EPERM)
 _fallocate = getattr(ctypes.CDLL(None, use_errno=True), "fallocate", None)  # Linux only
 _sync_file_range = getattr(ctypes.CDLL(None), "sync_file_range", None) if sys.platform == "linux" else None
 _SYNC_FILE_RANGE_WRITE: Final = 2
 _renameat2 = getattr(ctypes.CDLL(None), "renameat2", None) if sys.platform == "linux" else None
 _AT_FDCWD, _RENAME_EXCHANGE = -100, 2
 _fstatfs = getattr(ctypes.CDLL(None), "fstatfs", None) if sys.platform == "linux" else None
-# ext2 to ext4, XFS, Btrfs, tmpfs and F2FS: nobody reads their files but through this kernel, which counts who
-# has them open. Behind network and FUSE mounts there are others, and a mapping of an overlay's file is not
-# counted by every kernel. Source: statfs(2).
-_KNOWS_ITS_READERS: Final = (0xEF53, 0x58465342, 0x9123683E, 0x01021994, 0xF2F52010)
+# statfs(2) types of ext2 to ext4, XFS, Btrfs, tmpfs and F2FS. On these, all access goes through the local
+# kernel, so it knows whether a file is open. Network and FUSE mounts have other readers, and not every kernel
+# counts a memory mapping of an overlayfs file.
+_LOCAL_FILE_SYSTEMS: Final = (0xEF53, 0x58465342, 0x9123683E, 0x01021994, 0xF2F52010)
 
-# Bring a file's bytes to the disk, without its times where the system makes that difference.
+# Flush a file's data to disk, without its timestamps where the system supports that.
 sync_data: Final[Callable[[int], None]] = getattr(os, "fdatasync", os.fsync)
-# At once: for more Linux takes pages of 1 MiB and more, which a virtual machine often has to ask
-# of its host first. Measured: 0.45 CPU seconds a GiB in such pieces, 0.4 to 1.5 in larger ones.
+# Maximum size of one write. For larger writes Linux allocates pages of 1 MiB and more, which a virtual
+# machine often has to request from its host first. Measured: 0.45 CPU seconds per GiB at this size, 0.4 to
+# 1.5 at larger sizes.
 _WRITE_BYTES: Final = 256 * 1024
-_BLOCK_BYTES: Final = 4096  # what file systems, and caches, write at least
-_MOST_PREFETCHED: Final = 256 * 2**20  # A guess: more may leave the cache before it is used.
+_BLOCK_BYTES: Final = 4096  # smallest unit that file systems and caches write
+_MAX_PREFETCH: Final = 256 * 2**20  # Bytes; an estimate. More may be evicted before it is used.
 
 
-# What is wrong with a machine or its network for now, and not with a file.
+# Transient errors of the machine or its network, which say nothing about the file.
 PASSING: Final = (
     errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.ESTALE, errno.ETIMEDOUT,
 )  # fmt: skip
 
 
 class ChunkMissing(StoreError):
-    """This chunk is not here."""
+    """The chunk is not stored locally."""
 
 
 class ChunkChanged(StoreError):
-    """The bytes on disk are no longer what was published; they are not sent."""
+    """The bytes on disk differ from what was published, so they are not served."""
 
 
 class NoRoom(StoreError):
-    """There is not enough free space; it may be there later."""
+    """There is not enough free disk space; a later retry may succeed."""
 
 
 _PACKED: Final = struct.Struct("<qqqq")
@@ -68,7 +68,7 @@ SIGNATURE_BYTES: Final = _PACKED.size
 
 
 class Signature(NamedTuple):
-    """What tells a changed file from an unchanged one without reading it (nanoseconds, bytes)."""
+    """The `stat` fields that reveal a change to a file without reading it (bytes, nanoseconds)."""
 
     size: int
     mtime: int
@@ -87,24 +87,24 @@ class Signature(NamedTuple):
 
     @classmethod
     def unpack_all(cls, packed: bytes) -> "list[Signature]":
-        """Read several, joined."""
+        """Unpack concatenated signatures."""
         return [cls(*fields) for fields in _PACKED.iter_unpack(packed)]
 
     def pack(self) -> bytes:
         return _PACKED.pack(*self)
 
     def same_file(self, other: "Signature") -> bool:
-        """Tell whether a file of ours is unchanged: links, modes and renames only move its ctime."""
+        """Return whether the file is unchanged. Ignores ctime, which link, chmod and rename also update."""
         return (self.size, self.mtime, self.inode) == (other.size, other.mtime, other.inode)
 
 
 def _signed(number: int) -> int:
-    """Return a number of 64 bits as SQLite keeps it, with a sign: some inodes of overlayfs need all."""
+    """Convert a 64-bit number to SQLite's signed range; some overlayfs inodes use all 64 bits."""
     return number if 0 <= number < 2**63 else (number + 2**63) % 2**64 - 2**63
 
 
 class ManyFiles(Protocol):
-    """Several files that read and write as one (`folders.py`)."""
+    """Several files that are read and written as one (see `folders.py`)."""
 
     def read_at(self, view: memoryview, offset: int, /) -> int: ...
     def write_at(self, view: memoryview, offset: int, /) -> None: ...
@@ -112,12 +112,12 @@ class ManyFiles(Protocol):
     def close(self) -> None: ...
 
 
-AnyFile = int | ManyFiles  # a descriptor, or what stands for several
+AnyFile = int | ManyFiles  # a file descriptor, or the files of a folder
 F = TypeVar("F", bound=AnyFile, covariant=True)
 
 
 class Handle(Generic[F]):
-    """An open descriptor that several threads read; it is closed when the last one is done."""
+    """A file descriptor shared between threads; closing is deferred until the last user is done."""
 
     __slots__ = ("_closing", "_fd", "_lock", "_users")
 
@@ -160,7 +160,7 @@ def _close(fd: AnyFile) -> None:
 
 
 def trouble(problem: OSError, doing: str) -> StoreError:
-    """Return the one line to tell for a disk that refuses."""
+    """Convert an `OSError` to a `StoreError` with a one-line message that starts with `doing`."""
     match problem.errno:
         case errno.ENOSPC:
             return NoRoom(f"{doing}: the disk is full; free some space, it is tried again")
@@ -182,7 +182,7 @@ def trouble(problem: OSError, doing: str) -> StoreError:
 
 
 def read_at(fd: AnyFile, view: memoryview, offset: int) -> int:
-    """Fill `view` from `offset`; return how many bytes there were, fewer only at the end of the file."""
+    """Fill `view` from `offset`; return the bytes read, which are fewer only at the end of the file."""
     if not isinstance(fd, int):
         return fd.read_at(view, offset)
     filled = 0
@@ -214,7 +214,7 @@ def write_at(fd: AnyFile, view: memoryview, offset: int) -> None:
 
 
 def write_changed(fd: int, view: memoryview, offset: int, old: bytes | None = None) -> None:
-    """Write only those blocks of `view` that differ from what lies at `offset`: `old`, if that was read."""
+    """Write only the blocks of `view` that differ from the file's data at `offset` (`old`, if given)."""
     same = (os.pread(fd, len(view), offset) if old is None else old).startswith
     if same(view):
         return
@@ -230,7 +230,7 @@ def write_changed(fd: int, view: memoryview, offset: int, old: bytes | None = No
 
 
 def written_ranges(fd: int, size: int) -> Iterator[tuple[int, int]]:
-    """Yield (start, end) of what was written to a file; all of it where the file system knows no holes."""
+    """Yield (start, end) of each range that is not a hole; the whole file if holes cannot be queried."""
     at = 0
     while at < size:
         try:
@@ -239,7 +239,7 @@ def written_ranges(fd: int, size: int) -> Iterator[tuple[int, int]]:
         except AttributeError:
             start, end = at, size
         except OSError as problem:
-            if problem.errno == errno.ENXIO:  # nothing but a hole until the end
+            if problem.errno == errno.ENXIO:  # only a hole remains
                 return
             start, end = at, size
         yield start, min(end, size)
@@ -247,36 +247,33 @@ def written_ranges(fd: int, size: int) -> Iterator[tuple[int, int]]:
 
 
 def prefetch(fd: AnyFile, indices: Sequence[int], chunk_size: int) -> None:
-    """Have the kernel read scattered chunks at the same time, if they are few; it waits for none of them."""
-    if isinstance(fd, int) and hasattr(os, "posix_fadvise") and len(indices) * chunk_size <= _MOST_PREFETCHED:
+    """Start asynchronous read-ahead of scattered chunks, unless they exceed `_MAX_PREFETCH`."""
+    if isinstance(fd, int) and hasattr(os, "posix_fadvise") and len(indices) * chunk_size <= _MAX_PREFETCH:
         with contextlib.suppress(OSError):
             for index in indices:
                 os.posix_fadvise(fd, index * chunk_size, chunk_size, os.POSIX_FADV_WILLNEED)
 
 
 def begin_to_write(fd: int) -> None:
-    """Have the kernel begin to bring a file's bytes to the disk, where it can; it waits for nothing.
-
-    Source: sync_file_range(2).
-    """
+    """Start writeback of a file without waiting for it, where sync_file_range(2) is available."""
     if _sync_file_range is not None:
         _sync_file_range(fd, ctypes.c_int64(0), ctypes.c_int64(0), ctypes.c_uint(_SYNC_FILE_RANGE_WRITE))
 
 
 def is_open_here_alone(fd: int) -> bool:
-    """Tell whether surely no other descriptor, and no mapping of memory, leads to this open file.
+    """Return True only if no other descriptor or memory mapping refers to this file.
 
-    Linux gives a write lease only then. It is let go at once: somebody who opened the file meanwhile had
-    to wait for us, and a harmless signal told us so, where the usual one would end this process.
-    Source: fcntl(2), "Leases".
+    Linux grants a write lease only in that case (fcntl(2), "Leases"). The lease is released at once. A
+    process that opens the file in between blocks briefly, and the kernel signals us: we select the harmless
+    SIGURG, because the default signal would terminate this process.
     """
-    if _file_system(fd) not in _KNOWS_ITS_READERS:
+    if _file_system(fd) not in _LOCAL_FILE_SYSTEMS:
         return False
     try:
         fcntl.fcntl(fd, fcntl.F_SETSIG, signal.SIGURG)
         fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_WRLCK)
         fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
-    except (AttributeError, OSError):  # not on Linux; somebody has it open, or it is another user's
+    except (AttributeError, OSError):  # not Linux, open elsewhere, or owned by another user
         return False
     return True
 
@@ -289,12 +286,12 @@ def exchange(one: Path, other: Path) -> bool:
 
 
 def is_known_who_reads(fd: int) -> bool:
-    """Tell whether `is_open_here_alone` can say so of files where this one lies."""
-    return hasattr(fcntl, "F_SETLEASE") and _file_system(fd) in _KNOWS_ITS_READERS
+    """Return whether `is_open_here_alone` works on this file's file system."""
+    return hasattr(fcntl, "F_SETLEASE") and _file_system(fd) in _LOCAL_FILE_SYSTEMS
 
 
 def _file_system(fd: int) -> int:
-    """Return the number by which Linux knows the kind of a file's file system, 0 if it does not tell."""
+    """Return the statfs(2) type of the file's file system, or 0 if it is unavailable."""
     found = ctypes.create_string_buffer(256)  # `struct statfs` has 120 bytes
     if _fstatfs is None or _fstatfs(fd, found):
         return 0
@@ -302,13 +299,13 @@ def _file_system(fd: int) -> int:
 
 
 def copy_range(source: AnyFile, source_offset: int, length: int, target: AnyFile, target_offset: int) -> None:
-    """Copy as much as there is; the kernel does it, or shares the blocks, where it can. Raises `OSError`."""
+    """Copy up to `length` bytes, in the kernel or by sharing blocks where possible. Raises `OSError`."""
     by_kernel = getattr(os, "copy_file_range", None)  # Linux only
     while length and by_kernel is not None and isinstance(source, int) and isinstance(target, int):
         try:
             count = by_kernel(source, target, length, source_offset, target_offset)
         except OSError as problem:
-            if problem.errno not in _NOT_BY_KERNEL:
+            if problem.errno not in _COPY_UNSUPPORTED:
                 raise
             break
         if not count:
@@ -325,7 +322,7 @@ def copy_range(source: AnyFile, source_offset: int, length: int, target: AnyFile
 
 
 def clone(source: int, target: int) -> bool:
-    """Make the empty file `target` share all bytes of `source`; False where the file system cannot."""
+    """Reflink `source` into the empty file `target`; return False if the file system cannot."""
     try:
         fcntl.ioctl(target, _FICLONE, source)
     except OSError as problem:
@@ -336,19 +333,19 @@ def clone(source: int, target: int) -> bool:
 
 
 def set_room_aside(fd: int, length: int) -> None:
-    """Make an empty file `length` bytes long, its blocks its own already where the file system can.
+    """Extend an empty file to `length` bytes, preallocating its blocks where the file system can.
 
-    Writing into such a file takes a third less of the processor: no block is looked for with each page.
-    Raises `OSError` when there is no room.
+    Writing to a preallocated file takes a third less CPU, because no block is allocated per page.
+    Raises `OSError` if the disk is full.
     """
     if _fallocate is None:
         os.ftruncate(fd, length)
         return
-    # Not `os.posix_fallocate`: where the file system cannot, it writes to every block.
+    # Avoid `os.posix_fallocate`: without file system support it writes to every block.
     if length and _fallocate(fd, 0, ctypes.c_int64(0), ctypes.c_int64(length)):
         problem = ctypes.get_errno()
         if problem in (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EFBIG):
-            os.ftruncate(fd, 0)  # ext4 keeps what it found until then: all that was free
+            os.ftruncate(fd, 0)  # ext4 keeps a partial allocation, which is all the free space.
             raise OSError(problem, os.strerror(problem))
         os.ftruncate(fd, length)
 
@@ -361,7 +358,7 @@ def set_mtime(file: int | str | Path, modified_ns: int) -> None:
 
 
 def rename_into(folder: int, name: str, path: Path) -> None:
-    """Give a whole and synced file its name in an open folder, also where that is another file system."""
+    """Move a complete, synced file to `name` in an open folder, copying it across file systems."""
     try:
         os.rename(path, name, dst_dir_fd=folder)
     except OSError as problem:
@@ -371,7 +368,7 @@ def rename_into(folder: int, name: str, path: Path) -> None:
 
 
 def _copy_into(folder: int, name: str, path: Path) -> None:
-    # The copy of one file always has the same name: after a crash the next attempt writes over it.
+    # The temporary name is deterministic, so a retry after a crash overwrites the leftover.
     copy = f".{path.name}"
     flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
     try:
@@ -388,7 +385,7 @@ def _copy_into(folder: int, name: str, path: Path) -> None:
 
 
 def sync_folder(folder: Path | int) -> None:
-    """Make names in `folder` (a path or a descriptor) survive a power cut."""
+    """Fsync `folder` (a path or a descriptor), so that its entries survive a power failure."""
     if isinstance(folder, int):
         os.fsync(folder)
         return
@@ -400,39 +397,38 @@ def sync_folder(folder: Path | int) -> None:
 
 
 def free_bytes(folder: Path) -> int:
-    """Return how many bytes we may still write below `folder`."""
+    """Return the free bytes available to us on the file system of `folder`."""
     room = os.statvfs(folder)
     return room.f_bavail * room.f_frsize
 
 
 def disk_use(folder: Path) -> DiskUse | None:
-    """Return how full the disk below `folder` is; None if it does not tell."""
+    """Return the usage of the file system of `folder`, or None if it is unavailable."""
     try:
         room = os.statvfs(folder)
     except OSError:
         return None
-    # What root alone may write counts neither as used nor as free, as `df` shows it.
+    # As in `df`, blocks reserved for root count as neither used nor free.
     return DiskUse((room.f_blocks - room.f_bfree) * room.f_frsize, room.f_bavail * room.f_frsize)
 
 
 def remove(path: Path) -> None:
-    """Delete a file of ours if it is there."""
+    """Delete a file if it exists."""
     with contextlib.suppress(FileNotFoundError):
         path.unlink()
 
 
-# --- files that may lie in one folder only ----------------------------------------------------
-#
-# Links inside a shared folder are followed, links out of it never. To look where a link leads and then to
-# open it leaves a moment in which it can be turned; so the way that was found is walked again from the
-# folder, and no link is followed on it. What comes out of that walk lies inside, or there is no such way.
+# --- confining paths to a folder ------------------------------------------------------------------
+# Symlinks within a shared folder are followed; symlinks that leave it are refused. A link could be changed
+# between resolving a path and opening it, so the resolved path is walked again from the folder with
+# O_NOFOLLOW. That walk either ends inside the folder or fails.
 
 _FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 def open_inside(top: Path, path: Path, flags: int) -> int:
-    """Open what `path` leads to; raises `ArtifactRefused` if that is not below `top`, else as `os.open`."""
-    # As a rule no link is on the way, and nothing need be resolved.
+    """Open `path` like `os.open`; raise `ArtifactRefused` if it resolves to a location outside `top`."""
+    # Fast path: most paths contain no symlink and need no resolving.
     below = path.parts[len(top.parts) :]
     if below and ".." not in below and path.parts[: len(top.parts)] == top.parts:
         with contextlib.suppress(OSError), _walk(top, below[:-1]) as folder:
@@ -442,7 +438,7 @@ def open_inside(top: Path, path: Path, flags: int) -> int:
 
 
 def place_inside(top: Path, path: Path) -> tuple[Path, int, int]:
-    """Return path without links, device and inode of what is not to be opened; raises as `open_inside`."""
+    """Return the resolved path, device and inode without opening the file. Raises like `open_inside`."""
     with _parent(top, path) as (folder, name, real):
         found = os.stat(name, dir_fd=folder, follow_symlinks=False)
         return real, found.st_dev, found.st_ino
@@ -450,11 +446,11 @@ def place_inside(top: Path, path: Path) -> tuple[Path, int, int]:
 
 @contextmanager
 def _parent(top: Path, path: Path) -> Iterator[tuple[int, str, Path]]:
-    """Give the folder that `path` leads to, open, the name in it, and the whole path without links."""
+    """Resolve `path`; yield a descriptor of its parent folder, its base name and the resolved path."""
     try:
         top = top.resolve(strict=True)
         real = path.resolve(strict=True)
-    except RuntimeError as problem:  # links in a circle
+    except RuntimeError as problem:  # symlink loop
         raise ArtifactRefused(f"{path} leads nowhere: {problem}") from None
     if not real.is_relative_to(top) or real == top:
         raise ArtifactRefused(f"{path} leads out of the shared folder {top}: it is not published")
@@ -465,7 +461,7 @@ def _parent(top: Path, path: Path) -> Iterator[tuple[int, str, Path]]:
 
 @contextmanager
 def _walk(top: Path, folders: Iterable[str]) -> Iterator[int]:
-    """Give a folder below `top`, open; raises `OSError` where a link is on the way."""
+    """Yield a descriptor of a folder below `top`; raise `OSError` if any component is a symlink."""
     fd = os.open(top, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         for folder in folders:
@@ -477,19 +473,18 @@ def _walk(top: Path, folders: Iterable[str]) -> Iterator[int]:
         os.close(fd)
 
 
-# --- many files in step -----------------------------------------------------------------------
+# --- batching -------------------------------------------------------------------------------------
+# Process several files in lockstep, so that they share expensive syncs and commits.
 #
-# Do the same work for several files in step, so that they share what is dear: syncs and commits.
-#
-# The work for one file is a generator that yields where it is about to wait for the disk. All of them are
-# brought to that point first; then the first one's sync or commit does for the others.
+# The work for one file is a generator that yields just before it waits for the disk. All generators are
+# advanced to that point first, so the first one's sync or commit covers the others.
 
 T = TypeVar("T")
 Steps = Generator[None, None, T]
 
 
 def in_step(works: Iterable[Steps[T]]) -> list[T | Exception]:
-    """Return what each returned or raised: one that fails takes no other with it."""
+    """Run the generators in lockstep; return each one's result or exception. Failures are isolated."""
     running = dict(enumerate(works))
     results: dict[int, T | Exception] = {}
     while running:

@@ -1,17 +1,17 @@
-"""Read and write the files of a folder like one file, so that the rest of the store need not know of them.
+"""Present the files of a folder as one file, so that the rest of the store need not handle folders.
 
-`content/folders.py` says how a folder is one content. Here its bytes lie where they belong: a
-chunk that arrives is written into its files at once, and one that is sent is read from them.
+`content/folders.py` defines how a folder maps to one byte stream. That stream is never stored: a received
+chunk is written straight into the files that it covers, and a served chunk is read from them.
 
-Where a chunk belongs is known when the listing is here, at the content's end, which is asked for
-first. What came before waits in a file beside the folder; that is the end itself, and little more.
+Mapping a chunk to files requires the listing, which is at the end of the stream and is requested first.
+Chunks that arrive before the listing is complete (mostly the listing itself) go to a staging file.
 
-    partial/<root>.part/    the files; this very folder becomes visible by one rename
-    partial/<root>.early    what came before the listing; gone soon after that is here
+    partial/<root>.part/    the files; one rename makes this folder visible
+    partial/<root>.early    the staging file; deleted soon after the listing has arrived
 
-Each version has a folder of its own for good, and only a link to the newest is turned. To exchange two
-folders under one name (renameat2 with RENAME_EXCHANGE) is one step too. But whoever loads shard after
-shard by their paths would then get some of either version, and no file would look wrong.
+Each version keeps its own folder, and only a symlink to the newest is updated. Swapping two folders under one
+name (renameat2 with RENAME_EXCHANGE) would be atomic too, but a program that loads shards one by one by path
+could then silently mix two versions.
 """
 
 import contextlib
@@ -62,44 +62,44 @@ from ringgossip.storage.disk import (
 )
 from ringgossip.storage.index import Pending
 
-MAX_OPEN: Final = 16  # files of one folder
+MAX_OPEN: Final = 16  # open files per folder
 MAX_PINNED: Final = 64  # A folder with more files than this is not kept open as a whole.
-_FEW: Final = 32  # files and folders: of more the whole file system is synced, which costs less
-_MOST_ASKED: Final = 64  # files
+_MAX_FSYNCS: Final = 32  # Above this many files and folders, one syncfs is cheaper than fsyncs.
+_MAX_READER_CHECKS: Final = 64  # files that `is_read` checks
 _READ: Final = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC | os.O_NOCTTY | os.O_NOFOLLOW
 _WRITE: Final = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
 _syncfs = getattr(ctypes.CDLL(None, use_errno=True), "syncfs", None) if sys.platform == "linux" else None
 
 
 class FolderFiles:
-    """The files below `top`, as one file with the bytes of the content. Thread-safe."""
+    """The files below `top`, accessed as one byte stream. Thread-safe."""
 
     def __init__(self, top: Path, listing: Listing, flags: int = _READ) -> None:
         self.top = top
         self.listing = listing
-        self._below = f"{top}/"  # paths of 10,000 files are joined much faster as text
+        self._below = f"{top}/"  # For 10,000 files, joining strings is much faster than `Path`.
         self._flags = flags
         self._open: OrderedDict[int, Handle[int]] = OrderedDict()
         self._lock = RLock()
         self.pinned = 0  # how many files `pin` has opened
         self._written: set[int] = set()  # since the last sync
-        self.linked: set[int] = set()  # files of an older version too, which must not change
+        self.linked: set[int] = set()  # hard-linked with an older version, so they must not be modified
 
     def pin(self, limit: int) -> "FolderFiles":
-        """Open all files, unless there are more than `limit`: they stay readable if they are deleted."""
+        """Open all files, unless there are more than `limit`, so that they stay readable if deleted."""
         numbers = [number for number, entry in enumerate(self.listing.entries) if entry.size]
         if len(numbers) <= min(limit, MAX_PINNED):
             self.pinned = len(numbers)
             try:
                 for number in numbers:
                     self._open[number] = self._opened(number)
-            except OSError:  # Reads open them one at a time, and report what is wrong.
+            except OSError:  # Reads will open the files one at a time and report the error.
                 self.close()
                 self.pinned = 0
         return self
 
     def read_at(self, view: memoryview, offset: int) -> int:
-        """Fill `view` from `offset`; return how many bytes there were. Raises `OSError`."""
+        """Fill `view` from `offset`; return the number of bytes read. Raises `OSError`."""
         filled = 0
         for part in self.listing.parts(offset, len(view)):
             piece = view[filled : filled + part.length]
@@ -121,7 +121,7 @@ class FolderFiles:
         return filled
 
     def write_at(self, view: memoryview, offset: int) -> None:
-        """Write all of `view` to the files to which it belongs. Raises `OSError`."""
+        """Write `view` at `offset` of the stream into the files that it covers. Raises `OSError`."""
         done, written = 0, []
         for part in self.listing.parts(offset, len(view)):
             piece = view[done : done + part.length]
@@ -142,7 +142,7 @@ class FolderFiles:
             self._written.update(written)
 
     def _path_of_small(self, number: int) -> str | None:
-        """Return where a file lies that is read or written in one go, None for one that stays open."""
+        """Return the path of a small file that is opened per access; None if its handle is cached."""
         entry = self.listing.entries[number]
         return self._below + entry.path if entry.size < self.listing.chunk_size and not self.pinned else None
 
@@ -150,17 +150,17 @@ class FolderFiles:
         return 0o777 if self.listing.entries[number].executable else 0o666
 
     def has_links(self, number: int) -> bool:
-        """Tell whether a file has another name too."""
+        """Return whether a file has more than one hard link."""
         try:
             return (self.top / self.listing.entries[number].path).lstat().st_nlink > 1
         except FileNotFoundError:
             return False
 
     def is_read(self) -> bool:
-        """Tell whether any of the larger files is open or mapped, as far as the system tells."""
-        for number, _, _ in islice(self.listing.whole_chunks(), _MOST_ASKED):
+        """Return whether any of the larger files is known to be open or memory-mapped."""
+        for number, _, _ in islice(self.listing.whole_chunks(), _MAX_READER_CHECKS):
             if self.has_links(number):
-                continue  # Who has it open may read another version.
+                continue  # Its reader may be using another version.
             with contextlib.suppress(OSError):
                 fd = os.open(self.top / self.listing.entries[number].path, _READ)
                 try:
@@ -171,7 +171,7 @@ class FolderFiles:
         return False
 
     def _is_there(self, part: Part, piece: memoryview) -> bool:
-        """Tell whether a linked file has these bytes; if not, it becomes one of its own."""
+        """Return whether a hard-linked file already has these bytes; if not, replace it by a copy."""
         with self._lock:
             if part.file not in self.linked:
                 return False
@@ -186,7 +186,7 @@ class FolderFiles:
     def unshare(self, number: int) -> None:
         """Replace a hard-linked file by a copy of the listed size. Raises `OSError`."""
         entry = self.listing.entries[number]
-        own = self.top.with_suffix(".own")  # a crash must leave nothing among the files
+        own = self.top.with_suffix(".own")  # outside the folder, so a crash leaves nothing in it
         with self._lock:
             with (self.top / entry.path).open("rb") as older, own.open("wb") as file:
                 os.fchmod(file.fileno(), os.fstat(older.fileno()).st_mode)
@@ -213,7 +213,7 @@ class FolderFiles:
 
     @contextmanager
     def _file(self, number: int) -> Iterator[int]:
-        """Give the open file with this number; it stays open until then, however many others are opened."""
+        """Yield a descriptor of file `number`; it stays valid even if it is evicted from the cache."""
         with self._lock:
             handle = self._open.get(number)
             if handle is not None:
@@ -243,15 +243,15 @@ class FolderFiles:
             other.close()
 
     def sync(self, *, names: bool) -> None:
-        """Bring what was written to the disk, with `names` also the names of all else. Raises `OSError`."""
+        """Flush written files to disk, and with `names` all directory entries too. Raises `OSError`."""
         with self._lock:
             written, self._written = self._written, set()
         folders = {self.top, *_folders(self.top, self.listing)} if names else self._folders_of(written)
-        if len(written) + len(folders) > _FEW and _sync_all(self.top):
+        if len(written) + len(folders) > _MAX_FSYNCS and _sync_all(self.top):
             return
         for number in written if len(written) > 1 else ():
             with self._file(number) as fd:
-                begin_to_write(fd)  # all at once: then one commit of the file system does for most of them
+                begin_to_write(fd)  # Start all first, so one journal commit covers most of them.
         for number in written:
             with self._file(number) as fd:
                 (os.fsync if names else sync_data)(fd)
@@ -262,7 +262,7 @@ class FolderFiles:
         return {(self.top / self.listing.entries[number].path).parent for number in files}
 
     def close(self) -> None:
-        """Close what is open."""
+        """Close all open files."""
         with self._lock:
             handles, self._open = self._open, OrderedDict()
         for handle in handles.values():
@@ -271,7 +271,7 @@ class FolderFiles:
 
 @dataclass(frozen=True, slots=True)
 class OlderFolder:
-    """A version that is here already; `proven` are its chunks that need not be hashed, as a bit set."""
+    """A locally stored version of a folder; `proven` is the bit set of its already verified chunks."""
 
     top: Path
     signature: Signature
@@ -280,7 +280,7 @@ class OlderFolder:
     proven: int
 
     def same_files(self, listing: Listing, manifest: Manifest) -> Iterator[tuple[int, int, int, int]]:
-        """Yield (file, its first chunk, how many, where they begin here) of what fills the same chunks."""
+        """Yield (file, first chunk, chunk count, first chunk in this version) for each unchanged file."""
         there = {
             self.listing.entries[file]: (first, count) for file, first, count in self.listing.whole_chunks()
         }
@@ -295,7 +295,7 @@ def _hashes(manifest: Manifest, first: int, count: int) -> bytes:
 
 
 class ArrivingFolder:
-    """A folder in progress, as one file. Thread-safe."""
+    """A folder being downloaded, accessed as one byte stream. Thread-safe."""
 
     def __init__(
         self,
@@ -305,22 +305,23 @@ class ArrivingFolder:
         keep: Callable[[bytes], Pending[None]],
         older: OlderFolder | None = None,
     ) -> None:
-        """Make or go on with the folder at `top`. Raises `OSError`.
+        """Create or resume the folder at `top`. Raises `OSError`.
 
-        Files that are the same in `older` are reflinked or hard-linked, and take no room twice.
+        Files that are unchanged from `older` are reflinked or hard-linked, and use no extra space.
 
-        `listing` is what `keep` was given by an earlier process. `keep` remembers it, and forgets which
-        chunks are on the disk, since some of them move; its answer comes when both are on the disk too.
+        `keep` stores the listing in the index and resets the set of synced chunks, because some of them are
+        about to move; its result is ready once both are on disk. `listing` is what an earlier process passed
+        to `keep`, or empty.
         """
-        self.refusal = ""  # why this can be no folder
-        self.known = Event()  # set when the listing is here, or nobody waits for it any more
-        self.linked: list[tuple[int, int, int]] = []  # first chunk, how many, which of them are not proven
+        self.refusal = ""  # why the listing is invalid
+        self.known = Event()  # set when the listing has arrived, was refused, or on close
+        self.linked: list[tuple[int, int, int]] = []  # (first chunk, count, bit set of unverified ones)
         self._top, self._manifest, self._older = top, manifest, older
         self._size, self._chunk_size = size, chunk_size = manifest.size, manifest.chunk_size
         self._early = top.with_suffix(".early")
         self._shared: dict[int, Signature] = {}  # hard-linked files, as they were when we linked them
         self._keep = keep
-        self._kept: Pending[None] | None = None  # until then a crash takes us back to the early file
+        self._kept: Pending[None] | None = None  # Until it commits, a restart uses the staging file.
         self._files: FolderFiles | None = None
         self._lock = RLock()
         self._early_file: Handle[int] | None = None
@@ -341,7 +342,7 @@ class ArrivingFolder:
 
     @property
     def files(self) -> FolderFiles | None:
-        """The files, once it is known which they are."""
+        """The folder's files, or None until the listing has arrived."""
         return self._files
 
     def read_at(self, view: memoryview, offset: int) -> int:
@@ -365,17 +366,17 @@ class ArrivingFolder:
         return self._files.write_at(view, offset)
 
     def look_for_listing(self, is_written: Callable[[int, int], bool]) -> None:
-        """Make the files if the listing is here; `is_written(first, count)` tells of proven chunks.
+        """Create the files once the listing has arrived. Raises `OSError`, and what `keep` raises.
 
-        Raises `OSError`, and what `keep` raises.
+        `is_written(first, count)` returns whether those chunks are verified and written.
         """
         if self.known.is_set() or not self._is_here(is_written, self._size - TRAILER_BYTES):
             return
         with self._lock:
             if not self.known.is_set():
-                self._look_for_listing(is_written)
+                self._apply_listing(is_written)
 
-    def _look_for_listing(self, is_written: Callable[[int, int], bool]) -> None:
+    def _apply_listing(self, is_written: Callable[[int, int], bool]) -> None:
         try:
             start = listing_start(self._read(self._size - TRAILER_BYTES), self._size)
             if not self._is_here(is_written, start):
@@ -397,9 +398,9 @@ class ArrivingFolder:
         return bytes(view[: self.read_at(view, max(0, start))])
 
     def _make(self, listing: Listing) -> None:
-        """Make the files, and bring into them what came early."""
+        """Create the files and move the staged chunks into them."""
         assert self._early_file is not None
-        remove_all(self._top, but_itself=True)  # an earlier attempt met a full disk, or a crash
+        remove_all(self._top, but_itself=True)  # leftovers from a full disk or a crash
         self.linked.clear()
         for folder in _folders(self._top, listing):
             folder.mkdir(mode=0o777)
@@ -412,14 +413,14 @@ class ArrivingFolder:
             if entry.target:
                 path.symlink_to(entry.target)
             elif entry.is_file and (not entry.size or entry.size >= listing.chunk_size):
-                # The others are made when they are written to.
+                # Smaller files are created on their first write.
                 fd = os.open(path, _WRITE, 0o777 if entry.executable else 0o666)
                 try:
                     set_room_aside(fd, entry.size)
                 finally:
                     os.close(fd)
         buffer = memoryview(bytearray(self._chunk_size))
-        # What lies there may be nothing yet: it must not take the place of what is there for sure.
+        # The staging file may have unwritten ranges, which must not overwrite the reused files.
         there = {index for first, count, _ in self.linked for index in range(first, first + count)}
         with self._early_file as fd:
             for start, end in written_ranges(fd, self._size):
@@ -435,7 +436,7 @@ class ArrivingFolder:
         self._early_file = None
 
     def _link(self, listing: Listing, files: FolderFiles) -> set[int]:
-        """Reuse the files that the older version has too; return their numbers. The rest is copied."""
+        """Reflink or hard-link the files unchanged from the older version; return their numbers."""
         older, reused = self._older, dict[int, tuple[int, int, int]]()
         self._shared.clear()
         if older is None:
@@ -500,7 +501,7 @@ class ArrivingFolder:
         return self._files.sync(names=names)
 
     def close(self) -> None:
-        """Close what is open, and let go who waits for the listing."""
+        """Close all files and wake the threads that wait for the listing."""
         self.known.set()
         with self._lock:
             if self._early_file is not None:
@@ -510,12 +511,12 @@ class ArrivingFolder:
 
 
 def early_of(part: Path) -> Path:
-    """Return the file beside a folder in progress."""
+    """Return the path of the staging file of a partial folder."""
     return part.with_suffix(".early")
 
 
 def _folders(top: Path, listing: Listing) -> list[Path]:
-    """Return all folders below `top`, each after the one in which it lies."""
+    """Return all folders below `top`, parents before children."""
     found: dict[str, None] = {}
     for entry in listing.entries:
         parts = entry.path.split("/") if entry.is_folder else entry.path.split("/")[:-1]
@@ -525,10 +526,7 @@ def _folders(top: Path, listing: Listing) -> list[Path]:
 
 
 def _sync_all(folder: Path) -> bool:
-    """Sync the file system that `folder` lies on; False if that cannot be asked for. Raises `OSError`.
-
-    Source: syncfs(2).
-    """
+    """Call syncfs(2) on the file system of `folder`; return False if unavailable. Raises `OSError`."""
     if _syncfs is None:
         return False
     fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -542,7 +540,10 @@ def _sync_all(folder: Path) -> bool:
 
 
 def remove_all(path: Path, but_itself: bool = False) -> None:
-    """Delete a file or a whole folder of ours if it is there; links are not followed. Raises `OSError`."""
+    """Delete a file or folder tree if it exists, without following symlinks. Raises `OSError`.
+
+    With `but_itself`, only empty the folder.
+    """
     try:
         if not stat.S_ISDIR(path.lstat().st_mode):
             path.unlink()
@@ -557,7 +558,7 @@ def remove_all(path: Path, but_itself: bool = False) -> None:
 
 
 def copy_folder(source: Path, target: Path, listing: Listing) -> None:
-    """Make a copy of a folder; the kernel shares its blocks where it can. Raises `OSError`."""
+    """Copy a folder, sharing blocks where the file system can. Raises `OSError`."""
     target.mkdir(mode=0o700)
     for folder in _folders(target, listing):
         folder.mkdir(mode=0o700)
@@ -579,13 +580,13 @@ def set_mtimes(top: Path, listing: Listing, modified_ns: int) -> None:
 
 
 def rename_folder(source: Path, target: Path) -> None:
-    """Give a whole and synced folder its name, also where that is on another file system."""
+    """Rename a complete, synced folder, copying it if the target is on another file system."""
     try:
         source.rename(target)
     except OSError as problem:
         if problem.errno != errno.EXDEV:
             raise
-        # The copy of one folder always has the same name: after a crash the next attempt begins anew.
+        # The temporary name is deterministic, so a retry after a crash removes the leftover.
         copy = target.with_name(f".{source.name}")
         remove_all(copy)
         shutil.copytree(source, copy, symlinks=True)
@@ -595,13 +596,13 @@ def rename_folder(source: Path, target: Path) -> None:
         remove_all(source)
 
 
-# --- looking at a folder that is there -----------------------------------------------------------
+# --- inspecting an existing folder ----------------------------------------------------------------
 
 
 def scan(top: Path) -> Iterator[tuple[Entry, os.stat_result]]:
-    """Yield everything below `top` but folders that have something in them, in any order.
+    """Yield every file, symlink and empty folder below `top`, in any order.
 
-    Raises `ArtifactRefused` that names what cannot be published, and `OSError`.
+    Raises `ArtifactRefused` for an entry that cannot be published, and `OSError`.
     """
     pending, count = [""], 0
     while pending:
@@ -644,9 +645,9 @@ def _target(top: Path, path: str) -> str:
 
 
 def list_folder(top: Path, chunk_size: int) -> tuple[Listing, list[Signature]]:
-    """Return what is in a folder, and how each file looks, in the order of the listing.
+    """Return a folder's listing, and the signatures of its files in listing order.
 
-    Raises `ArtifactRefused` that names what cannot be published, and `OSError`.
+    Raises `ArtifactRefused` for an entry that cannot be published, and `OSError`.
     """
     found = dict(scan(top))
     try:
@@ -682,7 +683,7 @@ def survey(top: Path, listing: Listing) -> list[Signature] | None:
 
 
 def file_signatures(top: Path, listing: Listing) -> list[Signature] | None:
-    """Return what `survey` finds of the regular files; None also if it fails."""
+    """Return the signatures of the regular files; None if `survey` finds a mismatch or fails."""
     with contextlib.suppress(OSError):
         if (looks := survey(top, listing)) is not None:
             return [found for found, entry in zip(looks, listing.entries, strict=True) if entry.is_file]
@@ -690,7 +691,7 @@ def file_signatures(top: Path, listing: Listing) -> list[Signature] | None:
 
 
 def look(top: Path, listing: Listing) -> Signature | None:
-    """Return what tells this folder from a changed one without reading it; None if it has other files."""
+    """Return the folder's combined signature; None if its files do not match `listing`."""
     with contextlib.suppress(OSError):
         if (looks := file_signatures(top, listing)) is not None:
             return signature(top, listing, looks)
@@ -698,7 +699,7 @@ def look(top: Path, listing: Listing) -> Signature | None:
 
 
 def signature(top: Path, listing: Listing, looks: list[Signature]) -> Signature:
-    """Return one signature for a folder whose files look like this, in the order of the listing."""
+    """Combine the signatures of a folder's files, given in listing order, into one."""
     times = hash_bytes(b"".join(look.mtime.to_bytes(8, signed=True) for look in looks))
     changes = hash_bytes(b"".join(look.pack() for look in looks))
     of_folder = Signature.of(top.stat())

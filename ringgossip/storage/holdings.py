@@ -1,15 +1,15 @@
 """Track which versions we hold and where they are stored, and detect changes by other programs.
 
-Any file in the data folder may be changed by another program. `inspect` compares a file's size,
-modification time and inode with what we recorded. If they differ, the place becomes `unsure`: every chunk
-is hashed again before it is used, and `verify` hashes the rest. Otherwise a chunk that this process wrote
-or hashed is trusted. A user's own file is hashed at every read.
+A `Place` is one file or folder that stores a content. Any file in the data folder may be changed by another
+program. `inspect` compares a file's size, modification time and inode with what we recorded. If they differ,
+the place becomes `unsure`: every chunk is hashed again before it is used, and `verify` hashes the rest.
+Otherwise a chunk that this process wrote or hashed is trusted. A user's own file is hashed at every read.
 
 A place whose bytes are wrong is lost (`lose`). A replica then stays at its path, as `damaged`, until a
 download replaces it; the download copies the chunks that are still good.
 
-A delta file stores only the chunks that differ from its base. A base is kept while a delta needs it,
-even if it is no version's copy any more; when it is lost, so are its deltas.
+A delta file stores only the chunks that differ from its base. A base is kept while a delta needs it, even if
+it is no longer the copy of any version; when it is lost, so are its deltas.
 
 `_lock` protects the tables and is never held during I/O.
 """
@@ -53,7 +53,7 @@ from ringgossip.storage.manifest_cache import ManifestCache
 from ringgossip.storage.old_folders import OldFolders
 from ringgossip.storage.places import OpenFiles, Place, PlaceKind
 
-PREVIOUS_SECONDS: Final = 600.0  # A guess; who takes longer for a change gets it without the version before.
+PREVIOUS_SECONDS: Final = 600.0  # How long a superseded version is kept as a delta base; an estimate.
 
 _DIGITS: Final = re.compile("[0-9]+")
 _SERIES_LENGTH: Final = 4  # how many of the latest versions of a series are remembered
@@ -64,23 +64,23 @@ Lost = Callable[[Record, str], None]
 
 
 def _is_lost(place: Place, problem: OSError) -> bool:
-    """Tell whether a file that cannot be read is better pulled again than waited for."""
+    """Return whether a read error is permanent, so that the file counts as lost."""
     if place.kind is PlaceKind.USER:
-        # It stays published: it may be read again later, and we have no better copy to get.
+        # A user's file stays published: it may become readable again, and there is no better copy.
         return problem.errno in (errno.ENOTDIR, errno.ELOOP, errno.EISDIR)
     if isinstance(problem, PermissionError):
-        # Where its folder is not ours either, another copy could not lie there.
+        # Downloading again helps only if we can write to the folder.
         return os.access(place.path.parent, os.W_OK)
     return problem.errno not in PASSING
 
 
 def _remembered(place: Place) -> Signature:
-    """Return the signature to keep: none that a file has, while it is not known what this one holds."""
+    """Return the signature to store in the index; for an `unsure` place, one that matches no file."""
     return place.signature._replace(ctime=0, inode=0) if place.unsure else place.signature
 
 
 def _series_of(record: Record) -> ArtifactKey | None:
-    """Return what names that differ only in digits have in common; None if no delta crosses names."""
+    """Return the key shared by names that differ only in digits; None if cross-name deltas do not apply."""
     if record.size <= TINY_BYTES or is_database(record):
         return None
     name, numbers = _DIGITS.subn("0", record.name)
@@ -99,7 +99,7 @@ def damaged_slot(damaged: Record, successor: Record) -> ArtifactKey | None:
 
 
 class Holdings:
-    """The table of places, and the only one who reads them. Thread-safe."""
+    """The table of stored copies (`Place`); all reads of them go through this class. Thread-safe."""
 
     def __init__(self, layout: Layout, index: Index, on_trouble: Told, on_lost: Lost) -> None:
         self.layout = layout
@@ -108,30 +108,30 @@ class Holdings:
         self.manifests = ManifestCache(index, layout.index)
         self.old_folders = OldFolders(layout, index, on_trouble)
         self.renaming = RLock()  # Held while we rename a place, so that `inspect` does not report it.
-        # Takes the file of a place that goes for another use, or leaves it to be deleted.
+        # Called before a place's file is deleted; returns True if it took the file for reuse instead.
         self.reuse: Callable[[Place], bool] = lambda _: False
         self._on_trouble = on_trouble
         self._on_lost = on_lost
         self._lock = RLock()
         self._contents: dict[bytes, list[Place]] = {}
         self._versions: dict[ArtifactKey, dict[Record, Place]] = {}
-        self._awaited: list[Place] = []  # bases on which something is about to lean
+        self._awaited: list[Place] = []  # bases of deltas that are being created
         self._damaged: dict[ArtifactKey, tuple[Record, Place]] = {}  # replicas that await their repair
         self._series: dict[ArtifactKey, list[Record]] = {}  # the latest of names that differ only in digits
         self._unsure: dict[Place, None] = {}  # some may have been verified or dropped since
-        self._leaners: list[Place] = []  # few of very many places; some may have gone meanwhile
-        # What newer versions are sent as changes of: its root, and since when it is only kept for that.
+        self._deltas: list[Place] = []  # the few places that are deltas; may include dropped ones
+        # Delta base for each artifact: (root, time superseded).
         self._previous: dict[ArtifactKey, tuple[bytes, float]] = {}
 
-    # --- looking --------------------------------------------------------------------------
+    # --- lookups ----------------------------------------------------------------------------------
 
     def places(self, root: bytes) -> list[Place]:
-        """Return the places of a root, those of ours first."""
+        """Return the places that store a root, with users' own files last."""
         with self._lock:
             return list(self._contents.get(root, ()))
 
     def version(self, record: Record) -> Place | None:
-        """Return the place of this very version."""
+        """Return the place of exactly this version."""
         with self._lock:
             return self._versions.get(record.key, {}).get(record)
 
@@ -157,28 +157,28 @@ class Holdings:
             return [place for places in self._contents.values() for place in places]
 
     def listing(self, record: Record) -> Listing | None:
-        """Return what is in a folder, if it is known here; None for a file."""
+        """Return a folder's listing if the index has it; None for a file."""
         if not record.is_folder:
             return None
         row = self.index.read(partial(tables.folder, root=record.root))
         return None if row is None else read_listing(row[0], record.size, record.chunk_size)
 
-    # --- changing ---------------------------------------------------------------------------
+    # --- updates ----------------------------------------------------------------------------------
 
     def row(self, record: Record, place: Place) -> tables.HoldingRow:
-        """Return what the index must know of a copy."""
+        """Return the index row for a copy."""
         shown = self.layout.shown(place.path)
         return tables.HoldingRow(record, place.kind.value, shown, _remembered(place), place.pinned)
 
     def link(self, record: Record, place: Place) -> None:
-        """In memory: this version's bytes are at this place."""
+        """Record, in memory only, that this version is stored at `place`."""
         with self._lock:
             known = self._contents.setdefault(place.root, [])
             if place not in known:
-                # A user's file is hashed at every read, so it is asked last.
+                # A user's file is hashed at every read, so it is tried last.
                 known.append(place)
                 known.sort(key=lambda candidate: candidate.kind is PlaceKind.USER)
-                self._note_leaner(place)
+                self._note_delta(place)
             if record not in place.records:
                 place.records.append(record)
             place.is_database = is_database(record)
@@ -194,7 +194,7 @@ class Holdings:
                 self._unlink(record, before)
 
     def unlink(self, record: Record) -> Place | None:
-        """In memory: this version is gone; return its place if nothing else is there."""
+        """Remove a version, in memory only; return its place if nothing else uses it."""
         with self._lock:
             versions = self._versions.get(record.key, {})
             place = versions.pop(record, None)
@@ -221,36 +221,36 @@ class Holdings:
         return True
 
     def is_base(self, root: bytes) -> bool:
-        """Tell whether anything leans on this content, or is about to."""
+        """Return whether this content is, or is about to become, a delta base."""
         with self._lock:
             return self._is_base(root)
 
     def _is_base(self, root: bytes) -> bool:
         kept = (*(base.root for base in self._awaited), *(base for base, _ in self._previous.values()))
-        return root in kept or bool(self._leaning(root))
+        return root in kept or bool(self._deltas_of(root))
 
-    def _leaning(self, root: bytes) -> list[Place]:
-        self._leaners = [place for place in self._leaners if place in self._contents.get(place.root, ())]
-        return [place for place in self._leaners if place.base == root]
+    def _deltas_of(self, root: bytes) -> list[Place]:
+        self._deltas = [place for place in self._deltas if place in self._contents.get(place.root, ())]
+        return [place for place in self._deltas if place.base == root]
 
-    def _note_leaner(self, place: Place) -> None:
-        if place.base is not None and place not in self._leaners:
-            self._leaners.append(place)
+    def _note_delta(self, place: Place) -> None:
+        if place.base is not None and place not in self._deltas:
+            self._deltas.append(place)
 
     def replace(self, old: Place, new: Place, close: bool = True) -> bool:
-        """In memory: the same bytes are now elsewhere; False if `old` went or must stay as it is.
+        """Replace a place by one with the same bytes, in memory only; False if `old` is gone or needed.
 
-        With `close` nobody can read `old` afterwards.
+        With `close`, `old` can no longer be read.
         """
         with self._lock:
             known = self._contents.get(old.root, [])
             if old not in known or old in self._awaited:
                 return False
-            # The index says where the base of changes lies, and as a whole file.
-            if any(place.kind is PlaceKind.CHANGES for place in self._leaning(old.root)):
+            # The index records a delta's base by path, and expects a complete file there.
+            if any(place.kind is PlaceKind.CHANGES for place in self._deltas_of(old.root)):
                 return False
             known[known.index(old)] = new
-            self._note_leaner(new)
+            self._note_delta(new)
             new.records, new.is_database = list(old.records), old.is_database
             for record in new.records:
                 self._versions[record.key][record] = new
@@ -263,7 +263,7 @@ class Holdings:
     ) -> bool:
         """Delete our copy of a version; a user's file only stops being served.
 
-        What `keep` takes is not deleted. One that is pinned stays, unless `pinned` says otherwise.
+        The file is not deleted if `keep` returns True. A pinned version is dropped only with `pinned`.
         """
         place = self.version(record)
         if place is None or (place.pinned and not pinned):
@@ -276,16 +276,16 @@ class Holdings:
                     sqlite_files.remove_sidecars(self.sidecars(record, gone.path))
             if not keep(record, gone):
                 self._delete(gone)
-        self._clear_base(record.root)  # It may have had another copy.
+        self._clear_base(record.root)  # The root may have a second copy.
         self._forget(record)
         if place.base is not None:
             self._clear_base(place.base)
         return True
 
-    # --- versions before the newest ---------------------------------------------------------------
+    # --- previous versions ------------------------------------------------------------------------
 
     def keep_previous(self, record: Record, is_room: bool) -> None:
-        """Keep the bytes of this version when it is dropped, in place of those of older ones."""
+        """Keep this version as the artifact's delta base after it is dropped, replacing the earlier base."""
         place = self.version(record)
         if place is None or any(held.sequence > record.sequence for held in place.records):
             return
@@ -295,7 +295,7 @@ class Holdings:
                 self._previous[record.key] = place.root, monotonic()
 
     def keys_of(self, root: bytes) -> dict[ArtifactKey, None]:
-        """Return the artifacts of which a version has this content."""
+        """Return the artifacts that have a version with this content."""
         with self._lock:
             return {record.key: None for place in self._contents.get(root, ()) for record in place.records}
 
@@ -310,7 +310,7 @@ class Holdings:
         return [other for other in dict.fromkeys(found) if other != root]
 
     def add_copy(self, record: Record, copy: Place) -> bool:
-        """In memory: there is another file with the bytes of a version; False if that is gone."""
+        """Register another copy of a version, in memory only; return False if the version is gone."""
         with self._lock:
             known = self._contents.get(copy.root, [])
             if self.version(record) in known:
@@ -324,23 +324,23 @@ class Holdings:
             return self._previous.get(record.key, (b"",))[0] == record.root
 
     def forget_previous(self, key: ArtifactKey) -> None:
-        """Nothing is sent as changes of what came before the newest version."""
+        """Stop keeping the artifact's previous version as a delta base."""
         with self._lock:
             before = self._previous.pop(key, None)
         if before is not None:
             self._clear_base(before[0])
 
     def forget_all_previous(self, seconds: float) -> None:
-        """Let go of what was kept for so long: most have the newer version by then."""
+        """Release previous versions kept for `seconds` or longer; most peers have updated by then."""
         with self._lock:
             old = [key for key, (_, since) in self._previous.items() if monotonic() >= since + seconds]
         for key in old:
             self.forget_previous(key)
 
-    # --- bases -------------------------------------------------------------------------------
+    # --- delta bases ------------------------------------------------------------------------------
 
     def await_base(self, root: bytes) -> Place | None:
-        """Return a whole snapshot on which something will lean, if there is one; kept until `base_taken`."""
+        """Return a full snapshot of `root` for use as a delta base, if any; it is kept until `base_taken`."""
         for place in self.places(root):
             self.is_unchanged(place)
         with self._lock:
@@ -351,13 +351,13 @@ class Holdings:
         return None
 
     def base_taken(self, base: Place) -> None:
-        """What was awaited leans on it now, or never will."""
+        """Release the hold from `await_base`, after the delta was created or abandoned."""
         with self._lock:
             self._awaited.remove(base)
         self._clear_base(base.root)
 
     def restore_base(self, base: Place) -> Place:
-        """Return the place of this whole file, which is `base` if no version has it as its copy."""
+        """Register a delta base found at startup; return the existing place for its path, or else `base`."""
         with self._lock:
             known = self._contents.setdefault(base.root, [])
             for place in known:
@@ -370,7 +370,7 @@ class Holdings:
         return base
 
     def _clear_base(self, root: bytes) -> None:
-        """Delete a base on which nothing leans any more, and which is no version's copy."""
+        """Delete a base that no delta needs and that is not the copy of any version."""
         with self._lock:
             known = self._contents.get(root, [])
             idle = [] if self._is_base(root) else [place for place in known if not place.records]
@@ -387,7 +387,7 @@ class Holdings:
                     self._clear_base(place.base)
 
     def changes_row(self, place: Place) -> tables.ChangesRow | None:
-        """Return what the index must know of a place that has only changes."""
+        """Return the index row for a delta file; None for other places."""
         if place.kind is not PlaceKind.CHANGES or place.own is None or place.base is None:
             return None
         base = next((under for under in self.places(place.base) if under.own is None), None)
@@ -401,7 +401,7 @@ class Holdings:
         """Record the signature of a place in the index."""
         rows = [self.row(record, place) for record in list(place.records)]
         with self._lock:
-            leaning = [other for other in self._leaning(place.root) if other.kind is PlaceKind.CHANGES]
+            leaning = [other for other in self._deltas_of(place.root) if other.kind is PlaceKind.CHANGES]
         changes = [row for other in leaning if (row := self.changes_row(other)) is not None]
 
         def work(database: sqlite3.Connection) -> None:
@@ -418,7 +418,7 @@ class Holdings:
             try:
                 if place.listing is None:
                     remove(place.path)
-                elif place.kind is PlaceKind.CLONE:  # nobody else reads there
+                elif place.kind is PlaceKind.CLONE:  # private, so it has no readers to wait for
                     remove_all(place.path)
                 else:
                     self.old_folders.add(place)
@@ -426,7 +426,7 @@ class Holdings:
                 self._on_trouble(str(trouble(problem, f"{place.path} cannot be deleted")))
 
     def _forget(self, record: Record) -> None:
-        """In the index, after the file: a crash between the two leaves nothing lying about."""
+        """Delete a version's index rows. Call this after deleting the file, so a crash leaves no orphan."""
         needed = bool(self.places(record.root))
 
         def work(database: sqlite3.Connection) -> None:
@@ -439,9 +439,9 @@ class Holdings:
     # --- reading ------------------------------------------------------------------------------
 
     def read(self, root: bytes, index: int, view: memoryview) -> None:
-        """Fill `view` with a chunk of a complete content, proven to be what was signed.
+        """Fill `view` with a verified chunk of a complete content.
 
-        Raises `ChunkMissing` when no place has it, `ChunkChanged` when the last one was lost just now.
+        Raises `ChunkMissing` if no place has it, and `ChunkChanged` if this read found the last copy damaged.
         """
         problem: StoreError = ChunkMissing("not here")
         for _ in range(3):
@@ -456,7 +456,7 @@ class Holdings:
         raise problem
 
     def length(self, root: bytes, index: int) -> int | None:
-        """Return how long a chunk is, None if the root is not here."""
+        """Return the length of a chunk, or None if the root is not stored here."""
         places = self.places(root)
         if not places:
             return None
@@ -483,7 +483,7 @@ class Holdings:
         return None
 
     def read_file(self, place: Place, index: int, view: memoryview) -> None:
-        """Fill `view` with a chunk of this very file, unproven. One that cannot be read any more is lost."""
+        """Fill `view` with an unverified chunk of exactly this file; a permanent error loses the place."""
         try:
             try:
                 with self.files.get(place) as fd:
@@ -491,7 +491,7 @@ class Holdings:
             except OSError as problem:
                 if problem.errno != errno.ESTALE:
                     raise
-                self.files.reopen(place)  # A file server was restarted, or gave the file another number.
+                self.files.reopen(place)  # The file server restarted, or the file handle changed.
                 with self.files.get(place) as fd:
                     got = read_at(fd, view, index * place.chunk_size)
         except ChunkChanged as problem:
@@ -508,7 +508,7 @@ class Holdings:
         if _is_lost(place, problem):
             self.lose(place, str(reason))
         if not place.complained:
-            place.complained = True  # once: whoever asks for it again and again fills no log
+            place.complained = True  # Report once, so that repeated requests do not flood the log.
             self._on_trouble(str(reason))
         raise reason from None
 
@@ -527,7 +527,7 @@ class Holdings:
     def _has_hash(self, root: bytes, index: int, hash_: bytes) -> bool:
         if self.manifests.has_chunk(root, index, hash_):
             return True
-        manifest = self.manifests.get(root)  # which raises if it is the index that is damaged
+        manifest = self.manifests.get(root)  # raises if the index, not the file, is damaged
         return manifest is not None and hash_ == manifest.chunk_hash(index)
 
     def keep_header(self, record: Record, path: Path) -> None:
@@ -548,7 +548,7 @@ class Holdings:
         ]
 
     def prefetch(self, root: bytes, indices: Sequence[int]) -> None:
-        """Have the disk begin to read these chunks of a content: patches will need them one by one."""
+        """Start read-ahead of these chunks of a content, which delta coding will read one by one."""
         for place in self.places(root)[:1]:
             inside = [index for index in indices if index * place.chunk_size < place.size]
             if place.own is not None and place.base is not None:
@@ -649,7 +649,7 @@ class Holdings:
         with self.renaming:
             lost = [] if self._hand_over(place) else self._take_out(place)
             self.files.forget(place)
-            # What a user did to a file of theirs is no trouble of the disk; `_on_lost` tells of it.
+            # A user changing their own file is not a disk error; only `_on_lost` reports it.
             if lost and place.kind is not PlaceKind.USER:
                 reason = f"{reason}; {self.quarantine(place, lost[0][1])}"
                 self._on_trouble(reason)
@@ -746,7 +746,7 @@ class Holdings:
             self._forget(before)
 
     def _take_out(self, place: Place) -> list[tuple[Place, list[Record]]]:
-        """In memory: nothing can be read here, nor where it leant on it; return places and versions."""
+        """Remove a place and the deltas that need it, in memory only; return them with their versions."""
         with self._lock:
             known = self._contents.get(place.root, [])
             if place not in known:
@@ -759,12 +759,12 @@ class Holdings:
             found = [(place, records)]
             if not known:
                 self._contents.pop(place.root, None)
-                for other in self._leaning(place.root):
+                for other in self._deltas_of(place.root):
                     found += self._take_out(other)
             return found
 
     def forget_rows(self, records: Iterable[Record]) -> None:
-        """Drop several versions from the index alone, in one transaction."""
+        """Delete the index rows of several versions in one transaction, without touching their files."""
         gone = list(records)
 
         def work(database: sqlite3.Connection) -> None:
@@ -776,7 +776,7 @@ class Holdings:
             self.tidy(work)
 
     def tidy(self, work: Callable[[sqlite3.Connection], object]) -> None:
-        """Have the index follow the disk; if that is full, a later start does it: it looks at all files."""
+        """Update the index to match the disk. If the disk is full, the scan at the next start does it."""
         with contextlib.suppress(NoRoom):
             self.index.ask(work)
 

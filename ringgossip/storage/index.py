@@ -1,11 +1,11 @@
-"""The connection to index.db: one thread at a time, and group commit.
+"""The connection to index.db, used by one thread at a time, with group commit.
 
-Writes wait in a queue and share one transaction, and so one sync (WAL with synchronous=FULL). Whoever needs
-an answer works off the queue himself, since handing it to another thread costs more than most questions.
-What nobody waits for is committed a moment later. A question that fails undoes only itself.
+Writes are queued and share one transaction, and therefore one fsync (WAL with synchronous=FULL). A thread
+that needs a result drains the queue itself, because a handoff to another thread costs more than most queries.
+A background thread commits the remaining writes shortly afterwards. A failed operation rolls back only its
+own changes.
 
-Locking mode is exclusive: no shared memory, so an index on NFS works too.
-Source: design section 7.
+The locking mode is exclusive, which needs no shared memory, so the index also works on NFS.
 """
 
 import contextlib
@@ -24,24 +24,24 @@ from ringgossip.storage.tables import LATER, SCHEMA
 T = TypeVar("T")
 
 FORMAT: Final = 1
-# An index gets it with its first page that is stored as a delta, which older programs would take for damage.
+# Set when the first manifest page is stored as a delta, which older releases would treat as corruption.
 FORMAT_WITH_DELTAS: Final = 2
-_APPLICATION: Final = 0x52474F53  # in the file's header: an index of ours, and nobody's own database
+_APPLICATION: Final = 0x52474F53  # SQLite application_id; distinguishes the index from a user's database
 _QUEUE: Final = 4096
-_LATER_SECONDS: Final = 0.05  # after which what nobody waits for is committed
-_CHECK_UP_TO: Final = 256 * 2**20  # A check reads everything; above, damage is found where it is met.
+_COMMIT_DELAY: Final = 0.05  # commit delay for writes that no caller waits for
+_CHECK_UP_TO: Final = 256 * 2**20  # Larger indexes skip the startup check, which reads everything.
 
 
 class IndexDamaged(Exception):
-    """The file cannot be used; it has to be moved aside and born again."""
+    """The index file is unusable and must be moved aside and recreated."""
 
 
 class IndexBroken(StoreError):
-    """Damage was met while the index was used; at the next start all of it is checked."""
+    """Corruption was found while the index was in use; the next start checks the whole file."""
 
 
 class Pending(Generic[T]):
-    """Work that was given to the index."""
+    """A queued index operation and its eventual result."""
 
     __slots__ = ("__weakref__", "_commit", "answer", "done", "problem", "work")
 
@@ -53,7 +53,7 @@ class Pending(Generic[T]):
         self.done = False
 
     def result(self) -> T:
-        """Return its answer when what it wrote is on disk; raises `StoreError` for what the disk refuses."""
+        """Wait for the commit and return the result; raises `StoreError` on a disk error."""
         if not self.done:
             self._commit()
         if self.problem is not None:
@@ -70,7 +70,7 @@ class Index:
         self._connection = connection
         self._queue: deque[Pending[Any]] = deque()
         self._uncommitted: list[Pending[Any]] = []
-        self._turn = threading.Lock()  # of whoever uses the connection
+        self._connection_lock = threading.Lock()  # held by the thread that uses the connection
         self._closing = threading.Lock()
         self._closed, self._written = threading.Event(), threading.Event()
         self._thread = threading.Thread(target=self._run, name="ringgossip index", daemon=True)
@@ -78,12 +78,12 @@ class Index:
 
     @classmethod
     def open(cls, path: Path, store: bytes) -> "Index":
-        """Open the index, or make one whose store id is `store`.
+        """Open the index, or create one with the store id `store`.
 
-        Raises `IndexDamaged`, or `StoreError` when disk or format are in the way.
+        Raises `IndexDamaged`, or `StoreError` for a disk error or an unsupported format.
         """
-        # SQLite gives a WAL the mode of its database: names and metadata are nobody else's business.
-        with contextlib.suppress(OSError):  # SQLite says better what is wrong.
+        # Create the file with mode 0600 to keep names and metadata private; the WAL inherits the mode.
+        with contextlib.suppress(OSError):  # SQLite reports the error more clearly below.
             os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
         connection = sqlite3.connect(path, timeout=1.0, isolation_level=None, check_same_thread=False)
         try:
@@ -100,7 +100,7 @@ class Index:
         return cls(connection, born, path)
 
     def call(self, work: Callable[[sqlite3.Connection], T]) -> Pending[T]:
-        """Have `work` done soon, before anything that is asked later. It may be undone and done again."""
+        """Queue `work` to run before any later operation. It may be rolled back and run again."""
         pending = self._put(work)
         if len(self._queue) > _QUEUE:
             self._commit()
@@ -109,12 +109,12 @@ class Index:
         return pending
 
     def ask(self, work: Callable[[sqlite3.Connection], T]) -> T:
-        """Do `work`, and wait until it is on disk; raises `StoreError` for what the disk refuses."""
+        """Run `work` and wait for its commit; raises `StoreError` on a disk error."""
         return self._put(work).result()
 
     def read(self, work: Callable[[sqlite3.Connection], T], *, stale: bool = False) -> T:
-        """Do `work`, which writes nothing, and wait for no sync. `stale`: it need not see what is queued."""
-        with self._turn:
+        """Run read-only `work` without waiting for a sync. With `stale`, skip the queued writes."""
+        with self._connection_lock:
             self._require_open()
             if not stale:
                 self._perform()
@@ -122,11 +122,11 @@ class Index:
                 return work(self._connection)
             except sqlite3.Error as problem:
                 if not self._connection.in_transaction:
-                    self._end(problem)  # SQLite has rolled back what was written before.
+                    self._end(problem)  # SQLite has rolled back the uncommitted writes.
                 raise self._explained(problem) from None
 
     def close(self) -> None:
-        """Finish what is in the queue and close the file."""
+        """Commit the queued operations and close the file."""
         with self._closing:
             if self._closed.is_set():
                 return
@@ -134,7 +134,7 @@ class Index:
         self._written.set()
         self._thread.join()
         self._commit()
-        with self._turn, contextlib.suppress(sqlite3.Error):
+        with self._connection_lock, contextlib.suppress(sqlite3.Error):
             self._connection.close()
 
     def _require_open(self) -> None:
@@ -149,12 +149,12 @@ class Index:
         return pending
 
     def _run(self) -> None:
-        while not self._closed.is_set() and self._written.wait() and not self._closed.wait(_LATER_SECONDS):
+        while not self._closed.is_set() and self._written.wait() and not self._closed.wait(_COMMIT_DELAY):
             self._written.clear()
             self._commit()
 
     def _commit(self) -> None:
-        with self._turn:
+        with self._connection_lock:
             self._perform()
             if self._uncommitted:
                 try:
@@ -165,9 +165,9 @@ class Index:
                     self._end(None)
 
     def _perform(self) -> None:
-        """Do what is in the queue now, in the transaction that is open or a new one.
+        """Run the queued operations in the open transaction, or in a new one.
 
-        A savepoint costs more than most work, so all share one; after a failure each is done alone.
+        A savepoint costs more than most operations, so they share one; after a failure each is retried alone.
         """
         batch = [self._queue.popleft() for _ in range(len(self._queue))]
         if batch and not self._attempt(batch):
@@ -175,7 +175,7 @@ class Index:
                 self._attempt([pending])
 
     def _attempt(self, batch: list[Pending[Any]]) -> bool:
-        """Do all of this work or none of it; False if one of several failed."""
+        """Run a batch atomically; return False if it has several operations and one failed."""
         connection = self._connection
         try:
             if not connection.in_transaction:
@@ -186,7 +186,7 @@ class Index:
                 for pending in batch:
                     pending.answer = pending.work(connection)
             except Exception as problem:
-                # A full disk ends the whole transaction by itself; then nothing in it can be kept.
+                # A full disk aborts the whole transaction, so none of its writes survive.
                 if not connection.in_transaction:
                     raise
                 connection.execute("ROLLBACK TO work")
@@ -205,7 +205,7 @@ class Index:
         return True
 
     def _end(self, problem: Exception | None) -> None:
-        """The transaction is committed, or lost for this reason."""
+        """Complete the uncommitted operations: successfully, or by rolling back with `problem`."""
         if problem is not None:
             with contextlib.suppress(sqlite3.Error):
                 self._connection.execute("ROLLBACK")
@@ -224,12 +224,12 @@ class Index:
 
 
 def _suspect(path: Path) -> Path:
-    """Return the file that says that damage was met in this index."""
+    """Return the path of the marker file that records corruption found in this index."""
     return Path(f"{path}.suspect")
 
 
 def is_index(path: Path) -> bool:
-    """Tell whether this file says that it is an index of ringgossip; it is not opened as a database."""
+    """Return whether the file has the header of a ringgossip index, without opening it in SQLite."""
     try:
         with path.open("rb") as file:
             header = file.read(72)
@@ -239,7 +239,7 @@ def is_index(path: Path) -> bool:
 
 
 def explain(problem: Exception, path: Path | None = None) -> Exception:
-    """Return what to tell for an error of the index; errors of ours stay what they are."""
+    """Convert an SQLite error to a `StoreError` with a clear message; return other errors unchanged."""
     if not isinstance(problem, sqlite3.Error):
         return problem
     name = getattr(problem, "sqlite_errorname", "") or ""
@@ -261,12 +261,12 @@ def _prepare(connection: sqlite3.Connection, path: Path, store: bytes) -> bool:
     connection.execute("PRAGMA locking_mode=EXCLUSIVE")
     newborn = not connection.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]
     if newborn:
-        # Before there is a WAL: the file itself says whose it is, also in a copy of a folder in use.
+        # Set before WAL mode, so that the main file identifies itself even in a copy of a live data folder.
         connection.execute(f"PRAGMA application_id={_APPLICATION}")
     connection.execute("PRAGMA journal_mode=WAL")
     connection.execute("PRAGMA synchronous=FULL")
-    connection.execute("PRAGMA temp_store=MEMORY")  # what a savepoint may have to undo
-    # A version of a large file replaces megabytes of its manifest: Debian's SQLite would wipe them.
+    connection.execute("PRAGMA temp_store=MEMORY")  # for savepoint journals
+    # Each version of a large file frees megabytes of manifest, which Debian's SQLite would zero out.
     connection.execute("PRAGMA secure_delete=OFF")
     connection.execute("PRAGMA cache_size=-8192")
     connection.execute("PRAGMA journal_size_limit=67108864")

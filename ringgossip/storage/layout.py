@@ -1,4 +1,4 @@
-"""The data folder: where everything lies in it, and how much space is left."""
+"""The data folder: its layout, its lock, and accounting of free space."""
 
 import contextlib
 import fcntl
@@ -22,20 +22,21 @@ from ringgossip.storage.folders import remove_all
 from ringgossip.storage.index import is_index
 
 # --- paths ------------------------------------------------------------------------------------
+# Layout:
 #
-#     <data>/lock                 one process per store
-#     <data>/stopped              why the last peer here ended by itself; for people
-#     <data>/index.db             what we know
+#     <data>/lock                 ensures one process per store
+#     <data>/stopped              why the last peer stopped on its own; human-readable
+#     <data>/index.db             records, holdings and manifests
 #     <data>/replicas/<kind>/<origin>/<name>[@<sequence>]
-#         a folder lies in <name>@<sequence>, and <name> is a link to the newest
-#     <data>/partial/<root>.part  files in progress, and folders
-#     <data>/published/           clones of users' files, where the file system can
+#         a folder is stored at <name>@<sequence>, and <name> is a symlink to the newest
+#     <data>/partial/<root>.part  files and folders being downloaded
+#     <data>/published/           reflinks of users' files, where the file system supports them
 #     <data>/snapshots/           snapshots of live databases
-#     <data>/damaged/             damaged copies: the latest of each artifact, and all that may be the last
+#     <data>/damaged/             damaged copies: the latest per artifact, and any that may be the last copy
 #     <data>/rescued/             users' own files from received folders; never deleted by us
 #
-# Rule of this file: a name is checked again here, although admission did, and every folder on the way is
-# opened without following links. Whatever else is broken, nothing outside the data folder is touched.
+# Names are validated again here, although admission has checked them, and every path component is opened
+# without following symlinks. A bug elsewhere therefore cannot touch files outside the data folder.
 
 _FOLDERS = ("replicas", "partial", "published", "snapshots", "damaged")
 _PATHS = 256
@@ -43,7 +44,7 @@ _OPEN_FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 class Layout:
-    """The data folder, made if missing; its path is resolved once, since links inside are not followed."""
+    """The data folder, created if missing. Its path is resolved once; symlinks inside are not followed."""
 
     def __init__(self, data: Path) -> None:
         try:
@@ -52,7 +53,7 @@ class Layout:
             self.data = data.resolve(strict=True)
             for name in _FOLDERS:
                 folder = self.data / name
-                # Replicas are for others to read, as far as the umask allows; the rest is private.
+                # Other users may read replicas, subject to the umask; the rest is private.
                 folder.mkdir(mode=0o777 if name == "replicas" else 0o700, exist_ok=True)
                 if not stat.S_ISDIR(folder.lstat().st_mode):
                     raise StoreError(f"{folder} is not a folder: move it away")
@@ -66,7 +67,7 @@ class Layout:
         except OSError as problem:
             raise trouble(problem, f"the data folder {data} cannot be used") from None
         self._prefix = f"{self.data}".rstrip("/") + "/"
-        # A version on its way asks for its paths a dozen times, and a `Path` is dear to make.
+        # A download needs its paths a dozen times, and building a `Path` is slow.
         self.replica_path = lru_cache(_PATHS)(self._replica_path)
         self.part = lru_cache(_PATHS)(self._part)
         self.index = self.data / "index.db"
@@ -79,7 +80,7 @@ class Layout:
     # --- one process per store ----------------------------------------------------------
 
     def lock(self) -> IO[bytes]:
-        """Lock the store until the returned file is closed; raise `StoreError` that names who has it."""
+        """Lock the store until the returned file is closed; raise `StoreError` naming the current holder."""
         path = self.data / "lock"
         try:
             fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
@@ -98,14 +99,14 @@ class Layout:
             raise trouble(problem, f"{path} cannot be locked") from None
         close_in_children(file)
         with contextlib.suppress(OSError):
-            # Only for whoever is refused; on a full disk the peer must start all the same.
+            # The pid only improves the error above; a full disk must not prevent startup.
             file.truncate(0)
             file.write(f"{os.getpid()}\n".encode())
         return file
 
     def last_words(self, why: str | None) -> None:
-        """Leave a line for whoever asks why no peer runs here, or, with None, take it back."""
-        # A disk that refuses is no reason to end otherwise, or not to start.
+        """Record why the peer stopped in the `stopped` file; with None, remove that file."""
+        # A disk error here must not affect shutdown or startup.
         with contextlib.suppress(OSError):
             path = self.data / "stopped"
             path.unlink(missing_ok=True)
@@ -117,16 +118,16 @@ class Layout:
     # --- names and paths ------------------------------------------------------------------
 
     def _replica_path(self, kind: str, origin: str, name: str, kept: int | None = None) -> Path:
-        """Return where a replica, or a kept version of it, lies; raise `StoreError` for a hostile name."""
+        """Return the path of a replica, or of its version `kept`; raise `StoreError` for an unsafe name."""
         folders, base = _components(kind, origin, name, kept)
         return self.data.joinpath(*folders, base)
 
     @contextmanager
     def replica_folder(self, kind: str, origin: str, name: str, *, create: bool) -> Iterator[tuple[int, str]]:
-        """Give a descriptor of the folder in which a replica lies, and the replica's name in it.
+        """Yield a descriptor of a replica's parent folder, and the replica's base name.
 
-        Folders on the way are made, and synced, if `create`. Raises `StoreError` when
-        one is a link or no folder, `FileNotFoundError` when it is missing.
+        With `create`, missing folders are created and synced. Raises `StoreError` if a component is a symlink
+        or not a folder, and `FileNotFoundError` if one is missing.
         """
         folders, base = _components(kind, origin, name, None)
         fd = os.open(self.data, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -154,19 +155,19 @@ class Layout:
             ) from None
 
     def shown(self, path: Path) -> str:
-        """Return `path` as the index keeps it: relative inside the data folder, which may be moved."""
+        """Return `path` as stored in the index: relative to the data folder, so that the folder can move."""
         return str(path).removeprefix(self._prefix)
 
     def found(self, shown: str) -> Path:
-        """Undo `shown`."""
+        """Convert a path stored in the index to an absolute one; the inverse of `shown`."""
         return self.data / shown
 
     def _part(self, root: bytes) -> Path:
-        """Return the path of a file in progress."""
+        """Return the path of a partial download."""
         return self.partial / f"{root.hex()}.part"
 
     def has_files(self) -> bool:
-        """Tell whether an earlier peer left copies here."""
+        """Return whether the folder contains copies from an earlier run."""
         return any(any((self.data / name).iterdir()) for name in ("replicas", "published", "snapshots"))
 
     def set_aside(self, path: Path, slot: ArtifactKey | None = None, *, in_place: bool = False) -> Path:
@@ -179,7 +180,7 @@ class Layout:
             raise StoreError(f"{path} is not ours to move")
         self.damaged.mkdir(mode=0o700, exist_ok=True)
         if slot is not None:
-            # No artifact's name ends in @0, and the hash tells apart names that flatten alike.
+            # No artifact name ends in @0, and the hash distinguishes names that flatten to the same text.
             target = self.damaged / f"{_flat(slot.text.rstrip('/'))}.{slot.hash.hex()[:8]}@0"
             remove_all(target)
         else:
@@ -206,7 +207,7 @@ def _flat(path: str) -> str:
 
 
 class ReplicaFolders(contextlib.ExitStack):
-    """Folders into which replicas are renamed: each is opened once, and synced once for all of them."""
+    """Destination folders of a batch of replicas; each is opened once and synced once."""
 
     def __init__(self, layout: Layout) -> None:
         super().__init__()
@@ -215,7 +216,7 @@ class ReplicaFolders(contextlib.ExitStack):
         self._synced: dict[int, OSError | None] = {}
 
     def of(self, kind: str, origin: str, name: str) -> int:
-        """Return a descriptor of the folder of this replica, which is made if need be."""
+        """Return a descriptor of this replica's parent folder, creating the folder if needed."""
         key = (kind, origin, name.removesuffix("/").rpartition("/")[0])
         if key not in self._open:
             self._open[key], _ = self.enter_context(
@@ -224,7 +225,7 @@ class ReplicaFolders(contextlib.ExitStack):
         return self._open[key]
 
     def sync(self, folder: int) -> None:
-        """Make its names survive a power cut, when all are given. A failure is raised for each who asks."""
+        """Fsync the folder once, after all renames. A failure is raised again on every call."""
         if folder not in self._synced:
             self._synced[folder] = None
             try:
@@ -236,7 +237,7 @@ class ReplicaFolders(contextlib.ExitStack):
 
 
 def _make_folder(data: Path) -> None:
-    """Make the data folder, and what is missing above it; a power cut leaves it there."""
+    """Create the data folder and its missing parents durably."""
     missing = [data]
     while not missing[-1].parent.exists():
         missing.append(missing[-1].parent)
@@ -247,10 +248,10 @@ def _make_folder(data: Path) -> None:
 
 
 def _refuse_what_is_not_ours(data: Path) -> None:
-    """Raise `StoreError` for a folder in which somebody else keeps files under names of ours.
+    """Raise `StoreError` if the folder has foreign files under names that the store uses.
 
-    They would be taken for our own, and deleted or moved as such. What a peer
-    once ran on has its lock; without it, its index says whose it is.
+    The store would treat them as its own and delete or move them. A folder that a peer has used is recognised
+    by its lock file or its index.
     """
     index = data / "index.db"
     if (data / "lock").exists() or is_index(index):
@@ -279,17 +280,16 @@ def _components(kind: str, origin: str, name: str, kept: int | None) -> tuple[li
 
 
 # --- space ------------------------------------------------------------------------------------
+# Usable disk space is free space minus outstanding reservations.
 #
-# Account for disk space: what is free, less what was promised and not yet written.
-#
-# `statvfs` counts what lies on the disk: replicas, snapshots, and of a partial file the blocks it has. What
-# partial files will still grow by was promised to them, so nobody else gets it.
+# `statvfs` accounts for replicas, snapshots and the allocated blocks of partial files. The space that partial
+# files still need is reserved for them.
 
-_PLENTY: Final = 0.1  # A guess: this share of the disk stays free, or spares go.
+_MIN_FREE_FRACTION: Final = 0.1  # An estimate: spare files are deleted if less than this fraction is free.
 
 
 def allocated(path: Path) -> int:
-    """Return how many bytes of the disk a file, or a folder, takes, 0 if there is none."""
+    """Return the disk space used by a file or folder, or 0 if it does not exist."""
     try:
         found = os.lstat(path)
         length = found.st_blocks * 512
@@ -303,7 +303,7 @@ def allocated(path: Path) -> int:
 
 @dataclass(slots=True)
 class Space:
-    """Promises of bytes. Thread-safe."""
+    """Disk space reservations for downloads. Thread-safe."""
 
     folder: Path
     min_free_bytes: int
@@ -313,12 +313,12 @@ class Space:
     def reserve(
         self, root: bytes, size: int, path: Path, make_room: Callable[[int], bool] | None = None
     ) -> None:
-        """Promise `size` bytes to the file at `path`, or raise `NoRoom` with the reason.
+        """Reserve `size` bytes for the file at `path`, or raise `NoRoom`.
 
-        `make_room(bytes)` may delete what nobody needs; True if it did.
+        `make_room(bytes)` may delete unneeded files, and returns whether it did.
         """
         with self._lock:
-            # As a rule there is room although nothing is written yet: then no file need be looked at.
+            # Fast path: if all reservations fit in full, no file needs a `stat`.
             promised = sum([length for length, _ in self._promised.values()])
             if size + promised + self.min_free_bytes <= free_bytes(self.folder):
                 self._promised[root] = (size, path)
@@ -337,23 +337,23 @@ class Space:
         )
 
     def move(self, root: bytes, path: Path, make_room: Callable[[int], bool] | None = None) -> None:
-        """What was promised to a root is for the file at `path` now; raises `NoRoom` as `reserve`."""
+        """Transfer a root's reservation to the file at `path`; raises `NoRoom` like `reserve`."""
         with self._lock:
             size, before = self._promised.get(root, (0, path))
             if before != path:
                 self.reserve(root, size, path, make_room)
 
     def is_plenty(self) -> bool:
-        """Tell whether there is room for what only saves work; False if the disk does not tell."""
+        """Return whether there is enough free space for optional caches; False if it is unknown."""
         try:
             with self._lock:
                 whole = os.statvfs(self.folder)
-                return self._room(but=b"") >= _PLENTY * whole.f_blocks * whole.f_frsize
+                return self._room(but=b"") >= _MIN_FREE_FRACTION * whole.f_blocks * whole.f_frsize
         except OSError:
             return False
 
     def release(self, root: bytes) -> None:
-        """Give a promise back, or forget it because the file is complete."""
+        """Release the reservation of a finished or cancelled download."""
         with self._lock:
             self._promised.pop(root, None)
 

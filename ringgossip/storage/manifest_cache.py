@@ -14,23 +14,24 @@ from ringgossip.storage import manifests
 from ringgossip.storage.index import Index, IndexBroken
 
 _CACHE_BYTES: Final = 32 * 2**20
-_MANIFEST_BYTES: Final = 512  # of memory for each, besides its hashes: small files have one hash
-_AT_ONCE: Final = 4096  # chunks
+_MANIFEST_BYTES: Final = 512  # memory overhead per manifest; dominates for small files
+_AT_ONCE: Final = 4096  # Manifests with more chunks are indexed one page at a time.
 
 
 class ManifestCache:
-    """The manifests used lately, in 32 MiB, or one manifest. Thread-safe."""
+    """An LRU cache of manifests, limited to 32 MiB or one larger manifest. Thread-safe."""
 
     def __init__(self, index: Index, path: Path) -> None:
         self._index = index
         self._path = path
         self._known: OrderedDict[bytes, Manifest] = OrderedDict()
-        self._in_use: WeakValueDictionary[bytes, Manifest] = WeakValueDictionary()  # of those that had to go
+        # evicted, but still referenced
+        self._in_use: WeakValueDictionary[bytes, Manifest] = WeakValueDictionary()
         self._bytes = 0
         self._lock = RLock()
 
     def cached(self, root: bytes) -> Manifest | None:
-        """Return a manifest that is in memory; never waits for a disk."""
+        """Return a manifest if it is in memory; does no I/O."""
         with self._lock:
             manifest = self._known.get(root)
             if manifest is not None:
@@ -38,9 +39,10 @@ class ManifestCache:
             return manifest or self._in_use.get(root)
 
     def has_chunk(self, root: bytes, index: int, hash_: bytes) -> bool:
-        """Tell whether a content has this chunk at this place; of a large manifest one page is read.
+        """Return whether chunk `index` of a content has this hash; reads one page of a large manifest.
 
-        Two manifests of 50 GB do not fit here, and would push each other out at every chunk.
+        The manifests of two 50 GB files do not fit in the cache together, and would evict each other at every
+        chunk.
         """
         page, place = divmod(index, HASHES_PER_PAGE)
         manifest = self.cached(root)
@@ -52,13 +54,13 @@ class ManifestCache:
         return hashes is not None and hashes.startswith(hash_, place * HASH_BYTES)
 
     def get(self, root: bytes, *, stale: bool = False) -> Manifest | None:
-        """Return a manifest. `stale`: it does no harm to miss one that was stored a moment ago."""
+        """Return a manifest, or None. With `stale`, one that was stored a moment ago may be missed."""
         if (manifest := self.cached(root)) is not None:
             return manifest
         manifest = self._index.read(lambda database: manifests.get(database, root), stale=stale)
         if manifest is not None:
             if manifest.root != root:
-                # Good files would be taken for damaged ones.
+                # Using this manifest would make intact files appear damaged.
                 raise IndexBroken(
                     f"{self._path} is damaged: the manifest of {root.hex()[:16]} is not what was signed; "
                     "stop the peer, move that file away and start it again: replicas/ is used as it is"
@@ -78,9 +80,9 @@ class ManifestCache:
                 self._bytes -= len(oldest.hashes) + _MANIFEST_BYTES
 
     def store(self, manifest: Manifest, like: bytes = b"") -> None:
-        """Write a manifest to the index; what is asked of the index later finds it there.
+        """Write a manifest to the index; later index operations see it.
 
-        `like` is the root of a version before it.
+        `like` is the root of an earlier version, used as the delta base for its pages.
         """
         older = self.cached(like)
         self.put(manifest)
@@ -88,17 +90,17 @@ class ManifestCache:
         if manifest.chunk_count <= _AT_ONCE:
             index.call(lambda database: _store_small(database, manifest))
             return
-        # A page at a time: others wait for the index too.
+        # One page at a time, so that other users of the index are not blocked for long.
         for page in index.ask(lambda database: manifests.put(database, manifest, older)):
             index.call(partial(manifests.put_chunks, page=page))
 
     def ensure(self, database: sqlite3.Connection, root: bytes) -> None:
-        """In the index: write a manifest again whose `store`, for which nobody waits, met a full disk."""
+        """Within an index operation, rewrite a manifest whose asynchronous `store` hit a full disk."""
         if not manifests.has(database, root) and (manifest := self.cached(root)) is not None:
             _store_small(database, manifest)
 
 
 def _store_small(database: sqlite3.Connection, manifest: Manifest) -> None:
     for page in manifests.put(database, manifest):
-        if not manifest.is_tiny:  # which is found by its root
+        if not manifest.is_tiny:  # A tiny file is found by its root.
             manifests.put_chunks(database, page)

@@ -1,17 +1,18 @@
 """Store manifests so that versions share equal pages, and find a chunk by its hash.
 
-Pages are blobs keyed by their hash and shared between contents; a content names
-its pages by place. `chunk_pages` leads from the first 8 bytes of a chunk's hash
-to the pages that name it, so any version that has such a page can give the chunk.
-Versions differ in few hashes, so pages that are nearly alike are a family, and what
-they have in common is noted once: a new version costs as much as it has new chunks.
+A page is a block of a manifest's hashes. Pages are keyed by their own hash and shared between contents; a
+content lists its pages by position (`place`). `chunk_pages` maps the first 8 bytes of a chunk's hash to the
+pages that contain it, so any version with such a page can supply the chunk. Versions differ in few hashes, so
+similar pages are grouped into a family whose common hashes are indexed once: the cost of a new version is
+proportional to its new chunks.
 
-A large manifest gets a sparse index instead, `sampled_chunks`: one hash in 64 leads to its page, and
-the others are found there. A run of 200 chunks is found 96 times in 100, a single one seldom.
+A large manifest gets a sparse index instead, `sampled_chunks`: one hash in 64 maps to its page, and the
+others are found by searching that page. A run of 200 chunks is found 96 times in 100, a single chunk rarely.
 Source: Lillibridge et al. 2009, "Sparse indexing".
 
-Scattered rows change nearly every page of a large database's manifest a little. Such a page is stored as a
-delta of the one before it, in a short chain that begins with a whole page; only that one is sampled.
+Scattered row updates change nearly every page of a large database's manifest slightly. Such a page is stored
+as a delta of its previous version, in a short chain that starts with a full page; only the full page is
+sampled.
 
 All functions are run by `Index`, and take its connection.
 """
@@ -33,19 +34,19 @@ from ringgossip.content.manifest import (
 from ringgossip.storage.index import FORMAT_WITH_DELTAS
 
 _PREFIX: Final = Struct(">q")
-# How many of a content's hashes are looked up to see whether looking for all is worth it.
+# How many of a content's hashes are looked up to decide whether to look up all of them.
 _SAMPLE: Final = 256
-_SEARCHED: Final = 64  # For so many hashes a page is searched; for more it is quicker to take it apart.
+_SEARCHED: Final = 64  # Up to this many hashes, search a page for each; above, a set is faster.
 SPARSE_FROM: Final = 32768  # chunks: a database of 2 GiB
-_SAMPLED_BELOW: Final = 4  # the first byte of the hashes in the sparse index; stored rows depend on it
-_CHAIN: Final = 8  # deltas in a row, or up to twice as many, so that not all chains end with one version
-_DELTA_BYTES: Final = 2048  # at most: a page that changed more is stored whole
+_SAMPLED_BELOW: Final = 4  # Hashes with a lower first byte are sampled; stored rows depend on this.
+_CHAIN: Final = 8  # Chain length is 1 to 2 times this, so that chains do not all end together.
+_DELTA_BYTES: Final = 2048  # A page with a larger delta is stored in full.
 
 
 def put(database: sqlite3.Connection, manifest: Manifest, older: Manifest | None = None) -> list[int]:
-    """Keep a manifest; return the ids of new pages whose chunks `put_chunks` has yet to make findable.
+    """Store a manifest; return the ids of the new pages that `put_chunks` must still index.
 
-    `older` is a version that it is likely to resemble.
+    `older` is a similar version, used as the delta base for pages.
     """
     root = manifest.root
     if has(database, root):
@@ -54,7 +55,7 @@ def put(database: sqlite3.Connection, manifest: Manifest, older: Manifest | None
     for level in range(manifest.level_count):
         pages = max(1, -(-level_lengths(manifest.size, manifest.chunk_size)[level] // HASHES_PER_PAGE))
         for place in range(pages):
-            hash_ = manifest.identity(level, place) or root  # the page of an empty file has none
+            hash_ = manifest.identity(level, place) or root  # An empty file's page has no hash.
             row = database.execute("SELECT id FROM pages WHERE hash = ?", (hash_,)).fetchone()
             if row is not None:
                 page = row[0]
@@ -94,7 +95,7 @@ def _put_chained(
 
 
 def _read(database: sqlite3.Connection, page: int) -> bytes:
-    """Return what a page says; nothing if its chain is damaged."""
+    """Return a page's data with its deltas applied; empty if the chain is damaged."""
     query = "SELECT data, base FROM pages LEFT JOIN page_chains ON page = id WHERE id = ?"
     deltas: list[bytes] = []
     while len(deltas) <= 2 * _CHAIN and (row := database.execute(query, (page,)).fetchone()) is not None:
@@ -119,7 +120,7 @@ def _sample_rows(page: int, data: bytes) -> list[tuple[int, int]]:
 
 
 def put_chunks(database: sqlite3.Connection, page: int) -> None:
-    """Make the chunks of one page findable by hash: a millisecond, or less if a relative is here."""
+    """Index the chunks of one page by hash. Takes a millisecond, or less if a similar page is stored."""
     row = database.execute("SELECT data FROM pages WHERE id = ?", (page,)).fetchone()
     if row is None:
         return
@@ -145,7 +146,7 @@ def _relative(database: sqlite3.Connection, page: int, data: bytes) -> tuple[int
 
 
 def _members(database: sqlite3.Connection, family: int) -> Iterator[tuple[int, bytes]]:
-    """Yield the pages of a family and what they say, the newest first."""
+    """Yield (id, data) of each page in a family, newest first."""
     query = """SELECT id FROM pages WHERE id IN (SELECT page FROM page_families WHERE family = ?)
                OR (id = ? AND id NOT IN (SELECT page FROM page_families))"""
     for (page,) in sorted(database.execute(query, (family, family)), reverse=True):
@@ -153,12 +154,12 @@ def _members(database: sqlite3.Connection, family: int) -> Iterator[tuple[int, b
 
 
 def _release(database: sqlite3.Connection, page: int | None, level: int) -> None:
-    """Forget a page that no content has and no delta needs, and then its base likewise."""
+    """Delete a page that no content or delta uses, then its bases if they become unused."""
     used = "SELECT 1 FROM content_pages WHERE page = ? UNION ALL SELECT 1 FROM page_chains WHERE base = ?"
     query = "SELECT data, room, base FROM pages LEFT JOIN page_chains ON page = id WHERE id = ?"
     while page is not None and database.execute(used, (page, page)).fetchone() is None:
         if (row := database.execute(query, (page,)).fetchone()) is None:
-            return  # It was at several places.
+            return  # already deleted: the manifest had it at several positions
         data, room, base = row
         database.execute("DELETE FROM pages WHERE id = ?", (page,))
         if room is not None:
@@ -171,7 +172,7 @@ def _release(database: sqlite3.Connection, page: int | None, level: int) -> None
 
 
 def _drop_chunks(database: sqlite3.Connection, page: int, data: bytes) -> None:
-    """A page is gone: forget those of its hashes that no relative has."""
+    """Remove a deleted page's hashes from the index, except those that its family still has."""
     row = database.execute("SELECT family FROM page_families WHERE page = ?", (page,)).fetchone()
     family = page if row is None else row[0]
     database.execute("DELETE FROM page_families WHERE page = ?", (page,))
@@ -188,12 +189,12 @@ def _drop_chunks(database: sqlite3.Connection, page: int, data: bytes) -> None:
 
 
 def has(database: sqlite3.Connection, root: bytes) -> bool:
-    """Tell whether the whole manifest of this root is here."""
+    """Return whether the complete manifest of this root is stored."""
     return database.execute("SELECT 1 FROM contents WHERE root = ?", (root,)).fetchone() is not None
 
 
 def length(database: sqlite3.Connection, root: bytes) -> int:
-    """Return how many bytes the chunk hashes of a content take, 0 if it is not here."""
+    """Return the size in bytes of a content's chunk hashes, or 0 if it is not stored."""
     row = database.execute("SELECT size, chunk_size FROM contents WHERE root = ?", (root,)).fetchone()
     return 0 if row is None else level_lengths(*row)[0] * HASH_BYTES
 
@@ -205,7 +206,7 @@ def get(database: sqlite3.Connection, root: bytes) -> Manifest | None:
         return None
     query = "SELECT page FROM content_pages WHERE root = ? AND level = 0 ORDER BY place"
     hashes = b"".join(_read(database, page) for (page,) in database.execute(query, (root,)))
-    # Damage shows as another root, which callers look for.
+    # Pad or truncate damaged data: the root then differs, which callers check.
     whole = level_lengths(*row)[0] * HASH_BYTES
     return Manifest(row[0], row[1], hashes[:whole].ljust(whole, b"\0"))
 
@@ -218,7 +219,7 @@ def page_of(database: sqlite3.Connection, root: bytes, level: int, place: int) -
 
 
 def find_pages(database: sqlite3.Connection, hashes: Iterable[bytes]) -> dict[bytes, bytes]:
-    """Return those of the pages that are here, whichever content brought them."""
+    """Return the stored pages with these hashes, from any content."""
     found = {}
     for hash_ in hashes:
         row = database.execute("SELECT id FROM pages WHERE hash = ?", (hash_,)).fetchone()
@@ -228,7 +229,7 @@ def find_pages(database: sqlite3.Connection, hashes: Iterable[bytes]) -> dict[by
 
 
 def drop(database: sqlite3.Connection, root: bytes) -> None:
-    """Forget a manifest that no copy and no partial file needs; pages that others share stay."""
+    """Delete a manifest unless a copy, partial file or delta needs it; shared pages stay."""
     query = """SELECT 1 FROM holdings WHERE root = ? UNION ALL SELECT 1 FROM partials WHERE root = ?
                UNION ALL SELECT 1 FROM changes WHERE base = ?"""
     if database.execute(query, (root, root, root)).fetchone() is not None:
@@ -246,7 +247,7 @@ def drop(database: sqlite3.Connection, root: bytes) -> None:
 
 
 def drop_unused(database: sqlite3.Connection) -> None:
-    """Forget every manifest without a copy or a partial file."""
+    """Delete every manifest that no copy, partial file or delta needs."""
     query = """SELECT root FROM contents WHERE root NOT IN (SELECT root FROM holdings)
                AND root NOT IN (SELECT root FROM partials) AND root NOT IN (SELECT base FROM changes)"""
     for (root,) in database.execute(query).fetchall():
@@ -254,15 +255,15 @@ def drop_unused(database: sqlite3.Connection) -> None:
 
 
 def sample_of(hashes: list[bytes], count: int) -> list[bytes]:
-    """Return about `count` of these hashes from all over, and as many that a sparse index would have."""
+    """Return about `count` evenly spaced hashes, plus about `count` that a sparse index would contain."""
     sparse = [hash_ for hash_ in hashes if hash_[0] < _SAMPLED_BELOW]
     return hashes[:: max(1, len(hashes) // count)] + sparse[:: max(1, len(sparse) // count)]
 
 
 def worth_searching(database: sqlite3.Connection, hashes: list[bytes]) -> bool:
-    """Tell from a sample whether any of these chunks lie in our store.
+    """Estimate from a sample whether any of these chunks are stored locally.
 
-    A large file of which we have nothing would otherwise cost a search per chunk.
+    This avoids one lookup per chunk for a large file that is entirely new.
     """
     query = (
         "SELECT 1 FROM chunk_pages WHERE prefix = ? UNION ALL SELECT 1 FROM sampled_chunks WHERE prefix = ?"
@@ -274,14 +275,14 @@ def worth_searching(database: sqlite3.Connection, hashes: list[bytes]) -> bool:
 def find_chunks(
     database: sqlite3.Connection, hashes: list[bytes], but: bytes
 ) -> dict[bytes, list[tuple[bytes, int]]]:
-    """Return some places (root, index) for each of these chunks, leaving out the content `but`."""
-    members: dict[int, list[tuple[bytes, list[tuple[bytes, int]]]]] = {}  # of a family: hashes, and where
+    """Return some locations (root, index) of each of these chunks, excluding the content `but`."""
+    members: dict[int, list[tuple[bytes, list[tuple[bytes, int]]]]] = {}  # family -> [(page data, uses)]
     found = _find_by_samples(database, hashes, but)
     for hash_ in hashes:
         query = "SELECT page FROM chunk_pages WHERE prefix = ? LIMIT 8"
         for (family,) in database.execute(query, (_prefix(hash_),)).fetchall():
             if family not in members:
-                if len(members) > 64:  # some MiB of pages
+                if len(members) > 64:  # limits the cache to a few MiB
                     members.clear()
                 members[family] = [
                     (data, _uses(database, page, but)) for page, data in _members(database, family)
@@ -319,13 +320,13 @@ def _find_by_samples(
 
 
 def _uses(database: sqlite3.Connection, page: int, but: bytes) -> list[tuple[bytes, int]]:
-    """Return some contents other than `but` that have a page of chunk hashes, and its place in each."""
+    """Return (root, page position) for up to 8 contents, other than `but`, that use this page."""
     query = "SELECT root, place FROM content_pages WHERE page = ? AND level = 0 AND root <> ? LIMIT 8"
     return database.execute(query, (page, but)).fetchall()
 
 
 def _offset(page: bytes, hash_: bytes, firsts: bytes = b"") -> int:
-    """Return the place of a hash in a page, or -1. Only first bytes are searched: a thirtieth of it."""
+    """Return the position of a hash in a page, or -1. Scans only the first byte of each hash."""
     firsts, place = firsts or page[::HASH_BYTES], -1
     while (place := firsts.find(hash_[0], place + 1)) >= 0:
         if page.startswith(hash_, place * HASH_BYTES):

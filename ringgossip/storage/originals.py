@@ -25,7 +25,7 @@ class Original:
     """The state of a file or folder at one moment. Every method blocks."""
 
     def __init__(self, path: Path, is_database: bool) -> None:
-        """Raises `UsageError` for what cannot be offloaded."""
+        """Record the current state; raise `UsageError` if the path cannot be offloaded."""
         self.path = path
         self._sidecars = [Path(f"{path}{suffix}") for suffix in SIDECARS] if is_database else []
         try:
@@ -36,7 +36,7 @@ class Original:
 
     @property
     def size(self) -> int:
-        """The bytes of all its files."""
+        """The total size of the files in bytes."""
         return sum(signature.size for signature in self._files.values())
 
     def _scan(self) -> dict[Path, Signature]:
@@ -90,7 +90,7 @@ def _walk(folder: Path) -> Iterator[Path]:
 
 
 def _writer(paths: Collection[Path]) -> str:
-    """Return who has one of these files open for writing; empty if nobody has."""
+    """Describe a process that has one of these files open for writing; return "" if there is none."""
     if not (_PROC / "self" / "fdinfo").is_dir():
         raise OperationFailed("this system has no /proc, so writers of the file cannot be detected")
     resolved = {str(path.resolve()): path for path in paths}
@@ -102,7 +102,7 @@ def _writer(paths: Collection[Path]) -> str:
                     if path is not None and _writes(process / "fdinfo" / descriptor.name):
                         name = (process / "comm").read_text(errors="replace").strip()
                         return f"process {process.name} ({name}) has {path} open for writing"
-    # Only now: closing a descriptor would drop the locks of a writer in this very process.
+    # Leases come last: closing a descriptor would drop the POSIX locks of a writer in this process.
     return next((f"a program has {path} open for writing" for path in paths if _refuses_lease(path)), "")
 
 

@@ -1,15 +1,13 @@
-"""One file in progress: which chunks are written, and which are surely on disk.
+"""A partial download: which chunks are written, and which are durable.
 
-Two sets: `written` is what we serve and finish by; `synced` is what the index
-says after a crash. A chunk enters the second only after fdatasync returned and
-the index was committed, so a chunk is never trusted that a power cut took, and
-never fetched again once it was synced.
+`written` is the set of chunks that we serve and that decides completion. `synced` is the set that the index
+reports after a crash. A chunk is recorded as synced only after fdatasync has returned, so a chunk lost in a
+power failure is never trusted, and a synced chunk is never downloaded again.
 
-A sync that fails is the last word about a file: Linux forgets what it could not
-write, and the next sync succeeds all the same (the trouble PostgreSQL had in
-2018). What was not synced before is then fetched again.
+A failed sync is final for the file: Linux discards the data that it could not write, and the next sync
+succeeds regardless (PostgreSQL's "fsyncgate", 2018). All unsynced chunks are then downloaded again.
 
-A folder in progress is one file too: `folders.py` puts its chunks where they belong.
+A partial folder is handled as one file; `folders.py` maps its chunks to files.
 """
 
 import os
@@ -47,15 +45,15 @@ from ringgossip.storage.index import Index, Pending
 from ringgossip.storage.places import BitSet, bit_set
 from ringgossip.storage.spares import Basis, IdleFile
 
-SYNC_BYTES: Final = 32 * 2**20  # Written bytes after which a file is synced in the background...
-SYNC_SECONDS: Final = 2.0  # ... and how long a written chunk waits at most.
-_WRITE_BEHIND_BYTES: Final = 2**20  # from which on the disk is given work between two syncs
+SYNC_BYTES: Final = 32 * 2**20  # A file is synced in the background after this many written bytes...
+SYNC_SECONDS: Final = 2.0  # ... or this long after its first unsynced write.
+_WRITE_BEHIND_BYTES: Final = 2**20  # unsynced bytes at which writeback is started between syncs
 TIDY_SECONDS: Final = 20.0
-_UPDATED: Final = 8  # Of a chunk that is brought up to date about one block in so many is written.
+_UPDATED: Final = 8  # An in-place update writes about one in this many blocks of a chunk.
 
 
 class Partial:
-    """A partial file, open. Thread-safe; chunks may be written by several threads at once."""
+    """An open partial file. Thread-safe; several threads may write chunks at once."""
 
     def __init__(
         self,
@@ -68,25 +66,25 @@ class Partial:
         index: Index | None = None,
         older: OlderFolder | None = None,
     ) -> None:
-        """Open or make the file, or go on with `basis`; `known` is what the index says of it.
+        """Create or resume the file, or start from `basis`; `known` is the index's entry for it.
 
-        `index` remembers the listing of a folder, `older` is a version of it that is here.
+        For a folder, `index` stores the listing and `older` is a locally stored version.
 
-        Chunks that it does not vouch for are `claimed`: something lies there that needs proof. So it is with
-        what a process wrote that was killed before a sync, and with all in a data folder that was moved.
+        `claimed` holds the chunks that have data on disk but must be hashed before use: those written by a
+        process that was killed before a sync, and all chunks if the data folder was moved.
         """
         self._on_much_written = on_much_written
         self.record = record
         self.manifest = manifest
         self.path = path
-        self.orphan_inode: int | None = None  # an unknown file at the replica's place with the same bytes
+        self.orphan_inode: int | None = None  # an unindexed file with these bytes at the replica's path
         self.claimed = BitSet(manifest.chunk_count)
         self.moved = False
         self.signature: Signature | None = None  # set by `seal`
-        self.base = b""  # the content of which chunks may come as patches
-        self.patched = False  # some did, and were much shorter so
-        # What lies there is an older version, and on the disk: only what differs need be written. Nothing
-        # unproven is, so a chunk that is not `written` may be read without a lock.
+        self.base = b""  # root of the delta base
+        self.patched = False  # Some chunks arrived as deltas that were much smaller.
+        # In an in-place update, the file holds a synced older version, so only differences need writing.
+        # Unverified data is never written to it, so a chunk that is not `written` can be read without a lock.
         self._before = None if basis is None else basis.whole
         self.is_update = self._before is not None
         self.folder: ArrivingFolder | None = None
@@ -100,13 +98,13 @@ class Partial:
         else:
             self._open_file(known, basis)
         hashed = basis.have.as_int() if basis is not None else 0 if known is None else known.hashed
-        self._unhashed = self.written.as_int() & ~hashed  # an earlier process said that these are right
-        # What a sync brought to the disk.
+        self._unhashed = self.written.as_int() & ~hashed  # verified only by an earlier process
+        # The chunks that are durable.
         self.synced = (
             bytes(len(self.written.packed())) if basis and not basis.synced else self.written.packed()
         )
         self.row_committed: Pending[None] | None = None
-        self._failed = False  # a sync did: what was written since the one before may be lost
+        self._failed = False  # A sync failed: writes since the previous sync may be lost.
         self._dirty = 0
         self._dirty_since = 0.0
 
@@ -131,7 +129,7 @@ class Partial:
             if basis is None and not there:
                 if found.st_size:
                     os.ftruncate(fd, 0)
-                if not self.manifest.is_tiny:  # which is written at once
+                if not self.manifest.is_tiny:  # A tiny file needs only one write.
                     set_room_aside(fd, record.size)
             self._resume(there)
             if there and not self.moved:
@@ -140,7 +138,7 @@ class Partial:
             self._handle.close()
             raise trouble(problem, f"{path} cannot be made") from None
         except StoreError:
-            # It is tried again and again: each time would cost a descriptor.
+            # The caller retries, and each attempt would leak a descriptor.
             self._handle.close()
             raise
         if basis is not None:
@@ -174,7 +172,7 @@ class Partial:
         self._resume(there)
 
     def _resume(self, there: bytes) -> None:
-        """Take over what an earlier process had, or, where its file was moved, what needs proof."""
+        """Adopt an earlier process's chunks: as `written`, or as `claimed` if the file was moved."""
         self.written = BitSet(self.manifest.chunk_count, b"" if self.moved else there)
         if self.moved:
             self.claimed = BitSet(self.manifest.chunk_count, there)
@@ -188,7 +186,7 @@ class Partial:
                     self.claimed.add(index)
 
     def row(self) -> tables.PartialRow:
-        """Return what the index must know. What is claimed of another file stays so: none has the inode 0."""
+        """Return the index row. Inode 0 matches no file, so claimed chunks stay claimed after a restart."""
         if not self.moved or not self.claimed.count:
             return tables.PartialRow(self.record, self.inode, self.synced)
         have = int.from_bytes(self.synced, "little") | self.claimed.as_int()
@@ -206,18 +204,18 @@ class Partial:
         return self.have & ~self._unhashed
 
     def handle(self) -> Handle[AnyFile]:
-        """The open file, for whoever writes many chunks at once."""
+        """Return the open file, for callers that write many chunks at once."""
         return self._handle
 
     def began_with(self, base: Manifest, index: int) -> bool:
-        """Tell whether the file had the chunk of this older version at this place, in full length."""
+        """Return whether the file initially held the full-length chunk `index` of the version `base`."""
         before, at = self._before, index * HASH_BYTES
         if before is None or (index + 1) * base.chunk_size > min(before.size, base.size, self.record.size):
             return False
         return before.hashes.startswith(base.hashes[at : at + HASH_BYTES], at)
 
     def old_chunk(self, index: int) -> bytes:
-        """Return what lies in the place of a chunk of an update."""
+        """Return the bytes currently stored at a chunk's position during an in-place update."""
         try:
             with self._handle as fd:
                 assert isinstance(fd, int)
@@ -226,14 +224,14 @@ class Partial:
             raise trouble(problem, f"{self.path} cannot be read") from None
 
     def write(self, index: int, view: memoryview, old: bytes | None = None) -> None:
-        """Put a verified chunk in the place of `old`; raises `StoreError` when the disk refuses."""
+        """Write a verified chunk over `old`; raises `StoreError` on a disk error."""
         if self.is_update and old is None:
             old = self.old_chunk(index)
         try:
-            # One at a time: the kernel would let the others spin, which costs as much as the copy.
+            # Serialise writes: concurrent ones spin in the kernel, which costs as much as the copy.
             with self._handle as fd, self._writing:
                 if index in self.written:
-                    # It came twice. The file may be visible already: its times tell that it is unchanged.
+                    # A duplicate. The file may already be visible, and a write would change its mtime.
                     return
                 if old is not None and isinstance(fd, int):
                     write_changed(fd, view, index * self.record.chunk_size, old)
@@ -244,9 +242,9 @@ class Partial:
             raise trouble(problem, f"{self.record.key.text} cannot be written") from None
 
     def fill(self, first: int, count: int, write: Callable[[AnyFile, int, int], None]) -> bool:
-        """Have `write(fd, offset, length)` put unproven bytes into chunks; False if one is proven already.
+        """Call `write(fd, offset, length)` to store unverified chunks; False if one is already written.
 
-        They are nothing until `note_written`. Raises `OSError`.
+        The chunks do not count until `note_written` is called. Raises `OSError`.
         """
         with self._handle as fd, self._writing:
             if any(index in self.written for index in range(first, first + count)):
@@ -255,7 +253,7 @@ class Partial:
             return True
 
     def read_back(self, index: int, view: memoryview) -> int:
-        """Read from chunk `index` on, whatever lies there; return how many bytes."""
+        """Read unverified bytes starting at chunk `index`; return the number read."""
         try:
             with self._handle as fd:
                 return read_at(fd, view, index * self.record.chunk_size)
@@ -263,7 +261,7 @@ class Partial:
             raise trouble(problem, f"{self.path} cannot be read") from None
 
     def note_written(self, indices: tuple[int, ...] | range | list[int], length: int) -> None:
-        """These verified chunks, `length` bytes in all, are in the file. Raises `OSError`."""
+        """Mark verified chunks, `length` bytes in total, as written. Raises `OSError`."""
         with self._lock:
             for index in indices:
                 self.written.add(index)
@@ -273,15 +271,15 @@ class Partial:
                 length = -(-length // _UPDATED)
             self._dirty += length
             much = self._dirty >= SYNC_BYTES > self._dirty - length
-        self._look_for_listing()
+        self._check_listing()
         if much:
             self._on_much_written()
 
-    def _look_for_listing(self) -> None:
-        """Learn which files a folder has, and count what it shares with an older version."""
+    def _check_listing(self) -> None:
+        """Apply a folder's listing once it has arrived, and mark the reused files' chunks as written."""
         if self.folder is None or self.folder.known.is_set():
             return
-        with self._syncing:  # what moves now must not count as synced
+        with self._syncing:  # Chunks that are being moved must not be recorded as synced.
             self.folder.look_for_listing(self.has)
         with self._lock:
             while self.folder.linked:
@@ -291,7 +289,7 @@ class Partial:
                 self._unhashed |= unproven << first
 
     def has(self, first: int, count: int) -> bool:
-        """Tell whether all of these chunks are written."""
+        """Return whether all of these chunks are written."""
         with self._lock:
             return all(index in self.written for index in range(first, first + count))
 
@@ -315,7 +313,7 @@ class Partial:
         """Set the source's modification time and note the signature that the finished copy must keep."""
         modified_ns = self.record.life.modified_ns
         try:
-            self._look_for_listing()  # The disk may have been full before.
+            self._check_listing()  # The disk may have been full before.
             if self.folder is None:
                 set_mtime(self.path, modified_ns)
                 self.signature = Signature.of(self.path.lstat())
@@ -350,7 +348,7 @@ class Partial:
         return chunk_length(index, self.record.size, self.record.chunk_size)
 
     def span(self, first: int, count: int) -> int:
-        """Return how many bytes `count` chunks from `first` on have."""
+        """Return the total length of `count` chunks starting at `first`."""
         return (count - 1) * self.record.chunk_size + self.length(first + count - 1)
 
     @property
@@ -359,17 +357,17 @@ class Partial:
         return self._dirty
 
     def due(self, now: float) -> bool:
-        """Tell whether it is time to sync."""
+        """Return whether a background sync is due."""
         if self._failed:
             return False
         return self._dirty >= SYNC_BYTES or (self._dirty > 0 and now >= self._dirty_since + SYNC_SECONDS)
 
     def sync(self, index: Index, *, wait: bool = True) -> None:
-        """Bring everything written to the disk, then say so in the index."""
+        """Flush the written chunks to disk, then record them in the index."""
         with self._syncing:
             with self._lock:
                 written, self._dirty = self.written.packed(), 0
-            self._bring_to_disk(sync_data, names=False)
+            self._sync_file(sync_data, names=False)
             self.synced = written
             row = self.row()
             committed = index.call(lambda database: tables.set_have(database, row.record.root, row.have))
@@ -377,17 +375,17 @@ class Partial:
             committed.result()
 
     def begin_flush(self) -> None:
-        """Have the kernel begin what `flush` will wait for."""
+        """Start writeback, so that `flush` has less to wait for."""
         with self._handle as fd:
             if isinstance(fd, int):
                 begin_to_write(fd)
 
     def flush(self) -> None:
-        """Bring everything to the disk; the index need not know, since the file becomes visible now."""
+        """Fsync the file just before it becomes visible, without updating the index."""
         with self._syncing:
-            self._bring_to_disk(os.fsync, names=True)
+            self._sync_file(os.fsync, names=True)
 
-    def _bring_to_disk(self, sync: Callable[[int], None], *, names: bool) -> None:
+    def _sync_file(self, sync: Callable[[int], None], *, names: bool) -> None:
         name = self.record.key.text
         if self._failed:
             raise StoreError(f"{name} could not be synced: what the disk lost is fetched again")
@@ -407,7 +405,7 @@ class Partial:
 
 
 class Keeper:
-    """The thread that syncs files while they are filled, so that the last sync is short; it tidies too."""
+    """A thread that syncs partial files to keep their final sync short, and runs periodic cleanup."""
 
     def __init__(
         self,
@@ -416,7 +414,7 @@ class Keeper:
         tidy: Callable[[], object],
         on_trouble: Callable[[str], None],
     ) -> None:
-        """Start it; `tidy` is called now and then, and may raise `StoreError`."""
+        """Start the thread. `tidy` is called every `TIDY_SECONDS` and may raise `StoreError`."""
         self._partials = partials
         self._index = index
         self._tidy = tidy
@@ -427,7 +425,7 @@ class Keeper:
         self._thread.start()
 
     def nudge(self) -> None:
-        """Look now: a file has much to sync, or is the first that is filled."""
+        """Wake the thread, because a file has much unsynced data or the first download has started."""
         with self._wake:
             self._wake.notify()
 
@@ -445,7 +443,6 @@ class Keeper:
                     return
                 self._wake.wait(SYNC_SECONDS / 4 if self._partials() else TIDY_SECONDS)
             now = monotonic()
-            # Syncing all the while they are filled makes the last sync short.
             for partial in self._partials():
                 try:
                     if partial.due(now):
@@ -453,7 +450,7 @@ class Keeper:
                     elif partial.unsynced >= _WRITE_BEHIND_BYTES:
                         partial.begin_flush()
                 except ChunkMissing:
-                    continue  # Finished or given up meanwhile.
+                    continue  # The download finished or was cancelled meanwhile.
                 except StoreError as problem:
                     self._on_trouble(str(problem))
             if now >= tidied + TIDY_SECONDS:

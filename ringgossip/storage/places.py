@@ -24,23 +24,23 @@ from ringgossip.storage.disk import (
 )
 from ringgossip.storage.folders import FolderFiles, look, signature, survey
 
-MAX_OPEN: Final = 256  # Design, section 7.
-_SHARE: Final = 4  # of the descriptors that this process may have: it needs others for links and databases
+MAX_OPEN: Final = 256  # descriptors cached for serving chunks
+_SHARE: Final = 4  # Use at most 1/4 of RLIMIT_NOFILE; connections and databases need the rest.
 
 
 class PlaceKind(StrEnum):
     """Whose file it is, and what may be done with it."""
 
-    USER = "user"  # Used where it lies; never changed, moved or deleted.
-    CLONE = "clone"  # Shares the bytes of a user's file; ours.
-    SNAPSHOT = "snapshot"  # Of a live database; ours.
-    CHANGES = "changes"  # What of a snapshot differs from an older one, its base; ours.
-    REPLICA = "replica"  # Received, visible.
-    KEPT = "kept"  # A version that was visible, at `<name>@<sequence>`.
+    USER = "user"  # The user's file, served in place; never changed, moved or deleted.
+    CLONE = "clone"  # Our reflink or copy of a user's file.
+    SNAPSHOT = "snapshot"  # Our snapshot of a live database.
+    CHANGES = "changes"  # Our delta file: the chunks that differ from a base snapshot.
+    REPLICA = "replica"  # A downloaded copy, visible to users.
+    KEPT = "kept"  # A formerly visible version, at `<name>@<sequence>`.
 
 
 class BitSet:
-    """A fixed number of bits; setting one costs the same however many there are."""
+    """A fixed-size bit set in which setting a bit takes constant time."""
 
     __slots__ = ("_bytes", "count", "length")
 
@@ -77,26 +77,25 @@ class BitSet:
         return bytes(self._bytes)
 
     def as_int(self) -> int:
-        """The machines' form: bit i is chunk i."""
+        """Return the set as the state machines represent it: an integer whose bit i is chunk i."""
         return int.from_bytes(self._bytes, "little")
 
 
 def bit_set(chunks: int, length: int) -> BitSet:
-    """Return a set from the machines' form."""
+    """Return the `BitSet` for an integer whose bit i is chunk i."""
     return BitSet(length, chunks.to_bytes((length + 7) // 8, "little"))
 
 
 @dataclass(slots=True, eq=False)
 class Place:
-    """A file that has the bytes of a root, and the versions of which it is the copy.
+    """A file that stores the content `root`, and the versions (`records`) that it is the copy of.
 
-    `proven` are chunks that need not be hashed again before they are sent; None:
-    all, since this process wrote or read and hashed them. A user's file is
-    hashed at every read. A place with `base` holds only its `own` chunks; the
-    others are equal to those of the content `base`.
+    `proven` holds the verified chunks, which are served without hashing; None means all, because this process
+    wrote or hashed them. A user's file is hashed at every read. A place with `base` is a delta file: it
+    stores only its `own` chunks, and the others come from the content `base`.
 
-    `unsure`: the file has the right size, but another time or inode than when it was last verified.
-    Another program wrote to it, or the data folder was moved or restored. The scrubber hashes it soon.
+    `unsure`: the file has the right size, but its mtime or inode changed since it was last verified. Another
+    program wrote to it, or the data folder was moved or restored. The scrubber hashes it soon.
     """
 
     kind: PlaceKind
@@ -110,22 +109,22 @@ class Place:
     own: BitSet | None = None
     base: bytes | None = None
     unsure: bool = False
-    complained: bool = False  # that it cannot be read was told
-    forgotten: bool = False  # whoever opens it from now on must not keep it open
-    listing: Listing | None = None  # of a folder: what is in it
+    complained: bool = False  # A read error was already reported.
+    forgotten: bool = False  # Dropped: new handles must not be cached.
+    listing: Listing | None = None  # set for a folder
     looks: bytes = b""  # of a folder: the packed signature of each entry, once it was inspected
     is_database: bool = False
-    deleted: bool = False  # The user deleted it, so it exists only while we hold it open.
-    descriptors: int = 1  # how many its open handle holds
+    deleted: bool = False  # The user deleted the file, so it exists only while we hold it open.
+    descriptors: int = 1  # file descriptors held by its open handle
     used_as_base: float = -math.inf  # when we last made a delta from it, on the monotonic clock
-    patched: bool = False  # it came as patches of the version before
+    patched: bool = False  # It was downloaded as deltas of the previous version.
 
     @property
     def size(self) -> int:
         return self.signature.size
 
     def unproven(self) -> "Place":
-        """Forget what was proven; done for files of an earlier process."""
+        """Mark all chunks as unverified, as for files written by an earlier process."""
         self.proven = BitSet(chunk_count(self.size, self.chunk_size))
         return self
 
@@ -190,13 +189,13 @@ class Place:
 
 
 def descriptor_limit() -> int:
-    """Return how many descriptors the open places may hold together."""
+    """Return the maximum number of descriptors that all open places may hold."""
     allowed, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return MAX_OPEN if allowed < 0 else min(MAX_OPEN, allowed // _SHARE)  # below 0: no limit
 
 
 class OpenFiles:
-    """The descriptors of the places read lately: 256, or fewer where few are allowed. Thread-safe."""
+    """An LRU cache of open places: 256 descriptors, or fewer under a low ulimit. Thread-safe."""
 
     def __init__(self) -> None:
         self._limit = descriptor_limit()
@@ -213,12 +212,12 @@ class OpenFiles:
         return self.put(place, place.open())
 
     def put(self, place: Place, handle: Handle[AnyFile]) -> Handle[AnyFile]:
-        """Keep an open handle; of two that were opened at once the first stays."""
+        """Cache an open handle; if two threads opened the place at once, the first handle wins."""
         evicted = []
         with self._lock:
             known = self._handles.get(place)
             if place.forgotten:
-                # Opened while it went: what is deleted must not keep its room on the disk.
+                # Dropped while being opened. An open handle would keep its disk space allocated.
                 evicted.append(handle)
             elif known is None:
                 self._handles[place] = handle
@@ -235,7 +234,7 @@ class OpenFiles:
         return known or handle
 
     def reopen(self, place: Place) -> None:
-        """Have the next reader open what lies there now."""
+        """Close the cached handle, so that the next reader opens the path again."""
         with self._lock:
             handle = self._handles.pop(place, None)
         if handle is not None:

@@ -1,11 +1,10 @@
-"""Prepare a user's file for publication: check it, hash it and hold it, without changing a byte.
+"""Prepare a user's file for publication: validate it, hash it and keep it available, without modifying it.
 
-Immutable kinds (models, npz) are used where they lie, or cloned where the file
-system can; what is hashed must be the same file, unchanged, before and after.
-Live databases are only ever read through the snapshot helper; what is shared
-is our snapshot. Nothing is hashed again that is known to be unchanged. A folder is used where it
-lies: it must have the very same files before and after.
-Source: design section 7; field notes, incidents 1, 14 and 21.
+Immutable kinds (models, npz) are served in place, or from a reflink where the file system supports one. The
+file must be unchanged from before hashing until after it, so a half-written file is never published. A folder
+is served in place and must likewise have the same files before and after. Live databases are read only
+through the snapshot helper, and the snapshot is what gets shared. A source that is known to be unchanged is
+not hashed again.
 """
 
 import contextlib
@@ -52,15 +51,15 @@ from ringgossip.storage.index import Pending
 from ringgossip.storage.places import Place, PlaceKind
 from ringgossip.storage.snapshots.keeping import LiveDatabases
 
-_PENDING: Final = 4096  # Prepared and not yet signed.
-_SMALL: Final = 2**20  # To try a clone in vain costs more than to read such a file.
+_PENDING: Final = 4096  # maximum number of sources prepared but not yet signed
+_SMALL: Final = 2**20  # Below this size, a failed reflink attempt costs more than reading the file.
 
 Progress = Callable[[str, int, int], None]  # phase, done, total
 
 
 @dataclass(frozen=True, slots=True)
 class Prepared:
-    """A source that can be signed and shared; its bytes are held until then. Sizes in bytes."""
+    """A source that is ready to be signed; its bytes are retained until then. Sizes are in bytes."""
 
     kind: str
     name: str
@@ -68,10 +67,10 @@ class Prepared:
     chunk_size: int
     root: bytes
     metadata: Mapping[str, Scalar]
-    source: str  # The user's path, absolute; links in it are not followed.
+    source: str  # The user's path: absolute, with symlinks unresolved.
     warnings: tuple[str, ...] = ()
-    read: bool = True  # False: known to be unchanged, nothing was read.
-    writer_stall: float = 0.0  # Seconds for which a database's writer could not have committed.
+    read: bool = True  # False if the source was known to be unchanged and was not read.
+    writer_stall: float = 0.0  # Seconds during which the database's writer was blocked from committing.
     snapshot_seconds: float = 0.0
     modified_ns: int = 0  # mtime of the source; 0: unknown
 
@@ -80,20 +79,20 @@ class Prepared:
 class _Waiting:
     place: Place
     source: str
-    users: int = 1  # preparations of these very bytes under this name
+    users: int = 1  # reference count: preparations of the same content under this name
     overwritten: bool = False  # Saving this version destroyed the previous one; expect the same again.
 
 
 @dataclass(slots=True)
 class Publishing:
-    """What was prepared and waits for its record. Thread-safe."""
+    """Prepared sources that wait for their signed record. Thread-safe."""
 
     holdings: Holdings
     live: LiveDatabases
     _waiting: OrderedDict[tuple[str, str, bytes], _Waiting] = field(default_factory=OrderedDict)
-    _in_hand: dict[int, Place] = field(default_factory=dict)  # what a thread found, and will wait with
+    _in_hand: dict[int, Place] = field(default_factory=dict)  # by thread: found, not yet in `_waiting`
     _written_over: deque[Record] = field(default_factory=lambda: deque(maxlen=_PENDING))
-    _cloneless: set[int] = field(default_factory=set)  # devices of which a file could not be cloned
+    _cloneless: set[int] = field(default_factory=set)  # devices on which a reflink failed
     _unwritten: WeakValueDictionary[str, Pending[None]] = field(default_factory=WeakValueDictionary)
     _lock: Lock = field(default_factory=Lock)
 
@@ -107,16 +106,16 @@ class Publishing:
         inside: Path | None = None,
         recycle: bool = False,
     ) -> Prepared:
-        """Check, hash and hold a source; `progress` hears (`snapshot` or `hash`, bytes done, bytes in all).
+        """Validate, hash and retain a source. Calls `progress("snapshot" or "hash", bytes done, total)`.
 
-        Whatever lies at `path`, it must lie below `inside` if that is given.
+        If `inside` is given, `path` must resolve to a location below it.
 
-        Raises `UsageError` for a name, `ArtifactRefused` for a torn, growing or damaged file,
-        `SnapshotPostponed` for a database that cannot be copied now, `StoreError` for our disk.
+        Raises `UsageError` for an invalid name, `ArtifactRefused` for a torn, growing or damaged file,
+        `SnapshotPostponed` for a database that cannot be copied now, and `StoreError` for a disk error.
         """
         require_artifact_name(name)
         rules = KINDS[kind]
-        # Not resolved: a link that is pointed elsewhere is the same source with new content.
+        # Not resolved: a retargeted symlink counts as the same source with new content.
         path = path.absolute()
         _require_plain_path(path)
         taken, overwritten = (0.0, 0.0), False
@@ -126,7 +125,7 @@ class Publishing:
             elif rules.live:
                 place, row, known, taken = self._snapshot(rules, path, progress, inside, recycle)
             else:
-                place, row, known, overwritten = self._steady(rules, path, progress, inside)
+                place, row, known, overwritten = self._immutable_file(rules, path, progress, inside)
             key = (kind, name, place.root)
             with self._lock:
                 before = self._waiting.pop(key, None)
@@ -140,7 +139,7 @@ class Publishing:
             with self._lock:
                 self._in_hand.pop(get_ident(), None)
         for waiting in stale if before is None else [before, *stale]:
-            self._let_go(waiting.place)
+            self._release(waiting.place)
         return Prepared(
             kind,
             name,
@@ -156,7 +155,7 @@ class Publishing:
         )
 
     def discard(self, prepared: Prepared) -> None:
-        """Forget a source that is not going to be signed after all."""
+        """Release a prepared source that will not be signed."""
         key = (prepared.kind, prepared.name, prepared.root)
         with self._lock:
             waiting = self._waiting.get(key)
@@ -164,9 +163,9 @@ class Publishing:
                 waiting.users -= 1
                 waiting = None if waiting.users else self._waiting.pop(key)
         if waiting is not None:
-            self._let_go(waiting.place)
+            self._release(waiting.place)
 
-    def _let_go(self, place: Place) -> None:
+    def _release(self, place: Place) -> None:
         """Delete our copy unless a version or another preparation uses it."""
         with self._lock:
             used = [*(waiting.place for waiting in self._waiting.values()), *self._in_hand.values()]
@@ -180,13 +179,13 @@ class Publishing:
             remove(place.path)
 
     def persist(self, record: Record) -> Steps[Path | None]:
-        """Write our own record, durably, with its copy if it has one here; return where that lies."""
+        """Durably write our own record, and its holding if we have a copy; return the copy's path."""
         key = (record.kind, record.name, record.root)
         with self._lock:
             waiting = self._waiting.get(key)
         place = waiting.place if waiting is not None else None
         if place is None:
-            # Only the metadata is new, or it is published again above a lost history.
+            # Only the metadata changed, or the version is republished after its history was lost.
             same = (held for held in self.holdings.versions(record.key) if held.root == record.root)
             place = next(same, None)
 
@@ -238,12 +237,12 @@ class Publishing:
                     assert isinstance(source, int)
                     copy_range(source, 0, place.size, target.fileno(), 0)
                     same = Signature.of(os.fstat(source)).same_file(place.signature)
-                path = path.rename(path.with_suffix(".copy"))  # whole, and of a file that nobody changed
+                path = path.rename(path.with_suffix(".copy"))  # The suffix marks the copy as complete.
                 copy = Place(PlaceKind.CLONE, path, Signature.of(path.lstat()), place.root, place.chunk_size)
                 if not same or not self.holdings.add_copy(record, copy.unproven()):
                     remove(path)
             except (OSError, StoreError):
-                _clear(path)  # It only saves work.
+                _clear(path)  # The copy is only an optimisation.
 
     def _keep_folder(self, record: Record, place: Place, listing: Listing, path: Path) -> None:
         try:
@@ -254,13 +253,13 @@ class Publishing:
                 if self.holdings.add_copy(record, copy.unproven()):
                     return
         except OSError:
-            pass  # It only saves work.
+            pass  # The copy is only an optimisation.
         with contextlib.suppress(OSError):
             remove_all(path)
 
-    # --- files that nobody writes any more ------------------------------------------------------
+    # --- immutable files --------------------------------------------------------------------------
 
-    def _steady(
+    def _immutable_file(
         self, rules: Kind, path: Path, progress: Progress | None, inside: Path | None
     ) -> tuple[Place, tables.SourceRow, bool, bool]:
         """Return the file's place and row, whether it was known, and whether it was saved in place."""
@@ -297,13 +296,13 @@ class Publishing:
         return row if row is not None and row.signature == signature else None
 
     def _source(self, rules: Kind, path: Path) -> tables.SourceRow | None:
-        # Only this source's own row need be written first: rows of others can wait for each other.
+        # Wait only for this source's own queued row; other sources' rows can stay batched.
         written = self._unwritten.get(str(path))
         stale = written is None or written.done
         return self.holdings.index.read(partial(tables.source, kind=rules.name, path=str(path)), stale=stale)
 
     def _held(self, root: bytes, path: Path, signature: Signature | None) -> Place | None:
-        """Return the place of a source's content, which is in the store or waits to be signed."""
+        """Return the existing place of a source's content, whether stored or still waiting to be signed."""
         for place in self.holdings.places(root):
             if place.kind is not PlaceKind.USER:
                 with contextlib.suppress(StoreError):
@@ -362,7 +361,7 @@ class Publishing:
             raise
         if cloned is None:
             place = Place(PlaceKind.USER, path, before, manifest.root, rules.chunk_size)
-            # The open file keeps this version while somebody pulls it, even when it is renamed over.
+            # The open descriptor keeps this version readable even if the user renames a file over it.
             self.holdings.files.put(place, handle)
             self._refresh(place)
         else:
@@ -373,7 +372,7 @@ class Publishing:
         return place, row
 
     def _refresh(self, place: Place) -> None:
-        """Let versions that lay at the same path, with the same bytes in another file, lie here now."""
+        """Move versions to `place` if their file at the same path was replaced by an identical one."""
         for old in self.holdings.places(place.root):
             same_path = old.kind is PlaceKind.USER and old.path == place.path
             if same_path and self.holdings.replace(old, place):
@@ -386,7 +385,7 @@ class Publishing:
         self._unwritten[str(path)] = self.holdings.index.call(put)
 
     def _clone(self, fd: int, size: int) -> tuple[Path, int] | None:
-        """Return a file of ours that shares the user's bytes, or None where the file system cannot."""
+        """Reflink the user's file; return (path, descriptor), or None if the file system cannot."""
         device = os.fstat(fd).st_dev
         if not size or (size < _SMALL and device in self._cloneless):
             return None
@@ -427,10 +426,10 @@ class Publishing:
     def _folder(
         self, rules: Kind, top: Path, progress: Progress | None, inside: Path | None
     ) -> tuple[Place, tables.SourceRow, bool, bool]:
-        """Like `_steady`, for a folder."""
+        """Like `_immutable_file`, for a folder."""
         if rules.live:
             raise ArtifactRefused(f"{top} is a folder: of {rules.name} publish each file")
-        _lies_inside(inside, top)
+        _locate_inside(inside, top)
         try:
             listing, looks = list_folder(top, rules.chunk_size)
             before = signature(top, listing, looks)
@@ -470,10 +469,11 @@ class Publishing:
     def _unchanged(
         self, rules: Kind, top: Path, listing: Listing, looks: list[Signature]
     ) -> tuple[dict[str, bytes], bool]:
-        """Return the files that are as they were when this folder was published last, with their chunks.
+        """Return the files unchanged since the folder was last published, as path -> chunk hashes.
 
-        These are the hashes, joined, of the chunks that each fills. Also return whether a large file
-        was rewritten or replaced: a folder's files are opened by name, so either destroys the old version.
+        The hashes are those of the whole chunks that the file fills, concatenated. Also return whether a
+        large file was rewritten or replaced: a folder's files are opened by name, so either destroys the old
+        version.
         """
         before = self._source(rules, top)
         row = None if before is None else self.holdings.index.read(partial(tables.folder, root=before.root))
@@ -497,7 +497,7 @@ class Publishing:
     def _snapshot(
         self, rules: Kind, path: Path, progress: Progress | None, inside: Path | None, recycle: bool
     ) -> tuple[Place, tables.SourceRow, bool, tuple[float, float]]:
-        lies = _lies_inside(inside, path)
+        lies = _locate_inside(inside, path)
         fingerprint = self.live.helper.fingerprint(path)
         known = self._known(rules, path, fingerprint)
         if known is not None:
@@ -505,11 +505,11 @@ class Publishing:
             if place is not None:
                 return place, known, True, (0.0, 0.0)
         if progress is not None:
-            # The helper process copies it in one go: there is a beginning and an end.
+            # The helper reports no intermediate progress, only start and end.
             progress("snapshot", 0, _whole_size(path))
 
         def still() -> None:
-            if _lies_inside(inside, path) != lies:
+            if _locate_inside(inside, path) != lies:
                 raise ArtifactRefused(f"{path} was moved while it was read: it is not published")
 
         before = self._source(rules, path)
@@ -521,7 +521,7 @@ class Publishing:
             progress("snapshot", taken.size, taken.size)
         place_or_none = self._held(manifest.root, path, None)
         if place_or_none is not None:
-            # Committed, but to the same bytes.
+            # There were commits, but the content is identical.
             self.live.forget(snapshot)
             place = place_or_none
         else:
@@ -529,7 +529,7 @@ class Publishing:
             try:
                 self.holdings.manifests.store(manifest, b"" if before is None else before.root)
             except BaseException:
-                # It took the room that the disk may lack now.
+                # Delete the snapshot, which may be what filled the disk.
                 self.live.settled(place)
                 _clear(place.path)
                 raise
@@ -541,7 +541,7 @@ class Publishing:
         return place, row, False, (taken.writer_stall, taken.seconds)
 
     def make_whole(self, record: Record, wanted: Callable[[], bool]) -> None:
-        """Put a whole file in the place of a version that is kept as changes, while that is `wanted`."""
+        """Replace a version's delta file by a full file; give up once `wanted()` returns False."""
         changes = self.holdings.version(record)
         if changes is None or changes.kind is not PlaceKind.CHANGES:
             return
@@ -549,14 +549,14 @@ class Publishing:
         if whole is None:
             return
         whole.pinned = changes.pinned
-        # The old files stay until the index names the new one: a crash finds one or the other.
+        # Keep the old files until the index points to the new one, so a crash leaves a valid copy.
         self.live.keep_base(changes)
-        if not self.holdings.replace(changes, whole, close=False):  # A preparation may hold it.
+        if not self.holdings.replace(changes, whole, close=False):  # A preparation may still use it.
             self.live.settled(changes)
             _clear(whole.path)
             return
         self.holdings.recognise(whole)
-        self._let_go(changes)
+        self._release(changes)
 
 
 def _files(listing: Listing) -> list[str]:
@@ -564,7 +564,7 @@ def _files(listing: Listing) -> list[str]:
 
 
 def _hash(files: FolderFiles, known: Mapping[str, bytes], progress: Progress | None) -> bytes:
-    """Return the hashes of all chunks, joined; nothing is read of the whole chunks of `known` files."""
+    """Return the concatenated hashes of all chunks, without reading the whole chunks of `known` files."""
     listing, done = files.listing, 0
 
     def read(view: memoryview) -> int:
@@ -592,21 +592,21 @@ def _temporary(folder: Path) -> Path:
 
 
 def _clear(*paths: Path) -> None:
-    """Delete files of ours that nobody will find, if the disk lets us."""
+    """Delete unreferenced files of ours, ignoring errors."""
     for path in paths:
         with contextlib.suppress(OSError):
             remove(path)
 
 
 def _unreadable(path: Path, problem: OSError) -> ArtifactRefused | StoreError:
-    """Return what to tell: a trouble that passes is tried again, any other is the file's own."""
+    """Classify a read error: `StoreError` (retried) if it is transient, otherwise `ArtifactRefused`."""
     if problem.errno in (*PASSING, errno.EIO):
         return trouble(problem, f"{path} cannot be read now")
     return ArtifactRefused(f"{path} cannot be read: {problem.strerror}")
 
 
 def _require_plain_path(path: Path) -> None:
-    """Refuse a path that the index, which keeps text, cannot remember."""
+    """Refuse a path that cannot be stored as text in the index."""
     try:
         path.as_posix().encode()
     except UnicodeEncodeError:
@@ -615,8 +615,8 @@ def _require_plain_path(path: Path) -> None:
         raise ArtifactRefused(f"{str(path)!a} has a zero byte: no file has such a path")
 
 
-def _lies_inside(inside: Path | None, path: Path) -> tuple[Path, int, int] | None:
-    """Return where a database lies that must lie below `inside`; it is never opened in this process."""
+def _locate_inside(inside: Path | None, path: Path) -> tuple[Path, int, int] | None:
+    """Return `place_inside(inside, path)`, or None without `inside`. Never opens the file."""
     try:
         return None if inside is None else place_inside(inside, path)
     except OSError as problem:
@@ -624,7 +624,7 @@ def _lies_inside(inside: Path | None, path: Path) -> tuple[Path, int, int] | Non
 
 
 def _stall_note(seconds: float) -> tuple[str, ...]:
-    """Return what the author of a database should know when its writer was held up."""
+    """Return a warning for the user if the snapshot blocked the database's writer."""
     if not seconds:
         return ()
     return (

@@ -1,16 +1,17 @@
-"""Receive a version: reserve space, fill a partial file, and make it visible at once or not at all.
+"""Receive a version: reserve space, fill a partial file, and make it visible atomically.
 
-The order of finishing is the whole point:
+Crash safety depends on the order of the final steps:
 
-    1. every chunk is written and was verified      2. fsync of the file
-    3. the kind looks at its structure              4. the version before it gets its own name
-    5. rename over the replica's path               6. fsync of the folder
-    7. the index says that we hold it
+    1. all chunks are written and verified
+    2. fsync the file
+    3. validate its structure for its kind
+    4. link the previous version to `<name>@<sequence>`
+    5. rename the file over the replica's path
+    6. fsync the folder
+    7. record the copy in the index
 
-After a crash between 5 and 7 the replica's inode is the one that the index
-knows of the partial file, and since nothing is renamed before 1 and 2, the
-version is complete: it is taken as such, and nothing is fetched again.
-Source: design section 7; targets, crash model.
+After a crash between 5 and 7, the replica has the inode that the index recorded for the partial file. Nothing
+is renamed before steps 1 and 2, so recovery accepts that file as complete and downloads nothing.
 """
 
 import contextlib
@@ -51,11 +52,11 @@ from ringgossip.storage.snapshots.keeping import thin_superseded
 from ringgossip.storage.spares import IdleFile, Spares
 from ringgossip.storage.sqlite_files import remove_sidecars
 
-_SHORTER = 4  # times; a guess for what makes it worth keeping the version before
+_MIN_DELTA_RATIO = 4  # An estimate: deltas this many times smaller justify keeping the previous version.
 
 
 class Receiving:
-    """All files in progress. Thread-safe; the calls for one root come one after the other."""
+    """All partial downloads. Thread-safe, but the calls for one root must be sequential."""
 
     def __init__(
         self, holdings: Holdings, space: Space, spares: Spares, on_trouble: Callable[[str], None]
@@ -82,18 +83,18 @@ class Receiving:
         with self._lock:
             return list(self._open.values())
 
-    # --- beginning ------------------------------------------------------------------------
+    # --- starting ---------------------------------------------------------------------------------
 
     def restore(self, rows: list[tables.PartialRow]) -> None:
-        """Take over what an earlier process left; its space is still promised."""
+        """Register the partial files of an earlier process and reserve their space again."""
         for row in rows:
             self._spares.put(row)
             with contextlib.suppress(StoreError):
                 self._space.reserve(row.record.root, row.record.size, self._layout.part(row.record.root))
 
     def reserve(self, record: Record) -> Manifest | None:
-        """Promise room for a whole version; return its manifest if it is here. Raises `NoRoom`."""
-        self._layout.replica_path(*record.key)  # Refuses a hostile name before anything is done.
+        """Reserve space for a version; return its manifest if it is stored. Raises `NoRoom`."""
+        self._layout.replica_path(*record.key)  # Rejects an unsafe name up front.
         try:
             self._space.reserve(
                 *(record.root, record.size, self._spares.path_for(record)),
@@ -107,15 +108,15 @@ class Receiving:
         """Return the manifest of the delta base: the artifact's newest version here, else a relative."""
         for place in (*self._holdings.versions(record.key), *self._holdings.relatives(record)):
             if place.chunk_size == record.chunk_size and place.root != record.root:
-                self._holdings.is_unchanged(place)  # which loses it if it is missing
+                self._holdings.is_unchanged(place)  # marks the place as lost if its file is missing
                 if not place.forgotten:
                     return self._holdings.manifests.get(place.root)
         return None
 
     def begin(self, record: Record, manifest: Manifest, base: bytes) -> tuple[int, int]:
-        """Open or resume the partial file; return the chunks it has, and those that `copy` will try.
+        """Create or resume the partial file; return the chunks it has, and those that `copy` will try.
 
-        Chunks may come as patches of the content `base`; empty for none.
+        `base` is the root of the delta base, or empty if chunks will not arrive as deltas.
         """
         root = record.root
         if manifest.root != root:
@@ -137,7 +138,7 @@ class Receiving:
             partial.row_committed = self._index.call(lambda database: tables.put_partial(database, row))
             plan = Reuse(self._holdings, partial, self._orphan(record), self._siblings(record))
         except BaseException:
-            # It is tried again: what it had must be known then.
+            # Keep the file's state for the retry.
             if partial is not None:
                 partial.close()
             if known is not None:
@@ -155,7 +156,7 @@ class Receiving:
         return partial.have, plan.planned.as_int()
 
     def _older_folder(self, record: Record) -> OlderFolder | None:
-        """Return the newest version of a folder that lies here in files of ours."""
+        """Return the newest intact version of a folder that the store owns, for reusing its files."""
         if not self._is_newest(record):
             return None  # Hard links would give the newest version the file times of an older one.
         for place in self._holdings.versions(record.key):
@@ -168,7 +169,7 @@ class Receiving:
         return None
 
     def _siblings(self, record: Record) -> list[Partial]:
-        """Return older partial files of the same artifact, open."""
+        """Open and return the idle partial files of other versions of the same artifact."""
         opened = []
         for row in self._spares.of_artifact(record):
             manifest = self._holdings.manifests.get(row.record.root)
@@ -182,7 +183,7 @@ class Receiving:
         return opened
 
     def _orphan(self, record: Record) -> Path | None:
-        """Return a file at the replica's place that the index, which must be a new one, does not know."""
+        """Return the replica's path if it holds a file unknown to the index, as after the index was lost."""
         path = self._layout.replica_path(*record.key)
         if any(place.path == path for place in self._holdings.versions(record.key)):
             return None
@@ -193,7 +194,7 @@ class Receiving:
     # --- filling -----------------------------------------------------------------------------
 
     def copy(self, root: bytes) -> Iterator[tuple[int, int]]:
-        """Bring in what lies elsewhere in our store; yield (copied, failed) sets of chunks."""
+        """Copy the chunks that are available locally; yield (copied, failed) bit sets."""
         with self._lock:
             plan = self._plans.pop(root, None)
         if plan is None:
@@ -201,7 +202,7 @@ class Receiving:
         try:
             yield from plan.copy()
         except ChunkMissing:
-            return  # Given up meanwhile: no trouble of the disk's.
+            return  # The download was cancelled; this is not a disk error.
         partial = self._open.get(root)
         if partial is not None:
             partial.orphan_inode = plan.orphan_inode
@@ -211,12 +212,12 @@ class Receiving:
                 self._index.call(lambda database: tables.put_partial(database, row))
 
     def write(self, root: bytes, index: int, data: memoryview, hash_: bytes | None) -> bool | None:
-        """Write a chunk if it has this hash, which is that of the manifest; False: it is a wrong one.
+        """Verify a chunk against the manifest, and against `hash_` if given, then write it.
 
-        Without `hash_` that of the manifest counts. What is shorter than the chunk is compressed; None: it is
-        a patch of an older chunk, which cannot be read any more.
+        Data shorter than the chunk is compressed or a delta. Returns True if the chunk was written, False if
+        it is wrong, and None if its delta base can no longer be read.
 
-        Raises `ChunkMissing` when the version is no longer received, `StoreError` when the disk refuses.
+        Raises `ChunkMissing` if the download has ended, and `StoreError` on a disk error.
         """
         partial = self._open.get(root)
         if partial is None:
@@ -226,22 +227,22 @@ class Receiving:
         if hash_ not in (None, partial.manifest.chunk_hash(index)):
             return False
         if len(data) == partial.length(index):
-            return _write_if_right(partial, index, data)
-        # The file that is brought up to date mostly has the older chunk: then it is read only once.
+            return _write_valid(partial, index, data)
+        # In an in-place update the file usually holds the base chunk, so one read serves both purposes.
         base = self._holdings.manifests.cached(partial.base)
         if base is not None and partial.began_with(base, index):
             old = partial.old_chunk(index)
-            right = _write_if_right(partial, index, _opened(partial, index, data, memoryview(old)), old)
+            right = _write_valid(partial, index, _unpack(partial, index, data, memoryview(old)), old)
             if right or hash_bytes(old) == base.chunk_hash(index):
                 return right
         try:
             older = self._older_chunk(partial.base, index)
         except StoreError:
             return None
-        return _write_if_right(partial, index, _opened(partial, index, data, older))
+        return _write_valid(partial, index, _unpack(partial, index, data, older))
 
     def _older_chunk(self, base: bytes, index: int) -> memoryview | None:
-        """Return the chunk of which one may be a patch; None if the older version is shorter."""
+        """Return the delta base for chunk `index`; None if there is no base or it has no such chunk."""
         if not base:
             return None
         manifest = self._holdings.manifests.get(base)
@@ -254,7 +255,7 @@ class Receiving:
         return older
 
     def read(self, root: bytes, index: int, view: memoryview) -> None:
-        """Fill `view` with a chunk of a version in progress; raises `ChunkMissing`."""
+        """Fill `view` with a chunk of a partial download; raises `ChunkMissing`."""
         partial = self._open.get(root)
         if partial is None:
             raise ChunkMissing("not here")
@@ -269,12 +270,12 @@ class Receiving:
         except IndexError as problem:
             raise ChunkMissing(str(problem)) from None
 
-    # --- ending --------------------------------------------------------------------------------
+    # --- finishing --------------------------------------------------------------------------------
 
     def finalise(self, versions: Iterable[tuple[Record, bool]]) -> list[Path | Exception]:
-        """Make whole versions of different artifacts visible; with each, whether the one before it stays.
+        """Make complete downloads of different artifacts visible; each is (record, keep its predecessor).
 
-        Returns for each its path, `ArtifactRefused` when its content is to blame, or `StoreError`.
+        Returns for each its path, `ArtifactRefused` if the content is invalid, or `StoreError`.
         """
         with ReplicaFolders(self._layout) as folders:
             return in_step(self._finalise(record, keep, folders) for record, keep in versions)
@@ -306,7 +307,7 @@ class Receiving:
         try:
             partial.row_committed.result()
         except StoreError:
-            # The disk was full then. Without its row a crash would leave a file that nobody knows.
+            # The disk was full earlier. Without this row, a crash would leave an unindexed file.
             row = partial.row()
             self._holdings.manifests.store(partial.manifest)
             self._index.ask(lambda database: tables.put_partial(database, row))
@@ -314,14 +315,14 @@ class Receiving:
             self._keep_visible(record)
         self._holdings.keep_header(record, partial.path)
         try:
-            place, before = yield from self._show(record, partial, folders)
+            place, before = yield from self._make_visible(record, partial, folders)
         except OSError as problem:
             raise trouble(problem, f"{record.key.text} cannot be made visible") from None
         place.patched = partial.patched
         yield from self._commit(record, place, before)
         for other in [] if before is None else list(before.records):
             if other.sequence == record.sequence:
-                # Its origin signed two contents for one sequence; everybody keeps the same one.
+                # The origin signed two contents for one sequence; all peers pick the same one.
                 self._holdings.drop(other)
         with self._lock:
             del self._open[record.root]
@@ -339,31 +340,31 @@ class Receiving:
             self._holdings.repaired(record)
 
     def _keep_visible(self, record: Record) -> None:
-        """Have the index know that the visible version stays, before a crash can leave that open."""
+        """Pin the visible version in the index before it is replaced, so that a crash cannot drop it."""
         for place in self._holdings.versions(record.key) if self._is_newest(record) else ():
             if place.kind is PlaceKind.REPLICA and not place.pinned:
                 place.pinned = True
                 rows = [self._holdings.row(held, place) for held in place.records]
                 self._index.ask(lambda database, rows=rows: _put_holdings(database, rows))  # type: ignore[misc]
 
-    def _show(
+    def _make_visible(
         self, record: Record, partial: Partial, folders: ReplicaFolders
     ) -> Steps[tuple[Place, Place | None]]:
-        """Rename the file to where it is visible; return its place and that of the version before it."""
+        """Rename the file to its final path; return its place and that of the previous version."""
         if partial.folder is not None:
-            return self._show_folder(record, partial)
+            return self._make_folder_visible(record, partial)
         path = self._layout.replica_path(*record.key)
 
-        # Its chunks may have come from elsewhere in the store, and the file that lies there is as good.
+        # An unindexed file at the path may be identical even if the chunks were copied from elsewhere.
         def orphan() -> int | None:
             return partial.orphan_inode or twin(self._orphan(record), partial)
 
         folder, before = folders.of(*record.key), None
         if self._is_newest(record):
             kind = PlaceKind.REPLICA
-            before = self._make_way(record, orphan, path, folder, path.name)
+            before = self._retire_visible(record, orphan, path, folder, path.name)
         else:
-            # Visible sequences never go back: an older version that took longer gets its own name.
+            # The visible sequence never decreases, so a late older version goes to `<name>@<sequence>`.
             kind = PlaceKind.KEPT
             path = self._layout.replica_path(*record.key, kept=record.sequence)
         signature = partial.signature  # A reader may write to the file as soon as it is visible.
@@ -371,7 +372,7 @@ class Receiving:
         sidecars = self._holdings.sidecars(record, path)
         remove_sidecars(sidecars)
         rename_into(folder, path.name, partial.path)
-        remove_sidecars(sidecars)  # those that a reader of the old file made in between
+        remove_sidecars(sidecars)  # A reader of the old file may have created new ones meanwhile.
         found = Signature.of(os.stat(path.name, dir_fd=folder, follow_symlinks=False))
         yield
         folders.sync(folder)
@@ -379,21 +380,21 @@ class Receiving:
             return Place(kind, path, found, record.root, record.chunk_size).unproven(), before
         return Place(kind, path, signature, record.root, record.chunk_size), before
 
-    def _show_folder(self, record: Record, partial: Partial) -> tuple[Place, Place | None]:
-        """Give a folder its own name, `<name>@<sequence>`; return as `_show`. One rename, and all is there.
+    def _make_folder_visible(self, record: Record, partial: Partial) -> tuple[Place, Place | None]:
+        """Atomically rename a folder to `<name>@<sequence>`; return the same as `_make_visible`.
 
-        That name stays its own: whoever opens one file after the other there reads one version. `<name>`
-        is a link to the newest (`lead_to`).
+        The folder keeps that name, so a reader that opens its files one by one sees a single version.
+        `<name>` is a symlink to the newest version (`lead_to`).
         """
         assert partial.folder is not None and partial.folder.files is not None
         path = self._layout.replica_path(*record.key, kept=record.sequence)
         for other in self._holdings.versions(record.key):
             if other.path == path:
-                # Its origin signed two contents for one sequence; everybody keeps the same one.
+                # The origin signed two contents for one sequence; all peers pick the same one.
                 for held in list(other.records):
                     self._holdings.drop(held, pinned=True)
         with self._layout.replica_folder(*record.key, create=True) as (folder, _):
-            self._holdings.old_folders.delete(path)  # This very version was here, and went.
+            self._holdings.old_folders.delete(path)  # An earlier copy of this version may await deletion.
             listing = partial.folder.files.listing
             signature = look(partial.path, listing)
             if signature is None:
@@ -424,7 +425,7 @@ class Receiving:
         return exchanged
 
     def _make_newest(self, record: Record, place: Place) -> Place | None:
-        """Note that this folder is the newest version; return the place of the one that was."""
+        """Mark this folder as the newest version; return the place of the previous newest."""
         others = self._holdings.versions(record.key)
         before = next((other for other in others if other.kind is PlaceKind.REPLICA), None)
         if before is not None:
@@ -433,9 +434,9 @@ class Receiving:
         return before
 
     def lead_to(self, record: Record, place: Place) -> None:
-        """Have the folder's plain name lead to this version, in one step, where there can be links.
+        """Atomically point the symlink `<name>` at this version of a folder.
 
-        Another artifact's files may lie there; then there is no link.
+        No symlink is created if the file system does not support it, or another artifact uses that path.
         """
         path = self._layout.replica_path(*record.key)
         link = path.with_name(f".{path.name}.link")
@@ -445,7 +446,7 @@ class Receiving:
                 link.symlink_to(place.path.name)
                 link.rename(path)
         except OSError:
-            return  # Its path is known to who asks the peer.
+            return  # The symlink is optional: the API returns the real path.
 
     def _is_newest(self, record: Record) -> bool:
         return not any(
@@ -455,7 +456,7 @@ class Receiving:
         )
 
     def _same_content(self, record: Record) -> Place | None:
-        """Return the place of another version with the same content: then only the record is new."""
+        """Return the place of another version with the same content, in which case only the record is new."""
         for place in self._holdings.versions(record.key):
             if place.root == record.root and place.own is None:
                 with contextlib.suppress(ChunkChanged):
@@ -469,7 +470,7 @@ class Receiving:
             if keep_predecessor:
                 self._keep_visible(record)
             try:
-                shown = self._show_again(record, place)
+                shown = self._make_visible_again(record, place)
             except OSError as problem:
                 raise trouble(problem, f"{record.key.text} cannot be made visible") from None
         if place.kind is PlaceKind.REPLICA and record.life.modified_ns:
@@ -482,7 +483,7 @@ class Receiving:
         before = [
             held for held in place.records if held.key == record.key and held.sequence < record.sequence
         ]
-        if record.life.versions > 1:  # They stay as history, in the same file, until the core drops them.
+        if record.life.versions > 1:  # They stay as history, sharing the file, until the core drops them.
             moved += [self._holdings.row(held, place) for held in before]
             before = []
 
@@ -501,16 +502,17 @@ class Receiving:
         self.abandon(record.root, keep=False)
         return place.path
 
-    def _show_again(self, record: Record, place: Place) -> Place | None:
-        """Give a kept version, whose content is the newest again, the visible name; return as `_make_way`.
+    def _make_visible_again(self, record: Record, place: Place) -> Place | None:
+        """Make a kept version visible again, because the newest version has the same content.
 
-        A crash before the index knows leaves its file where the replica belongs: it is proven and used then.
+        Returns the same as `_retire_visible`. After a crash before the index is updated, the file is found at
+        the replica's path, verified and reused.
         """
         if place.listing is not None:
             return self._make_newest(record, place)
         path = self._layout.replica_path(*record.key)
         with self._layout.replica_folder(*record.key, create=True) as (folder, base):
-            before = self._make_way(record, lambda: None, path, folder, base)
+            before = self._retire_visible(record, lambda: None, path, folder, base)
             remove_sidecars(
                 self._holdings.sidecars(record, path) + self._holdings.sidecars(record, place.path)
             )
@@ -520,15 +522,15 @@ class Receiving:
             sync_folder(folder)
         return before
 
-    def _make_way(
+    def _retire_visible(
         self, record: Record, orphan: Callable[[], int | None], path: Path, folder: int, base: str
     ) -> Place | None:
-        """Give the version that is visible its own name; return its place. An unknown file is moved aside."""
+        """Link the visible version to `<name>@<sequence>` and return its place; move unknown files aside."""
         try:
             found = os.stat(base, dir_fd=folder, follow_symlinks=False)
         except FileNotFoundError:
             for place in self._holdings.versions(record.key):
-                self._holdings.is_unchanged(place)  # Else dropping it would delete its successor.
+                self._holdings.is_unchanged(place)  # Mark it lost, or dropping it would delete its successor.
             return None
         if stat.S_ISDIR(found.st_mode) and self._has_replicas_in(path):
             raise StoreError(f"{path} is a folder: another artifact's name begins with {record.name!r}")
@@ -557,7 +559,7 @@ class Receiving:
         return None
 
     def _has_replicas_in(self, folder: Path) -> bool:
-        """Tell whether replicas lie below a folder, also those that the index does not know yet."""
+        """Return whether any stored or incoming replica has its path below `folder`."""
         coming = [self._layout.replica_path(*partial.record.key) for partial in self._partials()]
         held = [place.path for place in self._holdings.all_places()]
         return any(path.is_relative_to(folder) for path in held) or any(
@@ -567,13 +569,13 @@ class Receiving:
     def _give_name(self, path: Path, folder: int, base: str, kept: str, inode: int) -> None:
         with contextlib.suppress(FileNotFoundError):
             if os.stat(kept, dir_fd=folder, follow_symlinks=False).st_ino == inode:
-                os.unlink(kept, dir_fd=folder)  # A second name that a crash left here.
+                os.unlink(kept, dir_fd=folder)  # a hard link left by a crash
             else:
                 self._layout.set_aside(path.with_name(kept))
         try:
             os.link(base, kept, src_dir_fd=folder, dst_dir_fd=folder, follow_symlinks=False)
         except OSError:
-            # No hard links here: for a moment nothing is visible.
+            # Without hard links, the path is briefly missing.
             os.rename(base, kept, src_dir_fd=folder, dst_dir_fd=folder)
 
     def _commit(self, record: Record, place: Place, before: Place | None) -> Steps[None]:
@@ -592,7 +594,7 @@ class Receiving:
         self._holdings.link(record, place)
 
     def abandon(self, root: bytes, keep: bool) -> None:
-        """Stop receiving: give the promise back; `keep` what was verified for another time."""
+        """Stop a download and release its reservation; with `keep`, retain verified chunks for resuming."""
         self._space.release(root)
         with self._lock:
             partial = self._open.pop(root, None)
@@ -614,23 +616,23 @@ class Receiving:
             self._spares.forget(root)
 
     def close(self) -> None:
-        """Sync what is in progress and close it."""
+        """Sync and close all partial files."""
         self._keeper.close()
         for root in [partial.record.root for partial in self._partials()]:
             self.abandon(root, keep=True)
 
 
-def _opened(partial: Partial, index: int, frame: memoryview, older: memoryview | None) -> memoryview | None:
-    """Return the chunk that came compressed or as a patch of `older`; None if the frame holds none."""
+def _unpack(partial: Partial, index: int, frame: memoryview, older: memoryview | None) -> memoryview | None:
+    """Decompress a chunk, with `older` as its delta base; return None if the frame is invalid."""
     length = partial.length(index)
-    partial.patched |= older is not None and _SHORTER * len(frame) < length
+    partial.patched |= older is not None and _MIN_DELTA_RATIO * len(frame) < length
     try:
         return memoryview(decompress(frame, length, older))
     except PeerMisbehaved:
         return None
 
 
-def _write_if_right(partial: Partial, index: int, chunk: memoryview | None, old: bytes | None = None) -> bool:
+def _write_valid(partial: Partial, index: int, chunk: memoryview | None, old: bytes | None = None) -> bool:
     if chunk is None or hash_bytes(chunk) != partial.manifest.chunk_hash(index):
         return False
     partial.write(index, chunk, old)

@@ -1,4 +1,4 @@
-"""Verify what lies in the store: look at every file when it is opened, and read them again later."""
+"""Verify the store: check every file at startup, and hash the copies again in the background (scrubbing)."""
 
 import contextlib
 import os
@@ -24,14 +24,14 @@ from ringgossip.storage.places import BitSet, Place, PlaceKind
 from ringgossip.storage.receiving import Receiving
 from ringgossip.storage.sources import is_given_up
 
-# --- at the start -----------------------------------------------------------------------------
-#
-# A copy counts if its size, time and inode are what the index remembers. In a data folder that was moved or
-# restored they are others: such a copy counts too, and is read soon (`Scrubber`); until then its chunks are
-# hashed before they are sent. What is superseded and not pinned goes now: whoever pulled it asks for the
-# newer one. Leftovers of a crash in our own folders are cleared. Of a folder every file is looked at.
+# --- at startup -----------------------------------------------------------------------------------
+# A copy is accepted if its size, mtime and inode match the index. After the data folder was moved or
+# restored, mtime and inode differ. Such a copy is accepted as `unsure`: `Scrubber` hashes it soon, and until
+# then each chunk is hashed before it is sent. Superseded versions that are neither pinned nor kept as history
+# are dropped; peers that were downloading them switch to the newer one. Crash leftovers in our private
+# folders are deleted. For a folder, every file is checked.
 
-# Archives keep whole seconds of a file's time, vfat even ones.
+# Tolerance for mtimes: archives round them to 1 s, and vfat to 2 s.
 _SAME_TIME: Final = 2 * 10**9  # nanoseconds
 
 
@@ -74,9 +74,9 @@ def restore(holdings: Holdings, receiving: Receiving, on_trouble: Callable[[str]
 
 
 def _finish_renames(holdings: Holdings) -> None:
-    """Take a replica as complete that was renamed into place before the index could say so.
+    """Record the replicas that were renamed into place just before a crash, ahead of the index.
 
-    Only a whole and synced partial file is ever renamed there, and its inode tells that it is the one.
+    Only a complete, synced partial file is ever renamed there, and its inode identifies it.
     """
     layout = holdings.layout
     for row in holdings.index.ask(tables.partials):
@@ -84,7 +84,7 @@ def _finish_renames(holdings: Holdings) -> None:
             continue
         for kept in (row.record.sequence,) if row.record.is_folder else (None, row.record.sequence):
             path = layout.replica_path(*row.record.key, kept=kept)
-            found = _look(path, holdings.listing(row.record))
+            found = _signature_at(path, holdings.listing(row.record))
             if found is not None and found.inode == row.inode and found.size == row.record.size:
                 kind = PlaceKind.REPLICA if kept is None or row.record.is_folder else PlaceKind.KEPT
                 held = tables.HoldingRow(row.record, kind.value, layout.shown(path), found, False)
@@ -97,13 +97,13 @@ def _finish_renames(holdings: Holdings) -> None:
 
 
 def _restore_copies(holdings: Holdings, on_trouble: Callable[[str], None]) -> frozenset[Record]:
-    """Link the copies that are still there; return the older versions that stay as history."""
+    """Register the copies that still exist; return the older versions that stay as history."""
     layout = holdings.layout
     lost: list[tables.HoldingRow] = []
     rows = holdings.index.ask(lambda database: list(tables.holdings(database)))
     changes = holdings.index.ask(tables.changes)
     found = [(row, _place(holdings, row)) for row in rows]
-    # One file has one content: the very file that the index remembers, else the newest version.
+    # If several rows share a path, prefer the one whose signature matches, then the newest version.
     sure = [(row, place) for row, place in found if place is None or not place.unsure]
     unsure = [(row, place) for row, place in reversed(found) if place is not None and place.unsure]
     at: dict[Path, Place] = {}
@@ -112,7 +112,7 @@ def _restore_copies(holdings: Holdings, on_trouble: Callable[[str], None]) -> fr
         if place is not None and place.root != row.record.root:
             place = None
         if place is not None and place.kind is PlaceKind.CHANGES and place.base is None:
-            place = _leaning(holdings, place, changes.get(row.record.root))
+            place = _attach_base(holdings, place, changes.get(row.record.root))
         if place is None:
             lost.append(row)
             continue
@@ -128,7 +128,7 @@ def _restore_copies(holdings: Holdings, on_trouble: Callable[[str], None]) -> fr
         row.record for row in lost if row.record not in (holdings.damaged(row.record.key) or ())
     )
     history: list[Record] = []
-    # Rows come older versions first, so `newest` has the last of each.
+    # Rows are sorted by sequence, so the last one of each artifact wins.
     newest = {row.record.key: row.record for row in rows if holdings.version(row.record) is not None}
     for row in rows:
         last = newest.get(row.record.key, row.record)
@@ -138,8 +138,8 @@ def _restore_copies(holdings: Holdings, on_trouble: Callable[[str], None]) -> fr
         older = holdings.version(row.record)
         received = older is not None and older.kind in (PlaceKind.REPLICA, PlaceKind.KEPT)
         if received and not row.pinned and last.life.versions > 1:
-            history.append(row.record)  # The core drops those beyond that number.
-        # While the newest one is not proven, the one before may be all there is.
+            history.append(row.record)  # The core drops those in excess of `life.versions`.
+        # Until the newest version is verified, the older one may be the only intact copy.
         elif place is not None and not place.unsure:
             holdings.drop(row.record)
     return frozenset(history)
@@ -170,7 +170,7 @@ def _quarantine(
 
 def _has_same_times(holdings: Holdings, row: tables.HoldingRow, path: Path, listing: Listing | None) -> bool:
     """Return whether a user's file or folder has its recorded times, as far as an archive keeps them."""
-    now, before = [_look(path, follow=True)], [row.signature]
+    now, before = [_signature_at(path, follow=True)], [row.signature]
     if listing is not None:
         stored = holdings.index.ask(partial(tables.folder, root=row.record.root))
         now = list(file_signatures(path, listing) or ())
@@ -182,24 +182,24 @@ def _has_same_times(holdings: Holdings, row: tables.HoldingRow, path: Path, list
 
 
 def _place(holdings: Holdings, row: tables.HoldingRow) -> Place | None:
-    """Return where a file of a copy's size lies, also under the name that a crash gave it."""
+    """Find a copy's file with the expected size, also at the name that an interrupted rename left."""
     record, kind = row.record, PlaceKind(row.place)
     candidates = [(kind, holdings.layout.found(row.path))]
     listing = holdings.listing(record)
     if record.is_folder and listing is None:
         return None
     if kind is PlaceKind.REPLICA and listing is None:
-        # A newer version may have been renamed over it, after this one got its own name.
+        # A newer version may have replaced it after it was linked to `<name>@<sequence>`.
         kept = holdings.layout.replica_path(*record.key, kept=record.sequence)
         candidates.append((PlaceKind.KEPT, kept))
     place: Place | None = None
     for as_kind, path in candidates:
-        found = _look(path, listing, follow=kind is PlaceKind.USER)
+        found = _signature_at(path, listing, follow=kind is PlaceKind.USER)
         if found is None or found.size != row.signature.size:
             continue
         touched = kind is PlaceKind.USER and found.mtime != row.signature.mtime
         if touched and not _has_same_times(holdings, row, path, listing):
-            continue  # Its owner wrote to it.
+            continue  # The user modified it.
         place = Place(as_kind, path, found, record.root, record.chunk_size, pinned=row.pinned)
         place.listing = listing
         if kind is PlaceKind.USER:
@@ -208,16 +208,16 @@ def _place(holdings: Holdings, row: tables.HoldingRow) -> Place | None:
             place.unproven().unsure = not found.same_file(row.signature)
         if not place.unsure:
             break
-    # Another name's changes may lean on it, and have been here before.
+    # A delta of another artifact may have registered this snapshot as its base already.
     return holdings.restore_base(place) if place is not None and kind is PlaceKind.SNAPSHOT else place
 
 
-def _leaning(holdings: Holdings, place: Place, row: tables.ChangesRow | None) -> Place | None:
-    """Return the place of changes with what it leans on, if that is still there."""
+def _attach_base(holdings: Holdings, place: Place, row: tables.ChangesRow | None) -> Place | None:
+    """Attach a delta file to its base and return it; None if the base is gone."""
     if row is None:
         return None
     path = holdings.layout.found(row.path)
-    found = _look(path)
+    found = _signature_at(path)
     if found is None or found.size != row.signature.size:
         return None
     base = Place(PlaceKind.SNAPSHOT, path, found, row.base, place.chunk_size).unproven()
@@ -227,7 +227,7 @@ def _leaning(holdings: Holdings, place: Place, row: tables.ChangesRow | None) ->
     return place
 
 
-def _look(path: Path, listing: Listing | None = None, follow: bool = False) -> Signature | None:
+def _signature_at(path: Path, listing: Listing | None = None, follow: bool = False) -> Signature | None:
     if listing is not None:
         return look(path, listing)
     try:
@@ -238,19 +238,19 @@ def _look(path: Path, listing: Listing | None = None, follow: bool = False) -> S
 
 def _is_there(holdings: Holdings, row: tables.PartialRow) -> bool:
     part = holdings.layout.part(row.record.root)
-    found = _look(part)
+    found = _signature_at(part)
     there = part.is_dir() if row.record.is_folder else found is not None and found.size == row.record.size
     return there and (chunk_count(row.record.size, row.record.chunk_size) + 7) // 8 == len(row.have)
 
 
 def _clear_old_folders(holdings: Holdings) -> None:
-    """Delete the folder versions that were waiting for that when the last process ended."""
+    """Delete the superseded folder versions that the previous process had not deleted yet."""
     layout = holdings.layout
     known = {place.path for place in holdings.all_places()} | holdings.damaged_paths()
     for shown, listing in holdings.index.ask(tables.old_folders).items():
         if layout.found(shown) not in known:
             holdings.old_folders.remove(layout.found(shown), listing)
-    # Earlier releases kept no such list. Below a version that we hold, its listing tells what is ours.
+    # Earlier releases kept no such list. For older versions, our files are those in the held listing.
     for key in holdings.index.ask(tables.folder_keys):
         path, held = layout.replica_path(*key), holdings.versions(key)
         with contextlib.suppress(OSError):
@@ -268,9 +268,9 @@ def _is_version_below(path: Path, name: str, newest: int) -> bool:
 
 
 def _clear_leftovers(holdings: Holdings, wanted: set[Path]) -> None:
-    """Delete what a crash left in the folders where everything is ours and named by the index.
+    """Delete crash leftovers: files in our private folders that the index does not list.
 
-    A new index names nothing: then copies may be the last ones, and are only moved aside.
+    A new index lists nothing. Complete copies may then be the last ones, so they are only moved aside.
     """
     layout = holdings.layout
     _clear_old_folders(holdings)
@@ -292,16 +292,15 @@ def _clear_leftovers(holdings: Holdings, wanted: set[Path]) -> None:
 
 
 # --- scrubbing --------------------------------------------------------------------------------
+# Hash our copies again, slowly and one at a time, to find damage.
 #
-# Read our copies again, slowly and one after the other, to find damage.
-#
-# Disks lose data silently, which only hashing finds. Changes by other programs show in a file's signature, so
-# `sweep` finds them much sooner. Unsure places are hashed first. Source: field notes, incident 18.
+# Disks corrupt data silently, which only hashing finds. Changes by other programs show in a file's signature,
+# so `sweep` finds them much sooner. Unsure places are hashed first.
 
 
 @dataclass(frozen=True, slots=True)
 class Scrubbed:
-    """What one call read, in bytes, what it found damaged, and whether it came round to the start."""
+    """The result of one `scrub` call: bytes read, damage found, and whether a full round has ended."""
 
     length: int
     damaged: tuple[str, ...]
@@ -309,18 +308,18 @@ class Scrubbed:
 
 
 class Scrubber:
-    """Goes round all files of ours that were there when the round began. One call at a time."""
+    """Cycles through the store's own files as of the start of each round. Not reentrant."""
 
     def __init__(self, holdings: Holdings) -> None:
         self._holdings = holdings
         self._unswept: list[Place] = []
         self._overdrawn = 0  # files inspected beyond the last budget, as in one large folder
-        self._ahead: list[Place] = []  # of this round, the next one last
+        self._ahead: list[Place] = []  # remaining in this round; the next is at the end
         self._chunk = 0
         self._lock = Lock()
 
     def sweep(self, files: int) -> tuple[str, ...]:
-        """Inspect the next places, about so many files; return what was found damaged."""
+        """Inspect the next places, about `files` files in total; return the damage found."""
         self._unswept = self._unswept or self._holdings.all_places()
         damaged: list[str] = []
         files -= self._overdrawn
@@ -334,7 +333,7 @@ class Scrubber:
         return tuple(damaged)
 
     def scrub(self, budget: int, only_unsure: bool) -> Scrubbed:
-        """Read at most `budget` bytes, and one chunk at least if there is one."""
+        """Hash about `budget` bytes, and at least one chunk if there is any."""
         with self._lock:
             length = 0
             damaged: list[str] = []
@@ -350,7 +349,7 @@ class Scrubber:
                 self._ahead = [one for one in self._holdings.all_places() if one.kind is not PlaceKind.USER]
             while self._ahead:
                 with _noting(damaged, self._ahead[-1]):
-                    for amount in self._read_on(self._ahead[-1]):
+                    for amount in self._resume_file(self._ahead[-1]):
                         length += amount
                         if length >= budget:
                             return Scrubbed(length, tuple(damaged), False)
@@ -358,16 +357,16 @@ class Scrubber:
                 self._chunk = 0
             return Scrubbed(length, tuple(damaged), True)
 
-    def _read_on(self, place: Place) -> Iterator[int]:
-        """Read the chunks of a file from where we were, and yield their lengths."""
+    def _resume_file(self, place: Place) -> Iterator[int]:
+        """Verify a file's chunks from the saved position on, and yield their lengths."""
         if not self._chunk:
-            # What somebody put in its place is seen only where it is opened again.
+            # Reopen, because a cached descriptor would not see a file that replaced ours.
             self._holdings.files.reopen(place)
             place.complained = False
         buffer = memoryview(bytearray(min(place.chunk_size, max(1, place.size))))
         while self._chunk < chunk_count(place.size, place.chunk_size):
             if place not in self._holdings.places(place.root):
-                return  # It went, or was moved, meanwhile.
+                return  # dropped or moved meanwhile
             index = self._chunk
             self._chunk += 1
             if place.own is not None and index not in place.own:

@@ -1,12 +1,10 @@
-"""Find the chunks of a new version that we have already, and copy them into it fast.
+"""Find the chunks of a new version that are already stored locally, and copy them into its partial file.
 
-First versions of the same artifact are compared by position,
-since databases change pages in place. Only what is left is
-looked up by hash, wherever in the store it lies. Runs of adjacent chunks are
-copied by the kernel, which shares blocks where the file system can, and read
-back and hashed by a second thread meanwhile: what is proven is what lies in the
-new file, whatever became of the old one. Why: through our memory 1 GiB cost 2.6
-CPU seconds and one core at a time, so 1.7 on two (measured).
+Other versions of the same artifact are compared by position first, since databases change pages in place. The
+remaining chunks are looked up by hash in the whole store. The kernel copies runs of adjacent chunks, sharing
+blocks where the file system can, while a second thread reads them back and hashes them. This verifies the new
+file itself, whatever happens to the old one. Measured for 1 GiB: 1.7 CPU seconds on two cores, against 2.6 on
+one core when copying through our own memory.
 """
 
 import errno
@@ -43,43 +41,44 @@ from ringgossip.storage.partial import Partial
 from ringgossip.storage.places import BitSet, PlaceKind
 
 _PIECE: Final = 1 * 2**20
-_TELL_BYTES: Final = 64 * 2**20
-_TELL_SECONDS: Final = 0.1
-_SLICE: Final = 2048  # hashes looked up in one turn of the index
+_REPORT_BYTES: Final = 64 * 2**20
+_REPORT_SECONDS: Final = 0.1
+_SLICE: Final = 2048  # hashes looked up per index operation
 _SAMPLE: Final = 32
 _VERSIONS: Final = 4
-_LISTING_SECONDS: Final = 10.0  # A guess; it only saves work.
+_LISTING_SECONDS: Final = 10.0  # How long to wait for a folder's listing; only an optimisation.
 
-_Proven = tuple[Sequence[int], Sequence[int]]  # chunks that are right and in place, and those that are not
+_Result = tuple[Sequence[int], Sequence[int]]  # (chunks verified and written, chunks that failed)
 
 
 @dataclass(slots=True)
 class Run:
-    """Adjacent chunks of the new file, and where they lie: in an open file, or in another content."""
+    """Adjacent chunks of the new file and their source: an open file, or another content."""
 
     first: int
     count: int
-    source: Handle[AnyFile] | None  # a file whose chunks have the same size...
-    source_first: int  # ... and where in it the run begins, in chunks
-    root: bytes = b""  # without a file: the content to read from, chunk by chunk
-    in_place: bool = False  # they are in the new file already, and only need proof
+    source: Handle[AnyFile] | None  # an open file with the same chunk size
+    source_first: int  # index of the run's first chunk in the source
+    root: bytes = b""  # without `source`: the content to read from, chunk by chunk
+    in_place: bool = False  # The chunks are already in the new file and only need verifying.
 
 
 class Reuse:
-    """The plan for one partial file; `copy` carries it out."""
+    """The plan for filling one partial file from local data; `copy` executes it."""
 
     def __init__(
         self, holdings: Holdings, partial: Partial, orphan: Path | None, siblings: Sequence[Partial] = ()
     ) -> None:
-        """Plan; `orphan` is an unknown file where the replica belongs, `siblings` are partial older versions.
+        """Build the plan.
 
-        The siblings are closed when the copying ends.
+        `orphan` is an unindexed file at the replica's path. `siblings` are partial files of other versions;
+        they are closed when the copying ends.
         """
         self._holdings = holdings
         self._partial = partial
         self._opened: list[Handle[AnyFile] | Partial] = list(siblings)
         self._kernel_copies = True
-        # The orphan's inode, while it seems to be the whole new version.
+        # The orphan's inode, as long as it may be identical to the new version.
         self.orphan_inode: int | None = None
         self.runs: list[Run] = []
         self.planned = BitSet(partial.written.length)
@@ -114,7 +113,7 @@ class Reuse:
     # --- planning -------------------------------------------------------------------------------
 
     def _prefetch(self, wanted: list[int]) -> None:
-        """Have the disk read the chunks that an update replaces, and what it needs of the version before."""
+        """Start read-ahead of the chunks that an in-place update replaces, and of their delta bases."""
         partial = self._partial
         with partial.handle() as fd:
             prefetch(fd, wanted, partial.record.chunk_size)
@@ -122,7 +121,7 @@ class Reuse:
             self._holdings.prefetch(base.root, [at for at in wanted if not partial.began_with(base, at)])
 
     def _by_version(self, missing: list[int]) -> list[int]:
-        """Plan chunks that lie at the same position in another version of the artifact."""
+        """Plan the chunks found at the same position in another version; return those still missing."""
         record, manifest = self._partial.record, self._partial.manifest
         seen = set()
         candidates = [*self._holdings.versions(record.key)[:_VERSIONS], *self._holdings.places(record.root)]
@@ -155,7 +154,7 @@ class Reuse:
             self.runs.append(Run(first, count, handle, first, root))
 
     def _by_orphan(self, missing: list[int], orphan: Path) -> list[int]:
-        """Plan chunks from a file where the replica belongs, of which the index (a new one) knows nothing."""
+        """Plan chunks from an unindexed file at the replica's path; return those still missing."""
         try:
             fd = os.open(orphan, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
         except OSError:
@@ -181,10 +180,10 @@ class Reuse:
             by_hash.setdefault(manifest.chunk_hash(index), []).append(index)
         hashes = list(by_hash)
         read = self._holdings.index.read
-        # Whole contents have long been written; this one's own manifest, which is queued, is of no use.
+        # A stale read suffices: it misses only queued manifests, such as this download's own.
         if not read(lambda database: manifests.worth_searching(database, hashes), stale=True):
             return
-        if self._partial.is_update:  # Its own manifest is written then, and has all of them.
+        if self._partial.is_update:  # Its own manifest is already indexed, and matches every hash.
             sample = manifests.sample_of(hashes, _SAMPLE)
             if not read(bound(manifests.find_chunks, hashes=sample, but=root), stale=True):
                 return
@@ -218,29 +217,29 @@ class Reuse:
     # --- copying ----------------------------------------------------------------------------------
 
     def copy(self) -> Iterator[tuple[int, int]]:
-        """Copy and verify; yield (copied, failed) sets of chunks as it goes.
+        """Copy and verify, periodically yielding (copied, failed) bit sets.
 
-        Raises `StoreError` when we cannot write.
+        Raises `StoreError` if the file cannot be written.
         """
         done, failed = list[int](), list[int]()
-        most = _TELL_BYTES // self._partial.record.chunk_size
+        most = _REPORT_BYTES // self._partial.record.chunk_size
         told = monotonic()
         buffer = memoryview(bytearray(self._piece))
-        pieces = self._update(buffer) if self._partial.is_update else self._copy_and_prove(buffer)
+        pieces = self._update(buffer) if self._partial.is_update else self._copy_and_verify(buffer)
         with closing(self), closing(pieces):
             for good, bad in pieces:
                 if bad:
                     self.orphan_inode = None
                 done += good
                 failed += bad
-                if len(done) >= most or monotonic() - told >= _TELL_SECONDS:
+                if len(done) >= most or monotonic() - told >= _REPORT_SECONDS:
                     yield set_of(done), set_of(failed)
                     done, failed, told = [], [], monotonic()
             if done or failed:
                 yield set_of(done), set_of(failed)
 
-    def _update(self, buffer: memoryview) -> Generator[_Proven, None, None]:
-        """Prove each chunk before it is written: it passes our memory anyway, to be compared."""
+    def _update(self, buffer: memoryview) -> Generator[_Result, None, None]:
+        """Verify each chunk before writing it; an in-place update reads it into memory anyway."""
         partial = self._partial
         for run in self.runs:
             for step, index in enumerate(range(run.first, run.first + run.count)):
@@ -252,16 +251,16 @@ class Reuse:
                 else:
                     yield (), (index,)
 
-    def _copy_and_prove(self, buffer: memoryview) -> Generator[_Proven, None, None]:
+    def _copy_and_verify(self, buffer: memoryview) -> Generator[_Result, None, None]:
         with closing(_Prover(self._partial)) as prover:
             yield from self._pieces(prover, buffer)
 
-    def _find_files(self, folder: ArrivingFolder, prover: "_Prover", buffer: memoryview) -> Iterator[_Proven]:
-        """Copy the end of a folder first: the rest would be written twice while its files are not known."""
+    def _find_files(self, folder: ArrivingFolder, prover: "_Prover", buffer: memoryview) -> Iterator[_Result]:
+        """Copy the end of a folder first: without the listing, other chunks would be written twice."""
         end = self._partial.written.length - 2
         for run in self.runs:
             for at in range(max(0, end - run.first), run.count):
-                self._bring(run, at, 1, buffer)
+                self._copy_run(run, at, 1, buffer)
                 prover.submit(run.first + at, 1)
         yield from prover.rest()
         folder.known.wait(_LISTING_SECONDS)
@@ -270,8 +269,8 @@ class Reuse:
     def _piece(self) -> int:
         return max(_PIECE, self._partial.record.chunk_size)
 
-    def _pieces(self, prover: "_Prover", buffer: memoryview) -> Iterator[_Proven]:
-        """Copy piece by piece, and yield what was proven of those before."""
+    def _pieces(self, prover: "_Prover", buffer: memoryview) -> Iterator[_Result]:
+        """Copy piece by piece, yielding the verification results of earlier pieces."""
         per_piece = self._piece // self._partial.record.chunk_size
         if self._partial.folder is not None:
             yield from self._find_files(self._partial.folder, prover, buffer)
@@ -279,10 +278,10 @@ class Reuse:
             for start in range(0, run.count, per_piece):
                 count = min(per_piece, run.count - start)
                 if self._partial.has(run.first + start, count):
-                    # It came with a file that an older version of the folder has too.
+                    # Already written: the file was reused from an older version of the folder.
                     yield range(run.first + start, run.first + start + count), ()
                     continue
-                self._bring(run, start, count, buffer)
+                self._copy_run(run, start, count, buffer)
                 prover.submit(run.first + start, count)
                 yield from prover.proven()
         yield from prover.rest()
@@ -292,8 +291,8 @@ class Reuse:
             handle.close()
         self._opened.clear()
 
-    def _bring(self, run: Run, start: int, count: int, buffer: memoryview) -> None:
-        """Put chunks of a run where they belong, unproven, but for those that came over a link meanwhile."""
+    def _copy_run(self, run: Run, start: int, count: int, buffer: memoryview) -> None:
+        """Copy chunks of a run into the file, unverified, skipping those downloaded meanwhile."""
         try:
             if not self._fill(run, start, count, buffer):
                 for one in range(start, start + count):
@@ -305,7 +304,7 @@ class Reuse:
         partial, first = self._partial, run.first + start
         if run.in_place:
             if not partial.moved:
-                # After a sync that failed Linux takes what it lost for written: write it once more.
+                # After a failed sync, Linux marks the lost pages as clean, so write them again.
                 view = buffer[: partial.span(first, count)]
                 got = partial.read_back(first, view)
                 return partial.fill(first, count, lambda fd, at, _: write_at(fd, view[:got], at))
@@ -322,14 +321,14 @@ class Reuse:
             except OSError as problem:
                 if problem.errno in (errno.ENOSPC, errno.EDQUOT):
                     raise
-                # Two file systems, one that cannot, or a disk that cannot read: by hand, and see.
+                # Fall back to read and write: for this run after EIO, otherwise from now on.
                 self._kernel_copies = problem.errno == errno.EIO
         view = buffer[: partial.span(first, count)]
         got = self._read(run, run.source_first + start, view)
         return partial.fill(first, count, lambda fd, at, _: write_at(fd, view[:got], at))
 
     def _read(self, run: Run, first: int, view: memoryview) -> int:
-        """Read from the run's file, or from wherever its content can be read; return how many bytes."""
+        """Read from the run's file, or else from any copy of its content; return the bytes read."""
         chunk_size = self._partial.record.chunk_size
         if run.source is not None:
             try:
@@ -344,13 +343,13 @@ class Reuse:
             try:
                 self._holdings.read(run.root, first + at // chunk_size, chunk)
             except StoreError:
-                # Its hash will tell; the chunks behind it may still be good.
+                # This chunk will fail verification; the following ones may be intact.
                 chunk[:] = bytes(len(chunk))
         return len(view)
 
 
 def twin(path: Path | None, partial: Partial) -> int | None:
-    """Return the inode of a file that has the very bytes of a whole partial file, None if it has others."""
+    """Return the inode of `path` if it has exactly the content of a complete partial file, else None."""
     if path is None:
         return None
     try:
@@ -375,19 +374,19 @@ def twin(path: Path | None, partial: Partial) -> int | None:
 
 
 class _Prover:
-    """A thread that reads back what was copied and hashes it, so that both cores work.
+    """A thread that reads copied chunks back and hashes them, in parallel with the copying.
 
-    Where no thread can be started, whoever copies does that too.
+    If no thread can be started, the caller's thread does the hashing.
     """
 
     def __init__(self, partial: Partial) -> None:
         self._partial = partial
         self._jobs: SimpleQueue[tuple[int, int] | None] = SimpleQueue()
-        self._results: SimpleQueue[_Proven | Exception] = SimpleQueue()
-        self._under_way = 0
+        self._results: SimpleQueue[_Result | Exception] = SimpleQueue()
+        self._pending = 0
         self._closed = False
         self._buffer = memoryview(bytearray(max(_PIECE, partial.record.chunk_size)))
-        # A daemon, as all our threads: a disk that hangs must not keep a program from ending.
+        # A daemon thread, so that a hung disk cannot keep the program from exiting.
         self._thread: Thread | None = Thread(target=self._run, name="ringgossip-prove", daemon=True)
         try:
             self._thread.start()
@@ -395,42 +394,42 @@ class _Prover:
             self._thread = None
 
     def submit(self, first: int, count: int) -> None:
-        """Prove chunks that are in the file."""
-        self._under_way += 1
+        """Queue chunks that are in the file for verification."""
+        self._pending += 1
         self._jobs.put((first, count))
         if self._thread is None:
-            self._prove_next()
+            self._verify_next()
 
-    def proven(self) -> Iterator[_Proven]:
-        """Yield what is done; raises what went wrong."""
+    def proven(self) -> Iterator[_Result]:
+        """Yield the results that are ready; re-raises errors from the thread."""
         while not self._results.empty():
             yield self._next()
 
-    def rest(self) -> Iterator[_Proven]:
-        """As `proven`, but wait for everything."""
-        while self._under_way:
+    def rest(self) -> Iterator[_Result]:
+        """Like `proven`, but wait for all results."""
+        while self._pending:
             yield self._next()
 
-    def _next(self) -> _Proven:
+    def _next(self) -> _Result:
         result = self._results.get()
-        self._under_way -= 1
+        self._pending -= 1
         if isinstance(result, Exception):
             raise result
         return result
 
     def close(self) -> None:
-        """Leave out what is not proven yet."""
+        """Stop the thread, discarding queued jobs."""
         self._closed = True
         self._jobs.put(None)
         if self._thread is not None:
             self._thread.join()
 
     def _run(self) -> None:
-        while self._prove_next():
+        while self._verify_next():
             pass
 
-    def _prove_next(self) -> bool:
-        """Do one job; False when there will be no more."""
+    def _verify_next(self) -> bool:
+        """Run one job; return False when closed."""
         job = self._jobs.get()
         if job is None or self._closed:
             return False
@@ -440,7 +439,7 @@ class _Prover:
             self._results.put(problem)
         return True
 
-    def _prove(self, first: int, count: int, buffer: memoryview) -> _Proven:
+    def _prove(self, first: int, count: int, buffer: memoryview) -> _Result:
         partial = self._partial
         view = buffer[: partial.span(first, count)]
         got = partial.read_back(first, view)
@@ -462,7 +461,7 @@ def _missing(partial: Partial) -> list[int]:
 
 
 def _split(missing: list[int], manifest: Manifest, other: Manifest) -> tuple[list[int], list[int]]:
-    """Tell which of the missing chunks are the same at the same position, and which are not."""
+    """Split `missing` into the chunks that `other` has at the same position, and the rest."""
     ours, theirs = manifest.hashes, other.hashes
     same, rest = [], []
     for index in missing:
@@ -475,7 +474,7 @@ def _split(missing: list[int], manifest: Manifest, other: Manifest) -> tuple[lis
 
 
 def _runs(indices: list[int]) -> Iterator[tuple[int, int]]:
-    """Yield (first, count) of adjacent indices; `indices` ascend."""
+    """Yield (first, count) for each run of adjacent values in the ascending `indices`."""
     first = count = 0
     for index in indices:
         if count and index == first + count:

@@ -1,7 +1,7 @@
-"""Notice that a user deleted a published file, so that we can release what still takes its space.
+"""Detect that a user deleted a published file, so that we can free the disk space that it still uses.
 
-That is an open descriptor, a reflink, a private copy or a snapshot. For a version that we hold, the core
-decides: it waits until the version is safe. What was only kept as a delta base is released here.
+The space may be held by an open descriptor, a reflink, a private copy or a snapshot. For a version that we
+hold, the core decides: it waits until the version is safe. A copy kept only as a delta base is released here.
 """
 
 import os
@@ -28,8 +28,8 @@ class Sources:
         self._holdings = holdings
         self._lock = Lock()
         self._paths: dict[Record, str] = {}
-        self._unchecked: list[Record] = []  # of this round
-        self._missing: dict[Record, float] = {}  # since when
+        self._unchecked: list[Record] = []  # remaining in this round
+        self._missing: dict[Record, float] = {}  # when each source was first found missing
         published = holdings.index.ask(tables.publications)
         for place in holdings.all_places():
             for record in place.records:
@@ -37,7 +37,7 @@ class Sources:
                     self._add(record, published.get((record.kind, record.name)))
 
     def path_of(self, record: Record) -> str | None:
-        """Return from where this name of ours was last published."""
+        """Return the path from which we last published this name."""
         return self._holdings.index.read(partial(tables.publication, kind=record.kind, name=record.name))
 
     def published(self, record: Record) -> None:
@@ -51,7 +51,7 @@ class Sources:
                 self._paths[record] = str(place.path) if place.kind is PlaceKind.USER else path
 
     def sweep(self, files: int) -> list[Record]:
-        """Check about so many sources; return the held versions whose source is deleted. Not reentrant."""
+        """Check about `files` files; return the held versions whose source is deleted. Not reentrant."""
         holdings, now = self._holdings, monotonic()
         with self._lock:
             self._unchecked = self._unchecked or list(self._paths)
@@ -89,7 +89,7 @@ class Sources:
         return any(map(_is_missing, self._files(record)))
 
     def _files(self, record: Record) -> list[str]:
-        """Return the paths of the source: of a folder those of its files, unless they are very many."""
+        """Return the source's path; for a folder of up to `_MAX_FILES` entries, the paths of its files."""
         path = self._paths.get(record)
         for place in self._holdings.places(record.root):
             if path is not None and place.listing is not None and len(place.listing.entries) <= _MAX_FILES:

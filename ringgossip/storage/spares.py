@@ -1,22 +1,21 @@
-"""Files in `partial/` that nobody fills now, with one of which a new version begins.
+"""Spares: idle files in `partial/` that serve as the starting point for a new version.
 
-They are transfers that were broken off, and the versions before the visible ones. A
-new version of a database differs little from its predecessors: the file of one of them is
-brought up to date in place, so that the disk takes what changed and not the whole file. Where
-files can share blocks (reflinks), a clone of the visible version does as well, and no spare is kept.
+A spare is an interrupted download, or the version before the visible one. A new version of a database differs
+little from its predecessors, so a spare is updated in place and only the changes are written to disk. On a
+file system with reflinks, a clone of the visible version serves that purpose instead.
 
-Readers must not notice. A file that was visible is reused only if no process has it open or mapped,
-which the kernel reports, and if it has no second name. Otherwise a new file is written.
+Readers must not be affected. A file that was visible is reused only if the kernel reports that no process has
+it open or mapped, and if it has no other hard link. Otherwise a new file is written.
 
-A chunk of a spare counts only if this process hashed it and the file's signature has not changed since.
-All other chunks are compared with the verified ones, and written where they differ.
+A chunk of a spare counts only if this process hashed it and the file's signature has not changed since. All
+other chunks are compared with the verified ones, and written where they differ.
 
-A crash at any instant leaves either what was there or a partial file of the new version: the
-index names the chunks that both have, and only others are written.
+A crash leaves either the spare or a partial file of the new version: the index lists the chunks that the two
+have in common, and only other chunks are overwritten.
 
-The version before one that came as patches stays too: with it we make the same patches for others.
+The predecessor of a version that arrived as deltas is kept too, so that we can serve the same deltas.
 
-Spares take room that nobody misses: they go as soon as something else needs it.
+Spares use only surplus disk space and are deleted as soon as it is needed.
 """
 
 import contextlib
@@ -47,28 +46,28 @@ from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.layout import Space
 from ringgossip.storage.places import BitSet, Place, PlaceKind, bit_set
 
-# Guesses. A smaller file is written anew in no time; with less in common little is saved.
+# Estimates: a smaller file is quick to write in full, and with less in common little is saved.
 SPARE_FROM: Final = 4 * 2**20
-_LEAST_COMMON: Final = 0.5
+_MIN_COMMON: Final = 0.5
 
 
 @dataclass(frozen=True, slots=True)
 class Basis:
-    """An open file that has verified chunks of a new version already."""
+    """An open file that already has verified chunks of a new version."""
 
     fd: int
     have: BitSet
-    synced: bool  # what it has is surely on the disk...
-    whole: Manifest | None  # ... and so is all the rest of this version, which lies there
+    synced: bool  # The chunks in `have` are durable.
+    whole: Manifest | None  # the complete older version in the file, if it holds one
 
 
 @dataclass(frozen=True, slots=True)
 class IdleFile:
-    """A file that nobody fills: what the index knows of it, and which chunks this process hashed."""
+    """A partial file with no active download: its index row, and the chunks that this process hashed."""
 
     row: tables.PartialRow
     hashed: int = 0
-    signature: Signature | None = None  # of the file when they were
+    signature: Signature | None = None  # the file's signature when `hashed` was recorded
 
     def is_unchanged(self, found: Signature | None) -> bool:
         """Return whether `hashed` still holds for a file with this signature."""
@@ -76,21 +75,21 @@ class IdleFile:
 
 
 class Spares:
-    """The files that nobody fills, by their roots. Thread-safe."""
+    """The idle partial files, by root. Thread-safe."""
 
     def __init__(self, holdings: Holdings, space: Space, in_place: bool) -> None:
-        """`in_place`: nobody reads our files but processes of this machine."""
+        """`in_place` allows overwriting spares; safe only if no other machine reads our files."""
         self._holdings = holdings
         self._layout = holdings.layout
         self._index = holdings.index
         self._space = space
         self._in_place = in_place
-        self._clones = True  # until the file system says that it cannot
+        self._clones = True  # until a reflink fails
         self._lock = RLock()
         self._idle: dict[bytes, IdleFile] = {}
-        self._reading = Lock()  # our own descriptor must not be taken for a user's
+        self._reading = Lock()  # Keeps our own read from being mistaken for a user's open file.
 
-    # --- what is there ----------------------------------------------------------------------
+    # --- lookups ----------------------------------------------------------------------------------
 
     def put(self, row: tables.PartialRow, hashed: int = 0, signature: Signature | None = None) -> None:
         """Register a file that no download fills; `signature` defaults to its current one."""
@@ -101,7 +100,7 @@ class Spares:
             self._idle[row.record.root] = idle
 
     def pop(self, root: bytes) -> IdleFile | None:
-        """Return what is known of a file that is filled from now on."""
+        """Remove and return the entry for a file whose download is resuming."""
         with self._lock:
             idle = self._idle.pop(root, None)
         if idle is None or idle.row.record.is_folder or idle.is_unchanged(self._signature(root)):
@@ -115,12 +114,12 @@ class Spares:
             return None
 
     def of_artifact(self, record: Record) -> list[tables.PartialRow]:
-        """Return what lies here of versions of the same artifact."""
+        """Return the rows of the idle files of any version of this artifact."""
         with self._lock:
             return [idle.row for idle in self._idle.values() if idle.row.record.key == record.key]
 
     def find_chunk(self, keys: Container[ArtifactKey], index: int, hash_: bytes) -> memoryview | None:
-        """Return the chunk with this hash, if it is at this place of a spare of one of these artifacts."""
+        """Return chunk `index` of a spare of one of these artifacts, if it has this hash."""
         with self._lock:
             records = [idle.row.record for idle in self._idle.values() if idle.row.record.key in keys]
         for record in records:
@@ -133,14 +132,14 @@ class Spares:
 
     @property
     def length(self) -> int:
-        """Bytes of whole files that are only kept to save work."""
+        """The total size in bytes of the complete spares."""
         with self._lock:
             return sum(idle.row.record.size for idle in self._idle.values() if _is_whole(idle.row))
 
     # --- keeping --------------------------------------------------------------------------------
 
     def keep(self, record: Record, place: Place) -> bool:
-        """Make the copy of a superseded version, which nobody finds any more, a spare; False: delete it."""
+        """Turn the copy of a dropped version into a spare; return False if it should be deleted."""
         path = self._layout.part(record.root)
         try:
             if not self._is_worth_keeping(record, place) or path.exists():
@@ -148,10 +147,10 @@ class Spares:
             count = chunk_count(place.size, place.chunk_size)
             whole = (1 << count) - 1
             row = tables.PartialRow(record, place.signature.inode, bit_set(whole, count).packed())
-            # Before the file moves: after a crash between the two it is the old version still.
+            # Write the row first: after a crash in between, the file is still the old version.
             self._index.ask(lambda database: tables.put_partial(database, row))
             place.path.rename(path)
-            # It must not be found where it was when it is written again, not even after a power cut.
+            # Make the rename durable, so that overwritten data can never appear at the old path.
             sync_folder(place.path.parent)
             sync_folder(path.parent)
         except (OSError, StoreError):
@@ -164,7 +163,7 @@ class Spares:
         if not self._in_place or place.size < SPARE_FROM or place.own is not None:
             return False
         if place.listing is not None:
-            return False  # Somebody may be about to open another file of this folder.
+            return False  # A reader may be about to open another file of this folder.
         versions = self._holdings.versions(record.key)
         if place.kind is not PlaceKind.KEPT or not versions or not self._space.is_plenty():
             return False
@@ -179,10 +178,10 @@ class Spares:
         ours, theirs = (self._holdings.manifests.get(root) for root in (versions[0].root, place.root))
         return ours is not None and theirs is not None and _has_much(same_chunks(ours, theirs))
 
-    # --- beginning with one ---------------------------------------------------------------------
+    # --- starting from a spare --------------------------------------------------------------------
 
     def path_for(self, record: Record) -> Path:
-        """Return the file that is likely to become this version's partial file: it has its room already."""
+        """Return the file that will probably become this version's partial file, for space accounting."""
         path = self._layout.part(record.root)
         for row in self.of_artifact(record):
             if row.record.chunk_size == record.chunk_size and not path.exists():
@@ -190,7 +189,7 @@ class Spares:
         return path
 
     def begin(self, record: Record, manifest: Manifest) -> Basis | None:
-        """Return a file at this version's partial path that has much of it, or None: begin with nothing."""
+        """Put a similar file at this version's partial path and return it; None to start from scratch."""
         if record.is_folder:
             return None
         basis = self._clone(record, manifest) if self._clones and record.size >= SPARE_FROM else None
@@ -210,7 +209,7 @@ class Spares:
     def _take(
         self, record: Record, manifest: Manifest, before: tables.PartialRow, theirs: Manifest, same: int
     ) -> Basis | None:
-        """Make this file the partial file of a newer version."""
+        """Turn a spare into the partial file of a newer version; return None if it cannot be used."""
         with self._lock:
             idle = self._idle.pop(before.record.root, None)
         if idle is None:
@@ -221,7 +220,7 @@ class Spares:
             fd = os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
             found = os.fstat(fd)
             ours = stat.S_ISREG(found.st_mode) and Signature.of(found).inode == before.inode
-            # Only a whole one was ever visible.
+            # Only a complete file can have been visible to readers.
             with self._reading:
                 in_use = _is_whole(before) and not is_open_here_alone(fd)
             if not ours or found.st_nlink != 1 or in_use:
@@ -249,7 +248,7 @@ class Spares:
         return Basis(fd, have, True, theirs if _is_whole(before) else None)
 
     def _clone(self, record: Record, manifest: Manifest) -> Basis | None:
-        """Return a file that shares the blocks of the newest version here, where the file system can."""
+        """Reflink a similar local version to the partial path, where the file system can."""
         for place in self._holdings.versions(record.key):
             if place.kind not in (PlaceKind.REPLICA, PlaceKind.KEPT) or place.chunk_size != record.chunk_size:
                 continue
@@ -267,20 +266,20 @@ class Spares:
                 if self._clones:
                     return Basis(fd, bit_set(have.as_int() & place.hashed, have.length), False, theirs)
             except (OSError, StoreError):
-                pass  # What is wrong with it, its readers will tell.
+                pass  # The next read of that copy reports the error.
             os.close(fd)
             remove(path)
             return None
         return None
 
-    # --- making room ------------------------------------------------------------------------------
+    # --- eviction ---------------------------------------------------------------------------------
 
     def evict(self, fetched: Record | None = None) -> bool:
-        """Delete a file, whole ones first: what is fetched needs the room more. False: none is left."""
+        """Delete one spare to make room for `fetched`, complete ones first; False if none is left."""
 
         def order(root: bytes) -> tuple[bool, bool]:
             row = self._idle[root].row
-            # What the new version may begin with makes no room for it, unless it is of no use.
+            # Spares of the same artifact go last, because the download may reuse them.
             return (fetched is not None and row.record.key == fetched.key, not _is_whole(row))
 
         with self._lock:
@@ -292,18 +291,18 @@ class Spares:
         return True
 
     def tidy(self) -> None:
-        """Let spares go when the disk fills up."""
+        """Delete spares while the disk is low on space."""
         while self.length and not self._space.is_plenty():
             self.evict()
 
     def forget_older(self, record: Record) -> None:
-        """Delete what lies here of this version and those before it."""
+        """Delete the idle files of this version and of earlier ones."""
         for row in self.of_artifact(record):
             if row.record.sequence <= record.sequence:
                 self.forget(row.record.root)
 
     def forget(self, root: bytes) -> None:
-        """Delete the file of a root, and what the index knows of it."""
+        """Delete a root's partial file and its index rows."""
         with self._lock:
             self._idle.pop(root, None)
         self._space.release(root)
@@ -319,7 +318,7 @@ class Spares:
 
 
 def same_chunks(manifest: Manifest, other: Manifest) -> BitSet:
-    """Return which chunks are the same at the same position; equal pages of hashes cost next to nothing."""
+    """Return the chunks that are equal at the same position; equal pages of hashes are skipped quickly."""
     count = manifest.chunk_count
     changed = BitSet(count)
     for index in changed_chunks(manifest.hashes, other.hashes):
@@ -328,7 +327,7 @@ def same_chunks(manifest: Manifest, other: Manifest) -> BitSet:
 
 
 def _has_much(common: BitSet) -> bool:
-    return common.count >= _LEAST_COMMON * common.length
+    return common.count >= _MIN_COMMON * common.length
 
 
 def _is_whole(row: tables.PartialRow) -> bool:

@@ -16,7 +16,7 @@ from ringgossip.storage.disk import is_open_here_alone, remove
 
 HEADER_BYTES: Final = 100
 SIDECARS: Final = ("-wal", "-shm", "-journal")
-_NEWEST_MINOR: Final = 80  # of SQLite 3; far ahead of today's
+_NEWEST_MINOR: Final = 80  # highest minor version of SQLite 3 to try; far ahead of today's
 _MAGIC: Final = b"SQLite format 3\0"
 # Read and write version; change counter; version-valid-for and the version of the library.
 _MODE_FIELDS: Final = (slice(18, 20), slice(24, 28), slice(92, 100))
@@ -51,7 +51,7 @@ def headers_before_switch(start: memoryview) -> Iterator[bytes]:
 def remove_sidecars(sidecars: Iterable[Path]) -> None:
     """Delete sidecars; a connection that has them open keeps working. Raises `OSError`."""
     for path in sidecars:
-        if not path.is_dir():  # which may hold other artifacts
+        if not path.is_dir():  # A folder with this name may contain other artifacts.
             remove(path)
 
 

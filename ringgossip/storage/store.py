@@ -1,8 +1,7 @@
-"""One peer's store: everything it remembers, and every byte it can give or take.
+"""One peer's store: its persistent state, and all content that it serves or receives.
 
-All calls block and may come from any worker thread. Nothing here raises
-anything but the errors of `ringgossip.errors`: a full disk, a damaged file or
-a lost replica is told in one line, and the store goes on.
+Calls block and may come from any worker thread. Only the errors of `ringgossip.errors` are raised: a full
+disk, a damaged file or a lost replica is reported in one line, and the store keeps working.
 
     publishing   prepare(...) -> Prepared, then persist(record)
     serving      read_chunk, pages, find_pages
@@ -55,19 +54,19 @@ from ringgossip.storage.sqlite_files import discard_abandoned_writes
 
 __all__ = ["MIN_FREE_BYTES", "ChunkChanged", "ChunkMissing", "NoRoom", "Prepared", "Store"]
 
-# A guess: enough for logs and an index to grow while somebody is called.
+# An estimate: enough for logs and the index to grow until an operator responds.
 MIN_FREE_BYTES: Final = 256 * 2**20
 
 
 def _ignore(*_: object) -> None:
-    """Nobody listens."""
+    """The default callback, which does nothing."""
 
 
 class Store:
-    """Open one with `Store.open`; close it, or let the process end: nothing is lost either way.
+    """Create one with `Store.open`. No data is lost if the process ends without `close`.
 
-    `on_trouble(reason)` hears of disks and damage, `on_lost(record, reason)` of copies that are
-    no longer here; both are called in whatever thread found out.
+    `on_trouble(reason)` is called for disk errors and damage, and `on_lost(record, reason)` for copies that
+    are gone. Both run in the thread that detected the problem.
     """
 
     def __init__(
@@ -117,14 +116,15 @@ class Store:
         on_trouble: Callable[[str], None] = _ignore,
         on_lost: Callable[[Record, str], None] = _ignore,
     ) -> "Store":
-        """Lock and open the store in the folder `data`, made if missing.
+        """Lock and open the store in the folder `data`, creating it if needed.
 
-        `shared`: other machines read our files where they lie.
-        From `changes_from` bytes on only changes of a live database are kept (`snapshots/keeping.py`),
-        unless the store is shared, or `whole` asks for snapshots that can be opened.
-        Raises `StoreError` when another process has it, or the disk refuses. A
-        damaged index is moved aside and a new store begins, as where it was lost:
-        what lies in `replicas/` is then verified again as its records come back.
+        `shared` means that other machines read our files directly. Snapshots of live databases of at least
+        `changes_from` bytes are stored as deltas (`snapshots/keeping.py`), unless the store is shared or
+        `whole` requests snapshots that can be opened.
+
+        Raises `StoreError` if another process holds the lock, or on a disk error. A damaged index is moved
+        aside and treated as lost: a new one is created, and the files in `replicas/` are verified again as
+        their records arrive from peers.
         """
         layout = Layout(data)
         lock = layout.lock()
@@ -171,9 +171,9 @@ class Store:
             raise
 
     def next_boot(self, wall_seconds: int) -> int:
-        """Return this start's number, higher than any before; on disk already, unless that is full."""
+        """Return a boot number higher than any earlier one; it is persisted unless the disk is full."""
         self._boot, self._boot_written = max(self._index.ask(tables.last_boot) + 1, wall_seconds), False
-        with contextlib.suppress(NoRoom):  # The clock is good for a while; `trouble` tries again.
+        with contextlib.suppress(NoRoom):  # The wall clock suffices for now; `trouble` retries the write.
             self._write_boot()
         return self._boot
 
@@ -182,22 +182,22 @@ class Store:
         self._boot_written = True
 
     def last_words(self, why: str) -> None:
-        """Leave in the data folder why its peer ends by itself, until the next one opens it."""
+        """Record in the data folder why the peer is stopping on its own; the next `open` clears it."""
         self._layout.last_words(why)
 
     @property
     def data(self) -> Path:
-        """The data folder, links resolved."""
+        """The data folder, with symlinks resolved."""
         return self._layout.data
 
     # --- records ----------------------------------------------------------------------------
 
     def persist(self, record: Record) -> Path | None:
-        """Write a record; on disk when this returns. For one of ours: where its copy lies."""
+        """Durably write a record. For our own record, return the path of its copy."""
         return only(self.persist_all([record]))
 
     def persist_all(self, records: Iterable[Record]) -> list[Path | Exception | None]:
-        """Do the same for records of different artifacts, with one sync; an error is returned."""
+        """Persist records of different artifacts with one sync; errors are returned, not raised."""
         return in_step(map(self._persist, records))
 
     def _persist(self, record: Record) -> Steps[Path | None]:
@@ -209,7 +209,7 @@ class Store:
         return None
 
     def persist_batch(self, records: Iterable[Record], certificates: Iterable[bytes] = ()) -> None:
-        """Write records of others, and certificates, in one transaction."""
+        """Write other origins' records, and certificates, in one transaction."""
         batch, ders = list(records), list(certificates)
 
         def work(database: sqlite3.Connection) -> None:
@@ -221,11 +221,11 @@ class Store:
         self._index.ask(work)
 
     def remember(self, key: ArtifactKey, flag: str, sequence: int) -> None:
-        """Keep what a user decided about an artifact; sequence 0 forgets it."""
+        """Persist a user's decision about an artifact as a flag; sequence 0 clears the flag."""
         self._index.ask(lambda database: tables.put_flag(database, key, flag, sequence))
 
     def persist_spent(self, spent: Spent) -> None:
-        """Keep what has left of the byte budgets."""
+        """Persist how much of the byte budgets has been used."""
         self._index.ask(lambda database: tables.put_spent(database, spent))
 
     # --- publishing ---------------------------------------------------------------------------
@@ -240,33 +240,33 @@ class Store:
         inside: Path | None = None,
         recycle: bool = False,
     ) -> Prepared:
-        """Check and hash a user's file, or take a snapshot of a live database; its bytes are held from now.
+        """Validate and hash a user's file, or snapshot a live database, and retain its bytes.
 
-        It must lie below `inside`, if that is given, links in it notwithstanding. `recycle`: nobody pulls the
-        newest version of a database, so the snapshot before that may be written over.
+        If `inside` is given, `path` must resolve to a location below it. `recycle` means that no peer is
+        downloading the database's newest version, so the snapshot before that may be overwritten.
 
         Raises `UsageError`, `ArtifactRefused`, `SnapshotPostponed` or `StoreError`.
         """
         return self._publishing.prepare(kind, path, name, metadata or {}, progress, inside, recycle)
 
     def keep_copies(self) -> None:
-        """Copy what was published and will be written over, unless the disk is nearly full."""
+        """Make private copies of sources that are saved in place, unless the disk is nearly full."""
         if self._space.is_plenty():
             self._publishing.keep_copies()
 
     def make_whole(self, record: Record, wanted: Callable[[], bool] = lambda: True) -> None:
-        """Let `path_of` find a database of ours that was kept as changes; stops when it is not `wanted`.
+        """Expand our delta snapshot to a full file for `path_of`; stops once `wanted()` is False.
 
-        Raises `StoreError`, as when there is no room; the version then stays as it was.
+        Raises `StoreError`, for example if the disk is full; the version is then unchanged.
         """
         self._publishing.make_whole(record, wanted)
 
     def discard(self, prepared: Prepared) -> None:
-        """Let go of a source that nobody signs: refused, or unchanged."""
+        """Release a prepared source that will not be signed, because it was refused or is unchanged."""
         self._publishing.discard(prepared)
 
     def deleted_sources(self, files: int) -> list[Record]:
-        """Check about so many published files; return the versions that we hold although they are deleted."""
+        """Check about `files` published files; return the held versions whose source was deleted."""
         return self._sources.sweep(files)
 
     def is_given_up(self, record: Record) -> bool:
@@ -277,7 +277,7 @@ class Store:
         return False
 
     def source_of(self, kind: str, name: str) -> str | None:
-        """Return from which absolute path this name of ours was published last."""
+        """Return the absolute path from which we last published this name."""
         return self._index.read(partial(tables.publication, kind=kind, name=name), stale=True)
 
     def names_of(self, kind: str, path: Path) -> list[str]:
@@ -287,20 +287,20 @@ class Store:
     # --- serving --------------------------------------------------------------------------------
 
     def published_sources(self, kind: str, folder: Path) -> dict[str, tables.PublishedRow]:
-        """Return what lay below a folder when it was published under its name there; not for databases."""
+        """Return the files below `folder` that are published under their relative path; not databases."""
         return self._index.ask(partial(tables.published_sources, kind=kind, folder=str(folder)))
 
     def serves(self, record: Record, path: Path, signature: Signature) -> bool:
-        """Tell whether this version is served from our clone, or from the user's file as it was then."""
+        """Return whether this version is served from our clone, or from `path` with this signature."""
         place = self._holdings.version(record)
         if place is None or place.kind is PlaceKind.CLONE:
             return place is not None
         return place.kind is PlaceKind.USER and place.path == path and place.signature == signature
 
     def read_chunk(self, root: bytes, index: int, into: memoryview | None = None) -> memoryview:
-        """Return a chunk, proven; in `into` if that is given and long enough.
+        """Return a verified chunk, read into `into` if given; that buffer must be large enough.
 
-        Raises `ChunkMissing`, `ChunkChanged` (and `on_lost` is told), or another `StoreError`.
+        Raises `ChunkMissing`, `ChunkChanged` (after calling `on_lost`), or another `StoreError`.
         """
         length = self._holdings.length(root, index)
         complete = length is not None
@@ -318,9 +318,9 @@ class Store:
         return view
 
     def find_chunk(self, hash_: bytes, root: bytes = b"", index: int = 0) -> memoryview | None:
-        """Return the chunk that has this hash, proven, wherever it lies; None if it is not here.
+        """Return the verified chunk with this hash from any content; None if it is not stored.
 
-        It is found sooner if it is the one at this place of another version of the content `root`.
+        `root` and `index` are a hint: that position in other versions of `root` is tried first.
         """
         for other in self._holdings.other_versions(root):
             if self._holdings.manifests.has_chunk(other, index, hash_):
@@ -352,16 +352,16 @@ class Store:
         return found
 
     def cached_pages(self, root: bytes, places: Iterable[tuple[int, int]]) -> list[bytes] | None:
-        """Return the same if all are in memory, else None. This one never blocks."""
+        """Like `pages`, but return None unless all are in memory. Never blocks."""
         manifest = self._holdings.manifests.cached(root)
         found = [None if manifest is None else manifest.find_page(*place) for place in places]
         pages = [page for page in found if page is not None]
         return pages if len(pages) == len(found) else None
 
     def find_pages(self, pages: Iterable[tuple[int, int, bytes]], root: bytes = b"") -> dict[bytes, bytes]:
-        """Return those of the pages `(level, index, hash)` that any version brought here, by hash.
+        """Return, by hash, those of the pages `(level, index, hash)` that any stored manifest has.
 
-        One is found sooner if it is at that place of another version of the content `root`.
+        `root` is a hint: the same position in other versions of `root` is tried first.
         """
         found, hashes = {}, []
         versions = [self._holdings.manifests.cached(other) for other in self._holdings.other_versions(root)]
@@ -377,54 +377,55 @@ class Store:
     # --- receiving --------------------------------------------------------------------------------
 
     def reserve(self, record: Record) -> Manifest | None:
-        """Promise space for a whole version; return its manifest if it is here. Raises `NoRoom`."""
+        """Reserve space for a version; return its manifest if it is stored. Raises `NoRoom`."""
         return self._receiving.reserve(record)
 
     def older(self, record: Record) -> Manifest | None:
-        """Return the manifest of the version before, if that can be read here."""
+        """Return the manifest of a local version that can serve as the delta base, if any."""
         return self._receiving.older(record)
 
     def begin_partial(self, record: Record, manifest: Manifest, base: bytes = b"") -> tuple[int, int]:
         """Open or resume the partial file; return (have, copying) as bit sets. Then call `copy_local`.
 
-        Chunks may come as patches of the content `base`, which is here.
+        `base` is the root of the locally stored delta base, or empty for none.
         """
         return self._receiving.begin(record, manifest, base)
 
     def copy_local(self, root: bytes) -> Iterator[tuple[int, int]]:
-        """Copy what lies elsewhere in our store; yield (copied, failed) bit sets as it goes."""
+        """Copy the chunks that are available locally; periodically yield (copied, failed) bit sets."""
         return self._receiving.copy(root)
 
     def verify_and_write(self, root: bytes, index: int, data: memoryview, hash_: bytes | None) -> bool | None:
-        """Write a chunk that has this hash, which the manifest says too; False: its sender is to blame.
+        """Verify a chunk against the manifest, and against `hash_` if given, then write it.
 
-        Without `hash_` the manifest alone says it. What is shorter than the chunk is compressed; None: it is
-        a patch of an older chunk, which cannot be read any more.
+        Data shorter than the chunk is compressed or a delta. Returns True if the chunk was written, False if
+        the sender sent wrong data, and None if the delta base can no longer be read.
 
-        Raises `ChunkMissing` when this version is no longer received, `StoreError` when the disk refuses.
+        Raises `ChunkMissing` if the download has ended, and `StoreError` on a disk error.
         """
         return self._receiving.write(root, index, data, hash_)
 
     def finalise(self, record: Record, keep_predecessor: bool = False) -> Path:
-        """Make a whole version visible, synced; return its path.
+        """Sync a complete download and make it visible; return its path.
 
-        Raises `ArtifactRefused` when its content is to blame, `StoreError` when the disk is.
+        Raises `ArtifactRefused` if the content is invalid, and `StoreError` on a disk error.
         """
         return only(self.finalise_all([(record, keep_predecessor)]))
 
     def finalise_all(self, versions: Iterable[tuple[Record, bool]]) -> list[Path | Exception]:
-        """Do the same for versions of different artifacts, which share syncs; an error is returned."""
+        """Finalise versions of different artifacts with shared syncs; errors are returned, not raised."""
         return self._receiving.finalise(versions)
 
     def abandon(self, root: bytes, keep: bool) -> None:
-        """Stop receiving; `keep` what was verified for another time."""
+        """Stop a download; with `keep`, retain its verified chunks for resuming."""
         self._receiving.abandon(root, keep)
 
     def drop(self, record: Record, superseded: bool = False, evicted: bool = False) -> bool:
-        """Delete a version; False if it is pinned or not here. A user's file is never deleted.
+        """Delete a version; return False if it is pinned or not stored. A user's file is never deleted.
 
-        `superseded`: if it is ours, its bytes stay until the next one is, for those who need only changes.
-        `evicted`: `keep` lets it go, pinned or not, and its room is wanted back.
+        With `superseded`, our own version stays on disk as a delta base until the next one is superseded.
+        With `evicted` (by the `keep` policy), it is deleted even if pinned, and no spare or delta base is
+        kept.
         """
         place = self._holdings.version(record)
         # A copy of our own version in replicas/ (after a rollback) must give up its path.
@@ -444,11 +445,11 @@ class Store:
     # --- housekeeping --------------------------------------------------------------------------------
 
     def scrub_next(self, budget: int, only_unsure: bool = False) -> Scrubbed:
-        """Read about `budget` bytes of our copies again and compare them with what was signed."""
+        """Hash about `budget` bytes of our copies again and compare them with their manifests."""
         return self._scrubber.scrub(budget, only_unsure)
 
     def sweep_next(self, files: int) -> tuple[str, ...]:
-        """Compare about so many files with their signatures; return what was found damaged."""
+        """Compare about `files` files with their signatures; return the damage found."""
         return self._scrubber.sweep(files)
 
     def awaiting_repair(self) -> list[Record]:
@@ -456,7 +457,7 @@ class Store:
         return self._holdings.damaged_records()
 
     def give_up_repair(self, record: Record, keep: bool) -> None:
-        """Delete such a replica, or with `keep` move it to damaged/."""
+        """Delete a damaged replica, or with `keep` move it to damaged/."""
         try:
             self._holdings.give_up_repair(record, keep)
         except OSError as problem:
@@ -490,7 +491,7 @@ class Store:
         return True
 
     def signature_of(self, record: Record) -> Signature | None:
-        """Return what our copy looked like when it was verified; None while it awaits that. Never blocks."""
+        """Return our copy's signature as of its verification; None if it is unverified. Never blocks."""
         place = self._holdings.version(record)
         return None if place is None or place.unsure else place.signature
 
@@ -524,14 +525,14 @@ class Store:
         return self._strays.may_have(record)
 
     def adopt(self, record: Record) -> Path | None:
-        """Hash that file, and hold it if it is this version; return its path."""
+        """Hash the unknown file (see `may_adopt`), and adopt it if it is this version; return its path."""
         place = self._strays.adopt(record)
         if place is not None and place.listing is not None:
             self._receiving.lead_to(record, place)
         return None if place is None else place.path
 
     def trouble(self) -> str | None:
-        """Return what keeps this store from its work, and what to do about it; None if it can be written."""
+        """Probe the disk; return why the store cannot be written and what to do, or None if it can."""
         data = self._layout.data
         if self._is_gone():
             return f"{data} or its lock was removed, or another lies there: restart this peer"
@@ -550,31 +551,31 @@ class Store:
         return None
 
     def _is_gone(self) -> bool:
-        """Tell whether the data folder was removed, or another lies, or is mounted, where it was."""
+        """Return whether the data folder was removed, replaced or mounted over."""
         try:
             found = (self._layout.data / "lock").stat()
         except FileNotFoundError:
             return True
         except OSError:
-            return False  # A disk in trouble: whoever reads and writes tells of it.
+            return False  # A disk error, which reads and writes will report.
         return not os.path.samestat(found, os.fstat(self._lock.fileno()))
 
     def disk_use(self) -> DiskUse | None:
-        """Return how full the disk is; None if it does not tell. Spares count as free: they go when asked."""
+        """Return the disk usage, or None if unknown. Spares count as free, since they can be evicted."""
         found, spares = disk_use(self._layout.data), self._spares.length
         return None if found is None else DiskUse(max(0, found.used - spares), found.free + spares)
 
     def listing(self, record: Record) -> Listing | None:
-        """Return what is in a folder, if it is known here; None for a file."""
+        """Return a folder's listing if the index has it; None for a file."""
         return self._holdings.listing(record)
 
     def path_of(self, record: Record) -> Path | None:
-        """Return where this version can be opened, None if it is not here or not as one file."""
+        """Return the path of this version; None if it is not stored, or stored only as a delta."""
         place = self._holdings.version(record)
         return place.path if place is not None and place.own is None else None
 
     def close(self) -> None:
-        """Sync what is in progress, end the helper and the index, and unlock."""
+        """Sync partial downloads, stop the snapshot helper, close the index and release the lock."""
         self._receiving.close()
         self._helper.close()
         self._holdings.close()

@@ -1,6 +1,6 @@
-"""The tables of index.db: records, copies, partial files and sources; those of manifests in `manifests.py`.
+"""The schema of index.db, and queries for records, copies, partial files and sources.
 
-All functions are run by `Index`, and take its connection.
+Manifest queries are in `manifests.py`. All functions are run by `Index`, and take its connection.
 """
 
 import json
@@ -38,25 +38,25 @@ CREATE TABLE sources(kind TEXT, path TEXT, signature BLOB, root BLOB, found TEXT
 CREATE TABLE publications(kind TEXT, name TEXT, path TEXT, PRIMARY KEY(kind, name));
 """
 
-# Came later: made when an older index is opened, so that its format need not change.
+# Tables added after the first release. They are created on open, so the format number need not change.
 LATER: Final = (
     """CREATE TABLE IF NOT EXISTS marks(
     kind TEXT, origin TEXT, name TEXT, mark TEXT, sequence INTEGER, PRIMARY KEY(kind, origin, name, mark))
     WITHOUT ROWID""",
-    # What a place of the kind `changes` has of its own, and the whole file that has the rest.
+    # Delta files: the chunks that each stores itself, and the base file that has the rest.
     """CREATE TABLE IF NOT EXISTS changes(
     root BLOB PRIMARY KEY, own BLOB, base BLOB, path TEXT, size INTEGER, mtime INTEGER, ctime INTEGER,
     inode INTEGER) WITHOUT ROWID""",
-    # Pages of manifests that have most hashes in common; a page without a row is the first of its family.
+    # Groups manifest pages that share most hashes; a page without a row is the first of its family.
     "CREATE TABLE IF NOT EXISTS page_families(page INTEGER PRIMARY KEY, family INTEGER)",
     "CREATE INDEX IF NOT EXISTS pages_by_family ON page_families(family)",
-    # As `chunk_pages`, for the pages of large manifests: only a sample of their hashes.
+    # Like `chunk_pages`, for large manifests: indexes only a sample of their hashes.
     """CREATE TABLE IF NOT EXISTS sampled_chunks(
     prefix INTEGER, page INTEGER, PRIMARY KEY(prefix, page)) WITHOUT ROWID""",
-    # The pages of large manifests. One with a `base` is stored as what changed since that page, which stays.
+    # The pages of large manifests. One with a `base` is stored as a delta of that page.
     "CREATE TABLE IF NOT EXISTS page_chains(page INTEGER PRIMARY KEY, base INTEGER, room INTEGER)",
     "CREATE INDEX IF NOT EXISTS pages_by_base ON page_chains(base)",
-    # What the files of a content are that is a folder; and, where a user has it, when each was seen last.
+    # The listing of each folder; for a user's own folder, also its files' signatures (`looks`).
     "CREATE TABLE IF NOT EXISTS folders(root BLOB PRIMARY KEY, listing BLOB, looks BLOB)",
     # The listings of superseded folders that are not deleted yet.
     """CREATE TABLE IF NOT EXISTS old_folders(
@@ -68,7 +68,7 @@ LATER: Final = (
 
 @dataclass(frozen=True, slots=True)
 class HoldingRow:
-    """A copy as the index remembers it; `path` is relative to the data folder where it is inside."""
+    """The index row of a copy; `path` is relative to the data folder if it is inside it."""
 
     record: Record
     place: str
@@ -79,7 +79,7 @@ class HoldingRow:
 
 @dataclass(frozen=True, slots=True)
 class ChangesRow:
-    """Which chunks of `root` a sparse file has, and where the content `base`, which has the rest, lies."""
+    """The index row of a delta file: its `own` chunks, and the root, path and signature of its base."""
 
     root: bytes
     own: bytes
@@ -90,7 +90,7 @@ class ChangesRow:
 
 @dataclass(frozen=True, slots=True)
 class PartialRow:
-    """A file in progress as the index remembers it: its inode, and the chunks that were synced."""
+    """The index row of a partial file: its inode and its synced chunks."""
 
     record: Record
     inode: int
@@ -99,7 +99,7 @@ class PartialRow:
 
 @dataclass(frozen=True, slots=True)
 class SourceRow:
-    """What was found in a user's file when it was last published."""
+    """The signature, root and inspection result of a user's file when it was last published."""
 
     signature: bytes
     root: bytes
@@ -111,17 +111,17 @@ class SourceRow:
 
 
 def store_id(database: sqlite3.Connection) -> bytes:
-    """Return the 8 bytes with which this index was born."""
+    """Return the store id: 8 random bytes chosen when this index was created."""
     return bytes(database.execute("SELECT value FROM meta WHERE key = 'store'").fetchone()[0])
 
 
 def has_published(database: sqlite3.Connection, store: bytes) -> bool:
-    """Tell whether this store ever published; until then it may have lost history."""
+    """Return whether this store has published anything; until then it may have lost its history."""
     return database.execute("SELECT 1 FROM records WHERE store = ? LIMIT 1", (store,)).fetchone() is not None
 
 
 def last_boot(database: sqlite3.Connection) -> int:
-    """Return the number of the latest start that is on disk."""
+    """Return the last persisted boot number."""
     return int(database.execute("SELECT value FROM meta WHERE key = 'boot'").fetchone()[0])
 
 
@@ -133,10 +133,10 @@ def put_boot(database: sqlite3.Connection, boot: int) -> None:
 
 
 def put_record(database: sqlite3.Connection, record: Record) -> None:
-    """Keep a record; older ones of its artifact go unless a copy or a partial file needs them.
+    """Store a record, and delete older records of its artifact unless we hold their copy.
 
-    Of different records of one sequence two stay, as in the catalog: one is the proof against the
-    other, and whoever signs thousands for one sequence fills no disk.
+    As in the catalog, at most two different records are kept per sequence: two prove equivocation, and an
+    origin that signs thousands for one sequence cannot fill the disk.
     """
     key, packed = record.key, record.packed
     query = "SELECT packed FROM records WHERE kind = ? AND origin = ? AND name = ? LIMIT 2"
@@ -162,7 +162,7 @@ def _drop_older(database: sqlite3.Connection, key: ArtifactKey) -> None:
 
 
 def records(database: sqlite3.Connection) -> tuple[Record, ...]:
-    """Return every record; what cannot be read is left out and comes back from other peers."""
+    """Return every record. Unreadable ones are skipped; peers will send them again."""
     found = []
     for (packed,) in database.execute("SELECT packed FROM records ORDER BY kind, origin, name, sequence"):
         try:
@@ -180,11 +180,11 @@ def certificates(database: sqlite3.Connection) -> tuple[bytes, ...]:
     return tuple(bytes(der) for (der,) in database.execute("SELECT der FROM certificates"))
 
 
-# --- what users decided about single artifacts ----------------------------------------------
+# --- flags and budgets ----------------------------------------------------------------------------
 
 
 def put_flag(database: sqlite3.Connection, key: ArtifactKey, flag: str, sequence: int) -> None:
-    """Keep a persisted flag; sequence 0 forgets it. Their table has its name from format 1."""
+    """Store a flag; sequence 0 deletes it. The table keeps the name `marks` from format 1."""
     if sequence:
         database.execute("INSERT OR REPLACE INTO marks VALUES(?, ?, ?, ?, ?)", (*key, flag, sequence))
     else:
@@ -194,13 +194,13 @@ def put_flag(database: sqlite3.Connection, key: ArtifactKey, flag: str, sequence
 
 
 def put_spent(database: sqlite3.Connection, spent: Spent) -> None:
-    """Keep what has left of the byte budgets."""
+    """Store how much of the byte budgets has been used."""
     numbers = json.dumps([spent.day, spent.today, spent.this_month])
     database.execute("INSERT OR REPLACE INTO meta VALUES('spent', ?)", (numbers,))
 
 
 def spent(database: sqlite3.Connection) -> Spent:
-    """Return what had left of the byte budgets."""
+    """Return how much of the byte budgets has been used."""
     row = database.execute("SELECT value FROM meta WHERE key = 'spent'").fetchone()
     return Spent() if row is None else Spent(*json.loads(row[0]))
 
@@ -215,7 +215,7 @@ def flags(database: sqlite3.Connection) -> tuple[tuple[ArtifactKey, str, int], .
 
 
 def put_holding(database: sqlite3.Connection, row: HoldingRow) -> None:
-    """Remember a copy, and the record that it is a copy of."""
+    """Store a copy's row and its record."""
     database.execute(
         "INSERT OR REPLACE INTO holdings VALUES(?, ?, ?, ?, ?, ?, ?, ?, ?)",
         (row.record.hash, row.record.root, row.place, row.path, *row.signature, row.pinned),
@@ -224,7 +224,7 @@ def put_holding(database: sqlite3.Connection, row: HoldingRow) -> None:
 
 
 def drop_holding(database: sqlite3.Connection, record: Record) -> None:
-    """Forget a copy; its record goes too unless it is the newest of its artifact."""
+    """Delete a copy's row, and its record unless that is the newest of its artifact."""
     database.execute("DELETE FROM holdings WHERE record = ?", (record.hash,))
     database.execute(
         "DELETE FROM changes WHERE root = ? AND root NOT IN (SELECT root FROM holdings)", (record.root,)
@@ -250,7 +250,7 @@ def holdings(database: sqlite3.Connection) -> Iterator[HoldingRow]:
 
 
 def put_changes(database: sqlite3.Connection, row: ChangesRow) -> None:
-    """Remember on what a sparse copy leans, for as long as there is a copy of this root."""
+    """Store a delta file's row, which stays as long as any copy of its root does."""
     database.execute(
         "INSERT OR REPLACE INTO changes VALUES(?, ?, ?, ?, ?, ?, ?, ?)",
         (row.root, row.own, row.base, row.path, *row.signature),
@@ -258,7 +258,7 @@ def put_changes(database: sqlite3.Connection, row: ChangesRow) -> None:
 
 
 def changes(database: sqlite3.Connection) -> dict[bytes, ChangesRow]:
-    """Return all of them by root."""
+    """Return the rows of all delta files, by root."""
     query = "SELECT root, own, base, path, size, mtime, ctime, inode FROM changes"
     return {
         bytes(root): ChangesRow(bytes(root), bytes(own), bytes(base), path, Signature(*signature))
@@ -272,7 +272,7 @@ def put_header(database: sqlite3.Connection, root: bytes, header: bytes) -> None
 
 
 def header(database: sqlite3.Connection, root: bytes) -> bytes | None:
-    """Return what `put_header` kept."""
+    """Return the stored header of a database."""
     row = database.execute("SELECT header FROM headers WHERE root = ?", (root,)).fetchone()
     return None if row is None else bytes(row[0])
 
@@ -286,7 +286,7 @@ def put_folder(database: sqlite3.Connection, root: bytes, listing: bytes, looks:
 
 
 def folder(database: sqlite3.Connection, root: bytes) -> tuple[bytes, bytes] | None:
-    """Return what `put_folder` kept."""
+    """Return a folder's packed listing and file signatures."""
     row = database.execute("SELECT listing, looks FROM folders WHERE root = ?", (root,)).fetchone()
     return None if row is None else (bytes(row[0]), bytes(row[1]))
 
@@ -312,7 +312,7 @@ def folder_keys(database: sqlite3.Connection) -> list[ArtifactKey]:
     return [ArtifactKey(*key) for key in database.execute(query)]
 
 
-# --- files in progress --------------------------------------------------------------------
+# --- partial files --------------------------------------------------------------------------------
 
 
 def put_partial(database: sqlite3.Connection, row: PartialRow) -> None:
@@ -323,7 +323,7 @@ def put_partial(database: sqlite3.Connection, row: PartialRow) -> None:
 
 
 def set_have(database: sqlite3.Connection, root: bytes, have: bytes) -> None:
-    """Note which chunks are surely on disk."""
+    """Record which chunks of a partial file are durable."""
     database.execute("UPDATE partials SET have = ? WHERE root = ?", (have, root))
 
 
@@ -332,7 +332,7 @@ def drop_partial(database: sqlite3.Connection, root: bytes) -> None:
 
 
 def partials(database: sqlite3.Connection) -> list[PartialRow]:
-    """Return every file in progress."""
+    """Return the rows of all partial files."""
     found = []
     for packed, inode, have in database.execute("SELECT record, inode, have FROM partials").fetchall():
         try:
@@ -353,7 +353,7 @@ def put_source(database: sqlite3.Connection, kind: str, path: str, row: SourceRo
 
 
 def source(database: sqlite3.Connection, kind: str, path: str) -> SourceRow | None:
-    """Return what the file at `path` was when it was last published as this kind."""
+    """Return the state of the file at `path` when it was last published as this kind."""
     query = "SELECT signature, root, found FROM sources WHERE kind = ? AND path = ?"
     row = database.execute(query, (kind, path)).fetchone()
     if row is None:
@@ -364,7 +364,7 @@ def source(database: sqlite3.Connection, kind: str, path: str) -> SourceRow | No
 
 @dataclass(frozen=True, slots=True)
 class PublishedRow:
-    """A user's file as it was when it was published under its name in a folder."""
+    """The state of a user's file when it was published under its path relative to a folder."""
 
     signature: Signature
     root: bytes
@@ -372,7 +372,7 @@ class PublishedRow:
 
 
 def published_sources(database: sqlite3.Connection, kind: str, folder: str) -> dict[str, PublishedRow]:
-    """Return the files below `folder` by their names in it, if they are published under these."""
+    """Return the files below `folder` that are published under their relative path, by that name."""
     query = """SELECT name, signature, root, found FROM publications JOIN sources USING (kind, path)
                WHERE kind = ? AND path = ? || '/' || rtrim(name, '/')"""
     return {
@@ -392,7 +392,7 @@ def publications_from(database: sqlite3.Connection, kind: str, path: str) -> lis
 
 
 def publications(database: sqlite3.Connection) -> dict[tuple[str, str], str]:
-    """Return from which path we last published each (kind, name)."""
+    """Return the path from which we last published each (kind, name)."""
     return {
         (kind, name): path
         for kind, name, path in database.execute("SELECT kind, name, path FROM publications")
@@ -400,7 +400,7 @@ def publications(database: sqlite3.Connection) -> dict[tuple[str, str], str]:
 
 
 def publication(database: sqlite3.Connection, kind: str, name: str) -> str | None:
-    """Return from which path we last published this name."""
+    """Return the path from which we last published this name."""
     query = "SELECT path FROM publications WHERE kind = ? AND name = ?"
     row = database.execute(query, (kind, name)).fetchone()
     return None if row is None else str(row[0])

@@ -33,7 +33,7 @@ def damaged(data: Path) -> list[Damaged]:
     found = []
     for path in sorted(_children(data / "damaged")):
         is_copy = path.name.startswith(("replicas-", "snapshots-", "published-", "partial-"))
-        is_cut = len(path.name.encode(errors="replace")) > 190  # It has lost its beginning.
+        is_cut = len(path.name.encode(errors="replace")) > 190  # The prefix may have been truncated.
         found.append(Damaged(path, _size(path, set()), (is_copy or is_cut) and not path.name.endswith("@0")))
     return found
 

@@ -14,7 +14,7 @@ from ringgossip.storage.index import Index
 
 @pytest.fixture
 def index(tmp_path, monkeypatch):
-    monkeypatch.setattr("ringgossip.storage.index._LATER_SECONDS", 60.0)
+    monkeypatch.setattr("ringgossip.storage.index._COMMIT_DELAY", 60.0)
     opened = Index.open(tmp_path / "index.db", bytes(8))
     opened.ask(lambda database: database.execute("CREATE TABLE numbers(number UNIQUE)"))
     yield opened
@@ -58,7 +58,7 @@ def test_all_whose_transaction_a_full_disk_ended_hear_of_it(index):
 
 
 def test_what_nobody_waits_for_is_committed_a_moment_later(index, monkeypatch):
-    monkeypatch.setattr("ringgossip.storage.index._LATER_SECONDS", 0.01)
+    monkeypatch.setattr("ringgossip.storage.index._COMMIT_DELAY", 0.01)
     committed = threading.Event()
     index.read(
         lambda database: database.set_trace_callback(lambda said: said == "COMMIT" and committed.set())

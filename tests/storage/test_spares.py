@@ -226,7 +226,7 @@ def test_an_evicted_artifact_leaves_no_spare(receiver: Receiver) -> None:
 def test_spares_go_when_the_disk_fills_up(receiver: Receiver, monkeypatch: pytest.MonkeyPatch) -> None:
     receiver.receive(SECOND)
     assert receiver.store._spares.length == SIZE
-    monkeypatch.setattr("ringgossip.storage.layout._PLENTY", 1.0)
+    monkeypatch.setattr("ringgossip.storage.layout._MIN_FREE_FRACTION", 1.0)
     receiver.store._spares.tidy()
     assert receiver.spares == []
     receiver.receive(THIRD)

@@ -1,1 +1,1 @@
-"""Snapshots of databases that are being written: taken in a helper process, and kept in the store."""
+"""Snapshots of live databases: taken by a helper process, and kept in the store."""

@@ -1,4 +1,4 @@
-"""Store only what changed since the previous snapshot."""
+"""Incremental snapshots: read and store only what changed since the previous snapshot."""
 
 import os
 import sqlite3
@@ -16,36 +16,35 @@ from ringgossip.storage.disk import copy_range, prefetch, read_at, write_at, wri
 from ringgossip.storage.snapshots.reader import reading
 
 # --- which pages changed ----------------------------------------------------------------------
+# Determine from the WAL alone which pages of a live database changed since its last snapshot.
 #
-# Read from the WAL alone which pages of a live database changed since its last snapshot.
+# Each commit appends its changed pages to the WAL as frames, so the new changes are the frames after the last
+# one seen. Once all frames are checkpointed, the next writer resets the WAL and overwrites it from the start.
+# The first salt in the header counts these resets, and each frame carries the salts of its generation, so the
+# surviving frames of the previous generation can still be read. SQLite's transaction counter shows whether
+# any were missed: it must match the number of commit frames found.
 #
-# Each commit appends the pages that it changed to the WAL as frames, so what is new are the frames behind
-# those that were seen last. When all of them are in the database file, the next writer begins the WAL anew
-# and writes over them from the start. The first salt of its header counts these resets, and each frame has
-# the salts of its time, so what is left of the time before can still be read. That this was all of it tells
-# SQLite's counter of transactions: there must be as many commits.
+# A busy writer resets its WAL every few seconds, so a large database's WAL is polled between snapshots.
 #
-# A busy writer resets its WAL every few seconds, so that of a large database is polled between snapshots.
-#
-# Whenever something may have been missed (two resets, frames written over, a WAL that was cut or made anew)
-# every page counts as changed. No lock is taken, so no writer is held up.
+# Whenever something may have been missed (two resets, overwritten frames, a truncated or recreated WAL),
+# every page counts as changed. No lock is taken, so writers are never blocked.
 #
 # Source: SQLite, "WAL-mode File Format", sections 2.1, 2.2 and 4.
 
-HEADER_BYTES: Final = 48  # of the WAL's index, twice at the beginning of the `-shm`
+HEADER_BYTES: Final = 48  # the WAL-index header, stored twice at the start of the `-shm`
 _HEADER: Final = struct.Struct("=IIIBBHII8s8s8s")
 _WAL_HEADER_BYTES: Final = 32
-_SALTED_FRAME: Final = struct.Struct(">II8s")  # its page, the size after a commit, the salts of its time
+_SALTED_FRAME: Final = struct.Struct(">II8s")  # page number, database size after a commit, salts
 _FRAME_HEADER_BYTES: Final = 24
-_ATTEMPTS: Final = 10  # The two copies are written one after the other.
-_MOST_FRAMES: Final = 1 << 18  # With more it is as quick to read the database.
+_ATTEMPTS: Final = 10  # retries, because the two header copies are not written atomically
+_MAX_FRAMES: Final = 1 << 18  # With more frames, reading the whole database is as fast.
 
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """So many frames were committed since the WAL began anew with these salts."""
+    """The end of the WAL: `frames` frames are committed in the generation identified by `salts`."""
 
-    transactions: int  # since somebody was the first to open the database
+    transactions: int  # counted since the first connection opened the database
     salts: bytes
     frames: int
     page_size: int
@@ -56,7 +55,7 @@ class Position:
 
 
 def read_position(index: int) -> Position | None:
-    """Return where the WAL ends, from the open `-shm`; None while that is written or makes no sense."""
+    """Read the end of the WAL from the open `-shm`; None if its header is being written or invalid."""
     for _attempt in range(_ATTEMPTS):
         found = os.pread(index, 2 * HEADER_BYTES, 0)
         first = found[:HEADER_BYTES]
@@ -80,7 +79,7 @@ def _checksum(data: bytes) -> bytes:
 
 @dataclass(slots=True)
 class Changes:
-    """The numbers of pages that changed, from 1 on; `missed`: any other may have changed too."""
+    """The changed page numbers (1-based). If `missed` is set, any other page may have changed too."""
 
     pages: set[int] = field(default_factory=set)
     missed: bool = False
@@ -91,20 +90,24 @@ class Changes:
 
 
 class WalTracker:
-    """Follows the WAL of one database. `index` is its `-shm`, if there is one: closing it drops locks."""
+    """Tracks the changed pages in one database's WAL.
 
-    __slots__ = ("_at", "_file", "_fresh", "_in_vain", "_since", "_wal")
+    `index` arguments are a descriptor of the `-shm`, or None. The caller owns that descriptor, because
+    closing any descriptor of the file drops this process's locks on it.
+    """
+
+    __slots__ = ("_at", "_failed_polls", "_file", "_fresh", "_since", "_wal")
 
     def __init__(self, wal: Path) -> None:
         self._wal = wal
         self._at: Position | None = None
-        self._file = (0, 0)  # which file the WAL was
-        self._since = Changes(missed=True)  # the last snapshot, until the one under way began
-        self._fresh = Changes()  # since then
-        self._in_vain = 0  # polls in a row
+        self._file = (0, 0)  # the WAL's (device, inode)
+        self._since = Changes(missed=True)  # from the last snapshot to the start of the current one
+        self._fresh = Changes()  # since the start of the current snapshot
+        self._failed_polls = 0  # consecutive failed polls
 
     def begin(self, index: int | None) -> None:
-        """A snapshot, or another try at it, begins: what is committed from now on may not be in it."""
+        """Mark the start of a snapshot attempt; later commits may be missing from that snapshot."""
         self.look(index)
         self._since.add(self._fresh)
         self._fresh = Changes()
@@ -117,35 +120,35 @@ class WalTracker:
         return self._since.pages | self._fresh.pages
 
     def finish(self) -> None:
-        """The snapshot was made: the next one is compared with it."""
+        """Mark the snapshot as complete, making it the reference for the next one."""
         self._since, self._fresh = self._fresh, Changes()
 
     def look(self, index: int | None) -> None:
-        """Note what was committed since the last look; if that cannot be told, anything may have been."""
+        """Record the pages committed since the last call; set `missed` if they cannot be determined."""
         now, file = self._where(index)
         if not self._advance(now, file):
             self._fresh.missed, self._at, self._file = True, now, file
 
     def poll(self, index: int) -> bool:
-        """Look between two snapshots, before frames are written over; return whether anything happened.
+        """Read new frames between snapshots, before they are overwritten; return whether the WAL moved.
 
-        A writer may be half through a reset just now: nothing counts as missed at the first tries.
+        A writer may be in the middle of a reset, so the first few failures do not set `missed`.
         """
         if read_position(index) == self._at:
             return False
-        self._in_vain = 0 if self._advance(*self._where(index)) else self._in_vain + 1
-        if self._in_vain >= _ATTEMPTS:
-            self._in_vain = 0
+        self._failed_polls = 0 if self._advance(*self._where(index)) else self._failed_polls + 1
+        if self._failed_polls >= _ATTEMPTS:
+            self._failed_polls = 0
             self.look(index)
         return True
 
     @property
     def missed(self) -> bool:
-        """Whether the next snapshot has to read everything, so that it is no use to look until then."""
+        """Whether the next snapshot must read everything, which makes polling pointless until then."""
         return self._fresh.missed
 
     def _where(self, index: int | None) -> tuple[Position | None, tuple[int, int]]:
-        """Return where the WAL ends, and which file it is."""
+        """Return the end of the WAL, and its (device, inode)."""
         try:
             found = self._wal.stat()
             return None if index is None else read_position(index), (found.st_dev, found.st_ino)
@@ -162,10 +165,10 @@ class WalTracker:
         return True
 
     def _follow(self, before: Position, now: Position) -> bool:
-        """Note the pages of all frames between two positions; False if some cannot be known any more."""
+        """Record the pages of all frames between two positions; return False if some are lost."""
         with self._wal.open("rb", buffering=0) as file:
             wal = file.fileno()
-            # A program that has the database for itself writes its WAL, and not the `-shm`.
+            # A program in exclusive locking mode writes the WAL without updating the `-shm`.
             if os.pread(wal, _WAL_HEADER_BYTES, 0)[16:24] != now.salts:
                 return False
             if now.salts == before.salts:
@@ -179,12 +182,13 @@ class WalTracker:
             return rest + commits == (now.transactions - before.transactions) % 2**32
 
     def _note(self, wal: int, first: int, least: int, time: Position) -> int | None:
-        """Note the frames of one time from `first` on; return how many of them commit, before `least` or all.
+        """Record the frames of the generation `time`, starting at `first`; return the number of commits.
 
-        None: there are fewer than `least`, since the WAL began anew while we read.
+        Only commits before frame `least` are counted, or all if `first == least`. Returns None if there are
+        too many frames, or fewer than `least` because the WAL was reset during the read.
         """
         commits = 0
-        for number in range(first, least + _MOST_FRAMES):
+        for number in range(first, least + _MAX_FRAMES):
             frame = _read_frame(wal, number, time.page_size)
             if frame is None or frame[2] != time.salts:
                 return commits if number >= least else None
@@ -195,9 +199,9 @@ class WalTracker:
 
 
 def _read_frame(wal: int, number: int, page_size: int) -> tuple[int, int, bytes] | None:
-    """Return page, size after a commit, and salts of a whole frame; None behind the last one."""
+    """Return a frame's page number, size after commit and salts; None past the last complete frame."""
     at = _WAL_HEADER_BYTES + number * (_FRAME_HEADER_BYTES + page_size)
-    header = os.pread(wal, _SALTED_FRAME.size, at)  # A writer may cut the file at any moment.
+    header = os.pread(wal, _SALTED_FRAME.size, at)  # A writer may truncate the file at any time.
     if len(header) < _SALTED_FRAME.size or os.fstat(wal).st_size < at + _FRAME_HEADER_BYTES + page_size:
         return None
     page, size, salts = _SALTED_FRAME.unpack(header)
@@ -205,7 +209,7 @@ def _read_frame(wal: int, number: int, page_size: int) -> tuple[int, int, bytes]
 
 
 def length_in_use(wal: int) -> int:
-    """Return how much of a WAL was written since it began anew; what follows is older."""
+    """Return the length in bytes of the WAL's current generation; later frames are stale."""
     header = os.pread(wal, _WAL_HEADER_BYTES, 0)
     page_size = int.from_bytes(header[8:12], "big")
     number = 0
@@ -214,37 +218,36 @@ def length_in_use(wal: int) -> int:
     return _WAL_HEADER_BYTES + number * (_FRAME_HEADER_BYTES + page_size)
 
 
-# --- keeping changes --------------------------------------------------------------------------
+# --- storing deltas -------------------------------------------------------------------------------
+# The new snapshot is a sparse file with the changed chunks at their original offsets. The other chunks are
+# read from an earlier full snapshot, the base, which is kept as long as it is needed (`storage/holdings.py`).
+# A base is never modified, so a later snapshot cannot corrupt a published one.
 #
-# The new snapshot is a sparse file that has the changed chunks at their places. The others are read from a
-# whole snapshot before it, the base, which stays for as long as it is needed (`storage/holdings.py`). A base
-# is never written again, so nothing that was published can be torn by what comes after it.
+# An older snapshot file that is no longer needed, sparse or full, is updated in the same way: chunks that it
+# is known to contain are neither read nor written.
 #
-# The file of an older snapshot that nobody needs is brought up to date in the same way, be it sparse or
-# whole: what is known to lie there is neither read nor written.
-#
-# A database in WAL mode is never copied whole for that. Where its WAL tells which pages changed since the
-# last snapshot (see above), only these are read, and what differs from the base. Else each chunk of
-# its file is read and hashed, and written only if it differs, or if a page in it is in the WAL too. SQLite
-# then brings our copy of the WAL into our sparse file, and those chunks are hashed again. Games are counted
-# meanwhile, in the same state (`reader.py`). 1 GiB copied to be looked at cost 2.2 CPU seconds, and 1.5 so
-# (measured).
+# A database in WAL mode is never copied in full for this. If its WAL shows which pages changed since the last
+# snapshot (see above), only those are read, plus the chunks that differ from the base. Otherwise every chunk
+# is read and hashed, and written only if it differs or has a page in the WAL. SQLite then checkpoints our
+# copy of the WAL into our sparse file, and those chunks are hashed again. Meanwhile the games are counted in
+# the same committed state (`reader.py`). Measured per GiB: 1.5 CPU seconds, against 2.2 for making a full
+# copy and examining that.
 #
 # Source: SQLite, "WAL-mode File Format", sections 2.1 and 4.
 
-# Above this share of changed chunks a whole snapshot is kept: it is the base of those that follow.
+# Above this fraction of changed chunks, a full snapshot is kept and becomes the next base.
 LARGEST_SHARE: Final = 0.5
-# With so many in one version it would be kept whole after a few anyway, and whole files are renewed cheaply.
-_MUCH_AT_ONCE: Final = 0.1
+# Above this fraction per version, a full snapshot would soon be needed anyway, and is cheap to recycle.
+_MAX_SHARE_PER_VERSION: Final = 0.1
 READERS: Final = 2
-_FRAME: Final = struct.Struct(">II")  # its page, and if it commits, how many pages there are then
+_FRAME: Final = struct.Struct(">II")  # page number; for a commit, the database size in pages
 _STEP_BYTES: Final = 1 << 20
 _CHECK_STEPS: Final = 8
 _UNKNOWN: Final = bytes(HASH_BYTES)  # until `settle` hashes the chunk
 
 
 def copy_changed(whole: Path, sparse: Path, size: int, chunk_size: int, changed: list[int]) -> None:
-    """Fill the new file `sparse` with these chunks of `whole`, at the same places; raises `OSError`."""
+    """Copy these chunks of `whole` to the same offsets in the new file `sparse`; raises `OSError`."""
     with whole.open("rb", buffering=0) as source, sparse.open("r+b", buffering=0) as target:
         os.ftruncate(target.fileno(), size)
         for index in changed:
@@ -254,20 +257,20 @@ def copy_changed(whole: Path, sparse: Path, size: int, chunk_size: int, changed:
 
 @dataclass(slots=True)
 class Gathering:
-    """Brings what changed since `base`, the hashes of a whole snapshot's chunks, into a sparse file.
+    """Copies the chunks that differ from `base` (a full snapshot's chunk hashes) into a sparse file.
 
-    Without a base the file becomes whole.
+    Without a base, the result is a full file.
     """
 
     base: bytes
     chunk_size: int
-    look: Callable[[sqlite3.Connection], None]  # at the state that is copied
-    before: bytes = b""  # The hashes of the last snapshot's chunks, if what changed since is known.
-    there: bytes = b""  # The hashes of the chunks that the file has, or of the base where it has none.
-    often: bool = False  # More snapshots will follow soon, and be written over the ones before.
+    look: Callable[[sqlite3.Connection], None]  # called with a connection to the state being copied
+    before: bytes = b""  # The last snapshot's chunk hashes, if the changes since then are known.
+    there: bytes = b""  # Chunk hashes of the recycled target file, or of its base where it has holes.
+    often: bool = False  # More snapshots will follow soon and will recycle earlier files.
     hashes: bytearray = field(default_factory=bytearray)
-    whole: bool = False  # so much had changed that everything was copied
-    read_all: bool = True  # and not only what changed
+    whole: bool = False  # Result: so much changed that a full snapshot was written.
+    read_all: bool = True  # Result: every chunk was read, not only the changed ones.
     _again: set[int] = field(default_factory=set)
     _there: bytes = b""
 
@@ -280,19 +283,19 @@ class Gathering:
         pages: set[int] | None,
         check: Callable[[int, int], None],
     ) -> None:
-        """Fill `target`, a new file or an older one, from `source`, open as `file`, with our copy of its WAL.
+        """Fill `target`, a new or recycled file, from `source` (open as `file`) and our copy of its WAL.
 
-        `pages`: all that may differ from the state `before`, if that can be told.
+        `pages` are all pages that may differ from the state `before`, or None if unknown.
 
-        Nobody may write `source` meanwhile: `check(done, total)` raises if somebody did.
+        `source` must not be written meanwhile; `check(done, total)` raises if it was.
         """
         size = os.fstat(file).st_size
         total = chunk_count(size, self.chunk_size)
-        self._there, self.there = self.there, b""  # Another try finds the file half written.
+        self._there, self.there = self.there, b""  # A retry would find the file half written.
         if self.base and 512 * target.stat().st_blocks > LARGEST_SHARE * size:
-            os.truncate(target, 0)  # Little of it is needed.
+            os.truncate(target, 0)  # A delta would need little of this data.
             self._there = b""
-        # The first page is changed later; where the file ends, or will end, a chunk is cut or filled up.
+        # Rehash later: the first chunk (its header is rewritten) and those at the current and final end.
         header = os.pread(file, 32, 0)
         stated = int.from_bytes(header[16:18], "big")
         page_size = 65536 if stated == 1 else stated
@@ -312,7 +315,7 @@ class Gathering:
             parts = [runs[first::READERS] for first in range(READERS)]
         with target.open("r+b", buffering=0) as new, ThreadPoolExecutor(READERS) as readers:
             os.ftruncate(new.fileno(), size)
-            if wanted is not None and self._there and not self.base:  # else they are mostly holes
+            if wanted is not None and self._there and not self.base:  # A delta file is mostly holes.
                 prefetch(new.fileno(), sorted(wanted), self.chunk_size)
             results = [readers.submit(self._gather, file, new.fileno(), size, part, check) for part in parts]
             with reading(source, wal) as reader:
@@ -322,12 +325,12 @@ class Gathering:
             self.whole = not self.base or self._make_whole(file, new.fileno(), size)
 
     def _make_whole(self, source: int, target: int, size: int) -> bool:
-        """Copy what the base has too, if that is too little to lean on; return whether it is."""
+        """Complete the file if too many chunks differ for a delta; return whether it is now full."""
         hashes, total = bytes(self.hashes), chunk_count(size, self.chunk_size)
         own = {index for index in self._again if index < total}.union(changed_chunks(hashes, self.base))
         if len(own) <= LARGEST_SHARE * total:
             fresh = changed_chunks(hashes, self.before) if self.often and self.before else ()
-            if len(fresh) <= _MUCH_AT_ONCE * total:
+            if len(fresh) <= _MAX_SHARE_PER_VERSION * total:
                 return False
         for run in _runs([index for index in range(total) if index not in own]):
             at = run.start * self.chunk_size
@@ -335,7 +338,7 @@ class Gathering:
         return True
 
     def _wanted(self, pages: set[int] | None, page_size: int, total: int) -> set[int] | None:
-        """Return the chunks to read: those that changed, and those that the file lacks; None: all."""
+        """Return the chunks to read (changed, or missing from the file), or None to read all."""
         if pages is None or not self.before:
             return None
         wanted = set(self._again)
@@ -376,7 +379,7 @@ class Gathering:
                 check(done, len(steps))
 
     def settle(self, target: Path, size: int) -> None:
-        """Hash what the WAL changed; `target` has `size` bytes now, and is not changed any more."""
+        """Hash the chunks that the checkpoint changed; `target` is now final and has `size` bytes."""
         total = chunk_count(size, self.chunk_size)
         before = len(self.hashes) // HASH_BYTES
         del self.hashes[total * HASH_BYTES :]
@@ -395,7 +398,7 @@ class Gathering:
 
 
 def _runs(indices: list[int]) -> Iterator[range]:
-    """Yield adjacent ones together."""
+    """Yield a range for each run of adjacent indices."""
     first = 0
     for place, index in enumerate(indices, 1):
         if place == len(indices) or indices[place] != index + 1:
@@ -404,7 +407,7 @@ def _runs(indices: list[int]) -> Iterator[range]:
 
 
 def _chunks_in_wal(wal: Path, chunk_size: int) -> set[int]:
-    """Return the chunks of which a WAL has a page, or part of one, and in which it lets the database end."""
+    """Return the chunks that overlap a page in the WAL, or contain the database's end after a commit."""
     chunks: set[int] = set()
     for start, length, end in wal_pages(wal):
         chunks.update(range(start // chunk_size, (start + length - 1) // chunk_size + 1))
@@ -414,9 +417,9 @@ def _chunks_in_wal(wal: Path, chunk_size: int) -> set[int]:
 
 
 def wal_pages(wal: Path) -> Iterator[tuple[int, int, int]]:
-    """Yield of each page in a WAL its place in the database, its size, and where the database ends then.
+    """Yield (offset in the database, page size, database size in bytes) for each frame of a WAL.
 
-    The end is 0 except at a commit. Also yields what was written and never committed.
+    The database size is 0 except in a commit frame. Uncommitted frames are included.
     """
     with wal.open("rb", buffering=0) as file:
         page_size = int.from_bytes(file.read(_WAL_HEADER_BYTES)[8:12], "big")

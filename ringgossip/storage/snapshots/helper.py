@@ -1,8 +1,7 @@
-"""Ask the snapshot helper for immutable snapshots of databases that are being written.
+"""Client of the snapshot helper, which makes immutable snapshots of live databases.
 
-The helper is a process of its own (`process.py` says why). It is started
-when it is first needed, restarted when it dies, and ends with the peer, however
-the peer ends. All calls here block: make them from worker threads.
+The helper is a separate process (`process.py` explains why). It is started on first use, restarted if it
+dies, and exits with the peer, even if the peer is killed. All calls block, so make them from worker threads.
 """
 
 import contextlib
@@ -22,20 +21,20 @@ from ringgossip.content.kinds.games import GameCounts, inspection_of
 from ringgossip.errors import ArtifactRefused, OperationFailed, PeerGone, SnapshotPostponed, StoreError
 from ringgossip.processes import command
 
-MAX_STALL = 2.0  # Design, section 7: longer is deferred and told.
-LOCK_TIMEOUT = 1.0  # Other databases wait meanwhile; whoever asked tries again.
-SHARE_OF_TIME = 0.1  # Design, section 7: snapshots take at most 10 % of the time.
-_SHORT_REST = 2.5  # Seconds of rest that are never put off.
-_INSTALMENTS = 50  # Each rest also pays one such part of all that is owed.
-MOST_PUT_OFF = 60.0  # seconds of rest
-# quick_check reads 0.2-1.5 GB/s, so up to here it costs about a second. Above, the chunks are
-# still proven to be what SQLite gave us; that SQLite's own file was whole is then its owner's word.
+MAX_STALL = 2.0  # Seconds. A snapshot that would block a writer for longer is postponed and reported.
+LOCK_TIMEOUT = 1.0  # Short, because other databases wait meanwhile; the caller retries.
+SHARE_OF_TIME = 0.1  # Snapshots of one source take at most 10 % of the time.
+_SHORT_COOLDOWN = 2.5  # Seconds of cooldown that are never deferred.
+_INSTALMENTS = 50  # Each cooldown also repays 1/50 of the cooldown owed.
+MOST_PUT_OFF = 60.0  # maximum deferred cooldown, in seconds
+# quick_check reads 0.2-1.5 GB/s, so up to this size it takes about a second. For larger databases the chunk
+# hashes still guarantee a faithful copy, but the integrity of the source is not checked.
 CHECK_UP_TO = 256 << 20
 STOP_SECONDS = 2.0
-# Without any work done by the helper: a file server that does not answer. Longer than a disk that is very
-# busy takes for one sync; sources are tried again after ten times as long, as after any snapshot.
+# Seconds without helper activity after which it counts as hung, as on an unresponsive file server. This
+# exceeds one sync on a very busy disk. The source is retried after the usual snapshot cooldown.
 HANGS_AFTER = 300.0
-_UNSEEN = 12  # times as long where no /proc tells of its work, as on macOS
+_NO_PROC_FACTOR = 12  # multiplies that timeout where /proc cannot show activity, as on macOS
 
 _ERRORS: dict[str, type[OperationFailed]] = {
     error.__name__: error for error in (ArtifactRefused, SnapshotPostponed, StoreError)
@@ -44,22 +43,22 @@ _ERRORS: dict[str, type[OperationFailed]] = {
 
 @dataclass(frozen=True, slots=True)
 class SnapshotTaken:
-    """One committed state of a database, in a file of ours, synced. Seconds and bytes."""
+    """One committed state of a database in a synced file of ours. Times in seconds, sizes in bytes."""
 
     size: int
-    hashes: bytes  # BLAKE3 of each chunk, 32 bytes each, joined.
+    hashes: bytes  # The concatenated 32-byte BLAKE3 hashes of the chunks.
     games_total: int | None
     games_completed: int | None
-    count_note: str  # Why something was not counted, or nothing.
-    check_note: str  # "ok" after quick_check, or what its author should know
+    count_note: str  # Why games were not counted; empty if they were.
+    check_note: str  # "ok" after quick_check, or a warning for the user
     journal_mode: str  # Of the source: "wal" or "rollback".
     seconds: float
-    writer_stall: float  # How long the source's writer could not have committed.
-    source_signature: bytes  # The fingerprint of the source just before.
-    only_changes: bool  # The file has only those chunks that `base` lacks, at their places.
+    writer_stall: float  # How long the source's writer was blocked from committing.
+    source_signature: bytes  # The source's fingerprint just before the snapshot.
+    only_changes: bool  # The file is a sparse delta with only the chunks that differ from `base`.
 
     def inspection(self) -> Inspection:
-        """Return the facts for the record's metadata, and what its author should know."""
+        """Return the values for the record's metadata, and warnings for the user."""
         found = inspection_of(GameCounts(self.games_total, self.games_completed, self.count_note))
         if self.check_note == "ok":
             return found
@@ -67,10 +66,10 @@ class SnapshotTaken:
 
 
 class SnapshotPacer:
-    """Snapshots of one source take at most a tenth of the time, in the long run. Pure: `now` goes in.
+    """Limits snapshots of one source to a tenth of the time in the long run. Does no I/O.
 
-    The rest that a slow one owes is spread over those that follow: else one busy moment of the disk
-    would hold back new games for ten times as long.
+    The cooldown after a slow snapshot is spread over the following ones. Otherwise a brief disk stall would
+    delay new games for ten times its length.
     """
 
     __slots__ = ("_rested_at", "due")
@@ -79,18 +78,18 @@ class SnapshotPacer:
         self.due = self._rested_at = float("-inf")
 
     def allowed(self, now: float) -> bool:
-        """Whether a snapshot may begin."""
+        """Return whether a snapshot may start."""
         return now >= self.due
 
     def finished(self, now: float, seconds: float) -> None:
         """Note that a snapshot, or an attempt at one, ended `now` and took `seconds`."""
         self._rested_at = max(self._rested_at, now - seconds) + seconds / SHARE_OF_TIME
         owed = self._rested_at - now
-        self.due = now + max(min(owed, _SHORT_REST + owed / _INSTALMENTS), owed - MOST_PUT_OFF)
+        self.due = now + max(min(owed, _SHORT_COOLDOWN + owed / _INSTALMENTS), owed - MOST_PUT_OFF)
 
 
 class SnapshotHelper:
-    """The helper process, as seen by the peer. Thread-safe; one request at a time."""
+    """The peer's handle on the helper process. Thread-safe; requests run one at a time."""
 
     def __init__(self, python: str = sys.executable, hangs_after: float = HANGS_AFTER) -> None:
         self._python = python
@@ -99,7 +98,7 @@ class SnapshotHelper:
         self._process: subprocess.Popen[bytes] | None = None
         self._owner = os.getpid()
         self._closed = False
-        self._hung = False  # so did the helper that was asked last
+        self._hung = False  # The last request hung.
 
     @property
     def pid(self) -> int | None:
@@ -123,16 +122,14 @@ class SnapshotHelper:
     ) -> SnapshotTaken:
         """Write one committed state of `source` to `destination`, and sync it.
 
-        That is a new file, or, if it is `renewed`, one of ours whose content nobody needs: `there` are the
-        hashes of the snapshot that it was, if these can be trusted. `often`: this one will be renewed too.
-
-        With the hashes of another snapshot, `base`, only what differs from it may be kept
+        `destination` is a new file or, with `renewed`, an obsolete snapshot to overwrite. `there` then holds
+        that snapshot's chunk hashes, if they can be trusted. `often` means that the new snapshot will be
+        recycled too. With `base`, the chunk hashes of another snapshot, the result may be a delta
         (`changes.py`).
 
-        The caller syncs the folder. Nothing is left at `destination` when this
-        raises: `ArtifactRefused` (no database, damaged, unreadable),
-        `SnapshotPostponed` (locked, or a rollback writer would be blocked beyond
-        `max_stall` seconds), `StoreError` (our disk), `PeerGone` (closed).
+        The caller syncs the folder. Nothing is left at `destination` if this raises `ArtifactRefused` (not a
+        database, damaged, unreadable), `SnapshotPostponed` (locked, or a writer would be blocked for more
+        than `max_stall` seconds), `StoreError` (disk error) or `PeerGone` (closed).
         """
         request = {
             "operation": "snapshot",
@@ -151,15 +148,15 @@ class SnapshotHelper:
         return SnapshotTaken(hashes=hashes, source_signature=signature, **facts)
 
     def fingerprint(self, source: Path) -> bytes:
-        """Return 32 bytes that differ after any commit to the database at `source`; cheap.
+        """Cheaply compute 32 bytes that change with every commit to the database at `source`.
 
-        Equal to a snapshot's `source_signature`: nothing was committed since.
-        Raises `ArtifactRefused` when it cannot be read.
+        If they equal a snapshot's `source_signature`, nothing was committed since that snapshot.
+        Raises `ArtifactRefused` if the database cannot be read.
         """
         return self._ask({"operation": "fingerprint", "source": str(source.absolute())}, None)[1]
 
     def close(self) -> None:
-        """End the helper, in the middle of a copy if need be; later calls raise `PeerGone`."""
+        """Stop the helper, even in the middle of a copy; later calls raise `PeerGone`."""
         self._closed = True
         process = self._process
         if process is None or self._owner != os.getpid():
@@ -174,7 +171,7 @@ class SnapshotHelper:
         except subprocess.TimeoutExpired:
             process.kill()
         with self._turn:
-            self._bury()
+            self._reap()
 
     def __enter__(self) -> "SnapshotHelper":
         return self
@@ -185,18 +182,18 @@ class SnapshotHelper:
     def _ask(
         self, request: dict[str, Any], made: Path | None, blob: bytes = b""
     ) -> tuple[dict[str, Any], bytes]:
-        """Return the helper's answer, starting it anew once if it died; `made` is then removed."""
+        """Send a request and return the reply. If the helper dies, delete `made` and retry once."""
         with self._turn:
             for _attempt in (1, 2):
                 if self._closed:
                     break
-                # Only what this request makes is ours to remove after a death.
+                # Clean up only a file that this request creates.
                 fresh = made is not None and not os.path.lexists(made)
                 answer = self._exchange(json.dumps({**request, "blob": len(blob)}).encode() + b"\n" + blob)
                 if answer is not None:
                     return answer
-                self._bury()
-                blob = blob[: request.get("base_bytes")]  # Nobody knows what it has left in the file.
+                self._reap()
+                blob = blob[: request.get("base_bytes")]  # Drop `there`: the file's content is now unknown.
                 if fresh and made is not None:
                     for suffix in ("", "-wal", "-journal", ".changed"):
                         Path(f"{made}{suffix}").unlink(missing_ok=True)
@@ -216,7 +213,7 @@ class SnapshotHelper:
         try:
             process.stdin.write(request)
             process.stdin.flush()
-            if not self._stirs(process, process.stdout):
+            if not self._wait_for_reply(process, process.stdout):
                 return None
             head = process.stdout.readline()
             if not head.endswith(b"\n"):
@@ -224,7 +221,7 @@ class SnapshotHelper:
             facts: dict[str, Any] = json.loads(head)
             blob = _read_exactly(process.stdout, facts.pop("blob"))
         except (OSError, ValueError):
-            # A broken pipe, or one that `close` closed under us.
+            # The pipe broke, or `close` closed it concurrently.
             return None
         if blob is None:
             return None
@@ -232,41 +229,41 @@ class SnapshotHelper:
             raise _ERRORS.get(facts["error"], StoreError)(facts["text"])
         return facts, blob
 
-    def _stirs(self, process: subprocess.Popen[bytes], answers: IO[bytes]) -> bool:
-        """Wait until the helper says something, or ends; False if it does no work for too long."""
+    def _wait_for_reply(self, process: subprocess.Popen[bytes], answers: IO[bytes]) -> bool:
+        """Wait until the helper replies or exits; return False if it hangs or we are closed."""
         poll = select.poll()
         poll.register(answers, select.POLLIN)
         self._hung = False
-        work, since = _work_of(process.pid), time.monotonic()
+        work, since = _activity_of(process.pid), time.monotonic()
         while not poll.poll(500):
-            before, work, now = work, _work_of(process.pid), time.monotonic()
+            before, work, now = work, _activity_of(process.pid), time.monotonic()
             if self._closed:
                 return False
             if work != before:
                 since = now
-            elif now - since >= self._hangs_after * (1 if work else _UNSEEN):
+            elif now - since >= self._hangs_after * (1 if work else _NO_PROC_FACTOR):
                 self._hung = True
                 return False
         return True
 
-    def _bury(self) -> None:
-        """Collect a helper that broke off, and its pipes."""
+    def _reap(self) -> None:
+        """Kill and reap the helper, and close its pipes."""
         process, self._process = self._process, None
         if process is None:
             return
         process.kill()
         with contextlib.suppress(subprocess.TimeoutExpired):
-            process.wait(STOP_SECONDS)  # Who waits for a file server may not even die before it answers.
+            process.wait(STOP_SECONDS)  # A process blocked on a file server may not die until it responds.
         for pipe in (process.stdin, process.stdout):
             try:
                 if pipe is not None:
                     pipe.close()
             except OSError:
-                # What was still to be written to it is of no interest any more.
+                # Unsent data no longer matters.
                 pass
 
     def _running(self) -> subprocess.Popen[bytes]:
-        """Return the helper, started if it does not run. After a fork the child gets one of its own."""
+        """Return the helper process, starting it if needed. A forked child starts its own."""
         process = self._process
         if process is not None and self._owner == os.getpid() and process.poll() is None:
             return process
@@ -283,10 +280,11 @@ class SnapshotHelper:
         return self._process
 
 
-def _work_of(pid: int) -> bytes:
-    """Return something that differs when a process has read or written, or its first thread has computed.
+def _activity_of(pid: int) -> bytes:
+    """Return a value that changes when the process does I/O or its main thread uses CPU time.
 
-    The others wake all the while, also beside a source that does not answer: to sync, and to look at us.
+    Other threads are ignored: they wake regularly to sync and to check their parent, even if the source
+    hangs.
     """
     try:
         times = Path(f"/proc/{pid}/task/{pid}/stat").read_bytes().rpartition(b")")[2].split()[11:13]

@@ -1,19 +1,17 @@
-"""Take snapshots of live databases into the store, and keep of each only what is needed.
+"""Take snapshots of live databases into the store, using as little disk space and I/O as possible.
 
-The first snapshot of a large database is kept whole; of those that follow only
-the chunks that differ from it, until these are half of it. Kept that way a
-version costs the disk 10 to 160 MB a GiB, and is published when those are
-synced. It is no file that could be opened, so snapshots are kept whole where they are read
-(on a shared disk, on a node that collects games) and where they are small. Of a whole
-one that has a successor only what differs from that stays, as long as somebody
-still pulls it: a database of 1 GiB of which 1 % changed is then kept twice for 10
-to 160 MB more.
+The first snapshot of a large database is stored in full. Later ones are deltas that store only the chunks
+that differ from it, until those make up half of the database. Such a version costs 10 to 160 MB per GiB, and
+is published once that is synced. A delta cannot be opened as a database, so snapshots are stored in full
+where programs read them (on a shared disk, or on a node that collects games), and when they are small.
 
-The version before the newest is kept for a while, for patches. When the next snapshot begins and nobody
-pulls the newest, its file is recycled: only what changed since is written into it. A whole one must be
-unchanged, have no second name and be open nowhere, as the spares of a receiver (`storage/spares.py`).
+A full snapshot that has a successor is thinned to a delta of that successor while peers still download it.
+Keeping two versions of a 1 GiB database with 1 % changed then costs 10 to 160 MB more than keeping one.
 
-Source: design section 4 (Supersession), section 7.
+The previous version is kept for a while as a delta base for transfers. If no peer is downloading the newest
+version when the next snapshot starts, the previous version's file is recycled: only the changes are written
+into it. Like a receiver's spare (`storage/spares.py`), a recycled file must be unchanged, have no other hard
+link and not be open anywhere.
 """
 
 import contextlib
@@ -45,44 +43,44 @@ from ringgossip.storage.layout import Space
 from ringgossip.storage.places import BitSet, Place, PlaceKind
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
 
-# A guess: what is smaller is written in a second, and its owner may like to have it as a file.
+# An estimate: smaller databases are written in a second, and users may want them as regular files.
 CHANGES_FROM: Final = 256 * 2**20
-_MOST_SPARES: Final = 4  # A guess: few nodes write more large databases at a time.
+_MAX_SPARES: Final = 4  # An estimate: few nodes write more large databases than this at a time.
 
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """A snapshot in a file that has no name yet; of `own` chunks only, if it leans on `base`."""
+    """A snapshot in a temporary file. With `base`, it is a delta that stores only its `own` chunks."""
 
     taken: SnapshotTaken
     manifest: Manifest
     path: Path
     base: Place | None
     own: BitSet | None
-    fresh: BitSet | None  # the chunks that were hashed just now, if others lay in the file before
+    fresh: BitSet | None  # for a recycled file, the chunks that were hashed just now
 
 
 @dataclass(frozen=True, slots=True)
 class _Spare:
-    """The file of a snapshot that nobody needs."""
+    """An obsolete snapshot file that can be recycled."""
 
-    base: bytes  # the root on which it leant; of a whole one a mark of who waits for it
-    hashes: bytes  # of that snapshot; empty if the file may have other bytes
+    base: bytes  # its delta base's root; for a full file, the token of the snapshot that will reuse it
+    hashes: bytes  # its chunk hashes; empty if the file may have been modified
     signature: Signature
 
 
 @dataclass(slots=True)
 class LiveDatabases:
-    """Takes snapshots and keeps them. Thread-safe."""
+    """Takes and stores snapshots. Thread-safe."""
 
     holdings: Holdings
     space: Space
     helper: SnapshotHelper
-    changes_from: int | None = CHANGES_FROM  # bytes; None: every snapshot is kept whole
-    in_place: bool = True  # old snapshots may be written over: no other machine reads them
-    _leaning: dict[Place, Place] = field(default_factory=dict)  # what is no version's copy yet, and its base
+    changes_from: int | None = CHANGES_FROM  # bytes; None stores every snapshot in full
+    in_place: bool = True  # Old snapshots may be overwritten, because no other machine reads them.
+    _leaning: dict[Place, Place] = field(default_factory=dict)  # unpublished delta -> its base
     _spares: OrderedDict[Path, _Spare] = field(default_factory=OrderedDict)
-    # Threads that want a whole spare, and its mark.
+    # Thread id -> token, for threads that are waiting for a full spare.
     _recycling: dict[int, bytes] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -97,10 +95,14 @@ class LiveDatabases:
         still: Callable[[], None],
         recycle: bool = False,
     ) -> Snapshot:
-        """Take a snapshot of about `size` bytes of what was `before` last; `still` may refuse it."""
+        """Take a snapshot of about `size` bytes.
+
+        `before` is the root of the previous snapshot. `still` is called after the copy and may raise to
+        reject it.
+        """
         temporary = self.holdings.layout.snapshots / f"{token_hex(8)}.tmp"
         promised = str(temporary).encode()
-        recycle = recycle and self._can_recycle()  # before the promise, of which little is used then
+        recycle = recycle and self._can_recycle()  # Check first: recycling uses little of the reservation.
         self.space.reserve(promised, size, temporary)
         base = None
         try:
@@ -145,7 +147,7 @@ class LiveDatabases:
             self.space.release(promised)
 
     def _can_recycle(self) -> bool:
-        """Tell whether there is room for two versions, and the kernel knows all who read them."""
+        """Return whether there is space for two versions, and the kernel can detect their readers."""
         if not self.in_place or not self.space.is_plenty():
             return False
         folder = os.open(self.holdings.layout.snapshots, os.O_RDONLY | os.O_CLOEXEC)
@@ -155,7 +157,7 @@ class LiveDatabases:
             os.close(folder)
 
     def _recycle(self, newest: bytes, mark: bytes) -> None:
-        """Let the version before the newest go; a whole file of it becomes a spare with this mark."""
+        """Release the previous version; if it is a full file, it becomes a spare with the token `mark`."""
         self._recycling[get_ident()] = mark
         try:
             for key in self.holdings.keys_of(newest):
@@ -164,7 +166,7 @@ class LiveDatabases:
             del self._recycling[get_ident()]
 
     def _base(self, before: bytes | None, size: int, chunk_size: int) -> tuple[Place | None, bytes]:
-        """Return the snapshot on which the next one may lean, and the hashes of its chunks."""
+        """Return the delta base for the next snapshot, and its chunk hashes."""
         if before is None or self.changes_from is None or size < self.changes_from:
             return None, b""
         for place in self.holdings.places(before):
@@ -179,7 +181,7 @@ class LiveDatabases:
         return None, b""
 
     def keep(self, snapshot: Snapshot) -> Place:
-        """Give a snapshot its name on the disk; return its place, of which no version is known yet."""
+        """Rename a snapshot to its final name; return its place, which has no versions yet."""
         manifest, base = snapshot.manifest, snapshot.base
         try:
             place = _named(snapshot.path, manifest.root, manifest.chunk_size)
@@ -189,12 +191,12 @@ class LiveDatabases:
         if base is not None:
             place.kind, place.base, place.own = PlaceKind.CHANGES, base.root, snapshot.own
             self._leaning[place] = base
-        # What a disk spoils would be inherited for ever: it is hashed before it is sent.
+        # Recycled chunks are hashed before they are sent, or disk corruption would persist across versions.
         place.proven = snapshot.fresh
         return place
 
     def whole_copy(self, place: Place, wanted: Callable[[], bool]) -> Place | None:
-        """Write all chunks of a snapshot into a new file; None if it is no longer `wanted` on the way."""
+        """Write all chunks of a snapshot to a new file; return None once `wanted()` is False."""
         temporary = self.holdings.layout.snapshots / f"{token_hex(8)}.tmp"
         promised = str(temporary).encode()
         self.space.reserve(promised, place.size, temporary)
@@ -217,7 +219,7 @@ class LiveDatabases:
             self.space.release(promised)
 
     def keep_base(self, place: Place) -> None:
-        """Keep what these changes lean on until they are `settled`, also if no version has them."""
+        """Keep this delta's base until `settled` is called, even if no version uses the delta."""
         if place.base is not None and place not in self._leaning:
             base = self.holdings.await_base(place.base)
             if base is not None:
@@ -235,10 +237,10 @@ class LiveDatabases:
                 self._drop_spares(base.root)
 
     def _keep_spare(self, place: Place) -> bool:
-        """Keep the file of changes that nobody serves any more for those of a later version.
+        """Keep an obsolete snapshot file for recycling; return False if it should be deleted.
 
-        They lie at much the same places. To delete a file of thousands of pieces can keep a disk busy for
-        seconds where it is told of free blocks (`discard`): measured, 9 to 18 for 150 MB.
+        Successive deltas change much the same chunks. Also, deleting a file with thousands of extents can
+        keep a disk mounted with `discard` busy: measured, 9 to 18 s for 150 MB.
         """
         if place.kind is PlaceKind.CHANGES and place.base is not None:
             base = place.base
@@ -258,7 +260,7 @@ class LiveDatabases:
         except (OSError, StoreError):
             return False
         self._spares[path] = _Spare(base, b"" if manifest is None else manifest.hashes, place.signature)
-        while len(self._spares) > _MOST_SPARES:
+        while len(self._spares) > _MAX_SPARES:
             with contextlib.suppress(OSError):
                 remove(self._spares.popitem(last=False)[0])
         return True
@@ -270,7 +272,7 @@ class LiveDatabases:
                 remove(path)
 
     def _take_spare(self, base: bytes, path: Path) -> bytes | None:
-        """Put a spare at `path` and return its hashes; None unless there is one that surely nobody reads."""
+        """Move a spare to `path` and return its hashes; None unless one is unchanged and has no readers."""
         newest_first = reversed(list(self._spares.items()))
         lies = next((lies for lies, spare in newest_first if spare.base == base), None)
         if lies is None or (spare := self._spares.pop(lies, None)) is None:
@@ -287,12 +289,12 @@ class LiveDatabases:
         return None
 
     def settled(self, place: Place) -> None:
-        """A version has its copy there now, or never will: it keeps its base itself, or needs none."""
+        """Release the temporary hold on a delta's base, after the delta was published or abandoned."""
         self._release(self._leaning.pop(place, None))
 
 
 def _named(temporary: Path, root: bytes, chunk_size: int) -> Place:
-    """Give the synced file of a snapshot its name, or delete it and raise `StoreError`."""
+    """Rename a synced snapshot to its final name; on failure, delete it and raise `StoreError`."""
     path = temporary.with_name(f"{root.hex()}.{temporary.stem}.db")
     try:
         temporary.rename(path)
@@ -317,12 +319,12 @@ def _differing(manifest: Manifest, base: bytes) -> BitSet:
     return own
 
 
-# Above this share the file stays whole: thinning would write much to save little.
+# Above this fraction of changed chunks the file stays full: thinning would write much and save little.
 _LARGEST_SHARE: Final = 0.5
 
 
 def thin_superseded(holdings: Holdings) -> int:
-    """Make every whole snapshot that has a successor sparse, as far as that saves much; return how many."""
+    """Replace superseded full snapshots by deltas where that saves space; return how many."""
     thinned = 0
     for place in holdings.all_places():
         if place.kind is not PlaceKind.SNAPSHOT or place.own is not None or place.pinned:

@@ -1,14 +1,11 @@
-"""The snapshot helper process: it takes one request at a time and makes immutable snapshots.
+"""The snapshot helper process, which makes immutable snapshots, one request at a time.
 
-A process of its own, because opening a database file and closing any descriptor
-of it drops the POSIX locks of the process that does so: a program with an
-embedded peer would lose the locks of its own database.
+It is a separate process because closing any descriptor of a file drops all of that process's POSIX locks on
+the file: a program with an embedded peer would lose the locks on its own database.
 
-A request is one line of JSON on standard input, an answer one on standard output,
-each followed by as many raw bytes as its `blob` says. The process
-ends when its input ends or its parent changes, also in the middle of a copy, so
-that it never outlives a peer that was killed. It leaves no locks behind, and what
-it leaves in the destination is the store's to clear.
+A request is one line of JSON on stdin and a reply is one line on stdout, each followed by `blob` raw bytes.
+The process exits when stdin closes or its parent changes, even in the middle of a copy, so it never outlives
+a killed peer. It leaves no locks behind; the store cleans up any unfinished destination file.
 """
 
 import json
@@ -42,29 +39,29 @@ from ringgossip.storage.snapshots.changes import (
 )
 from ringgossip.storage.snapshots.source import copy_database, fingerprint, make_standalone, real_path
 
-# A forked child of the peer may keep our input open after the peer died; so look at our parent too.
+# A forked child of the peer can keep our stdin open after the peer dies, so also poll the parent pid.
 PARENT_CHECK_SECONDS = 5.0
 MAX_REQUEST_BYTES = 1 << 20
 HASHERS = 2
-SYNC_SECONDS = 0.05  # So often what was copied meanwhile is brought to the disk.
+SYNC_SECONDS = 0.05  # interval between syncs during a copy
 
 CHANGED_SUFFIX = ".changed"
 TOO_LARGE = "integrity not checked: it is large"
-# Rows that break a rule of their table: older than the rule, or written while it was not enforced. All
-# pages are whole then. (SQLite: "PRAGMA integrity_check"; the texts are those of its pragma.c.)
+# Constraint violations: rows that predate a constraint, or were written while it was not enforced. The pages
+# are intact in that case. (SQLite, "PRAGMA integrity_check"; the messages are from its pragma.c.)
 BROKEN_RULE = re.compile(
     r"NULL value in |CHECK constraint failed in |non-\w+ value in |(TEXT|NUMERIC) value in "
     r"|non-unique entry in |unable to validate "
 )
 
-# The last snapshots of so many databases are remembered, so that only what changed since is read...
+# Maximum number of databases whose last snapshot is tracked, so that only changes need reading.
 MOST_REMEMBERED = 32
-# ... and so often all is read again: a program that writes a database without SQLite changes no WAL.
+# Interval between full reads, which catch programs that write the file without SQLite and its WAL.
 READ_ALL_SECONDS = 3600.0
 
-# Seconds between two looks at the WALs of large databases: from the first, after a commit, up to the second.
+# Seconds between polls of large databases' WALs: (right after a commit, maximum when idle).
 POLL_SECONDS = (0.02, 0.1)
-# Polling pauses when a request takes this long: the peer would take its reads for a sign that nothing hangs.
+# Polling pauses once a request has run this long, or its reads would hide a hang from the peer.
 POLL_BESIDE_REQUEST = 300.0
 
 Answer = tuple[dict[str, Any], bytes]
@@ -72,7 +69,7 @@ Answer = tuple[dict[str, Any], bytes]
 
 @dataclass(slots=True)
 class Remembered:
-    """What the last snapshot of a database was: the hashes of its chunks, and what changed since."""
+    """The state kept for one database: its last snapshot's chunk hashes, and the changes since."""
 
     file: tuple[int, int]
     tracker: WalTracker
@@ -80,7 +77,7 @@ class Remembered:
     chunk_size: int = 0
     read_all: float = 0.0
     large: bool = False
-    # Of whoever uses the tracker or has the `-shm` open: to close that drops the lock of a snapshot.
+    # Held while using the tracker or the `-shm`, because closing that file would drop a snapshot's lock.
     turn: threading.Lock = field(default_factory=threading.Lock)
 
 
@@ -88,7 +85,7 @@ _remembered: dict[Path, Remembered] = {}
 
 
 def _remember(path: Path) -> Remembered:
-    """Return what is known of the last snapshot of this very file."""
+    """Return the tracked state of this database; it is reset if the file was replaced."""
     found = path.stat()
     known, file = _remembered.pop(path, None), (found.st_dev, found.st_ino)
     if known is None or known.file != file:
@@ -100,12 +97,12 @@ def _remember(path: Path) -> Remembered:
 
 
 class WalPoller:
-    """A thread that follows the WALs of large databases, and sleeps while there is none to follow."""
+    """A thread that polls the WALs of large databases, and sleeps while there are none."""
 
     def __init__(self) -> None:
         self._wanted = threading.Event()
         self._until = math.inf
-        with suppress(RuntimeError):  # No more threads are allowed: it only saves work.
+        with suppress(RuntimeError):  # Thread limit reached; polling is only an optimisation.
             threading.Thread(target=self._run, daemon=True).start()
 
     @contextmanager
@@ -135,7 +132,7 @@ class WalPoller:
 
 
 def _poll(path: Path, known: Remembered) -> bool:
-    """Note what was committed, unless the database is being copied; return whether there was anything."""
+    """Record new commits unless the database is being copied; return whether there were any."""
     if not known.turn.acquire(blocking=False):
         return False
     try:
@@ -160,9 +157,9 @@ def take_snapshot(
     base_bytes: int,
     blob: bytes,
 ) -> Answer:
-    """Write one committed state of `source` to `destination`, synced, and describe it.
+    """Write one committed state of `source` to `destination`, sync it, and return its description.
 
-    `blob` is `base` and `there` of `SnapshotHelper.snapshot`, joined.
+    `blob` is the concatenation of `base` and `there` from `SnapshotHelper.snapshot`.
     """
     base, there = blob[:base_bytes], blob[base_bytes:]
     started = time.monotonic()
@@ -173,7 +170,7 @@ def take_snapshot(
     seen: list[GameCounts] = []
     known, gathering = _remember(path), None
     known.large = path.stat().st_size > check_up_to
-    # What SQLite checks must be a whole file.
+    # SQLite's integrity check needs a full file, so a delta is built directly only for a large database.
     if known.large if base else there:
         recent = known.chunk_size == chunk_size and started < known.read_all + READ_ALL_SECONDS
         before = known.hashes if recent else b""
@@ -182,7 +179,7 @@ def take_snapshot(
         )
     if renewed and gathering is None:
         os.truncate(target, 0)
-    # What is made whole to be looked at, and goes again, need not reach the disk.
+    # A full copy that is only examined and then reduced to a delta need not be synced.
     early = nullcontext() if base and gathering is None else _synced(target)
     try:
         with early, ThreadPoolExecutor(HASHERS) as hashers:
@@ -195,7 +192,7 @@ def take_snapshot(
                 settled.result()
                 hashes, counts = bytes(gathering.hashes), seen[-1]
             else:
-                # Hashes and the disk use other cores, and other seconds, than SQLite's own check.
+                # Hash and sync in parallel with SQLite's integrity check.
                 parts = _parts(size, chunk_size)
                 hashing = [hashers.submit(_hash, target, *part, chunk_size) for part in parts]
                 note = _check(path, target) if size <= check_up_to else TOO_LARGE
@@ -230,7 +227,7 @@ def take_snapshot(
 
 
 def _keep_changed(target: Path, size: int, chunk_size: int, hashes: bytes, base: bytes) -> bool:
-    """Keep of a whole snapshot only what differs from its base, or all if that is much; synced."""
+    """Reduce a full snapshot to a delta unless too much changed; sync it, and return whether it did."""
     changed = changed_chunks(hashes, base)
     if len(changed) > LARGEST_SHARE * len(hashes) / HASH_BYTES:
         with _synced(target):
@@ -249,7 +246,7 @@ def _keep_changed(target: Path, size: int, chunk_size: int, hashes: bytes, base:
 
 
 def take_fingerprint(source: str, blob: bytes) -> Answer:
-    """Describe what changes with every commit to `source`."""
+    """Return the fingerprint of `source`, which changes with every commit."""
     path = real_path(Path(source))
     known = _remembered.get(path)
     if known is not None:
@@ -261,7 +258,7 @@ OPERATIONS: dict[str, Callable[..., Answer]] = {"snapshot": take_snapshot, "fing
 
 
 def _reserve(source: Path, target: Path, renewed: bool) -> None:
-    """Create `target`, which must not exist unless it is `renewed`, if its disk has room for a copy."""
+    """Check that there is space for a copy, then create `target` unless it is recycled (`renewed`)."""
     try:
         needed = size_with_wal(source)
         room = os.statvfs(target.parent)
@@ -280,17 +277,17 @@ def _open(target: Path) -> closing[sqlite3.Connection]:
 
 
 def _check(source: Path, target: Path) -> str:
-    """Refuse a damaged database; a backup is only as whole as its source. Return what was found."""
+    """Run quick_check on the copy; return "ok" or a warning, or raise `ArtifactRefused` for damage."""
     try:
         with _open(target) as database:
-            # A quarter quicker. Nobody else knows this file, so nobody cuts it under the mapping.
+            # A quarter faster. The file is private, so no program truncates it while it is mapped.
             database.execute(f"PRAGMA mmap_size={target.stat().st_size}")
             findings = [str(row[0]) for row in database.execute("PRAGMA quick_check")]
     except sqlite3.Error as problem:
         _refuse_damaged(source, problem)
-        # It needs a function or module that we do not have: that is no damage.
+        # The schema needs a function or module that we lack, which is not damage.
         return f"integrity not checked: {problem}"
-    # What is wrong with pages comes first, before what rows say.
+    # Page corruption takes precedence over constraint violations.
     for finding in findings:
         if finding != "ok" and not BROKEN_RULE.match(finding):
             raise ArtifactRefused(f"{source} is damaged: {finding.splitlines()[-1]}")
@@ -313,7 +310,7 @@ def _refuse_damaged(source: Path, problem: sqlite3.Error) -> None:
 
 
 def _parts(size: int, chunk_size: int) -> list[tuple[int, int]]:
-    """Return (offset, length) of a whole number of chunks for each hasher."""
+    """Split the file into one chunk-aligned (offset, length) range per hasher thread."""
     step = max(1, -(-size // (HASHERS * chunk_size))) * chunk_size
     return [(start, min(step, size - start)) for start in range(0, size, step)]
 
@@ -326,7 +323,7 @@ def _hash(target: Path, offset: int, length: int, chunk_size: int) -> bytes:
 
 @contextmanager
 def _synced(target: Path) -> Iterator[None]:
-    """Bring a file to the disk while it is written, so that little is left for the end, and then that."""
+    """Sync a file repeatedly while it is written, to keep the final fsync on exit short."""
     failures: list[OSError] = []
     written = threading.Event()
 
@@ -352,7 +349,7 @@ def _synced(target: Path) -> Iterator[None]:
 
 
 def answer(request: dict[str, Any], blob: bytes) -> Answer:
-    """Perform one request; what goes wrong becomes an answer too."""
+    """Run one request; errors are returned as replies."""
     try:
         return OPERATIONS[request.pop("operation")](**request, blob=blob)
     except RinggossipError as problem:
@@ -364,7 +361,7 @@ def answer(request: dict[str, Any], blob: bytes) -> Answer:
 
 
 def read_requests(source: BinaryIO, requests: "SimpleQueue[Answer]") -> None:
-    """Pass requests on until the input ends or another process became our parent; then end this process."""
+    """Queue requests until stdin closes or the parent process changes, then exit the process."""
     parent = os.getppid()
     descriptor = source.fileno()
     pending = bytearray()
@@ -392,17 +389,17 @@ def read_requests(source: BinaryIO, requests: "SimpleQueue[Answer]") -> None:
             requests.put((request, bytes(pending[:needed])))
             del pending[:needed]
             request = None
-    # At once: the main thread may be deep in a copy that nobody waits for any more.
+    # Exit immediately: the main thread may be in a long copy that is no longer wanted.
     os._exit(0)
 
 
 def main() -> None:
-    """Serve the process that started us until it is gone."""
-    # Ctrl-C and a service manager reach the whole group; the peer decides when we are done.
+    """Serve requests until the parent process exits."""
+    # Ctrl-C and service managers signal the whole process group; the peer decides when we exit.
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)
     out = os.fdopen(os.dup(1), "wb")
-    # Whatever prints must not get between our answers.
+    # Redirect stdout, so that stray prints cannot corrupt the replies.
     os.dup2(2, 1)
     requests: SimpleQueue[Answer] = SimpleQueue()
     threading.Thread(target=read_requests, args=(sys.stdin.buffer, requests), daemon=True).start()
@@ -416,7 +413,7 @@ def main() -> None:
             out.write(blob)
             out.flush()
         except BrokenPipeError:
-            # Killed while we worked. Not by returning: that would try to flush once more, and complain.
+            # The peer was killed. A normal exit would flush again and print an error.
             os._exit(0)
 
 

@@ -1,12 +1,10 @@
-"""Read a live database through SQLite, in the state of our own copy of its WAL, and without any lock.
+"""Query a live database through SQLite without any lock, using our own copy of its WAL.
 
-An ordinary reader of a WAL database holds a lock that keeps whoever closes the
-database last from bringing the WAL into the file: it would lack the newest
-games until somebody opens it again, and for ever if it is renamed first.
+An ordinary reader holds a lock that stops the last connection from checkpointing when it closes. The main
+file would then lack the newest games until it is opened again, or permanently if it is renamed first.
 
-SQLite reads files through a table of functions, its VFS. Ours is SQLite's own
-without locks ("unix-none"), with two differences: it opens what we tell it to, the
-database file and our copy of its WAL, for reading only; and it deletes nothing.
+SQLite accesses files through a VFS. Ours is SQLite's lock-free "unix-none" with two changes: it opens the
+database file and our copy of the WAL, both read-only, and it never deletes a file.
 
 Source: SQLite, "The OS Interface or VFS", and sqlite3.h for `sqlite3_vfs`.
 """
@@ -46,10 +44,10 @@ class _Vfs(ctypes.Structure):
 
 
 class _Reader:
-    """Our VFS, made at first use. One connection at a time."""
+    """Our VFS, registered on first use. Supports one connection at a time."""
 
     def __init__(self) -> None:
-        # Symbols are also looked for in what a library is linked with.
+        # Symbol lookup also searches the libraries that the module links to.
         sqlite = ctypes.CDLL(_sqlite3.__file__)
         sqlite.sqlite3_vfs_find.restype = ctypes.POINTER(_Vfs)
         found = sqlite.sqlite3_vfs_find(b"unix-none")
@@ -58,7 +56,7 @@ class _Reader:
         self._original = found
         self._open_original = _Open(found.contents.open)
         self._names: dict[int, ctypes.Array[ctypes.c_char]] = {}
-        # SQLite keeps all of these for as long as the process lives.
+        # SQLite keeps pointers to these for the life of the process.
         self._open = _Open(self._open_file)
         self._delete = _Delete(lambda *_: _OK)
         self._vfs = _Vfs()
@@ -87,7 +85,7 @@ class _Reader:
 
 
 def _size(version: int) -> int:
-    """Return the bytes of a `sqlite3_vfs`: each version added functions at its end."""
+    """Return the size of `sqlite3_vfs`, to which each version appended functions."""
     return _Vfs.others.offset + ctypes.sizeof(ctypes.c_void_p) * {1: 10, 2: 11, 3: 14}[version]
 
 
@@ -95,7 +93,7 @@ _reader: _Reader | None = None
 
 
 def can_read() -> bool:
-    """Whether this Python's SQLite lets us do this: one that is built into Python itself may not."""
+    """Return whether our VFS can be registered; it may fail if SQLite is built into the interpreter."""
     global _reader
     try:
         _reader = _reader or _Reader()
@@ -106,12 +104,12 @@ def can_read() -> bool:
 
 @contextmanager
 def reading(database: Path, wal_copy: Path) -> Iterator[sqlite3.Connection]:
-    """Give a connection that sees `database` together with this copy of its WAL, which may be empty.
+    """Yield a connection that sees `database` together with this copy of its WAL, which may be empty.
 
-    Nobody may write the database file meanwhile: whoever calls this looks whether somebody did.
+    The database file must not be written meanwhile; the caller checks for that.
     """
     assert can_read() and _reader is not None
     with closing(_reader.connect(database, wal_copy)) as connection:
-        # So SQLite keeps its index of the WAL in memory, and needs no `-shm`.
+        # In this mode SQLite keeps the WAL index in memory and needs no `-shm`.
         connection.execute("PRAGMA locking_mode=EXCLUSIVE")
         yield connection

@@ -1,26 +1,24 @@
-"""Copy one committed state of a database that other programs use, without their noticing.
+"""Copy one committed state of a database without disturbing the programs that use it.
 
-Runs in the snapshot helper process only: it opens databases raw, which would
-drop the POSIX locks of a process that has them open.
+Runs only in the snapshot helper process: it opens databases as plain files, and closing them would drop the
+POSIX locks of a process that also has them open in SQLite.
 
-A copy is a committed state if nobody wrote the database file while it was made
-and its WAL or rollback journal is copied too: SQLite then recovers our copy, as
-it does after a crash. So as a rule nobody's writing is held up:
+A copy is a committed state if the database file was not written during the copy, and its WAL or rollback
+journal is copied too. SQLite then recovers our copy as it would after a crash. Writers are therefore normally
+not blocked:
 
-| database | what keeps its file as it is |
+| database | how the main file is kept stable |
 |---|---|
-| WAL mode, in use | a reader's lock in the `-shm`: checkpoints wait, writers and whoever closes it do not |
-| WAL mode, closed; rollback mode | nothing: it is looked at before and after, and copied again if written |
+| WAL mode, in use | a read lock in the `-shm`: checkpoints wait; commits and closing do not |
+| WAL mode, closed; rollback mode | no lock: `stat` before and after, and retry if it was written |
 
-SQLite's own readers also lock the database file. We do not: whoever closes the
-database last could not bring its WAL in, and would leave a file without its
-newest games.
+SQLite's own readers also lock the database file. We do not, because the last connection could then not
+checkpoint when it closes, and would leave a main file without the newest games.
 
-Only a database that is written so often that no copy succeeds is locked for as
-long as one takes. That time is foreseen, bounded and told.
+Only a database that is written so often that no lock-free copy succeeds is locked during the copy. That stall
+is projected, bounded and reported.
 
-Source: SQLite, "File Locking And Concurrency", sections 3 to 5, and "WAL-mode
-File Format", section 2.3.
+Source: SQLite, "File Locking And Concurrency", sections 3 to 5, and "WAL-mode File Format", section 2.3.
 """
 
 import fcntl
@@ -44,46 +42,47 @@ from ringgossip.storage.disk import copy_range, read_at, trouble
 from ringgossip.storage.snapshots.changes import Gathering, WalTracker, length_in_use, wal_pages
 from ringgossip.storage.snapshots.reader import can_read
 
-# Longer than the clock of file times stands still (10 ms at most): who writes later is seen.
+# Longer than the granularity of file timestamps (at most 10 ms), so a later write changes the mtime.
 STILL_SECONDS: Final = 0.02
-# So often, and so long, a copy is tried without a lock.
+# Limits on the lock-free attempts, in number and in total time.
 FREE_ATTEMPTS: Final = 10
 FREE_SECONDS: Final = 10.0
-BETWEEN_TWO_SECONDS: Final = 0.2  # so long we wait for a moment when nobody has a WAL database open
+BETWEEN_TWO_SECONDS: Final = 0.2  # how long to wait for a moment when no program has a WAL database open
 STEP_BYTES: Final = 1 << 20
 WAL_HEADER_BYTES: Final = 32
 WAL_INDEX_HEADER_BYTES: Final = 48
 
-# SQLite's lock bytes: of the database file (os_unix.c) ...
+# SQLite's lock bytes in the database file (os_unix.c).
 _PENDING: Final = 0x40000000
 _SHARED: Final = (0x40000002, 510)
-# ... and of the `-shm`: who holds this one reads the database file, and needs nothing of the WAL.
+# The lock byte in the `-shm` for a reader that uses only the database file, not the WAL.
 _READ_MARK_0: Final = 123
 
 
 class Again(Exception):
-    """The database cannot be copied at this moment; the text goes on after its name."""
+    """The database cannot be copied right now. The message continues a sentence that starts with its path."""
 
 
 @dataclass(frozen=True, slots=True)
 class Copied:
-    """How a copy was made; `writer_stall` in seconds is how long a writer could not have committed."""
+    """How a copy was made; `writer_stall` is the seconds for which writers were blocked."""
 
     journal_mode: str
     writer_stall: float
-    gathered: bool = False  # only what changed
+    gathered: bool = False  # Only the changed chunks were copied.
 
 
 def real_path(path: Path) -> Path:
-    """Return the name beside which SQLite keeps the `-wal`, `-shm` or `-journal` of a database.
+    """Return the database path next to which SQLite keeps its `-wal`, `-shm` or `-journal`.
 
-    SQLite follows symbolic links. A hard link or a mount gives a file two names, of which only the one
-    that was opened has them; then somebody has locked the file, and `/proc` tells by what name.
+    SQLite follows symlinks. With a hard link or a bind mount the file has two names, and only the one that
+    was opened has the sidecars. The process that holds the lock is then looked up in `/proc` to find that
+    name.
     """
     path = path.resolve()
     try:
         if not stat.S_ISREG(path.stat().st_mode):
-            # A pipe that nobody fills would hold up this process, and with it all snapshots, for ever.
+            # Opening a FIFO without a writer would block this process, and all snapshots, forever.
             raise ArtifactRefused(f"{path} is not a regular file")
         for _attempt in range(3):
             with path.open("rb", buffering=0) as file:
@@ -95,7 +94,7 @@ def real_path(path: Path) -> Path:
                 name = _name_at(holder, os.fstat(file.fileno()))
             if name is not None and name != path:
                 return name
-            time.sleep(STILL_SECONDS)  # Just being opened: they are made a moment later.
+            time.sleep(STILL_SECONDS)  # The database may just be opening; its sidecars appear shortly.
     except OSError as problem:
         raise ArtifactRefused(f"{path} cannot be read: {problem.strerror}") from None
     if name == path:
@@ -107,7 +106,7 @@ def real_path(path: Path) -> Path:
 
 
 def _name_at(process: int, wanted: os.stat_result) -> Path | None:
-    """Return by what name another process has opened a file, if we may know and can use it."""
+    """Return the path by which another process opened a file, if we can see and use that path."""
     with suppress(OSError):
         for descriptor in Path(f"/proc/{process}/fd").iterdir():
             with suppress(OSError):
@@ -118,22 +117,22 @@ def _name_at(process: int, wanted: os.stat_result) -> Path | None:
 
 
 def fingerprint(source: Path) -> bytes:
-    """Return 32 bytes that differ after any commit to the database, however quick it was.
+    """Return 32 bytes that change with every commit to the database, even within one mtime tick.
 
-    Cheap: some stats and 180 bytes read. May also differ where nothing was
-    committed (a checkpoint, a transaction that is under way).
+    Costs a few `stat` calls and 180 bytes of reads. The value may also change without a commit (a checkpoint,
+    or a transaction in progress).
     """
     for suffix in ("-wal", "-shm", "-journal"):
-        # Sidecars come and go beside a writer: one look, or what has gone would count as strange.
+        # Sidecars come and go. Use a single `stat`, or one that just vanished would count as irregular.
         with suppress(OSError):
             if not stat.S_ISREG(Path(f"{source}{suffix}").stat().st_mode):
                 raise ArtifactRefused(f"{source}{suffix} is not a regular file")
     try:
         header = _read_start(source, HEADER_BYTES)
-        parts: list[object] = [*_look(source), header[24:28], header[92:96]]
+        parts: list[object] = [*_stat_fields(source), header[24:28], header[92:96]]
     except (OSError, Again) as problem:
         raise ArtifactRefused(f"{source} cannot be read: {getattr(problem, 'strerror', problem)}") from None
-    # The ctime of sidecars is left out: as root, SQLite moves it when it only looks at them.
+    # Ignore the sidecars' ctime: SQLite running as root changes it even when it only reads.
     for suffix, length in (("-wal", WAL_HEADER_BYTES), ("-shm", WAL_INDEX_HEADER_BYTES)):
         try:
             beside = Path(f"{source}{suffix}")
@@ -154,13 +153,13 @@ def copy_database(
     gathering: Gathering | None = None,
     tracker: WalTracker | None = None,
 ) -> Copied:
-    """Fill the empty file `destination` with one committed state of `source`, a name from `real_path`.
+    """Fill `destination` with one committed state of `source`, a path from `real_path`.
 
-    With `gathering`, only with what changed, where that is possible.
+    With `gathering`, copy only the changed chunks where possible.
 
-    Raises `ArtifactRefused` when it is not a complete database, `SnapshotPostponed`
-    when a writer would be blocked beyond `max_stall` seconds or keeps us from it
-    beyond `lock_timeout`, `StoreError` when our disk does not take it.
+    Raises `ArtifactRefused` if the source is not a complete database, `SnapshotPostponed` if a writer would
+    be blocked for more than `max_stall` seconds or blocks us for more than `lock_timeout`, and `StoreError`
+    on a disk error.
     """
     started, attempts = time.monotonic(), 0
     while True:
@@ -191,28 +190,28 @@ def _copy(
             index = _hold_off_checkpoints(source, held) if wal_mode else None
             locked = None
             if gathering is not None and (insist or not wal_mode or not can_read()):
-                gathering.there = b""  # It is written over below.
+                gathering.there = b""  # The file is overwritten below.
             if insist:
-                # Most of it before anybody waits, in whatever state it is.
+                # Pre-copy without the lock, so that only differences are written while it is held.
                 with _opened(source) as file:
                     _copy_main(file.fileno(), destination, lambda *_: None)
                 locked = _locked(source, wal_mode, held, patience)
             stalls, since = locked is not None, time.monotonic()
             file = locked or held.enter_context(_opened(source))
-            before = _look(file.fileno())
+            before = _stat_fields(file.fileno())
             if (os.pread(file.fileno(), 1, 19) == b"\2") != wal_mode:
                 raise Again("changes its journal mode")
 
             def check(done: int, total: int) -> None:
                 if stalls:
                     _refuse_long_stall(source, wal_mode, time.monotonic() - since, done / total, max_stall)
-                elif _look(source) != before:  # by its name: another file may have it now
+                elif _stat_fields(source) != before:  # by path, to detect a replaced file
                     raise Again("is written all the time by other programs")
 
             if not stalls:
                 time.sleep(STILL_SECONDS)
                 if not wal_mode and _holder(file, fcntl.F_RDLCK) is not None:
-                    # It may have written half of what it is about to commit.
+                    # The lock holder may have written part of a transaction.
                     raise Again("is locked by another program")
             check(0, 1)
             if tracker is not None:
@@ -224,17 +223,17 @@ def _copy(
                     pages = None if tracker is None else tracker.changed(index)
                     gathering.gather(source, file.fileno(), beside, destination, pages, check)
                 except (RinggossipError, sqlite3.Error):
-                    check(1, 1)  # What changes while it is read may look like anything.
+                    check(1, 1)  # A concurrent write can cause any error; retry in that case.
                     raise
             else:
                 _copy_main(file.fileno(), destination, check)
             stall = time.monotonic() - since if stalls else 0.0
-            # A file server is asked only when a file is opened.
+            # Reopen: a network file system revalidates its cached attributes only on open.
             with _opened(source) as now:
-                if _look(now.fileno()) != before:
+                if _stat_fields(now.fileno()) != before:
                     raise Again("is written all the time by other programs")
         if to_recover:
-            # SQLite's checksum VFS leaves pages in a WAL without, until they are brought in.
+            # With SQLite's checksum VFS, pages in the WAL have no checksum until they are checkpointed.
             sums = (
                 {page[:2] for page in wal_pages(beside)} if wal_mode and _has_checksums(destination) else ()
             )
@@ -268,8 +267,8 @@ def _opened(source: Path) -> FileIO:
         raise ArtifactRefused(f"{source} cannot be read: {problem.strerror}") from None
 
 
-def _look(file: Path | int) -> tuple[int, ...]:
-    """Return what changes whenever the file is written."""
+def _stat_fields(file: Path | int) -> tuple[int, ...]:
+    """Return the `stat` fields that change when the file is written."""
     try:
         found = os.stat(file)  # noqa: PTH116  A name or a descriptor.
     except FileNotFoundError:
@@ -278,9 +277,9 @@ def _look(file: Path | int) -> tuple[int, ...]:
 
 
 def _hold_off_checkpoints(source: Path, held: ExitStack) -> int | None:
-    """Keep SQLite from writing the database file while `held` is open; return the open `-shm`.
+    """Block checkpoints until `held` is closed; return a descriptor of the `-shm`.
 
-    Where there is none, or none for us to read, looking must do.
+    Returns None if the `-shm` is missing or unreadable; the caller then relies on `stat` to detect writes.
     """
     index = Path(f"{source}-shm")
     try:
@@ -296,10 +295,10 @@ def _hold_off_checkpoints(source: Path, held: ExitStack) -> int | None:
 
 
 def _locked(source: Path, wal_mode: bool, held: ExitStack, patience: float) -> FileIO | None:
-    """Lock the database file so that nobody writes it; None where one in WAL mode stays in use.
+    """Lock the database file against writers; return None if a WAL database stays in use.
 
-    In rollback mode as a reader does, so others can read. In WAL mode readers write too when they open
-    and close it: that is locked for all, between two of them.
+    In rollback mode this is a shared lock, so others can still read. In WAL mode readers also write when they
+    open and close the database, so an exclusive lock is taken while no connection is open.
     """
     try:
         file = held.enter_context(source.open("r+b" if wal_mode else "rb", buffering=0))
@@ -309,7 +308,7 @@ def _locked(source: Path, wal_mode: bool, held: ExitStack, patience: float) -> F
     give_up = time.monotonic() + (min(patience, BETWEEN_TWO_SECONDS) if wal_mode else patience)
     while True:
         try:
-            # Who holds this byte waits for readers to leave, and lets no new ones in.
+            # A writer that holds PENDING is waiting for readers to finish, and admits no new ones.
             fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, _PENDING)
             fcntl.lockf(file, kind | fcntl.LOCK_NB, _SHARED[1], _SHARED[0])
             return file
@@ -324,7 +323,7 @@ def _locked(source: Path, wal_mode: bool, held: ExitStack, patience: float) -> F
 
 
 def _holder(file: FileIO, kind: int) -> int | None:
-    """Return a process whose lock on a database is in the way of one of this `kind`, which is not taken."""
+    """Return the pid of a process whose lock conflicts with one of this `kind`, without locking."""
     start, length = _SHARED
     if sys.platform == "linux":
         lock = struct.pack("hhqqi4x", kind, os.SEEK_SET, start, length, 0)
@@ -338,7 +337,7 @@ def _holder(file: FileIO, kind: int) -> int | None:
 def _refuse_long_stall(source: Path, wal_mode: bool, elapsed: float, share: float, limit: float) -> None:
     """Give up as soon as it is clear that a writer would wait longer than `limit` seconds."""
     needed = elapsed / share if share else elapsed
-    # The first steps may meet a cold disk: believe the projection from a tenth of the limit on.
+    # The first steps may hit a cold cache, so trust the projection only after a tenth of the limit.
     if elapsed > limit or (elapsed > limit / 10 and needed > limit):
         advice = "keep it open between two games" if wal_mode else "switch it to PRAGMA journal_mode=WAL"
         raise SnapshotPostponed(
@@ -348,7 +347,7 @@ def _refuse_long_stall(source: Path, wal_mode: bool, elapsed: float, share: floa
 
 
 def _copy_sidecar(side: Path, copy: Path) -> bool:
-    """Copy a WAL or a journal, all of one generation; False if there is nothing in it. Makes `copy`."""
+    """Copy one generation of a WAL or journal to `copy`; return False if it is empty or missing."""
     with copy.open("wb", buffering=0) as writing:
         try:
             file = side.open("rb", buffering=0)
@@ -368,16 +367,16 @@ def _copy_sidecar(side: Path, copy: Path) -> bool:
                 if side.name.endswith("-wal"):
                     length = min(length, length_in_use(file.fileno()))
                 copy_range(file.fileno(), 0, length, writing.fileno(), 0)
-                # A new generation begins with its header, an ended one is cut.
+                # A reset rewrites the header or truncates the file, so an equal header means one generation.
                 if os.pread(file.fileno(), WAL_HEADER_BYTES, 0) == header:
                     return True
     raise Again("begins its WAL anew faster than it can be copied")
 
 
 def _copy_main(file: int, destination: Path, check: Callable[[int, int], None]) -> None:
-    """Make `destination` like the open database file; of what was copied before only what differs is written.
+    """Copy the open database file to `destination`, rewriting only what differs from an earlier copy.
 
-    Reading both takes half as long as writing, and a disk that is busy holds up only who writes.
+    Reading both files takes half as long as writing one, and a busy disk delays only writes.
     """
     total = os.fstat(file).st_size
     with destination.open("r+b", buffering=0) as copy:
@@ -395,7 +394,7 @@ def _copy_main(file: int, destination: Path, check: Callable[[int, int], None]) 
 
 
 def _recover(source: Path, copy: Path) -> None:
-    """Have SQLite bring in the WAL beside our copy, or roll back its journal; of `copy` little is read."""
+    """Have SQLite checkpoint our copy's WAL, or roll back its journal; this reads little of `copy`."""
     try:
         with closing(sqlite3.connect(copy, isolation_level=None)) as database:
             database.execute("PRAGMA synchronous=OFF")
@@ -415,18 +414,17 @@ def _recover(source: Path, copy: Path) -> None:
 
 
 def make_standalone(copy: Path) -> int:
-    """Mark our copy as being in rollback mode, so that reading it makes no sidecars; return its size.
+    """Switch our copy's header to rollback mode, so that readers create no sidecars; return its size.
 
-    It also ends with its last page: SQLite may let files grow in steps, and old versions of it did not
-    state how many pages there are.
-    Source: SQLite's file format, section 1.3.
+    Also truncate the file after its last page, and fill in the page count: SQLite may grow files in steps,
+    and old versions did not record the count. Source: SQLite's file format, section 1.3.
     """
     with copy.open("r+b", buffering=0) as file:
         size = os.fstat(file.fileno()).st_size
         header = file.read(HEADER_BYTES)
         page_size = _page_size(header)
         if len(header) < HEADER_BYTES or page_size < 512:
-            return size  # Damaged, as will be found.
+            return size  # Damaged; a later check reports it.
         has_checksum = _has_checksums(copy)
         first = bytearray(os.pread(file.fileno(), page_size, 0))
         first[18:20] = b"\1\1"
