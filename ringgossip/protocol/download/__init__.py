@@ -1,1 +1,1 @@
-"""Downloads: which artifact is next, and which chunk is asked of whom."""
+"""Downloads: which artifact goes next, and which chunk is requested from which peer."""

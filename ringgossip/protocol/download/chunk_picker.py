@@ -1,14 +1,12 @@
-"""Sets of chunks, and which missing chunk to ask for next: the rarest first, ties at random.
+"""Chunk sets, and the choice of the next chunk to request: rarest first, with random ties.
 
-Sets of chunks are integers used as bit sets, and how many holders each chunk
-has is kept as bit planes: plane k holds bit k of every chunk's count. Adding a
-holder is a ripple-carry addition over the planes and finding the rarest
-candidates is a walk from the highest plane down, so both cost a few big-integer
-operations whatever the number of chunks: exact rarest first for a 50 GB
-database (800,000 chunks) takes about a millisecond.
+A chunk set is an integer used as a bit set. The number of holders of each chunk is kept in bit planes (a
+vertical counter): plane k holds bit k of every chunk's count. Adding a holder is a ripple-carry addition over
+the planes, and finding the rarest candidates walks down from the highest plane. Both take a few big-integer
+operations regardless of the number of chunks: exact rarest first for a 50 GB database (800,000 chunks) takes
+about a millisecond.
 
-Source: rarest first as in Legout, Urvoy-Keller, Michiardi 2006, "Rarest first
-and choke algorithms are enough"; the planes are a vertical counter.
+Source: Legout, Urvoy-Keller, Michiardi 2006, "Rarest first and choke algorithms are enough".
 """
 
 from collections.abc import Iterable, Iterator
@@ -21,7 +19,7 @@ _BITS_OF_BYTE: Final = tuple(tuple(bit for bit in range(8) if byte >> bit & 1) f
 
 
 class Bits(Protocol):
-    """Where the random ties come from: the part of `random.Random` that is used here."""
+    """The part of `random.Random` that is used to break ties."""
 
     def getrandbits(self, k: int, /) -> int:
         """Return an integer of `k` random bits."""
@@ -34,10 +32,9 @@ def full_set(count: int) -> int:
 
 
 def bits_of(chunks: int) -> Iterator[int]:
-    """Yield the members of a set, smallest first.
+    """Yield the members of a bit set in ascending order.
 
-    Goes through its bytes, because taking the lowest bit of a large integer
-    again and again costs the square of its length.
+    Scans the bytes, because repeatedly extracting the lowest bit of a large integer takes quadratic time.
     """
     if not chunks & (chunks - 1):  # one member, or none
         if chunks:
@@ -51,7 +48,7 @@ def bits_of(chunks: int) -> Iterator[int]:
 
 
 def set_of(chunks: Iterable[int]) -> int:
-    """Return the set of some chunks; the large integer is made once, however scattered they are."""
+    """Return the bit set of these indices, building the large integer only once."""
     members = sorted(chunks)
     if len(members) < 2:
         return 1 << members[0] if members else 0
@@ -63,12 +60,12 @@ def set_of(chunks: Iterable[int]) -> int:
 
 
 def without(chunks: int, others: int) -> int:
-    """Return `chunks` less `others`: twenty times cheaper than `&` with a complement, which is negative."""
+    """Return the set difference; twenty times faster than `& ~others`, whose operand is negative."""
     return chunks ^ (chunks & others)
 
 
 class ChunkSet:
-    """A set of chunks that grows one by one: adding and asking cost the same whatever its size."""
+    """A growing set of chunks with constant-time insertion and lookup."""
 
     __slots__ = ("_bytes", "_length", "count")
 
@@ -85,13 +82,13 @@ class ChunkSet:
         return self._length
 
     def add(self, index: int) -> None:
-        """Put one chunk in; it must be below `count`."""
+        """Add one chunk, which must be below `count`."""
         if index not in self:
             self._bytes[index >> 3] |= 1 << (index & 7)
             self._length += 1
 
     def add_all(self, chunks: int) -> None:
-        """Put a whole set in, all of it below `count`."""
+        """Add a bit set, whose members must be below `count`."""
         members = self.as_int() | chunks
         self._bytes[:] = members.to_bytes(len(self._bytes), "little")
         self._length = members.bit_count()
@@ -106,9 +103,9 @@ class ChunkSet:
 
 
 class Availability:
-    """How many partial holders each chunk has.
+    """The number of partial holders of each chunk.
 
-    Holders of everything count for every chunk alike, so they need no entry.
+    Peers with a complete copy add the same amount to every chunk, so they are not counted.
     """
 
     __slots__ = ("_planes",)
@@ -117,7 +114,7 @@ class Availability:
         self._planes: list[int] = []
 
     def add(self, chunks: int) -> None:
-        """One more holder has these chunks."""
+        """Count one more holder for each of these chunks."""
         carry = chunks
         for level, plane in enumerate(self._planes):
             if not carry:
@@ -128,7 +125,7 @@ class Availability:
             self._planes.append(carry)
 
     def remove(self, chunks: int) -> None:
-        """One holder fewer has these chunks; they must have been added before."""
+        """Count one holder fewer for each of these chunks, which must have been added before."""
         borrow = chunks
         for level, plane in enumerate(self._planes):
             if not borrow:
@@ -157,16 +154,15 @@ def every(count: int, step: int, first: int) -> int:
 
 
 def pick(candidates: int, count: int, limit: int, rng: Bits) -> list[int]:
-    """Return up to `limit` of `candidates`, starting at a random one and going up (wrapping around).
+    """Return up to `limit` of `candidates`, ascending from a random position and wrapping around.
 
-    `count` is the number of chunks in all. Neighbours are taken together
-    because they are read and written together.
+    `count` is the total number of chunks. Adjacent chunks are picked together for sequential disk I/O.
     """
     if not candidates or limit <= 0:
         return []
     start = rng.getrandbits(32) * count >> 32
     above = candidates >> start
-    if (near := above & _WINDOW).bit_count() >= limit:  # as a rule: then the rest need not be taken apart
+    if (near := above & _WINDOW).bit_count() >= limit:  # Fast path: avoids scanning the whole set.
         return [start + index for index in islice(bits_of(near), limit)]
     upwards = (start + index for index in bits_of(above))
     return list(islice(chain(upwards, bits_of(candidates & full_set(start))), limit))

@@ -1,20 +1,18 @@
-"""The wanted versions that wait, and which of them is downloaded next.
+"""The wanted versions that are waiting, and the choice of the next download.
 
-`DownloadQueue` holds what waits for a place: what is ranked first, of that the
-scarcest, and of what is as scarce chance says, in proportion to weights: twice the
-weight, twice the chance at every turn. One place in nine goes to what has waited
-longest, whatever it is: so many turns after those that came before it, it is pulled.
+`DownloadQueue` holds the versions that wait for a download slot. They are ordered by rank, then by fewest
+holders, then by weighted lottery: twice the weight gives twice the chance at every turn. To prevent
+starvation, one turn in nine goes to the version that has waited longest, whatever its rank.
 
-A heap for each kind. However often a version is wanted while it waits, it stands
-there once, and only what moved it in the order makes work: who asks again and
-again must not make the heap grow.
+There is one heap per kind. A version has one entry however often it is wanted, and is pushed again only if
+its order changes, so repeated requests do not grow the heap.
 
-`RetryBackoff` holds what our own disk refuses for now, each version until its next
-try. How often it was refused is on disk (the flag `tries`): after a restart the
-back-off goes on where it was, instead of everything being tried at once again.
+`RetryBackoff` holds the versions that failed on the local disk, each until its next attempt. The number of
+attempts is persisted (the flag `tries`), so after a restart the backoff continues instead of retrying
+everything at once.
 
-Source: exponential races (see `policy/weights.py`), here on one clock: because
-such a race has no memory, who enters later takes part as if all had begun then.
+The lottery is an exponential race (see `policy/weights.py`) on a shared virtual clock. The race is
+memoryless, so a late entry competes on equal terms.
 """
 
 from collections.abc import Iterable, Mapping
@@ -25,21 +23,21 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.protocol.core import NEVER, Draw, Effect, Notice, Remember
 from ringgossip.protocol.policy.persisted_flags import TRIES
 
-# Rank, known holders, when its race ends, serial, weight: the smallest first.
+# (rank, known holders, race end time, serial, weight, record); the smallest goes first.
 Entry = tuple[int, int, float, int, float, Record]
 
-_MERCY = 9  # of so many turns, one is of what waits longest
+_OLDEST_EVERY = 9  # One in this many turns goes to the entry that has waited longest.
 
 
 class DownloadQueue:
-    """One version of an artifact each: the last that was put."""
+    """Versions waiting for a download slot; for each artifact, only the latest `put` counts."""
 
     def __init__(self, kinds: Iterable[str], rng: Draw) -> None:
         self._rng = rng
         self._heaps: dict[str, list[Entry]] = {kind: [] for kind in kinds}
-        # By kind, in the order in which they came; what else lies in a heap is passed over.
+        # The live entries by kind, in arrival order. Heap entries that are not listed here are stale.
         self._entries: dict[str, dict[ArtifactKey, Entry]] = {kind: {} for kind in self._heaps}
-        self._clocks: dict[tuple[str, int, int], float] = {}  # kind, rank, holders: few
+        self._clocks: dict[tuple[str, int, int], float] = {}  # by (kind, rank, holders); few keys
         self._turns = dict.fromkeys(self._heaps, 0)
         self._serial = 0
 
@@ -50,28 +48,28 @@ class DownloadQueue:
         return key in self._entries.get(key.kind, ())
 
     def get(self, key: ArtifactKey) -> Record | None:
-        """Return the version that waits."""
+        """Return the queued version of an artifact."""
         entry = self._entries.get(key.kind, {}).get(key)
         return None if entry is None else entry[-1]
 
     def records(self) -> list[Record]:
-        """Return all versions that wait."""
+        """Return all queued versions."""
         return [entry[-1] for waiting in self._entries.values() for entry in waiting.values()]
 
     def before(self, key: ArtifactKey) -> list[Record]:
-        """Return what will probably be pulled before this artifact, which waits."""
+        """Return the versions that will probably be downloaded before this queued artifact."""
         ours = self._entries[key.kind][key]
         entries = (entry for waiting in self._entries.values() for entry in waiting.values())
         return [entry[-1] for entry in entries if entry[:4] < ours[:4]]
 
     def put(self, record: Record, rank: int, holders: int, weight: float = 1.0) -> None:
-        """Let it wait, in the place of any other version: by `rank`, the scarcer first, then by `weight`."""
+        """Queue a version, replacing any other of its artifact. Order: `rank`, `holders`, `weight`."""
         known = self._entries[record.kind].get(record.key)
         if known is not None and (known[0], known[1], known[4], known[-1]) == (rank, holders, weight, record):
             return
         now = self._clocks.get((record.kind, rank, holders), 0.0)
         if known is not None and known[:2] == (rank, holders):
-            # What is left of its race takes longer or shorter, as its weight is less or more.
+            # Rescale its remaining race time to the new weight.
             end = now + max(0.0, known[2] - now) * known[4] / weight
         else:
             end = now - log(1 - self._rng.random()) / weight
@@ -79,7 +77,7 @@ class DownloadQueue:
         self._push((rank, holders, end, self._serial, weight, record))
 
     def put_back(self, entry: Entry) -> None:
-        """Let what was taken wait on, where it was."""
+        """Return a taken entry to the queue with its order unchanged."""
         self._push(entry)
 
     def _push(self, entry: Entry) -> None:
@@ -92,11 +90,11 @@ class DownloadQueue:
             heapify(heap)
 
     def leave(self, key: ArtifactKey) -> None:
-        """It need not wait."""
+        """Remove an artifact from the queue."""
         self._entries.get(key.kind, {}).pop(key, None)
 
     def first_rank(self, kind: str) -> int | None:
-        """Return the rank of what is next of a kind; None: nothing waits."""
+        """Return the rank of the next entry of a kind, or None if there is none."""
         heap, entries = self._heaps[kind], self._entries[kind]
         while heap:
             if entries.get(heap[0][-1].key) is heap[0]:
@@ -105,9 +103,9 @@ class DownloadQueue:
         return None
 
     def take(self, kind: str) -> Entry:
-        """Take out what is next of a kind, of which something waits."""
+        """Remove and return the next entry of a kind, whose queue must not be empty."""
         self.first_rank(kind)
-        self._turns[kind] = turn = (self._turns[kind] + 1) % _MERCY
+        self._turns[kind] = turn = (self._turns[kind] + 1) % _OLDEST_EVERY
         entries = self._entries[kind]
         if not turn:
             return entries.pop(next(iter(entries)))
@@ -120,7 +118,7 @@ Out = list[Effect | Notice]
 
 
 class RetryBackoff:
-    """Versions that wait, each until its time."""
+    """Versions that failed on the local disk, each waiting for its retry with exponential backoff."""
 
     def __init__(self, first: float, longest: float, rng: Draw, tries: Mapping[ArtifactKey, int]) -> None:
         self._first = first
@@ -128,7 +126,7 @@ class RetryBackoff:
         self._rng = rng
         self.waiting: dict[ArtifactKey, tuple[float, Record, str]] = {}
         self._tries: dict[ArtifactKey, int] = {}
-        self._before = dict(tries)  # what was refused before this peer started
+        self._before = dict(tries)  # attempt counts from before this peer started
 
     def __len__(self) -> int:
         return len(self.waiting)
@@ -137,39 +135,39 @@ class RetryBackoff:
         return key in self.waiting
 
     def get(self, key: ArtifactKey) -> Record | None:
-        """Return the version that waits."""
+        """Return the version of an artifact that awaits a retry."""
         found = self.waiting.get(key)
         return None if found is None else found[1]
 
     def records(self) -> list[Record]:
-        """Return all versions that wait."""
+        """Return all versions that await a retry."""
         return [record for _, record, _ in self.waiting.values()]
 
     def listed(self) -> list[tuple[float, Record, str]]:
-        """Return when each is tried again, the version, and why it was refused."""
+        """Return (retry time, version, reason for the failure) for each entry."""
         return list(self.waiting.values())
 
     def refusal(self, key: ArtifactKey) -> tuple[float, str] | None:
-        """Return when an artifact is tried again, and why it was refused; None: it does not wait here."""
+        """Return an artifact's retry time and the reason for its failure; None if it is not waiting."""
         found = self.waiting.get(key)
         return None if found is None else (found[0], found[2])
 
     def tries(self, key: ArtifactKey) -> int:
-        """Return how often an artifact was refused."""
+        """Return how many attempts at an artifact have failed."""
         return self._tries.get(key, 0)
 
     def _pause(self, tries: int) -> float:
         return float(min(self._longest, self._first * 2 ** min(tries - 1, 16)))
 
     def park(self, record: Record, now: float, reason: str = "") -> Out:
-        """It was refused: later each time."""
+        """Record a failed attempt and schedule a retry with a longer delay."""
         key = record.key
         tries = self._tries[key] = self._tries.get(key, 0) + 1
         self.waiting[key] = (now + self._pause(tries) * (0.75 + 0.5 * self._rng.random()), record, reason)
         return [Remember(key, TRIES, tries)]
 
     def park_again(self, record: Record, now: float) -> bool:
-        """Return whether it was refused before the restart, and waits on: jitter, since all begins now."""
+        """Resume a backoff from before the restart, with jitter; return whether there was one."""
         tries = self._before.pop(record.key, 0)
         if tries:
             self._tries[record.key] = tries
@@ -178,19 +176,19 @@ class RetryBackoff:
         return tries > 0
 
     def leave(self, key: ArtifactKey) -> None:
-        """It need not wait, or is not wanted any more; how often it was refused still counts."""
+        """Cancel an artifact's retry, but keep its attempt count."""
         self.waiting.pop(key, None)
         before = self._before.pop(key, 0)
         if before:
             self._tries[key] = before
 
     def over(self, key: ArtifactKey) -> Out:
-        """It is here, or never will be."""
+        """Clear an artifact's backoff, because it is complete or was rejected permanently."""
         self.waiting.pop(key, None)
         return [Remember(key, TRIES, 0)] if self._tries.pop(key, 0) + self._before.pop(key, 0) else []
 
     def take(self, due: float = NEVER, fitting: int | None = None) -> list[Record]:
-        """Return, and let go of, what is due by then and not larger than `fitting` bytes."""
+        """Remove and return the versions that are due by `due` and no larger than `fitting` bytes."""
         found = [
             record
             for when, record, _ in self.waiting.values()
@@ -201,5 +199,5 @@ class RetryBackoff:
         return found
 
     def next_wakeup(self) -> float:
-        """Return when the next one is due."""
+        """Return the time of the next retry."""
         return min(when for when, _, _ in self.waiting.values()) if self.waiting else NEVER

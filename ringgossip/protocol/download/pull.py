@@ -1,4 +1,4 @@
-"""The state of one download: its phase, its chunks, and who has them."""
+"""The state of one download (`Pull`): its phase, its chunks, and their holders."""
 
 from bisect import bisect
 from collections.abc import Sequence
@@ -13,48 +13,49 @@ from ringgossip.protocol.connections import nearest
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.download.chunk_picker import Availability, ChunkSet, every, full_set, set_of, without
 
-# --- how many are asked at once ---------------------------------------------------------------
+# --- limit on concurrent sources ------------------------------------------------------------------
+# Limit how many partial holders (peers downloading the same content) we request from at once. The limit
+# starts small and grows while that raises throughput.
 #
-# Limit how many of those who pull the same are asked at once: a few, and more while that brings more.
+# If every peer requests from every other, each upload queue is as long as the cluster is large. Most chunks
+# are then hedged before the first holder starts sending, many arrive twice, and no connection carries enough
+# to become fast. With similar bandwidth everywhere, a few sources give the same throughput. Slower sources
+# call for more, which only probing reveals: the limit is doubled for a while, and halved again if throughput
+# barely rises.
 #
-# If everybody asks everybody, every queue is as long as there are peers. Then most chunks are asked of a
-# second holder before the first begins, many come twice, and no link moves enough to become fast. A few bring
-# as much if all have similar lines. Where they are slower than ours more must be asked, and only trying
-# tells: twice as many are for a while, and if hardly more comes, it was enough before.
-#
-# Whole holders are not counted: they are few, or nobody pulls and all of them are needed.
+# Complete holders are not counted: either they are few, or no other peer is downloading and all are needed.
 
 FEW = 8
-_ENOUGH = 1.4  # times as much must come, or twice as many were not worth it
+_MIN_GAIN = 1.4  # throughput gain required to keep a doubled limit
 _SAMPLE = 1.0  # seconds
-_FIRST = 2.0  # seconds until the first try: at the beginning more comes all the time
-_REST = 8.0  # seconds until the next; doubles while tries bring nothing
-_LONGEST_REST = 240.0
+_FIRST = 2.0  # seconds until the first probe; throughput rises at the start anyway
+_COOLDOWN = 8.0  # seconds between probes; doubles after each unsuccessful one
+_MAX_COOLDOWN = 240.0
 
 
 class SourceLimit:
-    """The limit of one pull."""
+    """The adaptive limit (`places`) on concurrent partial holders for one download."""
 
     __slots__ = ("_amount", "_before", "_count", "_held", "_rest", "_start", "_try_at", "places")
 
     def __init__(self) -> None:
         self.places = FEW
-        self._before = 0.0  # bytes a second with half as many places, while we try; else 0
-        self._rest = _REST
+        self._before = 0.0  # during a probe, bytes per second at half the limit; otherwise 0
+        self._rest = _COOLDOWN
         self._try_at = NEVER
         self._start = -NEVER
         self._amount = self._count = 0
-        self._held = False  # one more would have been asked if there were a place
+        self._held = False  # The limit blocked a request during this sample.
 
     def allows(self, at_work: int) -> bool:
-        """Tell whether one more may be asked while so many are."""
+        """Return whether another source may be used while `at_work` are active."""
         if at_work < self.places:
             return True
         self._held = True
         return False
 
     def stored(self, amount: int, now: float) -> None:
-        """A chunk is here: measure, and perhaps try more places or fewer."""
+        """Account for a stored chunk, and adjust the limit when a sample is complete."""
         if self._try_at == NEVER:
             self._start, self._try_at = now, now + _FIRST
         self._amount += amount
@@ -65,11 +66,11 @@ class SourceLimit:
         rate = self._amount / seconds
         self._start, self._amount, self._count = now, 0, 0
         held, self._held = self._held, False
-        if self._before and rate < _ENOUGH * self._before:
+        if self._before and rate < _MIN_GAIN * self._before:
             self.places, self._before = self.places // 2, 0.0
-            self._try_at, self._rest = now + self._rest, min(_LONGEST_REST, 2 * self._rest)
+            self._try_at, self._rest = now + self._rest, min(_MAX_COOLDOWN, 2 * self._rest)
         elif self._before or (held and now >= self._try_at):
-            self._rest = _REST if self._before else self._rest
+            self._rest = _COOLDOWN if self._before else self._rest
             self.places, self._before = 2 * self.places, rate
 
 
@@ -80,7 +81,7 @@ _NONE = bytes(HASH_BYTES)
 
 
 class Phase(Enum):
-    """The life of a pull; each phase waits for one thing."""
+    """The phases of a download; each waits for one kind of event."""
 
     RESERVING = "reserving space"
     FINDING_PAGES = "looking for known manifest pages"
@@ -90,67 +91,66 @@ class Phase(Enum):
     FINISHING = "checking and renaming"
 
 
-ASKING = (Phase.MANIFEST, Phase.PULLING)  # something is asked of holders
+ASKING = (Phase.MANIFEST, Phase.PULLING)  # the phases that send requests to holders
 
 
 @dataclass(slots=True)
 class Referral:
-    """A holder has sent us to others."""
+    """A holder's redirect to other peers, to which it has already sent the chunks."""
 
     others: Sequence[PeerId] = ()
-    until: float = NEVER  # when to judge what they have brought; `NEVER`: we went back
-    had: int = 0  # chunks that were here when that time began
-    slow: bool = False  # too little came in the time before
-    in_vain: int = 0  # how often we went back
+    until: float = NEVER  # when to evaluate the other peers; `NEVER` once we returned to the holder
+    had: int = 0  # chunks stored at the start of this period
+    slow: bool = False  # Too little arrived in the previous period.
+    in_vain: int = 0  # how often we returned to the holder
 
 
 @dataclass(slots=True, eq=False)
 class Pull:
-    """The state of one transfer. `needed` are chunks that nobody was asked for yet.
+    """The state of one download. `needed` are the chunks that have not been requested yet.
 
-    While it is pulled, every chunk is in exactly one of `have`, `copying`,
-    `needed` and `asked`. Nothing here grows with the size that a record claims
-    before the manifest is proven: a record may claim anything.
+    In the pulling phase, every chunk is in exactly one of `have`, `copying`, `needed` and `asked`. A record's
+    size is untrusted, so nothing here grows with it until the manifest is verified.
     """
 
     record: Record
     rank: int  # smaller goes first
     started_at: float
-    urgency: float = 1.0  # among those of one rank: twice the weight, twice the bytes
+    urgency: float = 1.0  # weight within a rank: twice the weight gets twice the bytes
     phase: Phase = Phase.RESERVING
     builder: ManifestBuilder | None = None
     manifest: Manifest | None = None
-    base: Manifest | None = None  # of an older version that is here: what changed may come as a patch of it
+    base: Manifest | None = None  # delta base: the manifest of a local older version
     pages_asked: dict[tuple[int, int], PeerId] = field(default_factory=dict)
     have: ChunkSet = field(default_factory=lambda: ChunkSet(0))
     copying: int = 0
     needed: int = 0
     asked: dict[int, int] = field(default_factory=dict)  # chunk -> how many peers were asked
     availability: Availability = field(default_factory=Availability)
-    # ALL, or the chunks it has: until the manifest is proven only whether it has something (0).
+    # Peer -> ALL or its chunk set. Until the manifest is verified, a partial holder has 0.
     holders: dict[PeerId, int] = field(default_factory=dict)
-    told: dict[PeerId, None] | None = None  # peers that know that we are interested; None: nobody need
-    reach: int = 0  # so many others that may pull it are told, besides known holders
-    expected: Sequence[PeerId] = ()  # others who pull it by the rules, sorted
-    referrals: dict[PeerId, Referral] = field(default_factory=dict)  # by the holders that sent us to others
+    told: dict[PeerId, None] | None = None  # peers sent our `Interest`; None if we announce none
+    reach: int = 0  # how many neighbours get our `Interest`, besides known holders
+    expected: Sequence[PeerId] = ()  # other peers expected to download it under the rules, sorted
+    referrals: dict[PeerId, Referral] = field(default_factory=dict)  # by the holder that redirected us
     newer: Record | None = None
-    _share: tuple[int, int, int] = (1, 0, ALL)  # pullers, our place among them, the chunks of that place
-    look_at: float = -NEVER  # when to look for more holders
+    _share: tuple[int, int, int] = (1, 0, ALL)  # cache: (downloaders, our index, our chunks)
+    look_at: float = -NEVER  # when to search for more holders
     last_progress: float = 0.0
     asked_last: float = -NEVER
     stall_told: bool = False
-    bytes_received: int = 0  # as whole chunks...
-    bytes_spared: int = 0  # ... of which so many did not travel
-    bytes_wasted: int = 0  # that came although somebody else had begun to send them
-    bytes_twice: int = 0  # that came when the chunk was here
+    bytes_received: int = 0  # counted as uncompressed chunks
+    bytes_spared: int = 0  # of those, bytes saved by compression and deltas
+    bytes_wasted: int = 0  # bytes that arrived although their request was cancelled
+    bytes_twice: int = 0  # bytes that arrived for chunks already stored
     rate: float = 0.0
     usual: float = 0.0  # seconds from a chunk's first byte to its end, smoothed; 0 while unknown
-    delay: float = 0.0  # seconds from asking for a chunk to its first byte, smoothed; 0 while unknown
-    at_once: SourceLimit = field(default_factory=SourceLimit)  # of those who pull the same
+    delay: float = 0.0  # seconds from a chunk's request to its first byte, smoothed; 0 while unknown
+    at_once: SourceLimit = field(default_factory=SourceLimit)  # limits partial holders only
     root: bytes = field(init=False)  # the content's identity
     count: int = field(init=False)  # of chunks
     partial_holders: int = 0
-    _neighbours: tuple[int, dict[PeerId, None]] | None = None  # of how many places; made when needed
+    _neighbours: tuple[int, dict[PeerId, None]] | None = None  # cache: (limit, neighbours)
     _rate_since: float = 0.0
     _rate_bytes: int = 0
 
@@ -159,7 +159,7 @@ class Pull:
         self.root = self.record.root
 
     def length(self, index: int) -> int:
-        """Bytes of one chunk."""
+        """Return the length of a chunk in bytes."""
         return chunk_length(index, self.record.size, self.record.chunk_size)
 
     @property
@@ -168,25 +168,25 @@ class Pull:
         return full_set(self.count) ^ full_set(max(0, self.count - 2))
 
     def bases(self, indices: list[int]) -> bytes:
-        """Return the hashes, joined, of the chunks that the base has in these places; zeros where none."""
+        """Return the base's concatenated hashes at these indices: zeros where it has none, empty if none."""
         if self.base is None or self.manifest is None:
             return b""
         found = []
         for index in indices:
             hash_ = self.base.chunk_hash(index) if index < self.base.chunk_count else _NONE
-            # The same chunk, and yet it is needed: ours cannot be read.
+            # If the base has the same chunk and we still need it, our copy is unreadable.
             found.append(hash_ if hash_ != self.manifest.chunk_hash(index) else _NONE)
         return b"".join(found) if any(hash_ != _NONE for hash_ in found) else b""
 
     def page_bases(self, pages: Sequence[tuple[int, int]]) -> bytes:
-        """Return the same for pages of the manifest, `(level, index)`."""
+        """Like `bases`, for manifest pages `(level, index)`."""
         if self.base is None:
             return b""
         found = [self.base.identity(level, index) or _NONE for level, index in pages]
         return b"".join(found) if any(hash_ != _NONE for hash_ in found) else b""
 
     def begin(self, have: int, copying: int, now: float) -> None:
-        """The partial file is open: what is there, what is being copied from our own store."""
+        """Enter the pulling phase with the chunks already stored and those being copied locally."""
         everything = full_set(self.count)
         have &= everything
         self.have = ChunkSet(self.count, have)
@@ -197,17 +197,17 @@ class Pull:
 
     @property
     def complete(self) -> bool:
-        """Every chunk is here and verified."""
+        """Whether every chunk is stored and verified."""
         return self.phase is Phase.PULLING and not self.needed and not self.copying and not self.asked
 
     def take(self, indices: list[int]) -> None:
-        """These chunks were asked of one more peer."""
+        """Record that these chunks were requested from one more peer."""
         for index in indices:
             self.asked[index] = self.asked.get(index, 0) + 1
         self.needed = without(self.needed, set_of(indices))
 
     def give_back(self, indices: list[int]) -> None:
-        """A request for these chunks came to nothing."""
+        """Undo one request for each of these chunks; those with none left become `needed` again."""
         freed = []
         for index in indices:
             times = self.asked.get(index, 0)
@@ -219,12 +219,12 @@ class Pull:
         self.needed |= set_of(freed)
 
     def stored(self, index: int, amount: int, now: float) -> bool:
-        """A chunk is verified and written; return False if it was here already."""
+        """Mark a chunk as verified and written; return False if it already was."""
         if self.phase is not Phase.PULLING or index >= self.count or index in self.have:
             return False
         self.have.add(index)
         if self.asked.pop(index, None) is None:
-            # A late answer, to a question that had been given up.
+            # A late response to an abandoned request.
             bit = 1 << index
             self.needed = without(self.needed, bit)
             self.copying = without(self.copying, bit)
@@ -241,15 +241,15 @@ class Pull:
         return True
 
     def took(self, seconds: float) -> None:
-        """So long a chunk was on its way, whoever sent it."""
+        """Add a sample of a chunk's transfer time, from any source."""
         self.usual = 0.75 * self.usual + 0.25 * seconds if self.usual else seconds
 
     def waited(self, seconds: float) -> None:
-        """So long nothing came of a chunk that was asked for, whoever sent it."""
+        """Add a sample of a chunk's time to first byte, from any source."""
         self.delay = 0.75 * self.delay + 0.25 * seconds if self.delay else seconds
 
     def copied(self, done: int, failed: int, now: float) -> None:
-        """Chunks were copied from elsewhere in our store, or could not be."""
+        """Record the result of local copying; failed chunks become `needed`."""
         done &= self.copying
         failed = without(failed & self.copying, done)
         self.copying ^= done ^ failed
@@ -261,11 +261,11 @@ class Pull:
 
     @property
     def proven(self) -> bool:
-        """Whether the manifest is, so that sets of chunks may be kept."""
+        """Whether the manifest is verified, which makes it safe to allocate chunk sets."""
         return self.phase is Phase.PULLING
 
     def set_holder(self, peer: PeerId, chunks: int) -> None:
-        """A peer told what it has: `ALL`, or a set."""
+        """Record what a peer has: `ALL`, or a chunk set."""
         self._leave_count(peer)
         self.holders[peer] = chunks
         if chunks != ALL:
@@ -281,13 +281,13 @@ class Pull:
             self._neighbours = None
 
     def hear_some(self, peer: PeerId, chunks: int) -> None:
-        """A peer that had these chunks, or some that we cannot name yet, says so."""
+        """Add chunks to a partial holder; `chunks` is 0 while the manifest is unverified."""
         before = self.holders.get(peer, 0)
         if before != ALL:
             self.set_holder(peer, before | chunks)
 
     def add_to_holder(self, peer: PeerId, indices: tuple[int, ...]) -> None:
-        """A peer verified more chunks; those that do not exist are ignored."""
+        """Add newly announced chunks to a holder, ignoring indices out of range."""
         before = self.holders.get(peer, 0)
         if before == ALL:
             return
@@ -301,7 +301,7 @@ class Pull:
         self.availability.add(more)
 
     def remove_from_holder(self, peer: PeerId, indices: tuple[int, ...]) -> None:
-        """A peer does not have these after all; no indices: it has nothing."""
+        """Remove these chunks from a holder; with no indices, remove the holder."""
         before = self.holders.get(peer)
         if before is None:
             return
@@ -312,11 +312,11 @@ class Pull:
             self.set_holder(peer, without(known, set_of(index for index in indices if index < self.count)))
 
     def share_of(self, me: PeerId) -> int:
-        """Return the chunks that this peer should ask whole holders for first.
+        """Return the chunks that this peer should request first from complete holders.
 
-        All who pull the same root divide it by the order of their ids, so that
-        different chunks leave the seed first although nobody speaks of it.
-        Without this it sends 1.5 copies to two receivers instead of 1.3 (measured).
+        All downloaders of a root partition its chunks by the order of their ids, so the seed sends them
+        different chunks first without any coordination. Measured with two receivers: the seed sends 1.3
+        copies instead of 1.5.
         """
         pullers = self.expected
         if len(pullers) < self.partial_holders:
@@ -327,9 +327,9 @@ class Pull:
         return self._share[2]
 
     def neighbours(self, me: PeerId) -> dict[PeerId, None]:
-        """Return those who pull the same and are asked first: always the same few, for every content.
+        """Return the preferred partial holders: the same few peers for every content.
 
-        Chunks then move on few links, which become fast and stay so, and each pair costs a connection.
+        Traffic then stays on a few connections, which become fast and stay fast, and fewer are opened.
         """
         if self._neighbours is None or self._neighbours[0] != self.at_once.places:
             others = (peer for peer, holding in self.holders.items() if holding != ALL)
@@ -337,20 +337,20 @@ class Pull:
         return self._neighbours[1]
 
     def drop_holder(self, peer: PeerId) -> None:
-        """Nothing more is to be had from this peer."""
+        """Remove a holder and release the manifest pages requested from it."""
         self._leave_count(peer)
         self.holders.pop(peer, None)
         for place in [place for place, asked in self.pages_asked.items() if asked == peer]:
             del self.pages_asked[place]
 
     def offered(self) -> bool:
-        """Tell whether some linked peer has anything that we still need."""
+        """Return whether any linked peer has something that we still need."""
         if not self.proven:
             return bool(self.holders)
         return any(holding == ALL or holding & self.needed for holding in self.holders.values())
 
     def bytes_done(self) -> int:
-        """Bytes that are here, for people to look at."""
+        """Return the bytes stored so far, for progress reports."""
         if self.phase is Phase.FINISHING or not self.count:
             return self.record.size
         whole = len(self.have) * self.record.chunk_size

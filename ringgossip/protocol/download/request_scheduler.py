@@ -1,21 +1,20 @@
-"""Decide which chunks to ask of which peer, and when.
+"""Decide which chunks to request from which peer, and when.
 
-Every source has a window of what its link brings in a quarter of a second and four round
-trips; all of them share one budget of bytes in flight and one token bucket.
+Each source has a request window of what its link delivers in a quarter of a second plus four round trips. All
+sources share one budget of bytes in flight and one token bucket.
 
-- **Source selection**: who misbehaved or is slow is asked only for what nobody better has. A whole holder
-  is asked only for what no other puller has yet, while those that do are at work: otherwise, where
-  processors and not lines are what is short, seed and pullers send alike. Where nobody is referred to others,
-  as with databases, this spares the seed up to a tenth of what it sends (measured).
-- **Hedged requests**: when nothing is left to ask an idle source for, it is asked for what somebody else
-  owes us for too long. A chunk is *queued* until its first byte comes, then it has *begun*.
-- **Fairness**: when we cannot take all that is offered, what is most urgent comes first, whoever has it. Of
-  what is equally urgent the sources share our line as the drain urgency of what we pull from them: twice
-  the weight, twice the bytes. A source that waits is never more than one request behind its share, so none
-  starves, and one that had nothing to give has saved nothing up.
+- **Source selection**: a slow or misbehaving source gets requests only for chunks that no better source has.
+  While other downloaders are sending to us, a complete holder gets requests only for chunks that they lack;
+  otherwise, when CPU rather than bandwidth is the bottleneck, the seed would send as much as they do. Where
+  holders do not redirect, as with databases, this saves the seed up to a tenth of its upload (measured).
+- **Hedged requests**: an idle source with nothing new to offer gets requests for chunks that are overdue from
+  other sources. A chunk is *queued* until its first byte arrives; then it has *begun*.
+- **Fairness**: when our downlink is the bottleneck, the most urgent download goes first, whichever peer has
+  it. Within one rank, sources share the bandwidth in proportion to the drain urgency of their downloads. A
+  waiting source is never more than one request behind its share, so none starves, and an idle source
+  accumulates no credit.
 
-Sources: start-time fair queueing (Goyal, Vin, Cheng 1996); reference, "Priority Scoring"; hedged requests,
-Dean and Barroso 2013, "The tail at scale".
+Sources: Goyal, Vin, Cheng 1996, start-time fair queueing; Dean and Barroso 2013, "The tail at scale".
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -36,20 +35,20 @@ from ringgossip.protocol.settings import DownloadSettings
 from ringgossip.protocol.timers import Lag
 from ringgossip.wire.messages import CancelChunks, GetChunks, GetPages
 
-_CLEARLY = 1.5  # times as fast as a puller: whose line is that much wider gives more than one copy
-_LATELY = 1.0  # seconds: who has brought nothing for so long may hang, or is slow, and the seed helps
-_HANGS = 3.0  # seconds, or much longer than others take: it keeps nobody else from being asked
-_WASTE = 0.04  # of what comes may come in vain; busy peers hear too late what is not needed any more
-_MUCH_TWICE = 0.1  # of what comes: then nobody is asked again while all take long
-# A round of asking looks at every pull: with so many, what happens within these seconds shares one round.
+_MIN_SPEEDUP = 1.5  # A complete holder this many times faster than partial ones is not spared.
+_LATELY = 1.0  # Seconds. A partial holder silent for this long no longer replaces the seed.
+_HANGS = 3.0  # minimum seconds of silence until a source stops counting toward `SourceLimit`
+_WASTE = 0.04  # tolerated fraction of wasted bytes; busy peers see cancellations too late
+_MAX_DUPLICATES = 0.1  # Above this fraction of duplicates, the hedge delay is no longer capped.
+# A scheduling round visits every download. With more than 64, run at most one round per 20 ms.
 _MANY, _GATHER = 64, 0.02
-_MERCY = -1  # goes before every rank
-_MOST_STRUCK = 4096  # peers that sent wrong chunks and are not linked now
+_STARVED_RANK = -1  # the rank of a starved download; precedes every other
+_MAX_STRIKE_ENTRIES = 4096  # disconnected peers whose wrong chunks are remembered
 _outstanding, _rank = attrgetter("outstanding"), attrgetter("rank")
 
 
 class RequestScheduler:
-    """The linked peers as sources of chunks, and what each is asked for; it changes pulls only by that."""
+    """Tracks linked peers as sources and issues their requests; updates only a pull's request state."""
 
     def __init__(
         self,
@@ -63,7 +62,7 @@ class RequestScheduler:
         pulls: Mapping[bytes, Pull],
         lag: Lag,
     ) -> None:
-        """`pulls` are those under way, by root; their owner adds and removes them."""
+        """`pulls` maps root to active download; the caller adds and removes entries."""
         self._settings = settings
         self._me = me
         self._lag = lag
@@ -72,59 +71,59 @@ class RequestScheduler:
         self._breakers = breakers
         self._suspected = suspected
         self._pulls = pulls
-        self._mercy_at = now
+        self._boost_at = now
         self._bucket = TokenBucket(rules.settings.bandwidth.receive_bytes_per_second, now, LATE)
         self._fairness = DownloadFairness()
         self.sources: dict[PeerId, Source] = {}
-        # Among them all that owe us something or said that they are busy: few of a large cluster.
+        # Includes every source with open requests or a busy pause; a small part of a large cluster.
         self.engaged: dict[PeerId, Source] = {}
-        self._strikes: dict[PeerId, int] = {}  # of peers that are not linked now
-        self._limits: dict[ArtifactKey, TokenBucket] = {}  # what a user said of single artifacts
+        self._strikes: dict[PeerId, int] = {}  # of disconnected peers
+        self._limits: dict[ArtifactKey, TokenBucket] = {}  # per-artifact rate limits set by the user
         self._request = 0
-        self._looked_at = self._look_at = -NEVER  # when idle sources were looked at; when they are again
-        self._found_late: dict[bytes, LateChunks] = {}  # while one round of asking lasts, by root
-        self._working: dict[bytes, int] = {}  # the same: how many pullers of a root send us something
+        self._looked_at = self._look_at = -NEVER  # last and next scan for chunks to hedge
+        self._found_late: dict[bytes, LateChunks] = {}  # per-round cache, by root
+        self._working: dict[bytes, int] = {}  # per-round cache: root -> active partial holders
         self.ask_at = NEVER  # when a bucket or an overdue chunk allows the next request
         self._filled_at = -NEVER
-        self._short = False  # budget or bucket ended the last round: somebody may have been left out
-        self._owed = 0  # `outstanding`, kept while one round of asking lasts
+        self._short = False  # The last round ran out of budget or tokens and may have skipped a source.
+        self._owed = 0  # per-round cache of `outstanding`
 
     # --- sources and limits ------------------------------------------------------------------
 
     def link_opened(self, peer: PeerId, now: float) -> None:
-        """A peer can be asked from now on."""
+        """Add a newly linked peer as a source."""
         limit = TokenBucket(self._rules.limit_of(peer).rate, now, LATE)
         self.sources[peer] = Source(peer, self._strikes.pop(peer, 0), bucket=limit)
 
     def link_broken(self, peer: PeerId) -> Source | None:
-        """It can no longer be asked; return what was known of it. What it was asked for goes to others."""
+        """Remove and return a source; its outstanding requests become available to other sources."""
         source = self.sources.pop(peer, None)
         self.engaged.pop(peer, None)
         if source is None:
             return None
         if source.strikes:
-            # A new link does not make a liar honest; the table is as bounded as the cluster.
+            # Strikes survive a reconnect.
             self._strikes[peer] = source.strikes
-            if len(self._strikes) > _MOST_STRUCK:
+            if len(self._strikes) > _MAX_STRIKE_ENTRIES:
                 del self._strikes[next(iter(self._strikes))]
         for ask in list(source.asks.values()):
             self.give_back(source, ask)
         return source
 
     def limit(self, key: ArtifactKey, bucket: TokenBucket | None) -> None:
-        """Pull this artifact no faster than `bucket` allows; None: as fast as it comes."""
+        """Limit this artifact's download rate with `bucket`; None removes the limit."""
         self._limits.pop(key, None)
         if bucket is not None:
             self._limits[key] = bucket
 
     def set_limits(self, total: float | None, now: float) -> None:
-        """Change the limits of receiving, in total and from each peer."""
+        """Set the total receive rate limit, and reload the per-peer limits from the rules."""
         self._bucket.set_rate(total, now, LATE)
         for source in self.sources.values():
             source.bucket.set_rate(self._rules.limit_of(source.peer).rate, now, LATE)
 
     def cancel(self, root: bytes) -> Out:
-        """Nobody need send chunks of this root any more."""
+        """Cancel all outstanding chunk requests for this root."""
         out: Out = []
         for source in self.engaged.values():
             for ask in list(source.asks.values()):
@@ -133,16 +132,16 @@ class RequestScheduler:
         return out
 
     def forget(self, root: bytes) -> None:
-        """This root is no longer pulled."""
+        """Drop all request state for a root whose download has ended."""
         for source in self.engaged.values():
             for ask in [ask for ask in source.asks.values() if ask.root == root]:
                 source.forget(ask)
         self.engaged = {peer: source for peer, source in self.engaged.items() if not source.is_idle()}
 
-    # --- asking ---------------------------------------------------------------------------
+    # --- requesting -------------------------------------------------------------------------------
 
     def give_back(self, source: Source, ask: Ask) -> None:
-        """A request came to nothing: its chunks may be asked of others."""
+        """Abandon a request, so that its chunks can be requested from other sources."""
         self.refund(source, ask.root, sum(ask.waiting.values()))
         items = source.forget(ask)
         pull = self._pulls.get(ask.root)
@@ -156,10 +155,10 @@ class RequestScheduler:
             pull.give_back(items)
 
     def refused(self, source: Source, ask: Ask) -> None:
-        """The source is busy: the chunks of this request may be asked of others.
+        """Handle a `Busy` reply: the request's chunks can be requested from other sources.
 
-        A byte budget can end in the middle of a request, and the refusal overtakes the chunks that were
-        granted until then. They are paid for, so they stay welcome.
+        The source's byte budget can run out in the middle of a request, and the refusal overtakes the chunks
+        granted until then. Those have been charged to its budget, so we still accept them.
         """
         pull = self._pulls.get(ask.root)
         if pull is None or ask.pages or not source.busy_because or ask.asked_at > source.busy_since:
@@ -172,12 +171,12 @@ class RequestScheduler:
         return pull.give_back(items)
 
     def refund(self, source: Source, root: bytes, unused: int) -> None:
-        """Bytes asked of `source` will not come: every limit against which they counted has them back."""
+        """Return `unused` requested bytes that will not arrive to every rate limit that counted them."""
         for bucket in self._limits_on(source, root):
             bucket.refund(unused)
 
     def charge(self, source: Source, root: bytes, came: int, now: float) -> None:
-        """Bytes are asked for, or come although they were given back: they were under way."""
+        """Charge the rate limits for requested bytes, or for refunded bytes that arrived anyway."""
         for bucket in self._limits_on(source, root):
             bucket.take(came, now)
 
@@ -187,12 +186,12 @@ class RequestScheduler:
         return [self._bucket, source.bucket, *([] if own is None else [own])]
 
     def outstanding(self) -> int:
-        """Return the bytes asked for and not yet stored."""
+        """Return the bytes requested and not yet stored."""
         return sum(map(_outstanding, self.engaged.values()))
 
     def _in_turn(self, now: float) -> list[Pull]:
-        """Return the pulls, the most urgent first; once a second one that is overtaken all the time."""
-        # Nothing can be asked of a single chunk, or its single page, that its only holder owes us.
+        """Return the downloads by urgency; periodically a starved one is moved to the front."""
+        # Skip a single-chunk download whose page, or whose chunk with only one holder, is already requested.
         pulls = [
             pull
             for pull in self._pulls.values()
@@ -200,17 +199,17 @@ class RequestScheduler:
             or (pull.phase in ASKING and not pull.pages_asked and (not pull.asked or len(pull.holders) > 1))
         ]
         pulls.sort(key=_rank)
-        if now >= self._mercy_at and pulls and pulls[-1].rank > pulls[0].rank:
+        if now >= self._boost_at and pulls and pulls[-1].rank > pulls[0].rank:
             waiting = [pull for pull in pulls if pull.phase is Phase.PULLING and pull.needed]
             last = min(waiting, key=lambda pull: pull.asked_last, default=pulls[0])
             if now >= max(last.asked_last, last.started_at) + self._settings.starving:
-                self._mercy_at = now + self._settings.mercy
+                self._boost_at = now + self._settings.mercy
                 pulls.remove(last)
                 pulls.insert(0, last)
         return pulls
 
     def fill(self, now: float) -> Out:
-        """Ask as much as windows, budget and bucket allow; the best source and the first pull first."""
+        """Send as many requests as windows, budget and tokens allow; best source and top rank first."""
         out: Out = []
         if len(self._pulls) > _MANY and now < self._filled_at + _GATHER:
             self.ask_at = self._filled_at + _GATHER
@@ -223,10 +222,10 @@ class RequestScheduler:
             return out
         self._owed = self.outstanding()
         pulls = self._in_turn(now)
-        # Of many members, few have something of what is pulled now.
+        # Consider only holders: in a large cluster they are a small part of the sources.
         holders = {peer: None for pull in pulls if pull.phase in ASKING for peer in pull.holders}
         ready = [source for peer in holders if self._is_ready(source := self.sources[peer], now)]
-        # Random order, or the first link of every peer would do most of the work.
+        # Rotate randomly, or every peer's first link would do most of the work.
         if len(ready) > 1:
             turn = self._rng.getrandbits(16) % len(ready)
             ready = ready[turn:] + ready[:turn]
@@ -246,11 +245,11 @@ class RequestScheduler:
         return out
 
     def _is_thin(self) -> bool:
-        """Tell whether what one source is asked for may be missing for another."""
+        """Return whether sources compete for our bandwidth or in-flight budget."""
         return self._short or self._bucket.rate is not None
 
     def _fill_thin(self, ready: list[Source], pulls: list[Pull], now: float) -> Out:
-        """Ask one source after the other, each time the one whose turn it is."""
+        """Send requests one at a time, each to the source that is next in fair order."""
         out: Out = []
         while self._may_ask(now):
             for source in self._fairness.in_turn(ready, pulls, now):
@@ -264,9 +263,9 @@ class RequestScheduler:
         return out
 
     def refill(self, source: Source | None, now: float, alone: bool = False) -> Out:
-        """Ask this source for more, when nothing has changed for the others.
+        """Send more requests to this source, when nothing has changed for the others.
 
-        Where our line is thin, all are asked in a fair order, unless `alone`.
+        If sources compete for our bandwidth, run a full fair round instead, unless `alone` is set.
         """
         if source is None or (self._is_thin() and not alone):
             return self.fill(now)
@@ -285,7 +284,7 @@ class RequestScheduler:
         return out
 
     def _is_ready(self, source: Source, now: float) -> bool:
-        """Tell whether a source may be asked, if only for what is critical."""
+        """Return whether a source may get requests, at least critical ones."""
         source.suspected = self._suspected(source.peer)
         source.held_until = self._breakers.held_until(source.peer, BY_ASKING, now)
         if now < source.held_until:
@@ -293,7 +292,7 @@ class RequestScheduler:
         return source.may_be_asked_critically(now)
 
     def _note_asked(self, source: Source, now: float) -> None:
-        """If its breaker is half open, that was the one trial."""
+        """Record a request to this source; for a half-open breaker, it is the single trial."""
         self.engaged[source.peer] = source
         self._breakers.tried(source.peer, BY_ASKING, now)
         source.held_until = self._breakers.held_until(source.peer, BY_ASKING, now)
@@ -342,7 +341,7 @@ class RequestScheduler:
     def _choose(
         self, source: Source, pull: Pull, holding: int, own: TokenBucket | None, now: float
     ) -> list[int]:
-        """Return chunks to ask of this source, which nobody else owes us (or for too long)."""
+        """Return the chunks to request from this source: unrequested ones, or else overdue ones."""
         settings = self._settings
         candidates = pull.needed if holding == ALL else pull.needed & holding
         if not candidates and (source.outstanding or not pull.asked):
@@ -351,7 +350,7 @@ class RequestScheduler:
         slack = self._lag.slack
         window = source.window(chunk_size, settings.window_seconds + slack, settings.largest_window, now)
         if slack and pull.partial_holders and holding != ALL:
-            # Its rate says how seldom it had something new: ask at once for all that it has told of.
+            # Its measured rate reflects how rarely it had new chunks, so request all that it announced.
             window = max(window, int(settings.largest_window * slack))
         if source.outstanding >= window and self._owed_first(source, pull) >= window:
             return []
@@ -369,7 +368,7 @@ class RequestScheduler:
         if own is not None and own.rate is not None:
             limit = min(limit, max(1, int(own.level(now)) // chunk_size))
         if pull.record.is_folder:
-            # There stands to which files all the rest belongs (`content/folders.py`).
+            # Request the listing first: it maps the other chunks to files (`content/folders.py`).
             candidates = candidates & pull.end or candidates
         candidates = leave_to_better(candidates, pull, source, self.sources, now)
         if candidates and holding == ALL:
@@ -384,11 +383,11 @@ class RequestScheduler:
                 rarest = rarest & pull.share_of(self._me) or rarest
             indices = pick(rarest, pull.count, limit, self._rng)
         if not indices and not source.outstanding and (at_work < FEW or _is_cheap(pull)):
-            indices = self._hurry(source, pull, holding, limit, now)
+            indices = self._hedge(source, pull, holding, limit, now)
         return indices
 
     def _at_work(self, pull: Pull, now: float) -> int:
-        """Return how many of those who pull the same send us something now."""
+        """Return how many partial holders are currently sending to us."""
         found = self._working.get(pull.root)
         if found is not None:
             return found
@@ -399,7 +398,7 @@ class RequestScheduler:
         return found
 
     def _owed_first(self, source: Source, pull: Pull) -> int:
-        """Return the bytes that this source owes us and that are as urgent: it sends what is urgent first."""
+        """Return this source's outstanding bytes of equal or higher urgency; it sends those first."""
         if len(self._pulls) == 1:
             return source.outstanding
         return sum(
@@ -412,33 +411,33 @@ class RequestScheduler:
         """Return how many chunks the next request may name."""
         chunk_size, room = pull.record.chunk_size, self._settings.in_flight - self._owed
         if room < self._settings.in_flight // 2:
-            # Else small chunks of a database would take each bit of room before a model's chunk fits.
+            # Reserve room, or a database's small chunks would keep an urgent model's large chunk out.
             urgent = (other for other in self._pulls.values() if other.rank < pull.rank and other.needed)
             room -= max(
                 (other.record.chunk_size for other in urgent if other.record.chunk_size > chunk_size),
                 default=0,
             )
         if room < chunk_size:
-            # A chunk larger than the whole budget must pass too, alone.
+            # A chunk larger than the whole budget is allowed when nothing else is in flight.
             return 0 if self._owed else 1
         most = min(self._settings.batch, window // 2, self._bucket.level(now))
         return min(self._settings.request_chunks, max(1, int(most) // chunk_size), room // chunk_size)
 
-    def _hurry(self, source: Source, pull: Pull, holding: int, limit: int, now: float) -> list[int]:
-        """Choose chunks that others owe us: this source is idle, and they may have long queues.
+    def _hedge(self, source: Source, pull: Pull, holding: int, limit: int, now: float) -> list[int]:
+        """Choose chunks to hedge on this idle source, because other sources may have long queues.
 
-        What nobody has begun to send is asked of a few; whose first byte comes first sends it, and the
-        others hear at once that they need not. What somebody has begun and does not end for long is asked
-        once more: one at a time, since most come after all; many from a peer that is very late.
+        A chunk that has not begun is requested from a few sources. The first to deliver a byte sends it, and
+        the others are cancelled at once. A chunk that has begun but is slow is requested once more: one chunk
+        at a time, since most do finish, or many if the sender is very late.
 
-        Whoever trains asks no more than others here: every giver serves by weight what it is asked, whoever
-        hurries, and all are sooner for it. In `training_started` with uplinks of 1 MB/s everywhere the node
-        that trains has its copy after 0.87 s, as all have (0.75 s is the least); without this after 1.7 s,
-        and the others after 2.1 s.
+        A training node hedges no more than other nodes: senders already serve requests by weight, and hedging
+        speeds up every node. In the story `training_started` with 1 MB/s uplinks, all nodes have their copy
+        after 0.87 s (the lower bound is 0.75 s). Without hedging, the training node takes 1.7 s and the
+        others 2.1 s.
         """
         settings, pause = self._settings, self._pause(pull)
         if now >= self._look_at:
-            # All idle sources are looked at together, now and then: it goes through everything asked for.
+            # The scan visits every outstanding chunk, so all idle sources share one periodic scan.
             self._looked_at, self._look_at = now, now + max(pause, settings.look_at_least)
         if not pull.asked:
             return []
@@ -450,16 +449,16 @@ class RequestScheduler:
         source.looked_at[pull.root] = self._looked_at
         found = self._found_late.get(pull.root)
         if found is None:
-            patience = self._patience(pull, settings.second_ask)
-            # What takes hardly longer than others did is on its way: to ask again would bring it twice. On a
-            # bulk connection we hear that it has begun when it is whole.
+            patience = self._late_after(pull, settings.second_ask)
+            # A chunk that is barely slower than usual is probably in transit, and a hedge would duplicate it.
+            # On a bulk connection, we learn that a chunk has begun only when it is complete.
             queued = 2 * pull.delay + pull.usual
-            if pull.bytes_twice <= _MUCH_TWICE * pull.bytes_received:
+            if pull.bytes_twice <= _MAX_DUPLICATES * pull.bytes_received:
                 queued = min(queued, settings.very_late if pull.bytes_twice else settings.second_ask)
             queued = max(pause, queued) + 2 * self._lag.patience
             found = look_for_late(pull, self.engaged.values(), now, queued, patience, settings.asked_of)
             self._found_late[pull.root] = found
-        # Nothing else becomes late before then, but what is asked for or heard of from now on (`_look_by`).
+        # Nothing becomes late before then, except through new requests or announcements (`_scan_by`).
         self._look_at = min(self._look_at, max(now + pause, found.due))
         self.ask_at = min(self.ask_at, self._look_at)
         if few := found.of(holding, found.overdue):
@@ -468,28 +467,28 @@ class RequestScheduler:
         if not (late := found.of(holding, found.slow)):
             return []
         start = self._rng.getrandbits(16) * len(late) >> 16
-        many = now >= min(found.slow[index] for index in late) + self._patience(pull, settings.very_late)
+        many = now >= min(found.slow[index] for index in late) + self._late_after(pull, settings.very_late)
         return found.take((late[start:] + late[:start])[: limit if many else 1])
 
     def _pause(self, pull: Pull) -> float:
-        """Return how many seconds lie between two looks at idle sources."""
+        """Return the seconds between scans for chunks to hedge."""
         return min(1.0, max(self._settings.look_again, self._lag.slack, 0.25 * pull.usual))
 
     def look_soon(self, pull: Pull, now: float) -> None:
-        """Somebody has more of this pull: idle sources are looked at after the usual pause."""
-        self._look_by(max(now, self._looked_at + self._pause(pull)))
+        """Schedule a hedging scan after the usual pause, because a peer announced more chunks."""
+        self._scan_by(max(now, self._looked_at + self._pause(pull)))
 
-    def _look_by(self, when: float) -> None:
-        """Something changed for idle sources: look at them by then, if one waits for it."""
+    def _scan_by(self, when: float) -> None:
+        """Move the next hedging scan forward to `when`, and the wakeup too if it waits for that scan."""
         if when < self._look_at:
             self.ask_at = when if self.ask_at == self._look_at else self.ask_at
             self._look_at = when
 
-    def _patience(self, pull: Pull, least: float) -> float:
-        """Return how many seconds a chunk may be on its way before it is late.
+    def _late_after(self, pull: Pull, least: float) -> float:
+        """Return the seconds that a chunk may be in transit before it counts as late.
 
-        Late is what takes longer than others do: if all are slow, our own line is, and asking again fills it.
-        Source: hedged requests, Dean and Barroso 2013, "The tail at scale".
+        The timeout is relative to other chunks: if all are slow, our own link is the bottleneck and hedging
+        would only add load. Source: Dean and Barroso 2013, "The tail at scale".
         """
         return max(least, 2 * (pull.usual or self._settings.very_late)) + self._lag.patience
 
@@ -505,7 +504,7 @@ class RequestScheduler:
         self._note_asked(source, now)
         amount = sum(waiting.values())
         self._owed += amount
-        self._look_by(now + self._pause(pull))
+        self._scan_by(now + self._pause(pull))
         self._fairness.asked(source, pull, amount)
         pull.take(indices)
         pull.asked_last = now
@@ -519,7 +518,7 @@ class RequestScheduler:
     def _ask_pages(self, source: Source, pull: Pull, holding: int, now: float) -> Out:
         if pull.builder is None or len(pull.pages_asked) >= 64:
             return []
-        # Whoever has some chunks has the manifest, but a whole copy is sure to last.
+        # Every partial holder has the manifest too, but a complete holder is sure to keep it.
         mine = (source.strikes, int(now < source.slow_until), holding != ALL)
         for peer, kept in pull.holders.items():
             other = self.sources[peer]
@@ -537,16 +536,16 @@ class RequestScheduler:
         bases = pull.page_bases(pages) if self._rules.compresses(source.peer) else b""
         return [Send(source.peer, GetPages(self._request, pull.root, levels, indices, bases), LINK)]
 
-    # --- what becomes of it ----------------------------------------------------------------
+    # --- responses and timeouts -------------------------------------------------------------------
 
     def answered(self, source: Source) -> Out:
-        """It answered something that was asked of it."""
+        """Record that a source answered a request."""
         source.answered_once = True
         troubled = self._breakers.troubled(source.peer, BY_ASKING)
         return [RouteWorked(source.peer, BY_ASKING)] if troubled else []
 
     def cancel_others(self, root: bytes, index: int) -> Out:
-        """This chunk is here: whoever else was asked for it, or the same peer again, need not send it."""
+        """Cancel all remaining requests for a chunk that is now stored."""
         out: Out = []
         for source in self.engaged.values():
             for ask in list(source.asks.values()):
@@ -557,7 +556,7 @@ class RequestScheduler:
         return out
 
     def begins(self, source: Source, ask: Ask, index: int, pull: Pull, now: float) -> Out:
-        """The first byte of a chunk is here: who else was asked for it and has not begun need not send it."""
+        """Handle a chunk's first byte: cancel the other requests for it that have not begun."""
         ask.begun[index] = now
         pull.waited(now - ask.asked_at)
         if index in ask.late:
@@ -586,16 +585,16 @@ class RequestScheduler:
             pull.give_back([index])
 
     def silent(self, source: Source, now: float) -> Out:
-        """Ask others for what they have of it.
+        """Handle a source's timeout: release those of its requests that other holders can serve.
 
-        It may answer late, however late: on a thin line everybody seems silent, and what came all the
-        same must not have come in vain.
+        Its responses are still accepted, however late: on a slow downlink every source seems silent, and data
+        that does arrive should not be wasted.
         """
         source.slow_until = now + self._settings.slow
-        source.last_progress = now  # the next look is a whole `silence` away
+        source.last_progress = now  # restarts the `silence` timeout
         out: Out = []
         if now >= source.heard_at + self._settings.silence:
-            # Who says anything is only slow: its queue may be long, its line thin. Asking others is enough.
+            # Only total silence is a route failure. A peer that sends anything is merely slow.
             reason = f"nothing came on its link for {self._settings.silence:g} s"
             out.append(RouteFailed(source.peer, BY_ASKING, reason))
         for ask in list(source.asks.values()):
@@ -608,7 +607,7 @@ class RequestScheduler:
                 if others:
                     self.give_back(source, ask)
                 continue
-            patience = self._patience(pull, self._settings.silence)
+            patience = self._late_after(pull, self._settings.silence)
             movable = [
                 index
                 for index in ask.waiting
@@ -618,7 +617,7 @@ class RequestScheduler:
             if movable:
                 source.release(ask, movable)
                 pull.give_back(movable)
-                # What it has not begun it shall not send any more, should it come back.
+                # If it recovers, it should not send the chunks that it has not begun.
                 out.append(Send(source.peer, CancelChunks(ask.request, tuple(movable)), LINK))
         return out
 
@@ -629,7 +628,7 @@ class RequestScheduler:
 def leave_to_better(
     candidates: int, pull: Pull, source: Source, sources: Mapping[PeerId, Source], now: float
 ) -> int:
-    """Return what nobody better has, if this source misbehaved or is slow."""
+    """If this source is slow or misbehaved, remove the candidates that a better source has."""
     mine = source.rank(now)
     if mine == (0, 0) or not candidates:
         return candidates
@@ -643,9 +642,9 @@ def leave_to_better(
 def leave_to_pullers(
     candidates: int, pull: Pull, source: Source, sources: Mapping[PeerId, Source], now: float
 ) -> int:
-    """Return what no puller at work has, if this whole holder brings hardly more than one of them.
+    """Remove the candidates that active partial holders have, unless this complete holder is faster.
 
-    It is asked once to see what it brings: else one slow puller with many chunks could keep us from it.
+    It gets one request to measure its rate; otherwise one slow peer with many chunks could keep it unused.
     """
     if not source.rate and not source.outstanding:
         return candidates
@@ -656,7 +655,7 @@ def leave_to_pullers(
         if holding > 0 and at_work and other.may_be_asked(now):
             theirs |= holding
             rate, count = rate + other.rate, count + 1
-    return candidates if source.rate * count > _CLEARLY * rate else without(candidates, theirs)
+    return candidates if source.rate * count > _MIN_SPEEDUP * rate else without(candidates, theirs)
 
 
 # --- hedged requests --------------------------------------------------------------
@@ -664,10 +663,10 @@ def leave_to_pullers(
 
 @dataclass(slots=True)
 class LateChunks:
-    """What is late of one pull, in one round of asking."""
+    """The late chunks of one download, in one scheduling round."""
 
-    overdue: dict[int, None]  # nobody has begun these
-    slow: dict[int, float]  # somebody has, since then
+    overdue: dict[int, None]  # not begun by any source
+    slow: dict[int, float]  # begun but slow: index -> start time
     due: float  # when the next one becomes late
 
     def of(self, holding: int, late: Iterable[int]) -> list[int]:
@@ -675,7 +674,7 @@ class LateChunks:
         return list(late) if holding == ALL else [index for index in late if holding >> index & 1]
 
     def take(self, indices: list[int]) -> list[int]:
-        """These are asked of one more: of the next one, after the next look."""
+        """Remove and return chunks that are being hedged, so that each is hedged once per scan."""
         for index in indices:
             self.overdue.pop(index, None)
             self.slow.pop(index, None)
@@ -685,7 +684,11 @@ class LateChunks:
 def look_for_late(
     pull: Pull, sources: Iterable[Source], now: float, queued_for: float, patience: float, asked_of: int
 ) -> LateChunks:
-    """Find what is late: queued for so long, of fewer than `asked_of`; begun for `patience`, of one."""
+    """Find the chunks to hedge.
+
+    These are chunks queued for `queued_for` seconds at fewer than `asked_of` sources, and chunks in transit
+    for `patience` seconds from a single source.
+    """
     begun, queued = dict[int, float](), dict[int, float]()
     for source in sources:
         for ask in source.asks.values():
@@ -709,24 +712,24 @@ def look_for_late(
 
 
 def _is_cheap(pull: Pull) -> bool:
-    """Tell whether those who are asked for the same chunk hear in time that they need not send it."""
+    """Return whether hedging wastes little, because cancellations arrive in time."""
     return pull.bytes_wasted <= _WASTE * pull.bytes_received
 
 
-# --- fairness, when our line is thin -----------------------------------------------
+# --- fairness when our downlink is the bottleneck -------------------------------------------------
 
 
 class DownloadFairness:
-    """How far everybody has come, in bytes divided by their weights."""
+    """Fair queueing among sources; each one's virtual time is its requested bytes divided by weight."""
 
     def __init__(self) -> None:
-        self._reached = 0.0  # where the one whose turn it was last stood
+        self._reached = 0.0  # virtual time of the source that was served last
 
     def in_turn(self, ready: Sequence[Source], pulls: Sequence[Pull], now: float) -> list[Source]:
-        """Return who may be asked, the first first. `pulls` are in the order in which each gives them."""
+        """Return the ready sources in the order to use them. `pulls` must be sorted by urgency."""
         places: list[tuple[tuple[int, int], float, float, Source]] = []
         overtaken = len(pulls) > 1 and pulls[0].rank > pulls[1].rank
-        # Of most pulls, everything is asked for: nobody has something of them that nobody owes us.
+        # Most downloads have nothing left to request; skip them.
         asking = [
             pull
             for pull in pulls
@@ -734,7 +737,7 @@ class DownloadFairness:
         ]
         for source in ready:
             pull = next((pull for pull in asking if _gives(source, pull)), None)
-            rank = NEVER if pull is None else _MERCY if overtaken and pull is pulls[0] else pull.rank
+            rank = NEVER if pull is None else _STARVED_RANK if overtaken and pull is pulls[0] else pull.rank
             if pull is not None:
                 source.taken = max(source.taken, self._reached)
             places.append((source.rank(now), rank, source.taken, source))
@@ -744,12 +747,12 @@ class DownloadFairness:
         return [source for *_, source in places]
 
     def asked(self, source: Source, pull: Pull, amount: int) -> None:
-        """So many bytes of a pull were asked of a source."""
+        """Charge a source for `amount` requested bytes of a download."""
         source.taken += amount / pull.urgency
 
 
 def _gives(source: Source, pull: Pull) -> bool:
-    """Tell whether a source has something of a pull that nobody owes us."""
+    """Return whether a source has anything of this download that is not requested yet."""
     holding = pull.holders.get(source.peer)
     if holding is None or pull.phase is Phase.MANIFEST:
         return holding is not None

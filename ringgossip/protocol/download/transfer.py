@@ -1,21 +1,19 @@
-"""Download what this peer wants: from whom, which chunk, how much at once.
+"""The download state machine: which versions to download, from which peers, and how many at once.
 
-Every wanted record becomes a `Pull`. Space is reserved, the manifest is fetched
-and proven page by page, chunks that lie elsewhere in our own store are copied,
-and the rest is asked of everybody who has some of it, rarest first. Which pull
-a free place goes to is decided again for every request, so a checkpoint never
-waits behind a database. Everything under way at one time is bounded in bytes.
+Every wanted record becomes a `Pull`. Space is reserved, the manifest is fetched and verified page by page,
+and chunks that are already in our store are copied. The rest is requested from all peers that have any of it,
+rarest first. Priority is evaluated for every request, so a checkpoint never waits behind a database. The
+total bytes in flight are bounded.
 
-- What `rules` ranks first goes first, then the scarcest, then chance as the drain
-  urgency of its sources says. At most `active` are pulled at one time.
-- A version that no peer serves is parked (`unserved`): it holds no slot and no reserved
-  space, keeps its verified chunks, and is queued again when a source appears.
-- A chunk is asked twice only when nothing else is left to ask that holder for.
-- A holder that stays silent loses its requests, not its right to answer late.
-- A version that became old while it was pulled is finished while somebody
-  serves it; of the versions published meanwhile only the newest waits.
-- What our own disk refuses is tried again, later each time; content that is not
-  what its kind demands is never tried again.
+- Downloads start by their rank in `rules`, then scarcest first, then by a lottery weighted with the drain
+  urgency of their sources. `active` limits how many run at once.
+- A version that no peer serves is parked (`unserved`): it holds no slot and no reserved space, keeps its
+  verified chunks, and is queued again when a source appears.
+- A chunk is requested twice only if there is nothing else to request from that holder.
+- A silent holder's requests are reassigned, but its late responses are accepted.
+- A version that is superseded during its download is finished as long as a peer serves it. Of the versions
+  published meanwhile, only the newest is queued.
+- Local disk errors are retried with backoff. Content that is invalid for its kind is never retried.
 """
 
 from collections import Counter
@@ -74,17 +72,17 @@ from ringgossip.wire.messages import (
 
 NO_HOLDER = "no holder is reachable"
 
-_PLENTY = 8  # known holders from which on more make nothing safer
-_OVERTAKING = 4  # places beyond `active` for what is more urgent than something under way
-# 32 bytes of memory for each chunk: with tiny ones a file that fits on a disk may take more than there is.
-_SMALL_CHUNK, _MOST_SMALL = 2**16, 2**21
-_BACKLOG = 32  # versions that wait, from which on tiny ones share places
+_ENOUGH_HOLDERS = 8  # With this many known holders, a version no longer counts as scarce.
+_OVERTAKING = 4  # extra slots beyond `active` for downloads more urgent than a running one
+# Each chunk costs 32 bytes of memory, so limit the count for chunks below 64 KiB.
+_SMALL_CHUNK, _MAX_SMALL = 2**16, 2**21
+_BACKLOG = 32  # queue length above which tiny downloads share slots
 _ROOM = 4  # times `active`: max pulls that reserve space, including those whose holder is silent
 STALLED = 30.0  # seconds without progress until a download is reported as stalled
 
 
 class Transfer:
-    """The machine that pulls: what is pulled when, what holders say, and the bodies they send."""
+    """The state machine for downloads: schedules them, and handles holders' messages and chunks."""
 
     def __init__(
         self,
@@ -104,10 +102,10 @@ class Transfer:
         alive: Callable[[PeerId], bool] = lambda peer: True,
         confirmed: Callable[[PeerId, Record], bool] = lambda peer, record: True,
     ) -> None:
-        """`holders` names peers that may have all of a record, linked or not: its origin is always one.
+        """`holders` lists the peers that may have a complete copy, linked or not, including the origin.
 
-        `confirmed`: the peer itself said that it holds the record.
-        `suspected`: somebody says that a peer is down. It is asked last, not refused.
+        `confirmed` returns whether the peer itself said that it holds the record.
+        `suspected` returns whether a peer is suspected to be down; it is then tried last, not excluded.
         """
         self._settings = settings
         self._rng = rng
@@ -130,22 +128,22 @@ class Transfer:
         self._queued = DownloadQueue(self._kinds, rng)
         self._backoff = RetryBackoff(settings.retry, settings.longest_retry, rng, tries or {})
         self.unserved = Unserved()
-        # The version to download in place of one that no living member holds; `survivors` knows it.
+        # Maps a version that no living member holds to the one to download instead (see `survivors`).
         self.substitute: Callable[[Record], Record | None] = lambda record: record
         self._hopeless: dict[bytes, str] = {}  # record hash -> why its content was rejected
         self._active: dict[str, int] = {}
-        self._ranks: Counter[int] = Counter()  # of the pulls under way
-        self._tiny = 0  # of the pulls under way
-        self._stalled = 0  # of the pulls under way, as of the last look
+        self._ranks: Counter[int] = Counter()  # active downloads per rank
+        self._tiny = 0  # number of active tiny downloads
+        self._stalled = 0  # number of stalled downloads at the last wakeup
         self.chunk_bytes_wasted = 0
-        self.chunk_bytes_not_received = 0  # since chunks were compressed
+        self.chunk_bytes_not_received = 0  # saved by compression and deltas
 
     # --- what we want -----------------------------------------------------------
 
     def want(self, record: Record, now: float, insist: bool = False) -> Out:
-        """Pull this version unless it is here, on its way, or known to be bad.
+        """Download this version unless it is already stored, in progress, or known to be invalid.
 
-        What our disk refused is tried again in its time, however often it is wanted; `insist`: at once.
+        A version that failed on the local disk waits for its backoff; with `insist` it is retried at once.
         """
         surviving = self.substitute(record)
         if surviving is None:
@@ -153,25 +151,25 @@ class Transfer:
         record = surviving
         if record.hash in self._hopeless or self._inventory.holds(record):
             return []
-        if record.chunk_size < _SMALL_CHUNK and chunk_count(record.size, record.chunk_size) > _MOST_SMALL:
-            return self._condemn(record, f"its chunks of {record.chunk_size} bytes are too many to be honest")
+        if record.chunk_size < _SMALL_CHUNK and chunk_count(record.size, record.chunk_size) > _MAX_SMALL:
+            return self._reject(record, f"its chunks of {record.chunk_size} bytes are too many to be honest")
         pull = self._keys.get(record.key)
         if pull is not None:
             before, pull.rank = pull.rank, self._rules.rank(record)
             self._ranks[before] -= 1
             self._ranks[pull.rank] += 1
-            # Of two records with one sequence the catalog has chosen; the one it names now is wanted.
+            # For two records with one sequence, the catalog's latest choice wins.
             newest = pull.newer or pull.record
             if record != pull.record and record.sequence >= newest.sequence:
                 pull.newer = record
                 return self._leave_unserved(pull, now, patience=self._settings.look_interval)
-            # Who gives nothing but what is critical may be asked now.
+            # At its higher priority, sources that serve only critical requests may now be usable.
             return self.scheduler.fill(now) if pull.rank < before else []
         waiting = self._queued.get(record.key)
         if waiting is not None and (waiting == record or waiting.sequence > record.sequence):
             if waiting == record:
-                self._enqueue(waiting, now)  # perhaps it is more urgent now
-            return self._advance(now) if self._has_place(record.kind) else []
+                self._enqueue(waiting, now)  # Its priority may have changed.
+            return self._advance(now) if self._has_slot(record.kind) else []
         parked = self.unserved.get(record.key)
         if parked is not None and parked.record.sequence > record.sequence:
             return []
@@ -184,14 +182,17 @@ class Transfer:
             return []
         self._backoff.leave(record.key)
         self._enqueue(record, now)
-        return self._advance(now) if self._has_place(record.kind) else []
+        return self._advance(now) if self._has_slot(record.kind) else []
 
     def limit(self, key: ArtifactKey, bucket: TokenBucket | None) -> None:
-        """Pull this artifact no faster than `bucket` allows, until it is here; None: as fast as it comes."""
+        """Limit this artifact's download rate until it completes; None removes the limit."""
         self.scheduler.limit(key, bucket)
 
     def unwant(self, key: ArtifactKey, now: float, running: bool = True) -> Out:
-        """Stop pulling an artifact; what is verified stays. Not `running`: only what has no room yet."""
+        """Stop downloading an artifact, keeping its verified chunks.
+
+        With `running=False`, a download that has already reserved its space continues.
+        """
         self._queued.leave(key)
         self._backoff.leave(key)
         self.unserved.pop(key)
@@ -205,8 +206,8 @@ class Transfer:
         return self._drop(pull, keep=True, now=now)
 
     def superseded(self, record: Record, now: float) -> Out:
-        """This version came by another way (we published it): nothing older is pulled any more."""
-        self._queued.leave(record.key)  # `want` brings back what is newer
+        """Stop downloading older versions, because we published this one ourselves."""
+        self._queued.leave(record.key)  # `want` queues any newer version again.
         self._backoff.leave(record.key)
         self.unserved.pop(record.key)
         pull = self._keys.get(record.key)
@@ -215,15 +216,15 @@ class Transfer:
         if pull.newer is not None and pull.newer.sequence <= record.sequence:
             pull.newer = None
         if pull.phase is Phase.FINISHING:
-            return []  # the store gives it a name of its own, behind the newer one
+            return []  # The store keeps it as `<name>@<sequence>`.
         return self._drop(pull, keep=False, now=now)
 
     def _leave_unserved(self, pull: Pull, now: float, patience: float) -> Out:
-        """Go on to a newer version that waits, if nobody serves what is missing of this one."""
+        """Switch to the waiting newer version if no peer serves the missing part of this one."""
         if pull.newer is None or pull.phase not in ASKING or pull.copying:
             return []
         waited = now - pull.last_progress
-        # Nobody has it; or somebody says so and yet nothing comes.
+        # Give up after `patience` if no peer offers it, or after `silence` if an offer yields nothing.
         if (waited < patience or pull.offered()) and waited < self._settings.silence:
             return []
         return self._drop(pull, keep=True, now=now)
@@ -237,12 +238,12 @@ class Transfer:
         self.unserved.pop(record.key)
         # A linked origin that has not confirmed its copy has probably deleted it: those go last.
         likely = not holders or any(self._is_likely(peer, record) for peer in holders)
-        scarcity = min(_PLENTY, len(holders)) if likely else _PLENTY + 1
+        scarcity = min(_ENOUGH_HOLDERS, len(holders)) if likely else _ENOUGH_HOLDERS + 1
         self._queued.put(
             record, self._rules.rank(record), scarcity, self._rules.urgency(record, holders, now)
         )
 
-    def _has_place(self, kind: str) -> bool:
+    def _has_slot(self, kind: str) -> bool:
         most, taken = self._settings.active, len(self._pulls)
         room = _ROOM * most + _OVERTAKING
         if self._tiny and (self._tiny > most + _OVERTAKING or len(self._queued) > _BACKLOG):
@@ -254,17 +255,17 @@ class Transfer:
         moving = taken - self._stalled
         if moving < most or moving >= most + _OVERTAKING or (first := self._queued.first_rank(kind)) is None:
             return moving < most
-        # The first of its kind, and what is more urgent than something under way, need not wait.
+        # Extra slots go to the first of its kind, or to one more urgent than a running download.
         return not self._active.get(kind) or any(
             count and rank > first for rank, count in self._ranks.items()
         )
 
     def _advance(self, now: float) -> Out:
-        """Start pulls for which there is a place, then fill the windows."""
+        """Start downloads while slots are free, then fill the request windows."""
         out: Out = []
         for kind in self._kinds if self._queued else ():
             postponed: list[Entry] = []
-            while self._queued.first_rank(kind) is not None and self._has_place(kind) and len(postponed) < 64:
+            while self._queued.first_rank(kind) is not None and self._has_slot(kind) and len(postponed) < 64:
                 entry = self._queued.take(kind)
                 record = entry[-1]
                 if not self._is_served(record, holders := list(self._holders(record)), now):
@@ -272,7 +273,7 @@ class Transfer:
                     continue
                 rival = self._pulls.get(record.root)
                 if rival is not None and not self._gives_way(rival, record, now):
-                    postponed.append(entry)  # the same content under another name comes first
+                    postponed.append(entry)  # The same content is being downloaded under another name.
                     continue
                 if rival is not None:
                     out += self._stop(rival, True, now)
@@ -281,7 +282,7 @@ class Transfer:
                 if verdict:
                     out += self._start(record, entry[4], now)
                 elif isinstance(verdict, No):
-                    # The rules ask for it again as soon as they allow it.
+                    # The rules call `want` again once they allow it.
                     out.append(Tell(TransferStalled(record.key.text, record.sequence, verdict.sentence)))
             for entry in postponed:
                 self._queued.put_back(entry)
@@ -295,7 +296,7 @@ class Transfer:
         self._tiny += record.size <= TINY_BYTES
         self._active[record.kind] = self._active.get(record.kind, 0) + 1
         if self._inventory.holds_content(record):
-            # Only the metadata is new: no chunk moves, not even on our own disk.
+            # Only the metadata is new, so no chunk is transferred or copied.
             pull.phase = Phase.FINISHING
             return [Finalise(record, keep_predecessor=False)]
         return [Reserve(record)]
@@ -312,9 +313,9 @@ class Transfer:
         self.scheduler.forget(pull.root)
 
     def _gives_way(self, pull: Pull, record: Record, now: float) -> bool:
-        """Tell whether a pull of the same root leaves its place: one of the two records lies about the root.
+        """Return whether a download yields to another record that claims a different size for its root.
 
-        A root binds size and chunk size. Until a page proves one of them, both have their turns.
+        A root commits to size and chunk size, so one record is false. They alternate until a page verifies.
         """
         if (pull.record.size, pull.record.chunk_size) == (record.size, record.chunk_size):
             return False
@@ -354,7 +355,7 @@ class Transfer:
         return now >= source.busy_until and (critical or now >= source.spent_until)
 
     def _is_likely(self, peer: PeerId, record: Record) -> bool:
-        """Return whether a source may hold the version; a linked peer would have told us."""
+        """Return whether a source may hold the version; a linked peer would have confirmed it."""
         return peer not in self.scheduler.sources or self._confirmed(peer, record)
 
     def _await_source(self, record: Record, holders: list[PeerId], now: float, since: float = NEVER) -> None:
@@ -412,12 +413,12 @@ class Transfer:
         return out
 
     def member_up(self, peer: PeerId, now: float) -> None:
-        """A member joined or came back."""
+        """Handle a member joining or coming back."""
         if self.unserved.awaits(self._name_of(peer)):
             self.unserved.watch(peer, now)
 
     def copy_confirmed(self, key: ArtifactKey, peer: PeerId, now: float) -> Out:
-        """A peer confirmed some version of an artifact that may be parked or queued here."""
+        """Handle a peer's confirmation of a copy: requeue the artifact if it is parked or queued."""
         parked = self.unserved.get(key)
         record = self._queued.get(key) if parked is None else parked.record
         if record is None or not self._confirmed(peer, record):
@@ -425,16 +426,16 @@ class Transfer:
         if parked is None and self._name_of(peer) != record.origin:
             return []  # only the origin's confirmation changes its position in the queue
         self._enqueue(record, now)
-        return self._advance(now) if self._has_place(record.kind) else []
+        return self._advance(now) if self._has_slot(record.kind) else []
 
-    # --- our own disk answers ------------------------------------------------------
+    # --- results from the local store -------------------------------------------------------------
 
     def reserved(
         self, root: bytes, manifest: Manifest | None, now: float, base: Manifest | None = None
     ) -> Out:
-        """There is room; a manifest that was fetched before spares us to fetch it again.
+        """Handle a successful space reservation.
 
-        `base` is that of an older version that is here.
+        `manifest` is given if it is already stored. `base` is the manifest of a local older version.
         """
         pull = self._pulls.get(root)
         if pull is None or pull.phase is not Phase.RESERVING:
@@ -454,7 +455,7 @@ class Transfer:
         return out + self._search.look(pull, now) + self.scheduler.fill(now)
 
     def reserve_refused(self, root: bytes, reason: str, now: float) -> Out:
-        """No room now; tried again later."""
+        """Handle a failed space reservation by scheduling a retry."""
         pull = self._pulls.get(root)
         return [] if pull is None else self._park(pull, reason, now)
 
@@ -468,7 +469,7 @@ class Transfer:
         return out + self._drop(pull, keep=True, now=now)
 
     def pages_found(self, root: bytes, found: dict[bytes, bytes], now: float) -> Out:
-        """Manifest pages of older versions that this one shares."""
+        """Add the manifest pages that were found locally, in other versions."""
         pull = self._pulls.get(root)
         if pull is None or pull.builder is None:
             return []
@@ -479,7 +480,7 @@ class Transfer:
         return self._manifest_progress(pull, now, searched=True)
 
     def partial_ready(self, root: bytes, have: int, copying: int, now: float) -> Out:
-        """The partial file is open."""
+        """Start requesting chunks, now that the partial file is open."""
         pull = self._pulls.get(root)
         if pull is None or pull.phase is not Phase.PREPARING:
             return []
@@ -490,13 +491,13 @@ class Transfer:
         missing = pull.count - len(pull.have)
         out: Out = [Tell(TransferStarted(record.key.text, record.sequence, record.size, missing))]
         if not pull.complete:
-            # Sets of chunks can be kept from now on.
+            # Chunk sets can be tracked now, so ask the holders for theirs.
             pull.look_at = now
             out += self._search.tell(pull)
         return out + self._continue(pull, now)
 
     def chunks_copied(self, root: bytes, copied: int, failed: int, now: float) -> Out:
-        """Chunks from elsewhere in our store are in place, or could not be read there."""
+        """Handle progress in copying chunks from the local store."""
         pull = self._pulls.get(root)
         if pull is None or pull.phase is not Phase.PULLING:
             return []
@@ -510,7 +511,7 @@ class Transfer:
         return self._search.look(pull, now) + self.scheduler.fill(now)
 
     def finalised(self, record: Record, now: float) -> Out:
-        """The version is visible; free its place."""
+        """Free the slot of a version that is now visible."""
         pull = self._keys.get(record.key)
         if pull is None or pull.record != record:
             return []
@@ -524,7 +525,7 @@ class Transfer:
         return out + self._advance(now)
 
     def rejected(self, record: Record, reason: str, final: bool, now: float) -> Out:
-        """It could not be made visible: `final` if its content is to blame."""
+        """Handle a failure to finalise; `final` means that the content is invalid, so there is no retry."""
         pull = self._keys.get(record.key)
         if pull is None or pull.record != record:
             return []
@@ -532,17 +533,17 @@ class Transfer:
 
     def _refuse(self, pull: Pull, reason: str, keep: bool, now: float) -> Out:
         over = self._backoff.over(pull.record.key)
-        return [*over, *self._condemn(pull.record, reason), *self._drop(pull, keep, now)]
+        return [*over, *self._reject(pull.record, reason), *self._drop(pull, keep, now)]
 
-    def _condemn(self, record: Record, reason: str) -> Out:
-        """Its content is to blame: it is never tried again."""
+    def _reject(self, record: Record, reason: str) -> Out:
+        """Mark a record's content as invalid, so that it is never tried again."""
         if len(self._hopeless) >= 10_000:
             self._hopeless.pop(next(iter(self._hopeless)))
         self._hopeless[record.hash] = reason
         return [Tell(ArtifactRejected(record.key.text, record.sequence, reason))]
 
     def retry(self, now: float) -> Out:
-        """Try at once what our disk refused before."""
+        """Retry at once all versions that failed on the local disk."""
         for record in self._backoff.take():
             self._enqueue(record, now)
         return self._advance(now)
@@ -553,7 +554,7 @@ class Transfer:
         if builder.complete:
             return self._prepare(pull, builder.build())
         if not searched:
-            # A page above the bottom names pages that an older version may have brought here.
+            # An inner page lists child pages, which an older local version may already have.
             pull.phase = Phase.FINDING_PAGES
             wanted = builder.wanted(4096, pull.pages_asked)
             return [FindPages(pull.root, tuple((page.level, page.index, page.hash) for page in wanted))]
@@ -569,7 +570,7 @@ class Transfer:
     # --- links and holders -----------------------------------------------------------
 
     def link_opened(self, peer: PeerId, now: float) -> Out:
-        """A peer can be asked now."""
+        """Add a newly linked peer as a source, and resume the versions that wait for it."""
         self.scheduler.link_opened(peer, now)
         out: Out = []
         for pull in self._pulls.values():
@@ -583,7 +584,7 @@ class Transfer:
         return out + self._advance(now)
 
     def link_broken(self, peer: PeerId, now: float, replaced: bool = False) -> Out:
-        """What was asked of it goes to others; `replaced`: a newer link took its place."""
+        """Reassign a disconnected peer's requests. `replaced` means that a newer link took over."""
         source = self.scheduler.sources.get(peer)
         if source is None:
             return []
@@ -600,13 +601,13 @@ class Transfer:
         return out + self.scheduler.fill(now)
 
     def heard(self, peer: PeerId, now: float) -> None:
-        """Something, whatever it is, came on a peer's link."""
+        """Record that something arrived on a peer's link."""
         source = self.scheduler.sources.get(peer)
         if source is not None:
             source.heard_at = now
 
     def holder_known(self, root: bytes, peer: PeerId, now: float) -> Out:
-        """A peer announced a whole copy."""
+        """Handle a peer's announcement of a complete copy."""
         pull = self._pulls.get(root)
         if pull is None:
             return []
@@ -622,7 +623,7 @@ class Transfer:
     # --- messages -------------------------------------------------------------------
 
     def receive(self, message: Message, sender: PeerId, source: Address | LinkId, now: float) -> Out:
-        """Handle what holders say."""
+        """Handle a message from a holder."""
         giver = self.scheduler.sources.get(sender)
         if giver is None:
             return []
@@ -660,7 +661,7 @@ class Transfer:
         return []
 
     def _if_stalled(self, pull: Pull, now: float) -> Out:
-        """A holder says why it gives nothing: if no other may be asked, that is told at once."""
+        """After a refusal with a reason, report the stall at once if no other holder is available."""
         others = any(
             peer in self.scheduler.sources and self.scheduler.sources[peer].may_be_asked(now)
             for peer in pull.holders
@@ -695,9 +696,9 @@ class Transfer:
         return self._has_more(giver, pull, now)
 
     def _has_more(self, source: Source, pull: Pull, now: float) -> Out:
-        """Ask a source that has more of a pull than we knew.
+        """Send requests to a source that has announced more chunks.
 
-        If all was asked for, it can only take over what another is slow with: that concerns no third one.
+        If every chunk is already requested, it can only get hedges, so other sources need no rescheduling.
         """
         self.scheduler.look_soon(pull, now)
         return self.scheduler.refill(source, now, alone=pull.proven and not pull.needed)
@@ -720,7 +721,7 @@ class Transfer:
             before = None if pull.base is None else pull.base.find_page(*place)
             data = None if before is None else changed_page(before, message.data)
         if data is None or not pull.builder.add(message.level, message.index, data):
-            # Until its top page is here the record may lie about this root as well as the giver.
+            # Until the top page verifies, the record may be at fault rather than the sender.
             if pull.builder.begun or giver.peer in self._holders(pull.record):
                 giver.lied(now)
             pull.drop_holder(giver.peer)
@@ -747,19 +748,19 @@ class Transfer:
         if message.others:
             out = self._search.ask_others(pull, giver.peer, _ids(message.others), now)
             return out + self.scheduler.fill(now)
-        # Soon, but not for ever once a second while nobody has it.
+        # Search again soon, backing off the longer there is no progress.
         pull.look_at = min(pull.look_at, now + 1.0 + 0.1 * max(0.0, now - pull.last_progress))
         return self._declined(pull, now)
 
     def _declined(self, pull: Pull, now: float) -> Out:
-        """A peer does not have what we hoped for: go on with other peers, or with another version."""
+        """Continue with other peers, or another version, after a peer turned out not to have the data."""
         out = self.scheduler.fill(now)
         return out + (self._park_if_unserved(pull, now, 0.0) or self._leave_unserved(pull, now, 0.0))
 
     # --- bodies -------------------------------------------------------------------------
 
     def body_arrives(self, peer: PeerId, request: int, index: int, length: int, now: float) -> Out:
-        """The first piece of a chunk is here: take it, or read it away."""
+        """Return `AcceptBody` or `DiscardBody` for a chunk whose first bytes have arrived."""
         source = self.scheduler.sources.get(peer)
         ask = source.asks.get(request) if source is not None else None
         if source is not None and ask is not None and not ask.pages and index not in ask.begun:
@@ -776,7 +777,7 @@ class Transfer:
                     return [AcceptBody(peer, request, ask.root, index, length, hash_), *others]
                 source.answered(ask, index)
             elif expected is not None:
-                # No chunk of that place has this length: as wrong as one with another hash.
+                # A wrong length counts the same as a wrong hash.
                 self.chunk_bytes_wasted += length
                 discard = DiscardBody(peer, request, index, length)
                 return [discard, *self.chunk_bad(peer, request, ask.root, index, "wrong length", now)]
@@ -792,14 +793,14 @@ class Transfer:
     def chunk_stored(
         self, peer: PeerId, request: int, root: bytes, index: int, length: int, now: float
     ) -> Out:
-        """A chunk is proven and written, of which `length` bytes came."""
+        """Handle a verified and written chunk; `length` is its size on the wire."""
         pull = self._pulls.get(root)
         whole = length if pull is None or index >= pull.count else pull.length(index)
         self.chunk_bytes_not_received += whole - length
         source = self.scheduler.sources.get(peer)
         ask = source.asks.get(request) if source is not None else None
         begun: float | None = None
-        late = True  # also if its ask was forgotten: others were asked for it meanwhile
+        late = True  # also if its request was dropped and the chunk was reassigned
         out: Out = []
         if source is not None and ask is not None:
             begun = ask.begun.get(index)
@@ -823,7 +824,7 @@ class Transfer:
         return out + self.scheduler.refill(source, now)
 
     def chunk_bad(self, peer: PeerId, request: int, root: bytes, index: int, reason: str, now: float) -> Out:
-        """The bytes do not have the hash they should: never stored, its sender is asked last."""
+        """Handle a chunk that failed verification: it is not stored, and its sender is tried last."""
         out: Out = []
         self.scheduler.failed(peer, request, root, index)
         source = self.scheduler.sources.get(peer)
@@ -838,14 +839,14 @@ class Transfer:
     def chunk_unstored(
         self, peer: PeerId, request: int, root: bytes, index: int, reason: str, now: float
     ) -> Out:
-        """Our own disk would not take it."""
+        """Handle a chunk that could not be written to the local disk."""
         self.scheduler.failed(peer, request, root, index)
         pull = self._pulls.get(root)
-        # A second body of a chunk that is here comes too late, while the version is made visible.
+        # Ignore a duplicate chunk that arrives while the version is being finalised.
         return [] if pull is None or pull.phase is Phase.FINISHING else self._park(pull, reason, now)
 
     def base_lost(self, peer: PeerId, request: int, root: bytes, index: int, now: float) -> Out:
-        """The older version cannot be read any more, so the patch of a chunk is of no use: ask without."""
+        """Handle an unreadable delta base: request the chunk again, and stop using deltas."""
         self.scheduler.failed(peer, request, root, index)
         pull = self._pulls.get(root)
         if pull is not None:
@@ -853,7 +854,7 @@ class Transfer:
         return self.scheduler.fill(now)
 
     def room_made(self, freed: int, now: float) -> Out:
-        """So many bytes became free on our disk: what they may have been missing for need not wait longer."""
+        """Retry at once the failed versions that fit into `freed` bytes of newly free disk space."""
         for record in self._backoff.take(fitting=freed):
             self._enqueue(record, now)
         return self._advance(now)
@@ -861,7 +862,7 @@ class Transfer:
     # --- time --------------------------------------------------------------------------------
 
     def wake(self, now: float) -> Out:
-        """Move requests away from silent holders, look for new ones, retry what our disk refused."""
+        """Reassign silent holders' requests, search for new holders, and retry after disk errors."""
         out: Out = []
         for source in self.scheduler.engaged.values():
             if now >= source.busy_until:
@@ -893,7 +894,7 @@ class Transfer:
         if self._backoff.waiting:
             due = min(due, self._backoff.next_wakeup())
         if not self._pulls:
-            return due  # nobody is asked for anything, so nobody can be late with it
+            return due  # Without downloads, no request can time out.
         silence, never = self._settings.silence, -NEVER
         for source in self.scheduler.engaged.values():
             if source.chunks and source.last_progress + silence < due:
@@ -907,10 +908,10 @@ class Transfer:
                 due = pull.look_at
         return due
 
-    # --- looking at it ------------------------------------------------------------------------
+    # --- status -----------------------------------------------------------------------------------
 
     def pulls(self) -> list[Pull]:
-        """Return the pulls under way, for `PeerCore` to make views of."""
+        """Return the active downloads, from which `PeerCore` builds its views."""
         return list(self._pulls.values())
 
     def under_way(self, key: ArtifactKey) -> Record | None:
@@ -938,7 +939,7 @@ class Transfer:
         )
 
     def flowing(self) -> list[str]:
-        """Return the artifacts whose chunks come in: nothing that went wrong with them before counts."""
+        """Return the artifacts that are receiving chunks, whose earlier errors are therefore obsolete."""
         return [
             pull.record.key.text
             for pull in self._pulls.values()
@@ -950,7 +951,7 @@ class Transfer:
         return len(self._pulls) + self.waiting()
 
     def waiting(self) -> int:
-        """Return how many wanted versions have no place yet."""
+        """Return how many wanted versions have no download slot."""
         return len(self._queued) + len(self._backoff) + len(self.unserved)
 
     def blocked(self) -> tuple[int, Pull] | None:
@@ -960,15 +961,15 @@ class Transfer:
         return None
 
     def refused(self) -> list[tuple[float, Record, str]]:
-        """Return what our disk refused: when it is tried again, the version, and why."""
+        """Return (retry time, version, reason) for each version that failed on the local disk."""
         return self._backoff.listed()
 
     def queued(self) -> list[Record]:
-        """Return what waits for a place."""
+        """Return the versions that wait for a slot."""
         return self._queued.records()
 
     def lacked(self) -> Iterator[tuple[Record, int]]:
-        """Yield every wanted version that is not complete here, with the bytes that are still to come."""
+        """Yield every wanted version that is incomplete, with its remaining bytes."""
         for pull in self._pulls.values():
             yield pull.record, pull.record.size - pull.bytes_done()
         for record in (*self._queued.records(), *self._backoff.records()):
@@ -977,12 +978,12 @@ class Transfer:
             yield parked.record, parked.record.size
 
     def bytes_done(self, key: ArtifactKey) -> int:
-        """Return how many bytes of what is being pulled are here."""
+        """Return the bytes stored so far of this artifact's active download."""
         pull = self._keys.get(key)
         return 0 if pull is None else pull.bytes_done()
 
     def progress_of(self, key: ArtifactKey, now: float) -> str:
-        """Say how far an artifact is that we want, and when it comes; empty if it is not on its way."""
+        """Describe a wanted artifact's progress and estimated time; empty if it is not wanted."""
         pull = self._keys.get(key)
         if pull is not None:
             names = names_text(sorted(self._name_of(peer) for peer in pull.holders))
@@ -1010,7 +1011,7 @@ class Transfer:
         return f"It comes {turn}{_time_left(size, sum(pull.rate for pull in pulls))}."
 
     def refusals(self, pull: Pull) -> str:
-        """Say which holders told us why they give nothing now, and what they told."""
+        """Describe which holders are refusing to serve, and their reasons."""
         return self._refusals(pull.holders)
 
     def _refusals(self, peers: Iterable[PeerId]) -> str:
@@ -1019,13 +1020,13 @@ class Transfer:
         return "; ".join(f"{name}: {reason}" for name, reason in sorted(found) if reason)
 
     def set_limits(self, total: float | None, now: float) -> Out:
-        """Change the limits of receiving, in total and from each peer."""
+        """Set the total receive rate limit, and reload the per-peer limits from the rules."""
         self.scheduler.set_limits(total, now)
         return self.scheduler.fill(now)
 
 
 def _time_left(size: int, rate: float) -> str:
-    """Say how long this many bytes take at this rate; empty while nothing moves."""
+    """Describe how long `size` bytes take at this rate; empty if the rate is 0."""
     return f", in {estimate_text(size / rate)}" if rate > 0 else ""
 
 

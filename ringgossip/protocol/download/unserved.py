@@ -19,7 +19,7 @@ class Parked(NamedTuple):
     record: Record
     since: float
     nodes: tuple[str, ...]  # that could serve it
-    refusals: str  # the reasons that holders gave, if any
+    refusals: str  # the reasons that holders gave for refusing, if any
 
 
 class Unserved:
