@@ -203,7 +203,7 @@ def test_a_killed_peer_is_gone_and_a_restarted_one_is_found_again(folder: Path) 
         # A peer that hangs is no reason to hang.
         impatient = ringgossip.connect(peer.data, patience=0.3)
         peer.send(signal.SIGSTOP)
-        with pytest.raises(TimedOut, match=r"has said nothing for 0\.3 s"):
+        with pytest.raises(TimedOut, match=r"has not answered for 0\.3 s"):
             impatient.status()
         peer.send(signal.SIGCONT)
 

@@ -110,7 +110,7 @@ def test_the_health_check_of_a_fresh_process_tells_of_the_peer_that_runs() -> No
         "print(health.healthy, health.status.name, health.message)\n"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
-    assert done.stdout.startswith("True RUNNING node-1 is well"), done.stdout + done.stderr
+    assert done.stdout.startswith("True RUNNING node-1 is healthy"), done.stdout + done.stderr
 
 
 def test_a_health_check_starts_no_peer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -43,7 +43,7 @@ def connect(data: str | os.PathLike[str] | None = None, *, patience: float = SIL
 
         data = local_data()
         if data is None:
-            raise UsageError("which peer? name its data folder, or set RINGGOSSIP_DATA")
+            raise UsageError("no data folder was given: pass the peer's data folder, or set RINGGOSSIP_DATA")
     client = Client(data, patience=patience)
     client.greet()
     return client

@@ -74,7 +74,7 @@ class Connection:
             line = self._lines.next()
             return None if line is None else unpack(line)
         except PeerMisbehaved as error:
-            raise OperationFailed(f"{self._data}/socket leads to no peer: {error}") from None
+            raise OperationFailed(f"{self._data}/socket is not a ringgossip socket: {error}") from None
 
     def fill(self) -> None:
         """Read available data into the buffer; raise `PeerGone` if the peer closed the connection."""
@@ -93,7 +93,7 @@ class Connection:
         poll = select.poll()
         poll.register(self._socket, select.POLLIN)
         if not poll.poll(None if patience is None else patience * 1000):
-            raise TimedOut(f"the peer on {self._data} has said nothing for {patience:g} s: is it paused?")
+            raise TimedOut(f"the peer on {self._data} has not answered for {patience:g} s: is it paused?")
 
     def receive(self, patience: float | None) -> dict[str, Any]:
         """Return the next message; raise `TimedOut` after `patience` seconds, or `PeerGone` at EOF."""
@@ -154,7 +154,7 @@ def _check_listener(connected: socket.socket, address: str, data: str) -> None:
     if user not in (ours, 0) and (ours or user != os.stat(data).st_uid):  # noqa: PTH116
         raise OperationFailed(
             f"the control socket of {data} belongs to user {user}, neither to us (user {ours}) nor to root: "
-            "nothing was asked; run this as the peer's user, or look who else can write to that folder"
+            "no request was sent; run this as the peer's user, or check who else can write to that folder"
         )
 
 
@@ -164,11 +164,11 @@ def _no_peer_message(data: str) -> str:
     process = who_has(data)
     if process:
         return (
-            f"process {process} has {data}, but does not listen there: it starts or ends right now, or "
+            f"process {process} has {data}, but does not listen there: it is starting or stopping, or "
             "its control socket was removed; wait a moment, then restart it"
         )
     why = last_words(data)
-    ended = f"; the last one stopped: {why}; when that is mended," if why else ":"
+    ended = f"; the last one stopped: {why}; after fixing that," if why else ":"
     return f"no peer runs on {data}{ended} start it with `ringgossip peer --config ...`"
 
 

@@ -219,7 +219,7 @@ def _start_process(python: str, label: str, parent: socket.socket) -> Process:
         )
     except OSError as problem:
         errors.close()
-        raise OperationFailed(f"no process for the peer: {python}: {problem.strerror}") from None
+        raise OperationFailed(f"cannot start the peer's process: {python}: {problem.strerror}") from None
     return Process(process, errors)
 
 
@@ -228,8 +228,8 @@ def _start_thread(order: Mapping[str, Any], parent: socket.socket) -> None:
 
     warnings.warn(
         "there is no Python interpreter to start (sys.executable), so the peer runs in a thread. "
-        "Beside busy Python threads it is up to 200 times slower, and while one call holds the interpreter "
-        "it stands still: run `ringgossip peer` beside this program, and use `ringgossip.connect`",
+        "Next to busy Python threads it is up to 200 times slower, and it stalls while any call holds "
+        "the GIL: run `ringgossip peer` as a separate process, and use `ringgossip.connect`",
         RuntimeWarning,
         stacklevel=2,
     )
@@ -252,7 +252,7 @@ def _answer(child_end: socket.socket, process: Process | None) -> Mapping[str, A
                 if process is not None:
                     process.wait()
                 how = "ended" if process is None else process.ending
-                raise PeerGone(f"the peer's process {how}, before the peer began")
+                raise PeerGone(f"the peer's process {how}, before the peer had started")
             lines.feed(received)
             continue
         message = unpack(line)
@@ -346,7 +346,7 @@ _MIN_UPTIME = 10.0  # a peer that dies sooner is restarted only by the next call
 _END_SECONDS = 20.0  # shutdown timeout of a peer, in addition to its drain time
 
 _RESTARTED = "the next call starts it again"
-_STANDALONE = "it runs by itself, so start it again"
+_STANDALONE = "it is a standalone peer, so restart it yourself"
 
 _numbers = count(1)
 
@@ -435,7 +435,7 @@ class Attachment:
                         with contextlib.suppress(RinggossipError):
                             self._client._call("detach", {"program": PARENT})
                     return
-        raise OperationFailed(f"the peer on {self._data} ends each time it is opened: what does its log say?")
+        raise OperationFailed(f"the peer on {self._data} exits each time it is started: check its log")
 
     def _attach(self, process: Process | None = None, version: str | None = None) -> bool:
         """Attach to the peer that runs on our data folder; return False if none does.
@@ -596,7 +596,7 @@ class Attachment:
             self.restart(generation)
         except RinggossipError as error:
             if not self.closed:
-                log.error("the peer is not started again: %s", error)
+                log.error("the peer could not be restarted: %s", error)
 
     # --- shutdown ---------------------------------------------------------------------------------
 
@@ -633,7 +633,7 @@ class Attachment:
                 # The connection closes when the process exits.
                 self._watching.join(_END_SECONDS + self.about["drains"])
                 if process is not None and not process.wait(_END_SECONDS):
-                    log.error("the peer's process %s does not end: it is killed", self.about["pid"])
+                    log.error("the peer's process %s did not exit in time; killing it", self.about["pid"])
                     process.kill()
             connection.hang_up()
             self._release()

@@ -312,7 +312,7 @@ def _locate(config: PeerConfig | str | Path | None, join: str | None) -> tuple[P
     if isinstance(config, PeerConfig):
         if join is not None:
             raise UsageError(
-                "a PeerConfig names credentials, and a token makes them: give a node.yaml or nothing"
+                "a PeerConfig has its own credentials, so it cannot use a token: pass a node.yaml or None"
             )
         return config, ""
     config = config or os.environ.get("RINGGOSSIP_CONFIG") or None

@@ -204,13 +204,13 @@ async def _handle_signals(
                 attachments.all_detached.set()
             else:
                 signalled = True
-                log.warning("the embedded peer ends with the programs that use it; asked again, it ends now")
+                log.warning("signal ignored: an embedded peer stops with its programs, or on a second signal")
 
 
 async def _reload(peer: "Peer", load: Callable[[], PeerConfig] | None) -> None:
     """Reload the configuration. If the new one is invalid, keep the old one."""
     if load is None:
-        log.warning("not reloaded: the program gave this peer its configuration, and no file")
+        log.warning("not reloaded: this peer was configured with a PeerConfig, not a file")
         return
     try:
         changed, waiting = peer.reload(await trio.to_thread.run_sync(load))

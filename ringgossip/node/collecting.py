@@ -128,7 +128,7 @@ class Collector:
             if trio.current_time() > started + _MAX_BACKOFF:
                 pause = _MIN_BACKOFF
             log.warning(
-                "the process that collects games ended (%s); it begins again in %g s, and nothing is lost",
+                "the process that collects games ended (%s); it restarts in %g s, and nothing is lost",
                 cause,
                 pause,
             )

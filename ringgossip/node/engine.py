@@ -384,7 +384,7 @@ class Engine:
         self.pools.index.submit(
             lambda: keep_keys(text, order, self.store.data),
             lambda _: None,
-            lambda error: self.trouble(f"the new gossip key cannot be written down: {error}"),
+            lambda error: self.trouble(f"the new gossip key cannot be saved: {error}"),
         )
 
     def _tell(self, effect: Tell) -> None:

@@ -28,7 +28,7 @@ def restore_keys(ring: KeyRing, folder: Path, notary: Notary) -> tuple[bytes, Ke
         order = notary.read_key_order(bytes.fromhex(first))
         kept = KeyRing.parse(rest)
     except (CredentialsError, PeerMisbehaved, UsageError, ValueError) as error:
-        log.warning("the gossip keys in %s cannot be read, other members will tell them: %s", path, error)
+        log.warning("the gossip keys in %s cannot be read, other members will resend them: %s", path, error)
         return b"", KeyStep.END
     ring.take_over(kept)
     if ring.used != key_id(order.key):

@@ -156,7 +156,7 @@ async def watch_sources(engine: Engine) -> None:
 
 def expiry(certificate: NodeCertificate, left: float, folder: Path) -> str:
     """Return the warning for a certificate that expires in `left` seconds, with the command to renew it."""
-    state = f"expires in {_days(left)}" if left > 0 else "has expired: nobody links with this peer any more"
+    state = f"expires in {_days(left)}" if left > 0 else "has expired: other peers now refuse this one"
     remedy = f"run `ringgossip enroll DIR --node {certificate.name} -o {folder}` and restart this peer"
     if certificate.grant is not None:
         remedy = "make a new token with `ringgossip token`, and start this peer again with it"

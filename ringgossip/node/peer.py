@@ -286,7 +286,7 @@ class Peer:
         text = "" if health.status == "healthy" else health.message
         if skipped and not text:
             files = "1 shared file is" if skipped == 1 else f"{skipped} shared files are"
-            text = f"{files} not published: `ringgossip status` says there why"
+            text = f"{files} not published: run `ringgossip status` on that node for the reasons"
         self._engine.core.reports.say_trouble(text)
 
     @property

@@ -106,7 +106,7 @@ class Predecessors:
                 reason = f"game {printable(found[0])[:100]} is in no other version here"
                 self._stays[record] = _Stays(reason, found, frozenset(other.sequence for other in others))
             else:
-                self._stays[record] = _Stays("another node pulls it or relies on it for a few minutes")
+                self._stays[record] = _Stays("another node is downloading it, or relies on it for now")
                 reason = "each of its games is in another version here"
                 self._engine.perform(core.remove_copy(record, reason, trio.current_time()))
 

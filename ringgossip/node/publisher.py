@@ -168,7 +168,7 @@ class Publisher:
         before = store.source_of(kind, name)
         if before is not None and before != str(what.source) and not what.replace:
             raise OperationFailed(
-                f"{kind} {name} was published from {before}: give another name, or say replace"
+                f"{kind} {name} was published from {before}: use another name, or pass --replace"
             )
         return store.prepare(kind, what.source, name, what.metadata, what.progress, what.inside, recycle)
 
@@ -257,7 +257,7 @@ class OwnNames:
         other = self.collision(kind, name)
         if other is not None:
             where = "" if name.strip("/") == other.strip("/") else " on disks that ignore case"
-            raise OperationFailed(f"{kind} {name} cannot lie beside {other}{where}: give it another name")
+            raise OperationFailed(f"{kind} {name} conflicts with {other}{where}: use another name")
         folded = fold_name(name).removesuffix("/")
         folders = [(kind, folder) for folder in _folders(folded)]
         self._claimed[kind, folded] = name

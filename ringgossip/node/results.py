@@ -349,7 +349,7 @@ def _sentence(report: SyncReport, request: SyncRequest, counts: "Counter[str]") 
     if report.errors:
         return report.errors[0]
     if not report.rows:
-        return f"nothing to move: no artifact of {request.data_type} is published that this asks for"
+        return f"nothing to move: no artifact of {request.data_type} matches this request"
     if set(counts) == {"already_present"}:
         return "nothing to move: everything was already there"
     return ", ".join(f"{number} {outcome.replace('_', ' ')}" for outcome, number in sorted(counts.items()))

@@ -42,7 +42,7 @@ class SharedDisk:
         """Verify the copy at the relative path `place`, and return its local path. Raises `StoreError`."""
         path = self._root / place
         if place.startswith("/") or "\0" in place or ".." in Path(place).parts:
-            raise StoreError("its place leaves the shared disk")
+            raise StoreError("its path leaves the shared disk")
         try:
             if record.is_folder:
                 self._verify_folder(record, path)
@@ -82,7 +82,7 @@ class SharedDisk:
         found = os.fstat(fd)
         if not stat.S_ISREG(found.st_mode) or found.st_size != record.size:
             self._verified.pop(record.root, None)
-            raise StoreError(f"{path} is not the file that was published: its size or kind is another")
+            raise StoreError(f"{path} is not the file that was published: its size or file type differs")
         before = Signature.of(found)
         if self._verified.get(record.root) == (path, before):
             return

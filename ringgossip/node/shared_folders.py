@@ -568,7 +568,7 @@ def _examine(
         if entry.is_symlink() and not Path(entry.path).resolve(strict=True).is_relative_to(top):
             return None, "it is a link that leads out of the shared folder"
     except FileNotFoundError:
-        return None, "it is a link that leads nowhere" if matches and entry.is_symlink() else None
+        return None, "it is a broken symlink" if matches and entry.is_symlink() else None
     except (OSError, RuntimeError) as error:  # a symlink loop raises RuntimeError
         return None, f"it cannot be read: {_reason(error)}" if matches else None
     why = None if is_folder else check_artifact_name(name)

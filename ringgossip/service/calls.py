@@ -243,7 +243,7 @@ def _order(given: Mapping[str, Any]) -> bytes:
     try:
         return bytes.fromhex(order)
     except ValueError:
-        raise UsageError("order must be the bytes of an order, in hex") from None
+        raise UsageError("order must be a hex-encoded signed order") from None
 
 
 async def _retire(peer: "Peer", given: Mapping[str, Any], talk: Conversation) -> Any:

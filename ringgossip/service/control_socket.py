@@ -169,7 +169,7 @@ class _Server:
                     f"this peer knows no call {str(name)[:40]!r}: is it an older ringgossip?"
                 )
             if not isinstance(arguments, dict):
-                raise UsageError("the arguments of a call are no object")
+                raise UsageError("the arguments of a call must be a JSON object")
             program = (arguments if call.apart else request).get("program")
             if isinstance(program, str) and (call.apart or program in self._apart.values()):
                 self._set_apart(connection, program)
@@ -250,7 +250,7 @@ class _Talk(Conversation):
 
 
 async def _turn_away(stream: trio.SocketStream) -> None:
-    busy = OperationFailed(f"{MOST_CONNECTIONS} programs talk to this peer: try again when some have ended")
+    busy = OperationFailed(f"{MOST_CONNECTIONS} control connections are busy: try again later")
     with trio.move_on_after(1.0):
         async with stream:
             try:
@@ -277,7 +277,7 @@ def _client_error(error: Exception, call: object, peer: "Peer") -> RinggossipErr
         where = f"{found.filename}: " if found.filename else ""
         return OperationFailed(f"{where}{found.strerror or found}")
     peer.note_fault(f"the call {call}", error)
-    return OperationFailed(f"a bug in {call}: {type(found).__name__}: {found}; the peer's log says more")
+    return OperationFailed(f"a bug in {call}: {type(found).__name__}: {found}; see the peer's log")
 
 
 def _single(error: BaseException) -> BaseException:
@@ -315,7 +315,7 @@ def bound_socket(data: Path) -> Iterator[socket.socket]:
             except OSError as error:
                 raise StoreError(
                     f"{naming} cannot be written ({error.strerror or error}): programs of this machine would "
-                    "not find the peer; free some space, or look at the folder's owner and mode"
+                    "not find the peer; free some space, or check the folder's owner and mode"
                 ) from error
             yield listener
         finally:
@@ -430,9 +430,9 @@ class Attachments:
         Raises `PeerGone` if the peer is already shutting down.
         """
         if self.all_detached.is_set():
-            raise PeerGone("this peer ends right now: open it again")
+            raise PeerGone("this peer is shutting down: open it again")
         if len(self._attached) >= MOST_ATTACHED:
-            raise OperationFailed(f"{MOST_ATTACHED} programs share this peer: no more can")
+            raise OperationFailed(f"the limit of {MOST_ATTACHED} programs per peer is reached")
         self._attached[program] = None if connection is None else os.dup(connection.fileno())
 
     def detach(self, program: str) -> bool:

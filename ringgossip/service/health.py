@@ -109,8 +109,8 @@ def judge(facts: Facts) -> Judgement:
     if facts.keys_refused and facts.members_alive <= 1:
         return Judgement(
             UNHEALTHY,
-            f"no member accepts our gossip key ({facts.keys_refused} said so): copy gossip.keys from the "
-            "credentials of a node that is well to ours, and restart this peer; or correct `seeds:`, if "
+            f"no member accepts our gossip key ({facts.keys_refused} said so): copy gossip.keys from a "
+            "healthy node's credentials to this node's, and restart this peer; or correct `seeds:`, if "
             "another cluster answers there",
         )
     if facts.storage is not None and facts.now - facts.storage[1] <= window:
@@ -139,8 +139,8 @@ def judge(facts: Facts) -> Judgement:
         return Judgement(DEGRADED, facts.collecting)
     quiet = facts.now - (facts.started if facts.last_completed is None else facts.last_completed)
     if facts.missing and not facts.moving and quiet > window:
-        why = f"{facts.stalled[0]}: {facts.stalled[1]}" if facts.stalled else "nobody reachable serves them"
-        remedy = "bring a holder back: `ringgossip artifacts` names them"
+        why = f"{facts.stalled[0]}: {facts.stalled[1]}" if facts.stalled else "no reachable node serves them"
+        remedy = "bring a holder back: `ringgossip artifacts` lists the holders"
         if facts.stalled and SPENT in facts.stalled[1]:
             remedy = "wait, or raise `budget:` there and send SIGHUP"
         return Judgement(
@@ -184,7 +184,7 @@ def _non_urgent(facts: Facts, window: float) -> Judgement | None:
             DEGRADED, f"the disk is too full to receive {kinds}; free space, or change `disk:` in node.yaml"
         )
     if facts.budget:
-        return Judgement(DEGRADED, f"{facts.budget}: others get only what is critical from us, see `budget:`")
+        return Judgement(DEGRADED, f"{facts.budget}: only critical artifacts are uploaded; see `budget:`")
     if facts.deferred is not None and facts.now - facts.deferred[1] > window:
         waited = facts.now - facts.deferred[1]
         return Judgement(DEGRADED, f"no snapshot for {waited:.0f} s: {facts.deferred[0]}")
@@ -198,7 +198,7 @@ def _good(facts: Facts) -> str:
         f"{facts.members_alive} members alive" if facts.members_alive != 1 else "alone, with no seeds to ask"
     ]
     if facts.members_alive == 1 and facts.seeds:
-        parts = ["nobody else is here now"]
+        parts = ["no other member is alive"]
     if facts.members_lost:
         names = ", ".join(facts.members_lost[:3]) + (", ..." if len(facts.members_lost) > 3 else "")
         parts.append(f"{len(facts.members_lost)} lost ({names})")
@@ -210,11 +210,11 @@ def _good(facts: Facts) -> str:
         parts.append(f"but {files} not published: `ringgossip status` names them")
     if facts.checking:
         parts.append(f"{facts.checking} copies of a moved data folder are being checked")
-    return f"{facts.node} is well: " + ", ".join(parts)
+    return f"{facts.node} is healthy: " + ", ".join(parts)
 
 
 def _coming(facts: Facts) -> str:
-    why = f" ({facts.stalled[0]} stands: {facts.stalled[1]})" if facts.stalled else ""
+    why = f" ({facts.stalled[0]} is stalled: {facts.stalled[1]})" if facts.stalled else ""
     return f"{_things(facts.missing)} on the way{why}"
 
 
@@ -222,7 +222,7 @@ def _held(count: int, here: int) -> str:
     if count == 0:
         return "no artifacts yet"
     if here < count:
-        return f"{here} of {count} artifacts here, no other is wanted"
+        return f"{here} of {count} artifacts here, the rest unwanted"
     return "the only artifact here" if count == 1 else f"all {count} artifacts here"
 
 
@@ -359,18 +359,18 @@ class Watch:
         below, oldest = peer.below_copies()
         breakers = Counter(breaker.state for breaker in peer.breakers())
         return {
-            "artifacts_below_copies": ("Artifacts with fewer copies elsewhere than wanted", float(below)),
-            "oldest_below_copies_seconds": ("For how long the oldest of them has too few", oldest),
+            "artifacts_below_copies": ("Artifacts with too few copies on other nodes", float(below)),
+            "oldest_below_copies_seconds": ("Longest time that an artifact has had too few copies", oldest),
             **{f"members_{state}": (f"Members that are {state}", float(states[state])) for state in _STATES},
-            "breakers_open": ("Routes to peers that are not tried for now", float(breakers["open"])),
-            "breakers_half_open": ("Routes that may be tried once", float(breakers["half_open"])),
+            "breakers_open": ("Routes to peers whose circuit breaker is open", float(breakers["open"])),
+            "breakers_half_open": ("Routes whose breaker is half open", float(breakers["half_open"])),
             **self._disk_gauges(),
             "certificate_expiry_timestamp_seconds": (
-                "When our certificate ends, in Unix time",
+                "When this node's certificate expires, in Unix time",
                 float(peer.certificate_ends),
             ),
             "healthy": ("1 unless this peer cannot do its work", float(healthy.healthy)),
-            "degraded": ("1 if somebody should look at it", float(healthy.status != "healthy")),
+            "degraded": ("1 if this peer needs attention", float(healthy.status != "healthy")),
             "artifacts": ("Artifacts that are listed", float(healthy.details["artifacts"])),
             "artifacts_missing": ("Artifacts wanted here and not complete", float(peer.missing)),
             "artifacts_lost": (
@@ -382,7 +382,7 @@ class Watch:
                 float(len(peer.skipped.files())),
             ),
             "transfer_bytes_per_second": (
-                "Rate of all transfers under way",
+                "Total rate of all downloads in progress",
                 sum(transfer.bytes_per_second for transfer in peer.transfers()),
             ),
         }
@@ -392,8 +392,8 @@ class Watch:
         use = self._peer.disk_use
         free, size = (math.nan, math.nan) if use is None else (float(use.free), float(use.free + use.used))
         return {
-            "disk_free_bytes": ("What may still be written to the disk of the data folder", free),
-            "disk_size_bytes": ("The size of that disk", size),
+            "disk_free_bytes": ("Free bytes on the disk of the data folder", free),
+            "disk_size_bytes": ("Size of the disk of the data folder", size),
         }
 
     def queue(self) -> Mapping[str, int]:

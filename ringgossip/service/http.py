@@ -122,7 +122,7 @@ class HostCheck:
             return name in self._names
 
 
-_REFUSED = "this peer does not answer under that name: if it is yours, add it to `status_names:` in node.yaml"
+_REFUSED = "unknown host name: if it is this machine's, add it to `status_names:` in node.yaml"
 
 
 def _plain_name(name: str) -> str:
@@ -171,13 +171,13 @@ async def serving_pages(
     except (OSError, UnicodeError) as error:
         raise OperationFailed(
             f"status: cannot listen on {address} ({getattr(error, 'strerror', None) or error}): "
-            "end what uses it, or choose another `status:`"
+            "stop the program that uses it, or choose another `status:`"
         ) from error
     bound = [listener.socket.getsockname() for listener in listeners]
     local = all(ipaddress.ip_address(host.partition("%")[0]).is_loopback for host, *_ in bound)
     if not local:
         warn(
-            f"status: {address} answers everybody who can reach it, without a password: if that is not "
+            f"status: {address} is open to other machines, without a password: if that is not "
             "wanted, bind it to 127.0.0.1"
         )
     site = _Site(pages, HostCheck(local, names if local else (*names, *outside)), note_fault or _log, {})
@@ -258,7 +258,7 @@ async def _exchange(http: h11.Connection, stream: Stream, ask: Answer, ends: flo
             request = await _request(http, stream)
     except h11.RemoteProtocolError as error:
         if http.our_state in (h11.IDLE, h11.SEND_RESPONSE):
-            await _respond(http, stream, text_page("this is no HTTP request", error.error_status_hint), False)
+            await _respond(http, stream, text_page("invalid HTTP request", error.error_status_hint), False)
         return False
     if request is None:
         return False
@@ -300,14 +300,14 @@ async def _answer(request: h11.Request, site: _Site) -> Page | Feed | Download:
         return refusal
     page = site.pages.get(path)
     if page is None:
-        return text_page(f"there is no such page; there are {' '.join(site.pages)}", 404)
+        return text_page(f"no such page; available: {' '.join(site.pages)}", 404)
     if request.method not in (b"GET", b"HEAD"):
         return text_page("only GET and HEAD", 405)
     try:
         return await page(dict(parse_qsl(query)))
     except Exception as error:
         site.note_fault(f"the page {path}", error)
-        return text_page(f"a bug: {type(error).__name__}; the peer's log says more", 500)
+        return text_page(f"a bug: {type(error).__name__}; see the peer's log", 500)
 
 
 def _log(what: str, error: Exception) -> None:

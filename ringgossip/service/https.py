@@ -89,7 +89,7 @@ class Files:
         params = parse_qs(query, keep_blank_values=True)
         wanted = params.get("root", [""])[0]
         if wanted and wanted != file.root:
-            return text_page(f"{path} is version {file.record.sequence} by now, {file.root}", 410)
+            return text_page(f"{path} is now version {file.record.sequence}, {file.root}", 410)
         if "sha256" in params:
             return await self._sum(file)
         return self._serve_file(file, headers)
@@ -121,7 +121,7 @@ class Files:
         with suppress(UsageError):
             if holders := self._contents.holders(ArtifactKey.parse(path)):
                 return text_page(f"{path} is not on this node, but on {names_text(holders)}", 404)
-        return text_page(f"there is no {path[:300]!a} here: / lists what there is", 404)
+        return text_page(f"there is no {path[:300]!a} here: GET / lists the available files", 404)
 
     # --- one file ---------------------------------------------------------------------------
 
@@ -137,7 +137,7 @@ class Files:
             *_SAFE,
         )
         if "if-match" in headers and not _etag_matches(tag, headers["if-match"], weak=False):
-            return text_page(f"it is version {file.record.sequence} by now, {file.root}", 412)
+            return text_page(f"it is now version {file.record.sequence}, {file.root}", 412)
         if "if-none-match" in headers and _etag_matches(tag, headers["if-none-match"], weak=True):
             return Page(304, "", b"", (("etag", tag), ("cache-control", "private, no-cache")))
         start, stop, status = 0, size, 200
@@ -161,7 +161,7 @@ class Files:
                 async for piece in pieces:
                     yield piece
         except RinggossipError as error:
-            log.warning("https: %s was not sent to its end: %s", file.path, error)
+            log.warning("https: %s was not sent completely: %s", file.path, error)
             raise BrokenOff(f"{file.path} cannot be read: {error}") from error
 
     # --- a folder --------------------------------------------------------------------------------
@@ -281,7 +281,7 @@ class HttpsFiles:
         try:
             member = self._port.member(stream)
         except PeerMisbehaved as error:
-            return False, text_page(f"your certificate is of no use here: {error}", 403)
+            return False, text_page(f"your certificate is not accepted: {error}", 403)
         if member is not None and self._contents.ended(member):
             return False, text_page(f"the certificate of {member.name} was replaced or retired", 403)
         return member is not None, None
@@ -293,9 +293,11 @@ class HttpsFiles:
         if self._port.token and hmac.compare_digest(shown, self._port.token.encode()):
             return None
         if not self._port.token:
-            return text_page("show a certificate of this cluster: there is no token", 403)
+            return text_page("present a certificate of this cluster: this port has no token", 403)
         why = (
-            "this token is wrong" if shown else "show a certificate of this cluster, or the token as password"
+            "this token is wrong"
+            if shown
+            else "present a certificate of this cluster, or the token as password"
         )
         challenge = ("www-authenticate", 'Basic realm="ringgossip", charset="UTF-8"')
         return Page(401, "text/plain; charset=utf-8", f"{why}\n".encode(), (challenge,))

@@ -49,39 +49,39 @@ _LABELS = ("data_type", "peer", "direction")
 
 # Counter name -> help text.
 COUNTERS = {
-    "bytes_resent": "Bytes of chunks sent again, since a bulk connection broke or fell behind",
+    "bytes_resent": "Chunk bytes resent because a bulk connection broke or fell behind",
     "artifacts_completed": "Artifacts that were received whole and became visible",
     "bad_chunks": "Chunks that arrived damaged and were thrown away",
-    "bridges_built": "Connections between two others that were led through this node",
-    "bridges_failed": "Connections between two others that could not be led through this node",
-    "https_bytes_sent": "Bytes of files that this node gave by HTTPS",
-    "https_refused": "HTTPS requests without a certificate or token that lets in",
-    "bytes_forwarded": "Bytes that this node passed on between two others",
+    "bridges_built": "Connections between other nodes that this node relayed",
+    "bridges_failed": "Connections between other nodes that this node failed to relay",
+    "https_bytes_sent": "Bytes of files served over HTTPS",
+    "https_refused": "HTTPS requests without a valid certificate or token",
+    "bytes_forwarded": "Bytes relayed between other nodes",
     "certificates_not_restored": "Certificates on our disk that are no longer accepted",
-    "chunk_bytes_not_received": "Bytes that an older version or compression spared this node",
-    "chunk_bytes_not_sent": "Bytes that compression spared this node to send",
+    "chunk_bytes_not_received": "Download bytes saved by deltas or compression",
+    "chunk_bytes_not_sent": "Upload bytes saved by compression",
     "chunk_bytes_received": "Bytes of chunks received",
     "chunk_bytes_sent": "Bytes of chunks sent",
     "clock_jumps": "Times that the wall clock was set, or the machine was restored",
-    "connections_turned_away": "Connections refused because too many came from one place",
+    "connections_turned_away": "Connections refused because too many came from one source",
     "damaged_copies": "Stored copies that were found damaged",
     "datagram_bytes_received": "Bytes of datagrams received",
     "datagram_bytes_sent": "Bytes of datagrams sent",
     "datagrams_received": "Datagrams received",
     "datagrams_sent": "Datagrams sent",
     "datagrams_too_long": "Datagrams that were too long to be sent",
-    "datagrams_unsent": "Datagrams that the system did not take",
-    "datagrams_with_ended_keys": "Datagrams under a gossip key that has ended",
-    "lanes_broken": "Bulk connections that broke with chunks on their way",
+    "datagrams_unsent": "Datagrams that the operating system refused to send",
+    "datagrams_with_ended_keys": "Datagrams encrypted with a retired gossip key",
+    "lanes_broken": "Bulk connections that broke with chunks in flight",
     "lanes_not_opened": "Bulk connections that could not be opened",
     "links_not_accepted": "Connections not accepted for lack of descriptors or memory",
-    "mtu_black_holes": "Links opened again with small packets, since large ones vanished",
+    "mtu_black_holes": "Links reopened with small packets because large ones were dropped",
     "protocol_errors": "Messages of members that broke the protocol",
     "records_admitted": "Records of artifacts that were verified and listed",
     "records_of_unknown_kinds": "Records of kinds that this version does not know",
-    "scrub_rounds": "Times that all stored copies were read again",
-    "scrubbed_bytes": "Bytes of stored copies that were read again",
-    "strangers_refused": "Connections and datagrams of machines that are no members",
+    "scrub_rounds": "Completed scrubs of all stored copies",
+    "scrubbed_bytes": "Bytes of stored copies reread by scrubbing",
+    "strangers_refused": "Connections and datagrams from unauthenticated peers",
     "unknown_messages": "Messages that this version does not know",
 }
 
@@ -115,7 +115,7 @@ class PeerCollector(Collector):
     def collect(self) -> Iterable[Metric]:
         """Yield the current value of every metric."""
         yield InfoMetricFamily(
-            "ringgossip", "Who this is", value={"node": self._node, "version": __version__}
+            "ringgossip", "Node name and version", value={"node": self._node, "version": __version__}
         )
         yield from self._sync()
         counted = {**dict.fromkeys(COUNTERS, 0), **self._counters()}
@@ -127,7 +127,7 @@ class PeerCollector(Collector):
             yield CounterMetricFamily(f"ringgossip_{name}", COUNTERS[source], value=counted[source])
         for name, (meaning, number) in sorted(self._gauges().items()):
             yield GaugeMetricFamily(f"ringgossip_{name}", meaning, value=number)
-        events = CounterMetricFamily("ringgossip_events", "Events told to the application", labels=("event",))
+        events = CounterMetricFamily("ringgossip_events", "Events emitted, by type", labels=("event",))
         none = dict.fromkeys(EVENTS, 0)
         for event, count in sorted({**none, **self._tally.events}.items()):
             events.add_metric((event,), count)
@@ -137,7 +137,7 @@ class PeerCollector(Collector):
         tally = self._tally
         none = {(kind, "", direction): 0 for kind in KINDS for direction in (RECEIVED, SENT)}
         operations = CounterMetricFamily(
-            "sync_operations", "Artifacts that came, by origin, or were confirmed, by holder", labels=_LABELS
+            "sync_operations", "Artifacts received (by origin) or confirmed (by holder)", labels=_LABELS
         )
         moved = GaugeMetricFamily(
             "sync_bytes_transferred", "Bytes of those artifacts since the peer started", labels=_LABELS
@@ -153,7 +153,7 @@ class PeerCollector(Collector):
             for labels, number in sorted({**none, **numbers}.items()):
                 family.add_metric(labels, number)
             yield family
-        lasted = HistogramMetricFamily("sync_duration_seconds", "From start to completion", labels=_LABELS)
+        lasted = HistogramMetricFamily("sync_duration_seconds", "Duration of downloads", labels=_LABELS)
         for kind, durations in sorted({**{kind: Durations() for kind in KINDS}, **tally.durations}.items()):
             sum_so_far, buckets = 0, []
             for bound, count in zip((*map(str, BUCKETS), "+Inf"), durations.counts, strict=True):

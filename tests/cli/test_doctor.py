@@ -91,7 +91,7 @@ def test_a_running_peer_is_asked_also_without_its_configuration(
     code, told = doctor("--data", pair[0].data)
     assert code == 0
     assert said(told, "configuration")[0] is None
-    assert said(told, "peer")[1].startswith("alice is well")
+    assert said(told, "peer")[1].startswith("alice is healthy")
 
 
 def test_where_no_peer_runs_the_seeds_are_greeted(

@@ -198,7 +198,7 @@ def test_status_begins_with_the_verdict(pair: tuple[PeerProcess, PeerProcess], c
     assert {"healthy", "verdict", "node", "sync", "counters"} <= set(shown)
     assert {"chunk_bytes_received", "chunk_bytes_sent", "datagram_bytes_sent"} <= set(shown["counters"])
     text = as_text(capsys, "status", "--data", alice.data)
-    assert text.startswith("alice is well: 2 members alive")
+    assert text.startswith("alice is healthy: 2 members alive")
 
 
 def test_transfers_are_shown_while_they_last(

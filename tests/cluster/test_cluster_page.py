@@ -67,7 +67,7 @@ def test_who_looks_sees_an_artifact_arrive_and_a_peer_die(
     cluster.meet(watcher, giver, slow)
     open_page(browser, address)
     says(browser, "verdict", "3 nodes, all hold everything")
-    says(browser, "transfers", "Nothing moves.")
+    says(browser, "transfers", "No transfers in progress.")
 
     file = tmp_path / "best.pth"
     file.write_bytes(os.urandom(6 * MB))

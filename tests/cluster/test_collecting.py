@@ -148,7 +148,7 @@ def test_a_collecting_process_that_is_killed_is_started_again(cluster: Cluster, 
     node.play("g2", 2)
     trainer.client.publish("games", str(node.path))
     until(lambda: trainer.client.collected("hex8", 2).games == 2, "the second game")
-    assert trainer.logs("it begins again")
+    assert trainer.logs("; it restarts in")
 
 
 def test_a_rebuild_includes_the_games_of_kept_versions(cluster: Cluster, tmp_path: Path) -> None:

@@ -78,7 +78,7 @@ def test_a_token_may_be_an_argument(token: str, monkeypatch: pytest.MonkeyPatch,
         until(lambda: len(peer.members()) == 2)
         assert (peer.config.role, peer.config.data) == ("selfplay", tmp_path / "here")
         with (
-            pytest.raises(UsageError, match="a PeerConfig names credentials"),
+            pytest.raises(UsageError, match="a PeerConfig has its own credentials"),
             ringgossip.run_in_thread(peer.config, join=token),
         ):
             pass

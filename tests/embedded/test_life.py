@@ -109,5 +109,5 @@ def test_what_the_peer_logs_comes_through_logging(node: Path, caplog: pytest.Log
         until(lambda: caplog.records)
         [record] = caplog.records
         assert (record.name, record.levelname) == ("ringgossip", "WARNING")
-        assert "ends with the programs that use it" in record.getMessage()
+        assert "stops with its programs" in record.getMessage()
         assert peer.health_check().healthy

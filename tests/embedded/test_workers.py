@@ -53,7 +53,7 @@ def test_a_standalone_peer_is_used_and_left_running(node: Path) -> None:
                 assert alone.process.poll() is None
         with ringgossip.run_in_thread(node) as peer:
             alone.kill()
-            with pytest.raises(PeerGone, match="runs by itself, so start it again"):
+            with pytest.raises(PeerGone, match="standalone peer, so restart it yourself"):
                 peer.status()
             alone = PeerProcess(node).ready()
             assert peer.status()["pid"] == alone.process.pid

@@ -113,7 +113,7 @@ async def test_a_certificate_that_ends_is_told_before_and_ends_the_links(
         assert "certificate of carol expires in less than a day; run `ringgossip enroll" in told()[0]
         set_date_ahead(601.0)
         await until_async(lambda: len(told()) > 1)
-        assert "has expired: nobody links with this peer any more; run" in told()[1]
+        assert "has expired: other peers now refuse this one; run" in told()[1]
         await until_async(lambda: not alice.status()["links"])
         await until_async(lambda: alice.counters.get("strangers_refused"))
         nursery.cancel_scope.cancel()

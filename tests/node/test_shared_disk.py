@@ -52,7 +52,7 @@ def test_a_file_with_one_wrong_byte_or_another_size_is_refused(
     path.write_bytes(DATA[:-1] + b"!")
     assert "damaged, or was replaced" in why_not(disk, record)
     path.write_bytes(DATA[:-1])
-    assert "its size or kind is another" in why_not(disk, record)
+    assert "its size or file type differs" in why_not(disk, record)
     path.unlink()
     assert "cannot be read" in why_not(disk, record)
 
@@ -77,7 +77,7 @@ def test_a_place_never_leaves_the_shared_disk(disk: SharedDisk, record: Record, 
 def test_what_is_no_file_holds_nobody_up(disk: SharedDisk, record: Record, tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "mnt" / "pipe")
     for place in ("pipe", "node-1"):
-        assert "its size or kind is another" in why_not(disk, record, place)
+        assert "its size or file type differs" in why_not(disk, record, place)
 
 
 def test_a_file_that_was_proven_is_not_read_again(

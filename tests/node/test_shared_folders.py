@@ -149,7 +149,7 @@ def test_links_out_of_the_folder_and_sidecars_are_not_seen(tmp_path) -> None:
     assert skipped == {
         "stolen.pth": "it is a link that leads out of the shared folder",
         "more": "it is a link that leads out of the shared folder",
-        "gone.pth": "it is a link that leads nowhere",
+        "gone.pth": "it is a broken symlink",
         "circle.pth": "it cannot be read: Too many levels of symbolic links",
         "con.pth": "'con.pth' is reserved by Windows",
     }
@@ -204,7 +204,7 @@ async def test_what_a_folder_skips_is_in_the_status_until_it_is_mended(configs, 
         found = await skipped(peer, 2)
         assert found.pop("con.pth") == "'con.pth' is reserved by Windows"
         [(twin, why)] = found.items()
-        assert f"cannot lie beside {twin.swapcase()[0]}est.pth" in why
+        assert f"conflicts with {twin.swapcase()[0]}est.pth" in why
         (shared / "con.pth").rename(shared / "conv.pth")
         assert list(await skipped(peer, 1)) == [twin]
         (shared / twin).unlink()
@@ -414,7 +414,7 @@ def test_of_two_names_that_are_published_at_once_one_is_refused() -> None:
         with names.claim("models", "other.pth"), names.claim("npz", "Best.pth"):
             pass
         with (
-            pytest.raises(OperationFailed, match=r"Best\.pth cannot lie beside best\.pth"),
+            pytest.raises(OperationFailed, match=r"Best\.pth conflicts with best\.pth"),
             names.claim("models", "Best.pth"),
         ):
             pass

@@ -141,7 +141,7 @@ async def test_busy_connections_are_bounded_and_a_hang_up_ends_its_call(config: 
             await each.say("wait_for", kind="models", name="never.pth", timeout=600)
         await trio.sleep(0.2)
         refused = await program(peer.config.data)
-        assert "try again when some have ended" in (await refused.hear())["error"]["text"]
+        assert "are busy: try again later" in (await refused.hear())["error"]["text"]
         await programs[0].stream.aclose()
         with trio.fail_after(TIMEOUT):
             while True:

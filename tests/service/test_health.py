@@ -41,12 +41,12 @@ WELL = Facts(
 def test_a_peer_with_everything_is_well() -> None:
     judgement = judge(WELL)
     assert (judgement.status, judgement.healthy) == (HEALTHY, True)
-    assert judgement.message == "gpu-1 is well: 5 members alive, all 12 artifacts here"
+    assert judgement.message == "gpu-1 is healthy: 5 members alive, all 12 artifacts here"
 
 
 def test_a_peer_that_wants_no_more_does_not_say_that_all_is_here() -> None:
     judgement = judge(replace(WELL, here=3))
-    assert judgement.message == "gpu-1 is well: 5 members alive, 3 of 12 artifacts here, no other is wanted"
+    assert judgement.message == "gpu-1 is healthy: 5 members alive, 3 of 12 artifacts here, the rest unwanted"
 
 
 def test_files_that_are_not_published_are_counted_and_make_nobody_ill() -> None:
@@ -64,7 +64,7 @@ def test_a_spent_byte_budget_is_said_by_who_has_it_and_by_who_waits_for_it() -> 
     assert judgement.message.startswith(spent)
     # Something else may move meanwhile.
     judgement = judge(replace(WELL, missing=1, moving=True, stalled=("games/a/b", f"gpu-2: {spent}")))
-    assert judgement.message.endswith(f"1 artifact is on the way (games/a/b stands: gpu-2: {spent})")
+    assert judgement.message.endswith(f"1 artifact is on the way (games/a/b is stalled: gpu-2: {spent})")
 
 
 def test_a_lone_peer_without_seeds_is_well() -> None:

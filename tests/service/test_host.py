@@ -104,7 +104,7 @@ async def test_an_open_status_address_is_warned_of_and_knows_the_names_of_its_no
     settings = config(status=Address("0.0.0.0", port), status_names=("peer.example",))
     async with ringgossip.open_peer(settings) as peer:
         [warning] = peer.status()["warnings"]
-        assert "answers everybody who can reach it" in warning
+        assert "is open to other machines" in warning
         for host, code in (
             ("alice", 200),
             ("10.0.0.7:8790", 200),

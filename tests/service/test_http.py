@@ -204,7 +204,7 @@ async def test_an_address_that_others_reach_answers_monitors_and_says_that_it_is
             assert b"200 " in await ask(address, named(host)), host
             assert b" 421 " in await ask(address, named(host).replace(b"/health", b"/broken")), host
     [warning] = said
-    assert "answers everybody who can reach it" in warning
+    assert "is open to other machines" in warning
 
 
 async def test_a_configured_name_holds_for_a_local_address_too() -> None:

@@ -181,15 +181,15 @@ async def test_what_is_wrong_is_said_in_one_line_and_by_the_status(published) ->
     for where, more, status, words in (
         (path, {"range": f"bytes={SIZE}-"}, 416, f"is not in this file of {SIZE} bytes"),
         (path, {"range": "bytes=-0"}, 416, "is not in this file"),
-        (path, {"if_match": '"old"'}, 412, f"it is version 1 by now, {root}"),
-        (f"{path}?root={'0' * 64}", {}, 410, f"is version 1 by now, {root}"),
+        (path, {"if_match": '"old"'}, 412, f"it is now version 1, {root}"),
+        (f"{path}?root={'0' * 64}", {}, 410, f"is now version 1, {root}"),
         ("/models/alice/none.pth", {}, 404, "there is no 'models/alice/none.pth' here"),
         ("/../../etc/passwd", {}, 404, "there is no"),
         (path, {"method": "PUT"}, 405, "only GET and HEAD"),
         (path, {"authorization": "Bearer wrong"}, 401, "this token is wrong"),
         (path, {"authorization": basic("wrong")}, 401, "this token is wrong"),
-        (path, {"authorization": "Basic !"}, 401, "show a certificate of this cluster, or the token"),
-        (path, {"authorization": ""}, 401, "show a certificate of this cluster, or the token"),
+        (path, {"authorization": "Basic !"}, 401, "present a certificate of this cluster, or the token"),
+        (path, {"authorization": ""}, 401, "present a certificate of this cluster, or the token"),
     ):
         found, headers, body = await visitor.ask(where, **more)
         assert found == status and words in body.decode(), (where, more, body)
@@ -358,7 +358,7 @@ async def test_without_a_token_only_members_are_let_in(config: Make, enrolled: P
     async with open_peer(settings) as peer:
         visitor = Visitor(peer)
         status, _, body = await visitor.ask("/")
-        assert (status, body) == (403, b"show a certificate of this cluster: there is no token\n")
+        assert (status, body) == (403, b"present a certificate of this cluster: this port has no token\n")
         assert (await visitor.ask("/", enrolled / "bob"))[0] == 200
 
 
