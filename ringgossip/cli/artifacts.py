@@ -18,13 +18,13 @@ if TYPE_CHECKING:
 
 @click.command("artifacts")
 @click.argument("kind", required=False)
-@click.option("--board-type", metavar="B", help="Only those of this board.")
-@click.option("--num-players", metavar="N", type=int, help="Only those for N players.")
+@click.option("--board-type", metavar="B", help="Only artifacts with this board type.")
+@click.option("--num-players", metavar="N", type=int, help="Only artifacts for N players.")
 @click.option(
     "--all",
     "unlisted",
     is_flag=True,
-    help="Also what ended, and what its node may not publish.",
+    help="Include unlisted artifacts: withdrawn, expired, retired or not permitted.",
 )
 @data_option
 @json_option
@@ -50,7 +50,7 @@ def _here(entry: "Artifact") -> str:
     if entry.lost:
         return "lost"
     if entry.fallback:
-        return f"lost; version {entry.fallback} counts"
+        return f"lost; using version {entry.fallback}"
     return "yes" if entry.complete else "no"
 
 
@@ -65,7 +65,7 @@ def _table(found: "list[Artifact]") -> str:
                 entry.sequence,
                 bytes_text(entry.size),
                 entry.unlisted or _here(entry),
-                nodes_text(entry.holders) or "nobody known",
+                nodes_text(entry.holders) or "none known",
             )
             for entry in sorted(found, key=lambda entry: entry.text)
         ],
@@ -80,13 +80,13 @@ def _table(found: "list[Artifact]") -> str:
 @click.command("publish", epilog=KINDS_HELP)
 @click.argument("kind")
 @click.argument("path", type=click.Path(path_type=Path))
-@click.option("--name", metavar="NAME", help="Its name in the cluster; otherwise the file's own.")
+@click.option("--name", metavar="NAME", help="The artifact's name. [default: the file name]")
 @click.option("--replace", is_flag=True, help="Allow another file to take over an existing name.")
 @click.option("--board-type", metavar="B", help="hex8, square8, square19 or hexagonal.")
-@click.option("--num-players", metavar="N", type=int, help="2 to 4.")
-@click.option("--quality", metavar="Q", type=float, help="0 to 1.")
+@click.option("--num-players", metavar="N", type=int, help="Number of players, 2 to 4.")
+@click.option("--quality", metavar="Q", type=float, help="Quality score, 0 to 1.")
 @click.option("--keep-versions", metavar="N", type=int, help="Holders keep the last N versions (default 1).")
-@click.option("--expires", metavar="TIME", help="Remove its replicas so long after this version: 12h, 30d.")
+@click.option("--expires", metavar="TIME", help="Remove the replicas after TIME, such as 12h or 30d.")
 @click.option(
     "--copies",
     metavar="K",
@@ -96,7 +96,7 @@ def _table(found: "list[Artifact]") -> str:
     help="Wait until K other nodes hold a verified copy.",
 )
 @click.option(
-    "--timeout", metavar="S", type=float, default=60.0, show_default=True, help="Seconds to wait at most."
+    "--timeout", metavar="S", type=float, default=60.0, show_default=True, help="Timeout in seconds."
 )
 @data_option
 @json_option
@@ -151,9 +151,9 @@ def receipt_text(receipt: "Receipt") -> str:
         lines.append(f"Verified copies: {receipt.copies}, on {', '.join(receipt.holders)}.")
     if not receipt.fulfilled:
         lacking = (
-            f"; not yet on {', '.join(receipt.missing)}" if receipt.missing else "; nobody else is there"
+            f"; not yet on {', '.join(receipt.missing)}" if receipt.missing else "; no other node is online"
         )
-        lines.append(f"Wanted: {receipt.wanted}{lacking}. It stays published and goes on spreading.")
+        lines.append(f"Wanted: {receipt.wanted}{lacking}. It stays published and keeps replicating.")
     return "\n".join(lines)
 
 
@@ -163,7 +163,7 @@ def receipt_text(receipt: "Receipt") -> str:
 @click.command("withdraw")
 @click.argument("artifact")
 @click.option(
-    "--timeout", metavar="S", type=float, default=60.0, show_default=True, help="Wait at most so long."
+    "--timeout", metavar="S", type=float, default=60.0, show_default=True, help="Timeout in seconds."
 )
 @data_option
 @json_option
@@ -188,11 +188,11 @@ def withdraw_command(artifact: str, timeout: float, data: Path | None, as_json: 
 @click.command("wait", epilog=KINDS_HELP)
 @click.argument("kind")
 @click.argument("name")
-@click.option("--origin", metavar="NODE", help="Only what NODE published; otherwise the latest of all nodes.")
-@click.option("--newer-than", metavar="N", type=int, help="Only a later version than N.")
+@click.option("--origin", metavar="NODE", help="Only versions published by NODE. [default: any node]")
+@click.option("--newer-than", metavar="N", type=int, help="Wait for a version later than N.")
 @click.option("--version", metavar="N", type=int, help="Exactly version N; see `ringgossip versions`.")
 @click.option(
-    "--timeout", metavar="S", type=float, default=60.0, show_default=True, help="Seconds to wait at most."
+    "--timeout", metavar="S", type=float, default=60.0, show_default=True, help="Timeout in seconds."
 )
 @data_option
 @json_option
@@ -228,9 +228,9 @@ _MAX_SHOWN = 50
 
 @click.command("sync", epilog=KINDS_HELP)
 @click.argument("kind")
-@click.option("--targets", metavar="A,B|all", default="all", show_default=True, help="Nodes to bring it to.")
-@click.option("--board-type", metavar="B", help="Only of this board.")
-@click.option("--num-players", metavar="N", type=int, help="Only for so many players.")
+@click.option("--targets", metavar="A,B|all", default="all", show_default=True, help="Nodes to copy to.")
+@click.option("--board-type", metavar="B", help="Only artifacts with this board type.")
+@click.option("--num-players", metavar="N", type=int, help="Only artifacts for N players.")
 @click.option(
     "--priority",
     metavar="P",
@@ -238,13 +238,13 @@ _MAX_SHOWN = 50
     show_default=True,
     help="background, low, normal, high or critical.",
 )
-@click.option("--from", "source_node", metavar="NODE", help="Bring to this node what NODE holds, instead.")
+@click.option("--from", "source_node", metavar="NODE", help="Instead, copy what NODE holds to this node.")
 @click.option("--exclude", metavar="A,B", default="", help="Nodes to leave out.")
 @click.option(
     "--bandwidth", metavar="BYTES", type=float, help="Bytes per second that each target may receive."
 )
 @click.option(
-    "--timeout", metavar="S", type=float, help="Seconds to wait; otherwise sync_timeout_seconds of node.yaml."
+    "--timeout", metavar="S", type=float, help="Timeout in seconds. [default: sync_timeout_seconds]"
 )
 @click.option("--wait", is_flag=True, help="Show speed and time left.")
 @data_option
@@ -328,7 +328,7 @@ def _sync_text(result: dict[str, Any]) -> str:
 
 @click.command("drain")
 @click.option(
-    "--deadline", metavar="S", type=float, help="How long it may take; otherwise drain_seconds of node.yaml."
+    "--deadline", metavar="S", type=float, help="Time limit in seconds. [default: drain_seconds]"
 )
 @data_option
 @json_option

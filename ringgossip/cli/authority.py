@@ -36,8 +36,8 @@ def init_command(folder: Path, cluster: str, as_json: bool) -> None:
         {"cluster": cluster, "folder": str(folder.absolute())},
         as_json,
         lambda: (
-            f"Cluster {cluster} is created; its authority is in {folder}.\n"
-            f"Keep that folder private and back it up: whoever has it can add nodes.\n"
+            f"Created cluster {cluster}; its authority is in {folder}.\n"
+            f"Keep that folder private and back it up: anyone who has it can add nodes.\n"
             f"\n"
             f"Next, once for every node:\n"
             f"  ringgossip enroll {folder} --node NAME"
@@ -65,7 +65,7 @@ _CREDENTIALS_DIR = "/etc/ringgossip"
     "--may",
     multiple=True,
     metavar="RIGHTS",
-    help="What it may publish: games,npz or models:draft-* for some names. [default: everything]",
+    help="What the node may publish: kinds (games,npz) or name patterns (models:draft-*). [default: all]",
 )
 @json_option
 @unused_data_option
@@ -131,7 +131,7 @@ _MAX_SEEDS = 5
     metavar="PATTERN",
     default="node-*",
     show_default=True,
-    help="What the machines' names begin with.",
+    help="Pattern for the names of the joining nodes.",
 )
 @click.option(
     "--may",
@@ -139,29 +139,29 @@ _MAX_SEEDS = 5
     metavar="RIGHTS",
     default=("games,npz",),
     show_default=True,
-    help="What they may publish: kinds, or models:draft-* for some names.",
+    help="What the nodes may publish: kinds, or name patterns such as models:draft-*.",
 )
 @click.option(
-    "--ephemeral", is_flag=True, help="The machines may vanish: they copy what only they hold at SIGTERM."
+    "--ephemeral", is_flag=True, help="The machines may be preempted: they drain their data on SIGTERM."
 )
 @click.option(
     "--expires",
     metavar="TIME",
     default="7d",
     show_default=True,
-    help="How long it is valid: 12h, 7d; at most 90d.",
+    help="The token's lifetime, such as 12h or 7d; at most 90d.",
 )
 @click.option(
     "--seeds",
     metavar="HOST:PORT,...",
-    help="Peers that a new machine asks first. [default: those that the local peer knows]",
+    help="Peers that a joining machine contacts first. [default: from the local peer's member list]",
 )
 @click.option(
     "-o",
     "--output",
     metavar="FILE",
     type=click.Path(path_type=Path),
-    help="Write it here, for its owner only, and print nothing of it.",
+    help="Write the token to FILE, readable by its owner only, instead of printing it.",
 )
 @data_option
 @json_option
@@ -202,8 +202,8 @@ def token_command(
     }
     if not as_json:
         rights = ", ".join(token.grant.may or ("everything",))
-        note(f"{name} lets in {token.names} until {ends}; they may publish {rights}.")
-        note(f"To end it: ringgossip revoke {folder} {name}")
+        note(f"{name} admits {token.names} until {ends}; they may publish {rights}.")
+        note(f"To revoke it: ringgossip revoke {folder} {name}")
     if output is None or as_json:
         emit(result, as_json, token.text)
 
@@ -245,7 +245,7 @@ def _default_seeds(data: Path | None) -> tuple[str, ...]:
         and not member["ephemeral"]
     ]
     if not found:
-        raise UsageError("the local peer knows no member that stays: name seeds with --seeds HOST:PORT,...")
+        raise UsageError("the local peer knows no permanent member as a seed: give --seeds HOST:PORT,...")
     return tuple(found[:_MAX_SEEDS])
 
 
@@ -257,9 +257,9 @@ def _default_seeds(data: Path | None) -> tuple[str, ...]:
 
 @click.command("retire")
 @click.argument("place", metavar="DIR|FILE", type=click.Path(path_type=Path))
-@click.option("--node", metavar="NAME", help="The node that is gone; with DIR.")
-@click.option("-o", "--output", metavar="FILE", type=click.Path(path_type=Path), help="Write the order here.")
-@click.option("--dry-run", is_flag=True, help="Only show what it would hide; with --node.")
+@click.option("--node", metavar="NAME", help="The node to retire; required with DIR.")
+@click.option("-o", "--output", metavar="FILE", type=click.Path(path_type=Path), help="Save the order here.")
+@click.option("--dry-run", is_flag=True, help="Only list the artifacts that would be hidden; needs --node.")
 @data_option
 @json_option
 def retire_command(
@@ -289,7 +289,7 @@ def retire_command(
 def deliver(order: bytes, node: str, output: Path | None, data: Path | None, as_json: bool) -> None:
     """Write an order to `output`, submit it to the peer in `data`, or both; print the result."""
     if output is None and data is None:
-        raise UsageError("where to? hand the order to a peer with --data DIR, or write it with -o FILE")
+        raise UsageError("the order has no destination: send it to a peer with --data DIR, or use -o FILE")
     result: dict[str, Any] = {"node": node, "order": None, "handed": False}
     if output is not None and str(output) == "-":
         from ringgossip.identity.files import pem_of
@@ -312,7 +312,7 @@ def _signed(folder: Path, node: str | None) -> tuple[bytes, str]:
     from ringgossip.identity.authority import retire
 
     if node is None:
-        raise UsageError(f"which node of {folder} is gone? name it with --node NAME")
+        raise UsageError(f"no node of {folder} to retire was given: add --node NAME")
     return retire(folder, node)[0], node
 
 
@@ -357,7 +357,7 @@ def _hidden_text(opening: str, hidden: list[dict[str, Any]]) -> str:
 def _retirement_text(result: dict[str, Any]) -> str:
     if result["handed"]:
         return (
-            f"{result['node']} is shut out: no node lets it in, and what it published is listed no more; "
+            f"{result['node']} is shut out: all nodes reject it, and its artifacts are unlisted; "
             f"files stay where they are.\n{_hidden_text('This hides', result['hidden'])}"
         )
     file = result["order"]
@@ -376,9 +376,9 @@ def _retirement_text(result: dict[str, Any]) -> str:
 @click.argument("authority", metavar="AUTHORITY", type=click.Path(path_type=Path, file_okay=False))
 @click.argument("name", metavar="NODE|TOKEN")
 @click.option(
-    "--replaced", is_flag=True, help="Only credentials from before NODE was enrolled again; the newest stay."
+    "--replaced", is_flag=True, help="Revoke only NODE's older credentials, and keep its latest enrollment."
 )
-@click.option("-o", "--output", metavar="FILE", type=click.Path(path_type=Path), help="Write the order here.")
+@click.option("-o", "--output", metavar="FILE", type=click.Path(path_type=Path), help="Save the order here.")
 @data_option
 @json_option
 def revoke_command(
@@ -409,7 +409,7 @@ def revoke_command(
 
 @click.command("rotate-keys")
 @click.argument("place", metavar="DIR|FILE", type=click.Path(path_type=Path))
-@click.option("-o", "--output", metavar="FILE", type=click.Path(path_type=Path), help="Write the order here.")
+@click.option("-o", "--output", metavar="FILE", type=click.Path(path_type=Path), help="Save the order here.")
 @data_option
 @json_option
 def rotate_keys_command(place: Path, output: Path | None, data: Path | None, as_json: bool) -> None:
@@ -468,8 +468,8 @@ def _print_rotation(waits_for: list[str], as_json: bool) -> None:
 
 def _rotation_text(waits_for: list[str]) -> str:
     if not waits_for:
-        return "All members hear of the new gossip key now, and use nothing else in about a minute."
+        return "The new gossip key is being sent to all members; older keys stop working in about a minute."
     return (
-        f"The new gossip key is told, but used only when these are upgraded or gone: {', '.join(waits_for)}\n"
-        "Their version cannot hear of it."
+        f"The new gossip key was sent, but is not used until these upgrade or leave: {', '.join(waits_for)}\n"
+        "Their release does not support key rotation."
     )

@@ -15,10 +15,10 @@ if TYPE_CHECKING:
 
 @click.command("collected")
 @click.option(
-    "--since", metavar="N", type=click.IntRange(0), help="List what came or changed after number N."
+    "--since", metavar="N", type=click.IntRange(0), help="List games added or changed after sequence N."
 )
-@click.option("--board-type", metavar="B", help="Only the games of this board.")
-@click.option("--num-players", metavar="N", type=int, help="Only those for N players.")
+@click.option("--board-type", metavar="B", help="Only games with this board type.")
+@click.option("--num-players", metavar="N", type=int, help="Only games with N players.")
 @data_option
 @json_option
 def collected_command(
@@ -50,7 +50,7 @@ def collected_command(
         if len(found) != 1:
             names = ", ".join(each.path.stem for each in found) or "none yet"
             raise UsageError(
-                f"--since counts in one database: choose it by --board-type and --num-players ({names})"
+                f"--since needs one database: select it with --board-type and --num-players ({names})"
             )
         shown["since"] = [game._asdict() for game in found[0].since(since)]
     emit(shown, as_json, lambda: _text(shown, since is not None))
@@ -60,7 +60,7 @@ def _text(shown: "Mapping[str, Any]", is_listed: bool) -> str:
     if is_listed:
         rows = [tuple(game.values()) for game in shown["since"]]
         if not rows:
-            return "Nothing came since."
+            return "No games were added or changed."
         return table(("number", "game", "revision", "from", "database", "version"), rows, right=("number",))
     parts = []
     if shown["databases"]:

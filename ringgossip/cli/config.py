@@ -54,7 +54,7 @@ def show(config_path: Path | None, origin: bool, as_json: bool, **beside: str | 
     _show(config_path, origin, as_json, beside)
 
 
-@config_command.command("check", short_help="Say whether the file is right; each mistake is one line.")
+@config_command.command("check", short_help="Validate the configuration; print one line per error.")
 @config_option
 @json_option
 @beside_options
@@ -86,10 +86,10 @@ def check(config_path: Path | None, as_json: bool, **beside: str | None) -> None
     )
 
 
-@config_command.command("import", short_help="Print the node.yaml that a distributed_hosts.yaml means.")
+@config_command.command("import", short_help="Convert a distributed_hosts.yaml to a node.yaml.")
 @click.argument("hosts_file", metavar="DISTRIBUTED_HOSTS.YAML", type=click.Path(path_type=Path))
 @beside_options
-@click.option("--cluster", metavar="NAME", help="The cluster's name; otherwise that of the credentials.")
+@click.option("--cluster", metavar="NAME", help="The cluster's name. [default: from the credentials]")
 @json_option
 def import_hosts(
     hosts_file: Path,
@@ -108,7 +108,7 @@ def import_hosts(
     from ringgossip.config.hosts_file import node_yaml, read_hosts_file, rules_for
 
     if node is None:
-        raise click.UsageError("say which host you mean: --node NAME")
+        raise click.UsageError("no host was selected: add --node NAME")
     found = rules_for(read_hosts_file(hosts_file), node)
     examples = [key for key, value in (("data", data), ("credentials", credentials)) if value is None]
     if cluster is None and credentials is not None:
@@ -131,7 +131,7 @@ def import_hosts(
     emit(shown, as_json, lambda: text.rstrip("\n"), is_file=True)
     if not as_json:
         if notices:
-            note(f"notices at the end: {len(notices)}, about keys that mean nothing here")
+            note(f"notices at the end: {len(notices)}, about keys that ringgossip ignores")
         if examples:
             note(f"{', '.join(examples)}: not in {found.file}; what is printed is an example, change it")
 

@@ -93,7 +93,7 @@ def look_at_variables(config: PeerConfig, environment: Mapping[str, str]) -> lis
     theirs = [name for name in sorted(environment) if name.startswith("RINGRIFT_")]
     idle = [name for name in theirs if name not in sets and not any(name in typo for typo in typos)]
     if idle:
-        counts.append(f"no meaning here, or overruled: {', '.join(idle)}")
+        counts.append(f"unused or overridden: {', '.join(idle)}")
     return [*found, well("variables", "; ".join(counts) or "none is set here")]
 
 
@@ -148,15 +148,15 @@ def look_at_data(config: PeerConfig) -> list[Finding]:
         do = f"run this and the peer as the owner of {above}, or change `data:`"
         return [wrong("data folder", f"this user may not write to {above}", do)]
     kind = file_system_of(above)
-    where = f"{data} is on {kind or 'a file system that could not be found out'}"
+    where = f"{data} is on {kind or 'an unknown file system'}"
     if kind in _MEMORY:
         do = "choose a folder on a disk for `data:`"
         return [wrong("data folder", f"{where}, which is memory: a restart empties it", do)]
     if kind in _LAYERS and not config.ephemeral:
         do = f"mount a volume at {data}, or say `ephemeral: true`: then copies elsewhere are made sooner"
-        return [wrong("data folder", f"{where}: it goes when the container goes", do)]
+        return [wrong("data folder", f"{where}: it is deleted with the container", do)]
     if kind in _SMALL_FILES:
-        return [wrong("data folder", f"{where}, which holds no file of 4 GiB", "choose another folder")]
+        return [wrong("data folder", f"{where}, which limits files to 4 GiB", "choose another folder")]
     if (kind in _NETWORK or kind.startswith("fuse.")) and config.storage_group is None:
         do = "set `storage_group:` to the same word on all nodes that use this disk, or to this node's name"
         return [wrong("data folder", f"{where}, which other machines can use as well", do)]
@@ -184,7 +184,7 @@ def look_at_disk(config: PeerConfig) -> list[Finding]:
     above = next(folder for folder in (config.data, *config.data.absolute().parents) if folder.exists())
     use, rules = disk_use(above), config.disk
     if use is None:
-        return [unknown("disk", f"the disk of {above} does not tell how full it is")]
+        return [unknown("disk", f"the file system of {above} does not report its usage")]
     text = f"{bytes_text(use.free)} free, {use.share:.0%} used"
     if use.free < rules.floor_bytes:
         return [wrong("disk", f"{text}: nothing is received", "free space, or lower `disk: {floor_bytes}`")]
@@ -198,7 +198,7 @@ def look_at_port(config: PeerConfig) -> list[Finding]:
     try:
         open_ports(config.listen).close()
     except OperationFailed as error:
-        do = "end the program that has the port, or change `listen:`"
+        do = "stop the program that uses the port, or change `listen:`"
         return [wrong("port", str(error).partition(";")[0], do)]
     free = f"{config.listen} is free, for TCP and UDP"
     if config.chunks is None:
@@ -218,13 +218,13 @@ def look_at_mapping(config: PeerConfig, environment: Mapping[str, str]) -> list[
         return []
     outside = public_address(environment, port)
     if outside is None:
-        text = f"{provider.name} does not map port {port}: nobody can connect to this node"
+        text = f"{provider.name} does not map port {port}: no peer can connect to this node"
         do = f"{provider.how.format(port=port)}, or leave it: it connects to the others itself"
         # Not an error: two such nodes cannot connect directly, but replication still works.
         return [well("port mapping", f"{text}; to change that, {do}")]
     if outside not in config.advertise:
         do = f'set `advertise: ["{outside}"]`, or RINGGOSSIP_ADVERTISE={outside}'
-        text = f"{provider.name} maps port {port} to {outside}, and the others are not told"
+        text = f"{provider.name} maps port {port} to {outside}, which is not advertised"
         return [wrong("port mapping", text, do)]
     datagrams = public_datagrams(environment, port)
     udp = "UDP too" if datagrams == outside else "UDP is not, so all goes over TCP"
@@ -241,7 +241,7 @@ _ETHERNET_MSS = 1448
 FULL_PACKET = MAX_DATAGRAM_PLAINTEXT + OVERHEAD_BYTES
 _ROUTE_LABELS = {
     "dial": "connecting to it",
-    "link": "what is asked of it",
+    "link": "requests to it",
     "lane": "its bulk connection",
 }
 
@@ -267,7 +267,7 @@ def look_at_members(status: Status, members: Members) -> list[Finding]:
     alive = [member for member in members if member["state"] == "alive"]
     others = sorted(str(member["name"]) for member in alive if member["name"] != own)
     gone = sorted(str(member["name"]) for member in members if member["state"] == "dead")
-    text = f"alive: {names_text(others)}" if others else "nobody else is here"
+    text = f"alive: {names_text(others)}" if others else "no other node is alive"
     if gone:
         text += f"; {names_text(gone)} vanished"
     versions = Counter(str(member["software"]) or "an unknown version" for member in alive)
@@ -306,7 +306,7 @@ def look_at_paths(status: Status) -> list[Finding]:
         do = "on the host, `modprobe tcp_bbr` and add bbr to net.ipv4.tcp_allowed_congestion_control; "
         found.append(wrong("TCP", text, do + "or raise `streams: {per_peer}` on both nodes"))
     if holes := [link["peer"] for link in links if link.get("mtu_black_hole")]:
-        text = f"large packets vanished on the way to {names_text(holes)} (path MTU black hole)"
+        text = f"large packets were dropped on the path to {names_text(holes)} (path MTU black hole)"
         do = "lower the MTU of the interface, or `sysctl net.ipv4.tcp_mtu_probing=1`"
         found.append(well("TCP", f"{text}; smaller ones are used now. To avoid the first stall, {do}"))
     return found
@@ -322,7 +322,7 @@ def look_at_reachability(reach: Members | None, advertised: bool) -> list[Findin
     """Report whether others could connect back to this node's addresses."""
     if not reach:
         why = "no other node is connected" if reach is not None else "the peer here is too old to ask others"
-        return [unknown("port", f"{why}, so nobody can say whether it is open")]
+        return [unknown("port", f"{why}, so the port cannot be tested")]
     got_there: dict[str, list[str]] = {}
     failed: dict[str, str] = {}
     for member in reach:
@@ -333,10 +333,10 @@ def look_at_reachability(reach: Members | None, advertised: bool) -> list[Findin
                 failed.setdefault(address, f"{member['member']}: {reason or 'no answer'}")
     closed = [f"{address} ({reason})" for address, reason in failed.items() if address not in got_there]
     if got_there:
-        open_to = [f"{names_text(names)} got to {address}" for address, names in got_there.items()]
-        others = [f"nobody to {names_text(closed)}"] if closed else []
+        open_to = [f"{names_text(names)} reached {address}" for address, names in got_there.items()]
+        others = [f"no node reached {names_text(closed)}"] if closed else []
         return [well("port", "; ".join([*open_to, *others]))]
-    text = f"nobody gets to {names_text(closed) or 'any address of this node'}"
+    text = f"no node reaches {names_text(closed) or 'any address of this node'}"
     if advertised:
         return [wrong("port", text, "open the port for TCP, or correct `advertise:`")]
     return [well("port", f"{text}; this node connects to the others itself. Open the port if you can")]
@@ -347,7 +347,7 @@ def look_at_datagrams(reach: Members | None) -> list[Finding]:
     sizes = {str(member["member"]): member["datagram"] for member in reach or ()}
     sizes = {name: size for name, size in sizes.items() if size is not None}
     if reach and not sizes:
-        return [well("UDP", "not used: nodes that joined by a token speak over TCP alone")]
+        return [well("UDP", "not used: nodes that joined by a token use only TCP")]
     if not sizes:
         return [unknown("UDP", "there is no node to try it with")]
     largest = max(sizes.values())
@@ -356,12 +356,12 @@ def look_at_datagrams(reach: Members | None) -> list[Finding]:
     small += [f"{name} ({size} bytes)" for name, size in sizes.items() if 0 < size == largest < FULL_PACKET]
     if small:
         text = f"only small datagrams pass to and from {names_text(small)}"
-        return [wrong("UDP", text, f"let packets of {FULL_PACKET + 48} bytes pass: raise the MTU on the way")]
+        return [wrong("UDP", text, f"let packets of {FULL_PACKET + 48} bytes pass: raise the path MTU")]
     if silent:
         text = f"no datagram passes to and from {names_text(silent)}; all goes over TCP. Open UDP if you can"
         return [well("UDP", text)]
     return [
-        well("UDP", f"datagrams of {largest} bytes, the largest there are, pass to {names_text(list(sizes))}")
+        well("UDP", f"datagrams of {largest} bytes, the maximum size, pass to {names_text(list(sizes))}")
     ]
 
 
@@ -375,7 +375,7 @@ def look_at_clock(reach: Members | None) -> list[Finding]:
         return [well("clock", "it agrees with that of other nodes")]
     way = "behind" if middle > 0 else "ahead of"
     text = f"it is {seconds_text(abs(middle))} {way} that of other nodes"
-    return [wrong("clock", text, "see which is right, and have it set: `timedatectl set-ntp true`")]
+    return [wrong("clock", text, "enable NTP where the clock is wrong: `timedatectl set-ntp true`")]
 
 
 def look_at_data_on_its_way(status: Status, members: Members) -> list[Finding]:
@@ -389,7 +389,7 @@ def look_at_data_on_its_way(status: Status, members: Members) -> list[Finding]:
             found.append(well("placement", f"this node is given no {kind} ({code}): `{what}` says why"))
     if sync["missing"]:
         waits = seconds_text(sync["missing_seconds"])
-        text = f"{sync['missing']} wanted and not here, something for {waits}; {sync['transfers']} on the way"
+        text = f"{sync['missing']} wanted and not here, waiting for {waits}; {sync['transfers']} downloading"
         found.append(well("queue", f"{text}: `ringgossip transfers` shows them"))
     else:
         found.append(well("queue", "nothing that this node wants is missing"))
@@ -397,7 +397,7 @@ def look_at_data_on_its_way(status: Status, members: Members) -> list[Finding]:
     if skipped:
         text = f"{skipped[0]['path']} is not published: {skipped[0]['reason']}"
         more = f" (and {len(skipped) - 1} more)" if len(skipped) > 1 else ""
-        found.append(wrong("shared folders", text + more, "do what the reason says"))
+        found.append(wrong("shared folders", text + more, "fix the cause named above"))
     return found
 
 
@@ -427,11 +427,11 @@ def look_at_seeds(config: PeerConfig) -> list[Finding]:
     """Check that a member of this cluster answers at one of the seeds; used when no peer is running."""
     seeds = [seed for seed in config.seeds if not _is_ours(seed, config)]
     if not seeds:
-        return [well("seeds", "none to ask: this node waits for others to come")]
+        return [well("seeds", "no other seed is configured: this node waits for others to connect")]
     try:
         credentials = Credentials.load(config.credentials)
     except CredentialsError:
-        return [unknown("seeds", "without credentials none can be greeted")]
+        return [unknown("seeds", "they cannot be tested without valid credentials")]
     answers: dict[Address, tuple[bool, str]] = {}
 
     async def handshake_all() -> None:
@@ -460,7 +460,7 @@ async def _handshake(
     seed: Address, config: PeerConfig, credentials: Credentials, answers: dict[Address, tuple[bool, str]]
 ) -> None:
     """Record in `answers` the node at `seed`, or why the handshake failed. Uses the configured proxy too."""
-    answers[seed] = (False, "nobody answers")
+    answers[seed] = (False, "no answer")
     ways: list[Route] = [DirectRoute(_Resolver())]
     if config.proxy is not None:
         ways.append(ProxyRoute(config.proxy, _Resolver()))
@@ -541,7 +541,7 @@ def _configuration(
         return Joining("", path, starts=False, **beside).load(load_config), []
     except ConfigError as error:
         if existing_config(path) is None and not (beside["credentials"] or _variable("CREDENTIALS")):
-            text = "it was not found; --config FILE names it, and more can be looked at"
+            text = "not found; give --config FILE to run the remaining checks"
             return None, [unknown("configuration", text)]
         do = "correct it; `ringgossip config check` reads it again"
         return None, [wrong("configuration", line, do) for line in str(error).splitlines()]

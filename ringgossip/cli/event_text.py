@@ -94,7 +94,7 @@ def _sentence(event: Event) -> str:
         case events.PeerRestarted():
             return f"{event.name} has restarted{_at(event.address)}"
         case events.PeerLost():
-            return f"{event.name} is lost: nobody has reached it for too long"
+            return f"{event.name} is lost: no node could reach it before the timeout"
         case events.PeerLeft():
             return f"{event.name} has left the cluster"
         case events.NameTakenOver():
@@ -105,13 +105,14 @@ def _sentence(event: Event) -> str:
             return f"UDP to {event.name} is blocked, so everything goes over TCP"
         case events.StrangerRefused():
             if event.count == 1:
-                return f"refused a stranger at {event.address}: {event.reason}"
+                return f"refused an unauthenticated peer at {event.address}: {event.reason}"
             hosts = "1 host" if event.addresses == 1 else f"{event.addresses} hosts"
             return (
-                f"refused strangers, {event.count} times from {hosts}, lately {event.address}: {event.reason}"
+                f"refused unauthenticated peers, {event.count} times from {hosts}, "
+                f"most recently {event.address}: {event.reason}"
             )
         case events.GossipKeysRefused():
-            return f"{event.name}{_at(event.address)} turns this node away: {event.reason}"
+            return f"{event.name}{_at(event.address)} rejects this node: {event.reason}"
         case events.PeerProtocolError():
             return f"{event.name} broke the protocol: {event.reason}"
         case events.ArtifactAnnounced():
@@ -140,7 +141,7 @@ def _sentence(event: Event) -> str:
         case events.ArtifactConflict():
             return (
                 f"{event.winner} and {event.loser} both published {event.kind} {event.name}; "
-                f"that of {event.winner} counts"
+                f"the one from {event.winner} is used"
             )
         case events.OriginEquivocated():
             return (
@@ -152,7 +153,7 @@ def _sentence(event: Event) -> str:
             return f"{_version(event)} was withdrawn by the node that published it; files stay where they are"
         case events.VersionLost():
             return (
-                f"no living node holds {_version(event)}; version {event.fallback} counts until one returns"
+                f"no living node holds {_version(event)}; version {event.fallback} is used until one returns"
             )
         case events.ArtifactLost():
             return f"{event.artifact} is lost: no living node holds any version of it"
@@ -161,7 +162,7 @@ def _sentence(event: Event) -> str:
         case events.NodeRetired():
             return f"{event.name} was retired: its artifacts are no longer listed; files stay where they are"
         case events.TransferStarted():
-            return f"{_version(event)} is on its way here, {bytes_text(event.size)}"
+            return f"{_version(event)} is being downloaded, {bytes_text(event.size)}"
         case events.TransferStalled():
             return f"{_version(event)} makes no progress: {event.reason}"
         case events.BadChunk():
@@ -169,13 +170,13 @@ def _sentence(event: Event) -> str:
         case events.CopyConfirmed():
             return f"{event.holder} has a verified copy of {_version(event)}"
         case events.StorageTrouble():
-            return f"trouble with the disk: {event.reason}"
+            return f"disk error: {event.reason}"
         case events.CertificateExpires():
             return event.reason
         case events.EventsMissed():
-            return f"{event.count} events are missing here: they were read too slowly"
+            return f"{event.count} events were dropped because they were read too slowly"
         case events.SnapshotDeferred():
-            return f"{event.path} is copied later: {event.reason}"
+            return f"the snapshot of {event.path} is postponed: {event.reason}"
         case events.DataSync():
             return _sync_sentence(event)
         case events.OrphanGamesRegistered():
@@ -205,16 +206,16 @@ def _sentence(event: Event) -> str:
         case events.BulkConnectionFailed():
             return f"chunks from and to {event.name} go over TLS, which costs more CPU time: {event.reason}"
         case events.RouteUnavailable():
-            return f"nobody is reached by {event.route}: {event.reason}; other ways are tried first"
+            return f"route {event.route} reaches no peer: {event.reason}; other routes are tried first"
         case events.BreakerOpened():
             what = _FAILS.get(event.route, "{} cannot be reached").format(event.name)
             return f"{what}: {event.reason}; the next try is in {seconds_text(event.seconds)}"
         case events.BreakerClosed():
             return _WORKS.get(event.route, "{} can be reached again").format(event.name)
         case events.TerminationNoticed():
-            return f"this machine is about to end ({event.source}): copying its data to others"
+            return f"this machine is about to be terminated ({event.source}): copying its data to others"
         case events.TerminationNoticesUnavailable():
-            return f"no notice of termination can be seen: {event.reason}"
+            return f"termination notices are unavailable: {event.reason}"
         case events.DrainCompleted():
             left = f"; too few copies remain of {names_text(event.below)}" if event.below else ""
             return f"{_many(event.copied, 'artifact was', 'artifacts were')} copied to other nodes{left}"
@@ -223,16 +224,16 @@ def _sentence(event: Event) -> str:
         case events.TrainingCompleted():
             return f"{event.node_id} has ended its training run{_of(event)}"
         case events.NodeRecovered():
-            return f"{event.node_id} is back, says a program"
+            return f"{event.node_id} was reported as recovered by an application"
         case events.OrphanGamesDetected():
-            return f"{event.node_id} has games{_of(event)} that nobody else has"
+            return f"{event.node_id} has games{_of(event)} that no other node has"
     fields = ", ".join(f"{name}={value}" for name, value in event.as_dict().items() if name != "event")
     return f"{type(event).__name__}: {fields}"
 
 
 # Messages for the circuit breakers other than "dial": chunk requests ("link"), the bulk connection ("lane").
-_FAILS = {"link": "{} gives no chunks", "lane": "there is no bulk connection with {}"}
-_WORKS = {"link": "{} gives chunks again", "lane": "there is a bulk connection with {} again"}
+_FAILS = {"link": "downloads from {} fail", "lane": "there is no bulk connection with {}"}
+_WORKS = {"link": "downloads from {} work again", "lane": "there is a bulk connection with {} again"}
 
 
 def _sync_sentence(event: events.DataSync) -> str:

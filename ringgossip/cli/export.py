@@ -40,11 +40,11 @@ class Panel:
 
 # Single-value panels in the top row.
 NUMBERS = (
-    Panel("Peers that do their work", "short", "sum(ringgossip_healthyPEER)"),
-    Panel("Somebody should look at", "short", "sum(ringgossip_degradedPEER)"),
+    Panel("Healthy peers", "short", "sum(ringgossip_healthyPEER)"),
+    Panel("Degraded peers", "short", "sum(ringgossip_degradedPEER)"),
     Panel("Artifacts", "short", "max(ringgossip_artifactsPEER)"),
     Panel("With too few copies", "short", "sum(ringgossip_artifacts_below_copiesPEER)"),
-    Panel("On the way or missing", "short", "sum(ringgossip_artifacts_missingPEER)"),
+    Panel("Wanted, not yet here", "short", "sum(ringgossip_artifacts_missingPEER)"),
     Panel(
         "Least free disk",
         "percentunit",
@@ -69,7 +69,7 @@ GRAPHS = (
         about="Where lines differ, peers do not see the same cluster",
     ),
     Panel(
-        "Time from start to completion, 90 % of transfers",
+        "Transfer duration, 90th percentile",
         "s",
         "histogram_quantile(0.9, sum by (le, data_type) "
         "(rate(sync_duration_seconds_bucketPEER[$__rate_interval])))",
@@ -83,10 +83,10 @@ GRAPHS = (
     ),
     Panel("Disk free", "bytes", "ringgossip_disk_free_bytesPEER"),
     Panel(
-        "Waiting for copies since",
+        "Longest wait for copies",
         "s",
         "ringgossip_oldest_below_copies_secondsPEER",
-        about="For how long the oldest artifact with too few copies has had too few",
+        about="The longest time that any artifact has been under-replicated",
     ),
     Panel("Memory", "bytes", "process_resident_memory_bytesPEER"),
     Panel("CPU", "percentunit", "rate(process_cpu_seconds_totalPEER[$__rate_interval])"),
@@ -217,7 +217,7 @@ TARGETS = {
 }
 
 
-@click.command("export", short_help="Print files to run peers as a service, and to watch them.")
+@click.command("export", short_help="Print files for deploying and monitoring peers.")
 @click.argument("target", type=click.Choice(list(TARGETS)))
 @click.option(
     "--config",
@@ -227,7 +227,7 @@ TARGETS = {
     metavar="FILE",
     help="The peer's configuration, for systemd.",
 )
-@click.option("--user", metavar="NAME", help="Whom the peer runs as, for systemd. [default: you]")
+@click.option("--user", metavar="NAME", help="The user to run as, for systemd. [default: you]")
 @click.option(
     "--image",
     default="ringgossip:latest",
@@ -241,14 +241,14 @@ TARGETS = {
     default=45,
     show_default=True,
     metavar="SECONDS",
-    help="How long an ephemeral peer may copy what only it holds before it ends.",
+    help="How long an ephemeral peer may drain before it stops.",
 )
 @click.option(
     "-o",
     "--output",
     type=click.Path(path_type=Path),
     metavar="FILE",
-    help="Write it there instead; into a folder under its usual name.",
+    help="Write to FILE instead of printing; in a folder, use the default file name.",
 )
 @json_option
 def export_command(
@@ -290,7 +290,7 @@ def _filled(template: Path, words: dict[str, str]) -> str:
 def _plain(word: str, option: str) -> str:
     """Return `word` if it needs no quoting in any template; otherwise raise `UsageError`."""
     if not re.fullmatch(r"[\w./:@+-]+", word):
-        raise UsageError(f"{option}: {word!r} has letters that mean something in such files")
+        raise UsageError(f"{option}: {word!r} contains special characters; use letters, digits and _./:@+-")
     return word
 
 

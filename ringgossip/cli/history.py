@@ -58,7 +58,7 @@ def _time(seconds: float | None) -> str:
 @click.command("rollback", epilog=KINDS_HELP)
 @click.argument("kind")
 @click.argument("name")
-@click.option("--to", metavar="N", type=int, required=True, help="The version whose content is to count.")
+@click.option("--to", metavar="N", type=int, required=True, help="The version to roll back to.")
 @click.option("--origin", metavar="NODE", help="The author of version N, if several have that number.")
 @click.option(
     "--copies",
@@ -69,7 +69,7 @@ def _time(seconds: float | None) -> str:
     help="Wait until K other nodes hold the new version.",
 )
 @click.option(
-    "--timeout", metavar="S", type=float, default=60.0, show_default=True, help="Seconds to wait at most."
+    "--timeout", metavar="S", type=float, default=60.0, show_default=True, help="Timeout in seconds."
 )
 @data_option
 @json_option

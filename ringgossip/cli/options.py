@@ -51,8 +51,8 @@ config_option: _Decorator = click.option(
 def beside_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add `--node`, `--data` and `--credentials`: the per-node values that a cluster-wide file lacks."""
     for name, metavar, text in (
-        ("--credentials", "DIR", "The node's credentials; wins over the file."),
-        ("--data", "DIR", "The node's data folder; wins over the file."),
+        ("--credentials", "DIR", "The node's credentials folder; overrides the file."),
+        ("--data", "DIR", "The node's data folder; overrides the file."),
         ("--node", "NAME", "Which host of a distributed_hosts.yaml this is."),
     ):
         function = click.option(name, metavar=metavar, help=text)(function)

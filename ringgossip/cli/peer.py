@@ -39,7 +39,7 @@ log_option: Callable[[Callable[..., Any]], Callable[..., Any]] = click.option(
     default="text",
     show_default=True,
     envvar="RINGGOSSIP_LOG",
-    help="How lines of the log are written (or RINGGOSSIP_LOG).",
+    help="The log format (or RINGGOSSIP_LOG).",
 )
 
 
@@ -116,7 +116,7 @@ class ServiceManager:
 @config_option
 @click.option("--json", "as_json", is_flag=True, help="Print every event as one JSON object on its own line.")
 @click.option(
-    "--verbose", is_flag=True, help="Log every event, not only nodes that come and go and what is wrong."
+    "--verbose", is_flag=True, help="Log every event, not only membership changes and problems."
 )
 @log_option
 @beside_options
@@ -269,7 +269,7 @@ class _PeerRunner:
             self._config = peer.config
             self._journal.tell(f"reloaded: {', '.join(changed) or 'nothing has changed'}")
             if waiting:
-                self._journal.tell(f"after a restart only: {', '.join(waiting)}")
+                self._journal.tell(f"restart required for: {', '.join(waiting)}")
 
     def _announce(self, peer: "Peer") -> None:
         data = self._config.data.absolute()
@@ -299,7 +299,7 @@ class _PeerRunner:
         below = (await peer.drain()).below
         left = [short["artifact"] for short in below if not short["copies"]]
         if left:
-            text = f"leaving, and nobody else holds {_listed(left)}: keep {peer.config.data}"
+            text = f"leaving, and no other node holds {_listed(left)}: keep {peer.config.data}"
             self._journal.tell(text, "warning")
         few = [
             f"{short['artifact']} ({short['copies']} of {short['wanted']})"
@@ -323,12 +323,12 @@ def _listed(names: list[str]) -> str:
 @click.option(
     "--data",
     metavar="DIR",
-    help="Where copies and this machine's key are kept. "
+    help="Where replicas and this machine's key are stored. "
     "[default: /var/lib/ringgossip; if not run by root, ~/.local/share/ringgossip]",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print every event as one JSON object on its own line.")
 @click.option(
-    "--verbose", is_flag=True, help="Log every event, not only nodes that come and go and what is wrong."
+    "--verbose", is_flag=True, help="Log every event, not only membership changes and problems."
 )
 @log_option
 def join_command(

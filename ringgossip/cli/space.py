@@ -24,7 +24,7 @@ dry_run_option = click.option("--dry-run", is_flag=True, help="Only show what wo
     type=click.IntRange(1),
     default=2,
     show_default=True,
-    help="Lasting nodes on distinct other disks that must verify a copy.",
+    help="How many non-ephemeral nodes, each on a different disk, must verify a copy.",
 )
 @click.option("--name", metavar="NAME", help="Publish it under this name; default: the one it has.")
 @click.option("--force", is_flag=True, help="Delete it even though the artifact will expire.")

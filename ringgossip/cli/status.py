@@ -108,7 +108,7 @@ def _received(transfers: list[dict[str, Any]]) -> str:
                 100 * entry["done"] // entry["total"] if entry["total"] else 100,
                 rate_text(entry["bytes_per_second"]),
                 _left(entry.get("seconds_left")),
-                nodes_text(entry["from"]) or "nobody yet",
+                nodes_text(entry["from"]) or "no source yet",
             )
             for entry in transfers
         ],
@@ -177,17 +177,17 @@ _LABELS = {
     "sync artifacts": "artifacts in the cluster",
     "sync held": "versions stored here",
     "sync missing": "wanted and not here yet",
-    "sync missing_seconds": "something is missing for",
+    "sync missing_seconds": "time with artifacts missing",
     "sync transfers": "being received",
     "sync completed": "received since the start",
     "sync failures": "failed transfers",
-    "sync last_completed_seconds_ago": "time since the last was received",
+    "sync last_completed_seconds_ago": "time since the last download",
     "sync budget": "byte budget",
     "sync below_copies": "published here, with too few copies",
-    "sync oldest_below_copies_seconds": "the oldest of these waits for",
+    "sync oldest_below_copies_seconds": "longest wait for copies",
     "kept count": "kept older versions of databases",
     "kept bytes": "their size",
-    "disk growth_bytes_per_day": "the disk grows in a day by",
+    "disk growth_bytes_per_day": "disk growth per day",
     "disk limit_in_seconds": "the disk reaches its limit in",
     "memory receiving_bytes": "memory for receiving",
     "memory sending_bytes": "memory for sending",
@@ -233,7 +233,7 @@ def _text(status: Mapping[str, Any]) -> str:
         if link.get("route") not in (None, "direct")
     ]
     if ways:
-        parts.append(table(("node", "is reached by", "since these failed"), ways))
+        parts.append(table(("node", "route", "failed routes"), ways))
     if waiting := waiting_table(status.get("queue", {}), 5):
         parts.append(waiting)
     hits = [
@@ -265,7 +265,7 @@ def _plan(plan: Mapping[str, Any]) -> str:
         return str(plan["plan"])
     urgent = f", urgent until {plan['copies_at_once']} copies exist" if plan["copies_at_once"] else ""
     again = f"again every {plan['interval_seconds']:g} s"
-    return f"{plan['plan']}: tells {plan['told_at_once']} nodes at once{urgent}, {again}"
+    return f"{plan['plan']}: notifies {plan['told_at_once']} nodes at once{urgent}, {again}"
 
 
 def _is_plain(value: Any) -> bool:
@@ -372,11 +372,11 @@ def _shortened(text: str, most: int, more: int) -> str:
 
 def _transfers(transfers: Sequence[Mapping[str, Any]]) -> str:
     return table(
-        ("on its way", "from", "to", "size", "%", "rate", "left"),
+        ("transfer", "from", "to", "size", "%", "rate", "left"),
         [
             (
                 each["artifact"],
-                names_text(each["from"], 1) or "nobody",
+                names_text(each["from"], 1) or "no source",
                 each["to"],
                 bytes_text(each["total"]),
                 100 * each["done"] // each["total"] if each["total"] else 100,
@@ -386,7 +386,7 @@ def _transfers(transfers: Sequence[Mapping[str, Any]]) -> str:
             for each in transfers
         ],
         right=("size", "%", "rate", "left"),
-        shorten={"on its way": cut},
+        shorten={"transfer": cut},
     )
 
 
@@ -420,7 +420,7 @@ def _sort_key(node: Mapping[str, Any]) -> tuple[int, str]:
 
 def _lacks(node: Mapping[str, Any]) -> str:
     if not node["reported"]:
-        return "" if node["state"] in ("dead", "left") else "does not say"
+        return "" if node["state"] in ("dead", "left") else "not reported"
     if not node["lacked"]:
         return "nothing"
     return f"{bytes_text(_sum(node['lacked']))} of {names_text([each['kind'] for each in node['lacked']])}"

@@ -141,5 +141,5 @@ def pick(
         raise OperationFailed("this peer collects no games: write `collect: true` in its node.yaml")
     name = database_name(table, values)
     if not name:
-        raise UsageError("say whose games: for example board_type='hex8', num_players=2")
+        raise UsageError("no such collected database: give for example board_type='hex8', num_players=2")
     return Collected(Path(told["folder"], f"{name}.db"))

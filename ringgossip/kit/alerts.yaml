@@ -16,7 +16,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No peer answers at {{ $labels.instance }}"
-          description: "If the machine is gone for good, end it with `ringgossip retire`; else start its peer."
+          description: "Start its peer, or run `ringgossip retire` if the machine was removed permanently."
       - alert: RinggossipCannotWork
         expr: ringgossip_healthy == 0
         for: 5m
@@ -29,7 +29,7 @@ groups:
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "Somebody should look at the peer at {{ $labels.instance }}"
+          summary: "The peer at {{ $labels.instance }} is degraded"
           description: "`ringgossip doctor` there names what is wrong, and what to do."
       - alert: RinggossipTooFewCopies
         expr: ringgossip_oldest_below_copies_seconds > 3600
@@ -58,16 +58,16 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} is nearly full"
-          description: "Free space, or say with `keep:` in node.yaml how much stays."
+          description: "Free some space, or limit what is stored with `keep:` in node.yaml."
       - alert: RinggossipDamagedData
         expr: increase(ringgossip_damaged_copies_total[1h]) + increase(ringgossip_bad_chunks_total[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} found damaged data, and threw it away"
+          summary: "{{ $labels.instance }} found damaged data, and discarded it"
           description: "Check the disk and the memory of the node that its log names."
       - alert: RinggossipCertificateEnds
         expr: ringgossip_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "The certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
+          summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: "Enroll the node again, or give it a new token, and restart its peer."

@@ -223,5 +223,5 @@ def test_a_folder_that_is_in_use_is_not_touched(tmp_path: Path) -> None:
     process = demo(folder=tmp_path)
     _, err = process.communicate(timeout=TIMEOUT)
     assert process.returncode == 2
-    assert err == f"error: {tmp_path} is there already: give --keep a new folder\n"
+    assert err == f"error: {tmp_path} already exists: give --keep a new folder\n"
     assert (tmp_path / "mine").read_text() == "x"

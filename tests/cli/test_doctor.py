@@ -79,7 +79,7 @@ def test_nothing_is_to_be_done_where_all_is_well(
         assert [check for check in told["checks"] if check["ok"] is False] == []
         assert (code, told["healthy"], told["running"]) == (0, True, True)
     assert said(told, "members")[:2] == (True, "alive: alice")
-    assert said(told, "port")[:2] == (True, f"alice got to {pair[1].address}")
+    assert said(told, "port")[:2] == (True, f"alice reached {pair[1].address}")
     assert "1232 bytes" in said(told, "UDP")[1]
     assert said(told, "clock")[:2] == (True, "it agrees with that of other nodes")
     assert said(told, "credentials")[1].startswith("bob of ringrift, valid until ")

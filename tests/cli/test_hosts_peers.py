@@ -100,6 +100,6 @@ def test_hosts_of_one_file_meet_keep_its_limits_and_say_what_they_leave(fleet: F
     vast.send(signal.SIGTERM)
     assert vast.end() == 0
     said = vast.err.read_text()
-    assert "nobody else holds models/vast-1/never.pth: keep" in said, said
+    assert "no other node holds models/vast-1/never.pth: keep" in said, said
     assert "models/vast-1/once.pth (1 of 2)" in said, said
     assert "; too few copies remain of models/vast-1/" in said, "the last event is told as well"

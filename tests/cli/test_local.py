@@ -139,8 +139,8 @@ def test_many_holders_are_counted_and_few_are_named_where_there_is_room(
         assert max(map(len, lines)) <= int(columns)
         return [line.partition("  no    ")[2] for line in lines[1:]]
 
-    assert holders("100") == ["12 nodes", "3 nodes: gpu-1, gpu-2, gpu-3", "nobody known"]
-    assert holders("80") == ["12 nodes", "3 nodes", "nobody known"]
+    assert holders("100") == ["12 nodes", "3 nodes: gpu-1, gpu-2, gpu-3", "none known"]
+    assert holders("80") == ["12 nodes", "3 nodes", "none known"]
     assert len(as_json(capsys, "artifacts")["artifacts"][0]["holders"]) == 12
 
 
@@ -179,7 +179,7 @@ def test_fewer_copies_than_wanted_is_exit_one_and_an_honest_receipt(
     assert (shown["receipt"]["copies"], shown["receipt"]["wanted"]) == (1, 3)
     text = as_text(capsys, *arguments, code=1)
     assert "Unchanged since models/alice/few.pth, version 1" in text
-    assert "Wanted: 3; nobody else is there." in text
+    assert "Wanted: 3; no other node is online." in text
 
 
 def test_a_relative_path_is_the_callers(

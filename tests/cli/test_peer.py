@@ -110,7 +110,7 @@ def test_an_ephemeral_peer_leaves_when_others_hold_what_it_has(start: Start, fol
     bob.client.publish("models", folder / "m.pth")
     bob.send(signal.SIGTERM)
     assert bob.end() == 0
-    assert "nobody else holds" not in bob.err.read_text()
+    assert "no other node holds" not in bob.err.read_text()
     [artifact] = alice.client.artifacts("models")
     assert (artifact.origin, artifact.complete) == ("bob", True)
 
@@ -126,7 +126,7 @@ def test_a_stranger_costs_one_clear_line(start: Start) -> None:
     until(lambda: peer.client.status()["counters"]["strangers_refused"] >= 5)
     lines = until(lambda: peer.err.read_text().splitlines())
     assert len(lines) == 1
-    assert "refused a stranger at 127.0.0.1:" in lines[0]
+    assert "refused an unauthenticated peer at 127.0.0.1:" in lines[0]
     assert "plain HTTP" in lines[0]
 
 

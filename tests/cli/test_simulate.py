@@ -187,13 +187,13 @@ def test_a_wrong_story_is_one_line_with_its_place(
 @pytest.mark.parametrize(
     ("options", "line"),
     [
-        ("--seed 5 --seeds 0..2", "--seeds and --seed ask for two different things: leave out one"),
-        ("--seeds 0..2 --trace t", "--seeds and --trace ask for two different things: leave out one"),
-        ("--diff 1 2 --shrink", "--diff and --shrink ask for two different things: leave out one"),
-        ("--shrink --report r.html", "--shrink and --report ask for two different things: leave out one"),
-        ("--jobs 2", "--jobs is about many runs: give --seeds A..B too, or leave it out"),
-        ("--seed 1 --engine dask", "--engine is about many runs: give --seeds A..B too, or leave it out"),
-        ("--seeds 0..1 --scheduler tcp://a:1", "--scheduler is Dask's: give --engine dask too"),
+        ("--seed 5 --seeds 0..2", "--seeds and --seed cannot be combined: leave out one"),
+        ("--seeds 0..2 --trace t", "--seeds and --trace cannot be combined: leave out one"),
+        ("--diff 1 2 --shrink", "--diff and --shrink cannot be combined: leave out one"),
+        ("--shrink --report r.html", "--shrink and --report cannot be combined: leave out one"),
+        ("--jobs 2", "--jobs applies to many runs: give --seeds A..B too, or leave it out"),
+        ("--seed 1 --engine dask", "--engine applies to many runs: give --seeds A..B too, or leave it out"),
+        ("--seeds 0..1 --scheduler tcp://a:1", "--scheduler requires --engine dask"),
         ("--report /nowhere/r.html", "--report /nowhere/r.html: there is no directory /nowhere"),
         ("--seeds 0..1 --report /tmp", "--report /tmp: is a directory; name a file"),
         ("--trace /proc/nothing/t", "--trace /proc/nothing/t: there is no directory /proc/nothing"),
@@ -280,7 +280,7 @@ def test_ctrl_c_stops_a_sweep_at_once_and_the_printed_command_does_the_rest(
     assert sweep.returncode == 130
     assert 3 <= said["finished"] < 200 and len(said["hashes"]) == said["finished"]
     assert "Traceback" not in err
-    assert err.splitlines()[-1].endswith(f"Go on with:  {said['resume']}")
+    assert err.splitlines()[-1].endswith(f"Resume with:  {said['resume']}")
     first, last = shlex.split(said["resume"])[4].split("..")
     assert {str(seed) for seed in range(int(first))} <= set(said["hashes"]) and last == "199"
     # The printed command goes on there; here only with the next few.

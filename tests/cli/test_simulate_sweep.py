@@ -68,7 +68,7 @@ def test_the_same_command_goes_on_where_the_file_ends(story: Path, capsys: Captu
     assert path.read_text() == "".join(lines)
     story.write_text(STORY.replace("1 KB", "2 KB"))
     assert main([*asked, "--seeds", "0..1"]) == 2
-    assert "holds the runs of something else; name a new file" in capsys.readouterr().err
+    assert "contains runs of a different sweep; name a new file" in capsys.readouterr().err
     assert path.read_text() == "".join(lines)
 
 
@@ -86,14 +86,14 @@ def test_the_table_has_the_median_and_the_band_of_the_seeds() -> None:
         (["--sweep", "workload.7.publish.size=1"], "workload.7.publish.size: there is no such key"),
         (["--sweep", "network.loss"], "write for example --sweep network.loss=0,0.1,0.3"),
         (["--sweep", "peers=1.5"], "--sweep peers=1.5: must be numbers from 1 to 10000"),
-        (["--sweep", "peers=2", "--sweep", "peers=3"], "--sweep peers stands there twice"),
+        (["--sweep", "peers=2", "--sweep", "peers=3"], "--sweep peers is given twice"),
         (["--sweep", "peers=[2"], "is not valid YAML"),
         (["--sweep", "copies=" + ",".join(map(str, range(10_001)))], "more than 10000 combinations"),
-        (["--sweep", "peers=2", "--measure", "overhed"], "is none; did you mean 'overhead'?"),
-        (["--sweep", "peers=2", "--shrink"], "ask for two different things"),
-        (["--measure", "overhead"], "--measure is about --sweep"),
+        (["--sweep", "peers=2", "--measure", "overhed"], "no such measure; did you mean 'overhead'?"),
+        (["--sweep", "peers=2", "--shrink"], "cannot be combined"),
+        (["--measure", "overhead"], "--measure requires --sweep"),
         (["--sweep", "peers=2", "--plot", "a.gif"], "must end in .svg, .png, .pdf"),
-        (["--plot", "a.svg"], "--plot needs something that varies"),
+        (["--plot", "a.svg"], "--plot needs a swept key"),
     ],
 )
 def test_what_cannot_be_swept_is_one_line(

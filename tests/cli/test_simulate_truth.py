@@ -72,7 +72,7 @@ def test_scripts_read_rows_and_nothing_else(folder: Path, capsys: Captured) -> N
 @pytest.mark.parametrize(
     ("arguments", "complaint"),
     [
-        (["--truth", "story.yaml"], "--truth runs the experiments of the literature, not a story: leave"),
+        (["--truth", "story.yaml"], "--truth runs published experiments, not a story: leave"),
         (["--truth", "--seed", "0"], "leave out --seed"),
         (["--truth", "--seeds", "0..9"], "leave out --seeds"),
         (["--truth", "--nodes", "9"], "leave out --nodes"),
@@ -80,9 +80,9 @@ def test_scripts_read_rows_and_nothing_else(folder: Path, capsys: Captured) -> N
         (["--truth", "--diff", "1", "2"], "leave out --diff"),
         (["--truth", "--trace", "t"], "leave out --trace"),
         (["--truth", "--report", "r.html"], "leave out --report"),
-        (["story.yaml", "--study", "small"], "--study is about --truth: give that too"),
-        (["--quick"], "--quick is about --truth: give that too"),
-        ([], "which story? Name one, such as flash_crowd, or a file; --list names what there is"),
+        (["story.yaml", "--study", "small"], "--study requires --truth"),
+        (["--quick"], "--quick requires --truth"),
+        ([], "which story? Name one, such as flash_crowd, or a file; --list shows all stories"),
         (["--truth", "--study", "smal"], "there is no study 'smal'; did you mean 'small'?"),
         (["--truth", "--study", "alchemy"], "there is no study 'alchemy'; known are small, epidemics, wrong"),
     ],

@@ -99,7 +99,7 @@ def test_a_copy_of_replaced_credentials_is_shut_out_and_its_blocked_name_goes_on
         assert node.catalog()[kept.text].root == kept.root, "a node that is enrolled again loses nothing"
     assert secret.text not in thief.catalog()
     assert others[0].counter("strangers_refused") > 2
-    refused = others[0].logs("refused a stranger")
+    refused = others[0].logs("refused an unauthenticated peer")
     assert len(refused) < 5 and "the name 'gpu' was enrolled again" in refused[0]
 
 

@@ -66,7 +66,7 @@ def they_go_on(nodes: list[Node], tmp_path: Path) -> Iterator[None]:
 
 def refused(node: Node, reason: str) -> list[str]:
     """Return its log lines about strangers that were refused for this reason."""
-    told = ("refused a stranger at", "refused strangers, ")
+    told = ("refused an unauthenticated peer at", "refused unauthenticated peers, ")
     return [line for line in node.lines if any(words in line for words in told) and reason in line]
 
 
@@ -115,7 +115,7 @@ def test_random_datagrams_are_counted_and_told_once(nodes: list[Node]) -> None:
             for _ in range(20):
                 sender.sendto(rng.randbytes(rng.randrange(1, 1500)), place(node))
             until(lambda sent=sent: node.counter("strangers_refused") >= before + sent, "them to be counted")
-    lines = [line for line in node.lines if "refused a stranger" in line]
+    lines = [line for line in node.lines if "refused an unauthenticated peer" in line]
     # One for each way in which garbage can be wrong.
     assert len(lines) <= 10
     assert all(len(line) < 200 and line.isprintable() for line in lines)
@@ -165,7 +165,7 @@ def test_a_peer_of_another_cluster_stays_outside(
     probe_rounds(nodes, 2)
     # Datagrams and connections, each way, each reason: few lines, whatever is tried.
     assert len(stranger.lines) <= 6
-    assert len([line for line in nodes[0].lines if "refused a stranger" in line]) <= 20
+    assert len([line for line in nodes[0].lines if "refused an unauthenticated peer" in line]) <= 20
     assert not stranger.client.artifacts()
     stranger.stop()
 

@@ -123,7 +123,8 @@ def test_the_first_stranger_is_told_at_once_and_the_others_in_one_sum() -> None:
     told = StrangerRefused("10.78.31.1:9", "no key; too long", 20_000, 1000)
     assert strangers.wake(130.0) == [Tell(told)]
     assert strangers.wake(160.0) == []
-    assert "refused strangers, 20000 times from 1000 hosts, lately 10.78.31.1:9: no key" in sentence(told)
+    expected = "refused unauthenticated peers, 20000 times from 1000 hosts, most recently 10.78.31.1:9"
+    assert f"{expected}: no key" in sentence(told)
 
 
 def test_limits_that_were_reached_are_counted_for_each_member_and_the_table_is_bounded() -> None:

@@ -138,7 +138,7 @@ def test_runs_with_other_data_are_runs_of_something_else(
     assert len(json.loads(capsys.readouterr().out)["runs"]) == 1
     write(tmp_path, LOG.replace("12", "13"))
     assert main(asked) == 2
-    assert "holds the runs of something else" in capsys.readouterr().err
+    assert "contains runs of a different sweep" in capsys.readouterr().err
 
 
 def test_a_shrunk_story_finds_its_files_from_anywhere(tmp_path: Path) -> None:

@@ -147,7 +147,7 @@ def test_a_saved_trace_has_the_names_of_peers(file: Path, tmp_path: Path, capsys
     lines = [json.loads(line) for line in path.read_text().splitlines()]
     assert {"trainer", "spot-0"} <= {line["peer"] for line in lines}
     assert main(["simulate", str(file), "--only", "peer=trainer"]) == 2
-    assert "--only is about --trace: give that too" in capsys.readouterr().err
+    assert "--only requires --trace" in capsys.readouterr().err
 
 
 def test_the_text_says_what_the_report_draws(file: Path, capsys: Captured) -> None:
@@ -156,7 +156,7 @@ def test_the_text_says_what_the_report_draws(file: Path, capsys: Captured) -> No
     for part in (
         "models/trainer/x.pth version 1  20 MB",
         "partition: group spot-1",
-        "what others said of it",
+        "state changes seen",
         "the busiest links",
         "trainer to spot-0",
         "how often a member was suspected",

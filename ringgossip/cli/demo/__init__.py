@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 @click.option("--keep", metavar="DIR", type=click.Path(path_type=Path),
               help="Work in this new folder and keep it, with logs, configurations and copies.")  # fmt: skip
 @click.option("--stay", is_flag=True,
-              help="Go on after the verdict, with the cluster's page open, until Ctrl-C.")  # fmt: skip
+              help="Keep the cluster and its web page running after the checks, until Ctrl-C.")  # fmt: skip
 @json_option
 @unused_data_option
 def demo_command(peers: int, seconds: float, keep: Path | None, stay: bool, as_json: bool) -> int:
@@ -71,7 +71,7 @@ def _verdict(result: dict[str, Any], keep: Path | None, stay: bool) -> str:
         f"  {result['seconds']:.0f} s in total." + (f" Everything is in {keep}." if keep else ""),
         "",
         "All checks passed." if result["passed"] else "This failed: see FAILED above.",
-        f"The cluster goes on, and {result['page']} shows it live. Ctrl-C ends it."
+        f"The cluster keeps running, and {result['page']} shows it live. Ctrl-C ends it."
         if stay
         else f"{result['page']} showed all this live: `ringgossip demo --stay` keeps that page open.",
     ]
@@ -83,7 +83,7 @@ def _folder(keep: Path | None) -> Iterator[Path]:
     """Yield a new working folder: `keep`, or a temporary one that is removed afterwards."""
     if keep is not None:
         if keep.exists() and (not keep.is_dir() or any(keep.iterdir())):
-            raise UsageError(f"{keep} is there already: give --keep a new folder")
+            raise UsageError(f"{keep} already exists: give --keep a new folder")
         keep.mkdir(parents=True, exist_ok=True)
         yield keep.absolute()
         return
@@ -130,7 +130,7 @@ def _screen(nodes: "Sequence[Node]") -> Iterator[Callable[[str], None]]:
 def _table(nodes: "Sequence[Node]") -> "Table":
     from rich.table import Table
 
-    table = Table("peer", "state", "members", "whole", "received", "pulling")
+    table = Table("peer", "state", "members", "complete", "received", "downloading")
     for node in nodes:
         table.add_row(node.name, *_row(node))
     return table

@@ -96,7 +96,7 @@ class Node:
         line = self._first_line()
         if not line:
             said = (self.folder / "log").read_text(errors="replace").strip().splitlines()
-            raise OperationFailed(f"{self.name} ended at once: {said[-1] if said else 'it said nothing'}")
+            raise OperationFailed(f"{self.name} exited at startup: {said[-1] if said else 'no output'}")
         self.address = json.loads(line)["address"]
 
     def _output(self) -> Path:

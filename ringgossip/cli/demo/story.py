@@ -228,7 +228,7 @@ class Story:
         checks += self._judge()
         checks.append(self._collect())
         ended = writer.poll()
-        said = f"{len(read_committed(self._log))} commits, and it goes on"
+        said = f"{len(read_committed(self._log))} commits, and still running"
         said = said if ended is None else f"it ended with exit code {ended}"
         checks.append(Check("the writer was never stopped", ended is None, said))
         moved = self._received_before_kill + sum(node.received() for node in self._nodes)
@@ -276,7 +276,7 @@ class Story:
         self._say(f"watch them in a browser: {self._cluster.page}")
 
     def _begin_to_write(self) -> Any:
-        self._say(f"a program begins to play: {_GAMES_BEFORE} games in {GAMES}, and more all the time")
+        self._say(f"starting a writer: {_GAMES_BEFORE} games in {GAMES}, and more added continuously")
         path = self._folder / GAMES
         database = create_games_db(path)
         add_games(database, _GAMES_BEFORE, random.Random(7))
@@ -382,8 +382,8 @@ class Story:
         }
         known = wait_until(self._cluster.know_each_other, 20.0)
         times = sorted(self._copied.get("games", []))
-        middle = f", the middle one {times[len(times) // 2]:.2f} s from publish to last copy" if times else ""
-        often = f"{self._publications} versions, {len(times)} of them on everybody at once{middle}"
+        middle = f", median {times[len(times) // 2]:.2f} s from publish to last copy" if times else ""
+        often = f"{self._publications} versions, {len(times)} of them reached every peer{middle}"
         return [
             Check("everybody sees everybody", known, f"{len(self._nodes)} peers, each alive to all"),
             same_records(views),

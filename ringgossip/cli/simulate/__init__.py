@@ -132,20 +132,20 @@ def _refuse_together(context: click.Context) -> None:
     for name, others in _CONFLICTS.items():
         for other in others:
             if name in given and other in given:
-                raise UsageError(f"--{name} and --{other} ask for two different things: leave out one")
+                raise UsageError(f"--{name} and --{other} cannot be combined: leave out one")
     for name in ("jobs", "engine", "scheduler"):
         if name in given and not given & {"seeds", "sweep"}:
-            raise UsageError(f"--{name} is about many runs: give --seeds A..B too, or leave it out")
+            raise UsageError(f"--{name} applies to many runs: give --seeds A..B too, or leave it out")
     if "only" in given and "trace" not in given:
-        raise UsageError("--only is about --trace: give that too")
+        raise UsageError("--only requires --trace")
     if "measures" in given and "sweep" not in given:
-        raise UsageError("--measure is about --sweep: give that too; a single run shows every measure")
+        raise UsageError("--measure requires --sweep; a single run shows every measure")
     _refuse_scheduler_alone(context)
 
 
 def _refuse_scheduler_alone(context: click.Context) -> None:
     if context.params["scheduler"] is not None and context.params["engine"] != "dask":
-        raise UsageError("--scheduler is Dask's: give --engine dask too")
+        raise UsageError("--scheduler requires --engine dask")
 
 
 def _writable(name: str, path: Path | None) -> None:
@@ -157,7 +157,7 @@ def _writable(name: str, path: Path | None) -> None:
     if not path.parent.is_dir():
         raise UsageError(f"--{name} {path}: there is no directory {path.parent}")
     if not os.access(path if path.exists() else path.parent, os.W_OK):
-        raise UsageError(f"--{name} {path}: may not be written")
+        raise UsageError(f"--{name} {path}: permission denied")
 
 
 def _refuse_with_truth(context: click.Context) -> None:
@@ -166,7 +166,7 @@ def _refuse_with_truth(context: click.Context) -> None:
             said = {"story_path": "STORY.yaml", "supposed": "--if", "measures": "--measure"}.get(
                 name, f"--{name}"
             )
-            raise UsageError(f"--truth runs the experiments of the literature, not a story: leave out {said}")
+            raise UsageError(f"--truth runs published experiments, not a story: leave out {said}")
 
 
 @click.command("simulate")
@@ -178,18 +178,18 @@ def _refuse_with_truth(context: click.Context) -> None:
 @click.option("--seed", type=click.IntRange(0), default=0, show_default=True, help="Run this seed.")
 @click.option("--seeds", callback=_seed_range, metavar="A..B", help="Run all of these seeds.")
 @click.option("--jobs", type=click.IntRange(1, 256), default=1, show_default=True,
-              help="Processes for --seeds and --truth.")  # fmt: skip
+              help="Worker processes for --seeds and --truth.")  # fmt: skip
 @click.option("--engine", type=click.Choice(["processes", "dask"]), default="processes", show_default=True,
-              help="What runs --seeds and --truth.")  # fmt: skip
+              help="The executor for --seeds and --truth.")  # fmt: skip
 @click.option("--scheduler", metavar="ADDRESS", help="A running Dask scheduler; otherwise one is started.")
 @click.option("--nodes", type=click.IntRange(1, 10_000), help="Number of peers, instead of the story's.")
 @click.option("--if", "supposed", multiple=True, metavar="WHAT",
-              help="What if? One more fault or task: 'crash: {peer: gpu-1}'; may be repeated.")  # fmt: skip
+              help="Add a fault or task, such as 'crash: {peer: gpu-1}'; may be repeated.")  # fmt: skip
 @click.option("--sweep", multiple=True, metavar="KEY=A,B,...",
               help="Run with each value: peers=50,200, network.loss=0,0.1; may be repeated.")  # fmt: skip
 @click.option("--csv", type=click.Path(path_type=Path),
-              help="Write a row for each run to this file, and go on where it ends.")  # fmt: skip
-@click.option("--plot", type=click.Path(path_type=Path), help="Draw medians over the values of --sweep.")
+              help="Write one row per run to this file; resume if it exists.")  # fmt: skip
+@click.option("--plot", type=click.Path(path_type=Path), help="Plot the medians of a --sweep to this file.")
 @click.option("--measure", "measures", multiple=True, metavar="NAME",
               help="Show this measure of --sweep; may be repeated.")  # fmt: skip
 @click.option("--shrink", is_flag=True, help="If the seed fails: find the fewest faults that still break it.")
@@ -203,8 +203,8 @@ def _refuse_with_truth(context: click.Context) -> None:
 @click.option("--report", type=click.Path(path_type=Path), help="Write a report as one HTML file.")
 @click.option("--truth", is_flag=True, help="Repeat published experiments, and compare the figures.")
 @click.option("--study", "studies", multiple=True, metavar="NAME",
-              help="With --truth: only this one, or a file of your own; may be repeated.")  # fmt: skip
-@click.option("--quick", is_flag=True, help="With --truth: fewer runs, and nothing that takes long.")
+              help="With --truth: run only this study, or your own study file; may be repeated.")  # fmt: skip
+@click.option("--quick", is_flag=True, help="With --truth: fewer runs, and skip the slow cases.")
 @json_option
 @unused_data_option
 @click.pass_context
@@ -259,9 +259,9 @@ def simulate_command(
             studies, quick=quick, jobs=jobs, engine_name=engine, scheduler=scheduler, as_json=as_json
         )
     if studies or quick:
-        raise UsageError(f"{'--study' if studies else '--quick'} is about --truth: give that too")
+        raise UsageError(f"{'--study' if studies else '--quick'} requires --truth")
     if story_path is None:
-        raise UsageError("which story? Name one, such as flash_crowd, or a file; --list names what there is")
+        raise UsageError("which story? Name one, such as flash_crowd, or a file; --list shows all stories")
     from ringgossip.cli.simulate.seeds import compare_seeds, explain_promise, run_many, run_one, shrink_seed
     from ringgossip.simulation.stories.schema import read_story, suppose
 

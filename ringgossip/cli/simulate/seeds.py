@@ -178,7 +178,7 @@ def shrink_seed(seed: int, *, story: Story, again: str, as_json: bool, path: Pat
     if not as_json:
         note(f"{plan_text(least)}\nsave the above as a story, and run it with --seed {seed}")
     if budget.interrupted:
-        note("stopped before all was tried: fewer or simpler faults may be enough")
+        note("stopped before the search finished: fewer or simpler faults may be enough")
         return _INTERRUPTED
     return 1
 
@@ -260,9 +260,9 @@ def _timeline_lines(timeline: Timeline, run: Run) -> list[str]:
     tables: list[tuple[Sequence[str], Sequence[Sequence[object]]]] = [
         (("version", "size", "published", "copies", "half after", "last after"), list(published(timeline))),
         (("fault", "from", "until"), faults),
-        (("member", "what others said of it", "first", "last", "false"), _suspicion_rows(timeline)),
-        (("peer", "sent", "most a second", "line", "chunks of all"), _upload_rows(timeline)),
-        (("the busiest links", "chunks", "could carry", "of what the run allowed"),
+        (("member", "state changes seen", "first", "last", "false"), _suspicion_rows(timeline)),
+        (("peer", "sent", "peak rate", "bandwidth", "share of chunks"), _upload_rows(timeline)),
+        (("the busiest links", "chunks", "capacity", "utilisation"),
          list(links(timeline, run.history.flows))),
     ]  # fmt: skip
     lines = []
@@ -326,7 +326,7 @@ def _outcome_lines(run: Run) -> list[str]:
             if len(found) > _MAX_NAMED:
                 lines.append(f"  {what:9} and {len(found) - _MAX_NAMED} more")
         if left.full:
-            lines.append(f"  full      too little room on {', '.join(left.full)}: not all is taken there")
+            lines.append(f"  full      too little space on {', '.join(left.full)} for all artifacts")
         if left.lost:
             lines.append("            publish with --copies K: it waits for copies; notices let a node drain")
         lines.append(f"  whole     {left.whole} artifacts have all their copies")
@@ -436,7 +436,7 @@ def run_many(
     if batch.broken:
         note(f"a worker was killed (too little memory for {jobs} at a time?): {batch.broken}")
     if batch.interrupted or batch.broken:
-        note(f"stopped; {len(batch.outcomes)} seeds are finished. Go on with:  {resume}")
+        note(f"stopped; {len(batch.outcomes)} seeds are finished. Resume with:  {resume}")
     if report is not None and batch.outcomes:
         runs = [each.run for _, each in sorted(batch.outcomes.items()) if each.run is not None]
         write_report(report, runs, story, f"{again} --seeds {seeds.start}..{seeds.stop - 1}", again)

@@ -47,7 +47,7 @@ def read_settings(settings: Sequence[str]) -> dict[str, list[Any]]:
         if not equals or not key.strip() or not listed.strip():
             raise UsageError(f"--sweep {said}: write for example --sweep network.loss=0,0.1,0.3")
         if key in found:
-            raise UsageError(f"--sweep {key} stands there twice: give all its values in one")
+            raise UsageError(f"--sweep {key} is given twice: list all its values in one --sweep")
         try:
             document = read_text(f"[{listed}]", f"--sweep {key}")
         except ConfigError as error:
@@ -104,7 +104,7 @@ class Results:
                 # Drop a row that a crash left incomplete.
                 rows = [row for row in reader if None not in row.values()]
             if not same or any(row["setup"] != setup for row in rows):
-                raise UsageError(f"--csv {path}: holds the runs of something else; name a new file")
+                raise UsageError(f"--csv {path}: contains runs of a different sweep; name a new file")
             for row in rows:
                 self._keep(row)
         self._write(path)
@@ -196,7 +196,7 @@ def run(
     for name in measures:
         if name not in MEASURES:
             raise UsageError(
-                f"--measure {name}: is none{did_you_mean(name, MEASURES) or '; a run shows all'}"
+                f"--measure {name}: no such measure{did_you_mean(name, MEASURES) or '; a run shows all'}"
             )
     if plot_path is not None:
         check(plot_path, varied)
@@ -253,7 +253,7 @@ def run(
         why = (
             f"a worker was killed (too little memory for {jobs} at a time?)" if stopped.broken else "stopped"
         )
-        more = "the same command goes on" if csv_path is not None else "with --csv FILE it could go on"
+        more = "repeat the command to resume" if csv_path is not None else "use --csv FILE to allow resuming"
         note(f"{why}; {len(rows)} of {len(wanted)} runs are finished: {more}")
     if plot_path is not None and rows:
         panels = {name: _curves(results, cases, list(varied), name) for name in measures}
@@ -302,7 +302,7 @@ def _text(results: Results, cases: Sequence[Case], varied: Sequence[str], measur
             cells.append("" if found is None else "{1:.4g} ({0:.4g} to {2:.4g})".format(*found))
         lines.append(cells)
     head = table((*varied, "runs", "failed", *measures), lines, right={"runs", "failed"})
-    return f"{head}\n\nMedians over the seeds, and the values of 10 % and 90 %."
+    return f"{head}\n\nMedians over the seeds, with the 10th to 90th percentile in parentheses."
 
 
 # --- the plot -------------------------------------------------------------------------------------
@@ -319,7 +319,7 @@ def check(path: Path, varied: Mapping[str, list[Any]]) -> None:
     if path.suffix.lower() not in _ENDINGS:
         raise UsageError(f"--plot {path}: must end in {', '.join(_ENDINGS)}")
     if not varied:
-        raise UsageError("--plot needs something that varies: give --sweep KEY=VALUE,VALUE too")
+        raise UsageError("--plot needs a swept key: give --sweep KEY=VALUE,VALUE too")
 
 
 def draw(path: Path, panels: Mapping[str, Mapping[str, Curve]], key: str, title: str) -> None:
