@@ -610,8 +610,8 @@ def _look_at_cluster(config: PeerConfig | None, report: _PeerReport) -> list[Fin
         seeds = [] if config is None else look_at_seeds(config)
         if config is not None and not config.data.exists():
             silence = f"none has run on {config.data} yet: start it with `ringgossip peer`"
-        mended = "; when that is mended, "
-        text, _, do = silence.rpartition(mended if mended in silence else ": ")
+        marker = "; after fixing that, "  # from `client.connection`, if the last peer stopped with an error
+        text, _, do = silence.rpartition(marker if marker in silence else ": ")
         return [*seeds, wrong("peer", text, do)]
     return [
         *look_at_peer(status),
