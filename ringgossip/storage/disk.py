@@ -163,21 +163,21 @@ def trouble(problem: OSError, doing: str) -> StoreError:
     """Convert an `OSError` to a `StoreError` with a one-line message that starts with `doing`."""
     match problem.errno:
         case errno.ENOSPC:
-            return NoRoom(f"{doing}: the disk is full; free some space, it is tried again")
+            return NoRoom(f"{doing}: the disk is full; free some space (it will be retried)")
         case errno.EDQUOT:
-            return NoRoom(f"{doing}: the quota is used up; free some space or raise it, it is tried again")
+            return NoRoom(f"{doing}: the quota is used up; free some space or raise it (it will be retried)")
         case errno.EROFS:
             return StoreError(f"{doing}: the file system is read-only; mount it writable")
         case errno.EIO:
-            return StoreError(f"{doing}: the disk reports an I/O error; look at the kernel log")
+            return StoreError(f"{doing}: the disk reports an I/O error; check the kernel log")
         case errno.EFBIG:
             return StoreError(f"{doing}: the file is larger than this disk or ulimit -f allows")
         case errno.EACCES | errno.EPERM:
-            return StoreError(f"{doing}: permission denied; look at its owner and mode")
+            return StoreError(f"{doing}: permission denied; check its owner and mode")
         case errno.EMFILE | errno.ENFILE:
             return StoreError(f"{doing}: too many open files; raise ulimit -n")
         case errno.ESTALE:
-            return StoreError(f"{doing}: the file server has replaced it; look at the mount")
+            return StoreError(f"{doing}: stale file handle on the file server; check the mount")
     return StoreError(f"{doing}: {problem.strerror or problem}")
 
 

@@ -328,7 +328,7 @@ class ArrivingFolder:
         with contextlib.suppress(FileExistsError):
             top.mkdir(mode=0o777)
         if not stat.S_ISDIR(top.lstat().st_mode):
-            raise OSError(errno.ENOTDIR, "it is no folder of ours", str(top))
+            raise OSError(errno.ENOTDIR, "it exists and is not a folder", str(top))
         if listing:
             self._files = files = FolderFiles(top, read_listing(listing, size, chunk_size), _WRITE)
             files.linked.update(file for file, _, _ in files.listing.whole_chunks() if files.has_links(file))
@@ -624,7 +624,7 @@ def scan(top: Path) -> Iterator[tuple[Entry, os.stat_result]]:
                 elif stat.S_ISREG(state.st_mode):
                     yield Entry(path, state.st_size, bool(state.st_mode & stat.S_IXUSR)), state
                 else:
-                    raise ArtifactRefused(f"{top / path} is no file, folder or link")
+                    raise ArtifactRefused(f"{top / path} is not a regular file, folder or symlink")
         if empty and below:
             yield Entry(below[:-1], is_folder=True), (top / below).lstat()
 

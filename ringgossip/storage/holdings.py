@@ -392,7 +392,7 @@ class Holdings:
             return None
         base = next((under for under in self.places(place.base) if under.own is None), None)
         if base is None:
-            raise StoreError(f"{place.path} has lost the snapshot that it leans on: publish it again")
+            raise StoreError(f"{place.path} is a delta whose base snapshot is gone: publish it again")
         return tables.ChangesRow(
             place.root, place.own.packed(), place.base, self.layout.shown(base.path), _remembered(base)
         )
@@ -470,7 +470,7 @@ class Holdings:
         if place.own is not None and index not in place.own:
             assert place.base is not None
             if not self.places(place.base):
-                return self.lose(place, f"{place.path} has lost the snapshot that it leans on")
+                return self.lose(place, f"{place.path} is a delta whose base snapshot is gone")
             self.read(place.base, index, view)
         else:
             self.read_file(place, index, view)

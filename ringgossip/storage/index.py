@@ -249,11 +249,11 @@ def explain(problem: Exception, path: Path | None = None) -> Exception:
     if name.startswith(("SQLITE_CORRUPT", "SQLITE_NOTADB")):
         return IndexBroken(f"{what} is damaged: restart the peer, it is then moved aside and rebuilt")
     if name.startswith(("SQLITE_READONLY", "SQLITE_PERM", "SQLITE_CANTOPEN")):
-        return StoreError(f"{what} cannot be written: {problem}; look at its owner and mode")
+        return StoreError(f"{what} cannot be written: {problem}; check its owner and mode")
     if name.startswith(("SQLITE_BUSY", "SQLITE_LOCKED")):
         return StoreError(f"{what} is locked by another program: close it")
     if name.startswith("SQLITE_IOERR"):
-        return StoreError(f"{what} failed: {problem}; look at the kernel log, and at your quota")
+        return StoreError(f"{what} failed: {problem}; check the kernel log and your quota")
     return StoreError(f"{what} failed: {problem}")
 
 
@@ -280,7 +280,7 @@ def _prepare(connection: sqlite3.Connection, path: Path, store: bytes) -> bool:
         return True
     row = connection.execute("SELECT value FROM meta WHERE key = 'format'").fetchone()
     if row is None:
-        raise IndexDamaged("it does not say its format")
+        raise IndexDamaged("it has no format number")
     if row[0] not in (FORMAT, FORMAT_WITH_DELTAS):
         raise StoreError(
             f"{path} has format {row[0]}, this program reads {FORMAT} and {FORMAT_WITH_DELTAS}: "

@@ -63,7 +63,7 @@ class Layout:
                 f"{problem.filename} is not a folder: move it away, or choose another `data:`"
             ) from None
         except NotADirectoryError:
-            raise StoreError(f"{data} lies below what is no folder: choose another `data:`") from None
+            raise StoreError(f"{data} has a parent that is not a folder: choose another `data:`") from None
         except OSError as problem:
             raise trouble(problem, f"the data folder {data} cannot be used") from None
         self._prefix = f"{self.data}".rstrip("/") + "/"
@@ -177,7 +177,7 @@ class Layout:
         With `in_place` a file also keeps its old name, so that a rename can replace it atomically.
         """
         if not path.is_relative_to(self.data):
-            raise StoreError(f"{path} is not ours to move")
+            raise StoreError(f"{path} cannot be moved: it is outside the data folder")
         self.damaged.mkdir(mode=0o700, exist_ok=True)
         if slot is not None:
             # No artifact name ends in @0, and the hash distinguishes names that flatten to the same text.
@@ -333,7 +333,7 @@ class Space:
                     break
         raise NoRoom(
             f"no room for {size} bytes below {self.folder}: {max(0, room)} can be used, "
-            f"{self.min_free_bytes} stay free; free some, it is tried again"
+            f"{self.min_free_bytes} must stay free; free some space (it will be retried)"
         )
 
     def move(self, root: bytes, path: Path, make_room: Callable[[int], bool] | None = None) -> None:

@@ -388,7 +388,7 @@ class Partial:
     def _sync_file(self, sync: Callable[[int], None], *, names: bool) -> None:
         name = self.record.key.text
         if self._failed:
-            raise StoreError(f"{name} could not be synced: what the disk lost is fetched again")
+            raise StoreError(f"{name} could not be synced: the unsynced chunks will be downloaded again")
         try:
             with self._handle as fd:
                 if isinstance(fd, int):

@@ -428,7 +428,7 @@ class Publishing:
     ) -> tuple[Place, tables.SourceRow, bool, bool]:
         """Like `_immutable_file`, for a folder."""
         if rules.live:
-            raise ArtifactRefused(f"{top} is a folder: of {rules.name} publish each file")
+            raise ArtifactRefused(f"{top} is a folder: for {rules.name}, publish each file separately")
         _locate_inside(inside, top)
         try:
             listing, looks = list_folder(top, rules.chunk_size)
@@ -455,7 +455,7 @@ class Publishing:
             finally:
                 handle.close()
         except NotADirectoryError:
-            raise ArtifactRefused(f"{top} is no folder: only the name of a folder ends in /") from None
+            raise ArtifactRefused(f"{top} is not a folder, but the name given ends in /") from None
         except OSError as problem:
             raise _unreadable(Path(problem.filename or top), problem) from None
         place = Place(PlaceKind.USER, top, before, manifest.root, rules.chunk_size, listing=listing)
@@ -612,7 +612,7 @@ def _require_plain_path(path: Path) -> None:
     except UnicodeEncodeError:
         raise ArtifactRefused(f"{str(path)!a} is not valid UTF-8: rename it, then publish it") from None
     if "\0" in str(path):
-        raise ArtifactRefused(f"{str(path)!a} has a zero byte: no file has such a path")
+        raise ArtifactRefused(f"{str(path)!a} is not a valid path: it has a zero byte")
 
 
 def _locate_inside(inside: Path | None, path: Path) -> tuple[Path, int, int] | None:

@@ -101,7 +101,7 @@ class Receiving:
                 lambda _: self._spares.evict(record) or self._holdings.old_folders.delete_due(at_once=True),
             )
         except OSError as problem:
-            raise trouble(problem, f"{self._layout.data} cannot be looked at") from None
+            raise trouble(problem, f"{self._layout.data} cannot be checked for free space") from None
         return self._holdings.manifests.get(record.root, stale=True)
 
     def older(self, record: Record) -> Manifest | None:
@@ -120,7 +120,7 @@ class Receiving:
         """
         root = record.root
         if manifest.root != root:
-            raise StoreError(f"the manifest of {record.key.text} is another one")
+            raise StoreError(f"the manifest of {record.key.text} does not match its record")
         self._holdings.manifests.store(manifest, base)
         with self._lock:
             if root in self._open:
@@ -302,7 +302,7 @@ class Receiving:
         else:
             reason = check_arrived_folder(record.kind, partial.path, partial.folder.files.listing)
         if reason is not None:
-            raise ArtifactRefused(f"{record.key.text} is not what its kind demands: {reason}")
+            raise ArtifactRefused(f"{record.key.text} is not valid for its kind: {reason}")
         assert partial.row_committed is not None
         try:
             partial.row_committed.result()

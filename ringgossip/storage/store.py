@@ -100,7 +100,7 @@ class Store:
         except BaseException as problem:
             self._receiving.close()
             if isinstance(problem, OSError):
-                raise trouble(problem, f"{layout.data} cannot be looked through") from None
+                raise trouble(problem, f"{layout.data} cannot be scanned") from None
             raise
 
     @classmethod
@@ -159,8 +159,8 @@ class Store:
             if lost:
                 on_trouble(
                     f"{lost}; a new one is made. What this peer published before is learned from others, for "
-                    f"{UNHEARD:g} s at most; then it publishes again, also alone. What lies in replicas/ is "
-                    f"used again when its records come back; snapshots are in {layout.damaged}"
+                    f"{UNHEARD:g} s at most; then it publishes again, also alone. Each file in replicas/ is "
+                    f"used again when its record comes back; snapshots are in {layout.damaged}"
                 )
             return store
         except IndexDamaged as problem:
@@ -535,7 +535,7 @@ class Store:
         """Probe the disk; return why the store cannot be written and what to do, or None if it can."""
         data = self._layout.data
         if self._is_gone():
-            return f"{data} or its lock was removed, or another lies there: restart this peer"
+            return f"{data} or its lock was removed or replaced: restart this peer"
         probe = self._layout.partial / "probe"
         try:
             probe.write_bytes(bytes(4096))

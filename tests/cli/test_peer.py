@@ -157,7 +157,7 @@ def test_an_index_that_was_rebuilt_is_logged_and_is_the_verdict(start: Start, fo
     [line] = until(lambda: again.err.read_text().splitlines())
     assert "index.db is damaged (file is not a database): moved to" in line
     status = until(lambda: again.client.status()["status"] == "degraded" and again.client.status())
-    assert "What lies in replicas/ is used again" in status["verdict"]
+    assert "Each file in replicas/ is used again" in status["verdict"]
 
 
 def test_a_name_that_reads_backwards_is_shown_as_it_is_and_handed_out_exactly(

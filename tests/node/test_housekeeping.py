@@ -173,7 +173,7 @@ async def test_a_data_folder_that_was_removed_under_the_peer_is_told(config, mon
         await trio.sleep(0.2)
         heard.clear()  # what was seen before the lock was there
         await until_async(
-            lambda: any("another lies there" in getattr(event, "reason", "") for event in heard)
+            lambda: any("removed or replaced" in getattr(event, "reason", "") for event in heard)
         )
         nursery.cancel_scope.cancel()
 

@@ -248,6 +248,6 @@ def test_a_replica_that_we_may_not_read_is_lost(tmp_path: Path, monkeypatch: pyt
     with Store.open(tmp_path, on_trouble=told.append) as store:
         record, path = receive(store, content(MIB))
         monkeypatch.setattr(holdings, "read_at", failing_once(holdings.read_at, errno.EACCES))
-        with pytest.raises(ChunkChanged, match="permission denied; look at its owner and mode; it stays"):
+        with pytest.raises(ChunkChanged, match="permission denied; check its owner and mode; it stays"):
             store.read_chunk(record.root, 0)
         assert len(told) == 1 and path.exists() and store.path_of(record) is None

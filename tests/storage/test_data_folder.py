@@ -88,7 +88,7 @@ def test_a_copy_without_an_index_is_told_what_is_missing(tmp_path: Path) -> None
 def test_a_file_in_the_way_is_named(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     assert f"{tmp_path / 'file'} is not a folder: move it away" in refusal(tmp_path / "file")
-    assert "lies below what is no folder" in refusal(tmp_path / "file" / "below")
+    assert "has a parent that is not a folder" in refusal(tmp_path / "file" / "below")
 
 
 def test_an_index_of_a_later_program_is_left_as_it_is(tmp_path: Path) -> None:

@@ -172,7 +172,7 @@ class RetryBackoff:
         if tries:
             self._tries[record.key] = tries
             due = now + self._pause(tries) * (0.5 + 0.5 * self._rng.random())
-            self.waiting[record.key] = (due, record, "our disk refused it before this peer started")
+            self.waiting[record.key] = (due, record, "a local disk error before the last restart")
         return tries > 0
 
     def leave(self, key: ArtifactKey) -> None:

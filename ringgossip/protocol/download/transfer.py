@@ -152,7 +152,7 @@ class Transfer:
         if record.hash in self._hopeless or self._inventory.holds(record):
             return []
         if record.chunk_size < _SMALL_CHUNK and chunk_count(record.size, record.chunk_size) > _MAX_SMALL:
-            return self._reject(record, f"its chunks of {record.chunk_size} bytes are too many to be honest")
+            return self._reject(record, f"it has too many chunks of only {record.chunk_size} bytes")
         pull = self._keys.get(record.key)
         if pull is not None:
             before, pull.rank = pull.rank, self._rules.rank(record)
@@ -444,7 +444,7 @@ class Transfer:
         if base is not None and base.chunk_size == record.chunk_size and base.root != root:
             pull.base = base
         if manifest is not None and (manifest.size, manifest.chunk_size) != (record.size, record.chunk_size):
-            return self._refuse(pull, "it names the root of a content of another size", True, now)
+            return self._refuse(pull, "its size does not match its root hash", True, now)
         if manifest is not None:
             return self._prepare(pull, manifest)
         pull.builder = ManifestBuilder(record.root, record.size, record.chunk_size)
@@ -590,7 +590,7 @@ class Transfer:
             return []
         out: Out = []
         if source.chunks and not source.answered_once and not replaced:
-            out.append(RouteFailed(peer, BY_ASKING, "the link broke before anything came that was asked"))
+            out.append(RouteFailed(peer, BY_ASKING, "the link broke before any request was answered"))
         self.scheduler.link_broken(peer)
         for pull in list(self._pulls.values()):
             pull.drop_holder(peer)
@@ -991,7 +991,7 @@ class Transfer:
             done = f"{bytes_text(pull.bytes_done())} of {bytes_text(pull.record.size)} ({share} %) are here"
             refused = f" But {self.refusals(pull)}." if self.refusals(pull) else ""
             if not names:
-                return f"{done}, but nobody who has the rest can be reached now."
+                return f"{done}, but no peer that has the rest is reachable."
             left = _time_left(pull.record.size - pull.bytes_done(), pull.rate)
             return f"It is coming from {names}{left}: {done}.{refused}"
         parked = self.unserved.get(key)

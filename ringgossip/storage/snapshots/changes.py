@@ -366,7 +366,7 @@ class Gathering:
             start = step.start * chunk_size
             view = buffer[: min(step.stop * chunk_size, size) - start]
             if read_at(source, view, start) < len(view):
-                raise StoreError("the database was cut while it was read")
+                raise StoreError("the database was truncated while it was read")
             for index in step:
                 chunk = view[index * chunk_size - start :][:chunk_size]
                 place = slice(index * HASH_BYTES, (index + 1) * HASH_BYTES)

@@ -200,7 +200,7 @@ class SnapshotHelper:
                 if self._hung and not self._closed:
                     raise StoreError(
                         f"{request['source']} could not be read in {self._hangs_after:.0f} s: its disk or "
-                        "file server does not answer; other files go on, and it is tried again"
+                        "file server does not answer; other files continue, and this one will be retried"
                     )
         if self._closed:
             raise PeerGone("the snapshot helper was closed")

@@ -264,7 +264,7 @@ def _reserve(source: Path, target: Path, renewed: bool) -> None:
         room = os.statvfs(target.parent)
         if room.f_bavail * room.f_frsize < needed:
             raise StoreError(
-                f"a snapshot of {source} needs {needed} bytes: {target.parent} has not that much free"
+                f"a snapshot of {source} needs {needed} bytes: {target.parent} has too little free space"
             )
         if not renewed:
             os.close(os.open(target, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o666))
@@ -291,7 +291,7 @@ def _check(source: Path, target: Path) -> str:
     for finding in findings:
         if finding != "ok" and not BROKEN_RULE.match(finding):
             raise ArtifactRefused(f"{source} is damaged: {finding.splitlines()[-1]}")
-    return "ok" if findings == ["ok"] else f"some rows break a rule of their table: {findings[0]}"
+    return "ok" if findings == ["ok"] else f"some rows violate a table constraint: {findings[0]}"
 
 
 def _count(source: Path, database: sqlite3.Connection) -> GameCounts:

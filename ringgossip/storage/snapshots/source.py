@@ -101,7 +101,7 @@ def real_path(path: Path) -> Path:
         return path
     raise ArtifactRefused(
         f"{path} is in use under another name, a hard link or in another container: "
-        "its newest games lie in a -wal beside that one, so publish it by that name"
+        "its newest games are in the -wal file next to that name, so publish it by that name"
     )
 
 
@@ -355,7 +355,7 @@ def _copy_sidecar(side: Path, copy: Path) -> bool:
             return False
         except OSError as problem:
             raise ArtifactRefused(
-                f"{side} cannot be read: {problem.strerror}; the newest games may lie there"
+                f"{side} cannot be read: {problem.strerror}; it may contain the newest games"
             ) from None
         with file:
             for _attempt in range(FREE_ATTEMPTS):
@@ -370,7 +370,7 @@ def _copy_sidecar(side: Path, copy: Path) -> bool:
                 # A reset rewrites the header or truncates the file, so an equal header means one generation.
                 if os.pread(file.fileno(), WAL_HEADER_BYTES, 0) == header:
                     return True
-    raise Again("begins its WAL anew faster than it can be copied")
+    raise Again("resets its WAL faster than it can be copied")
 
 
 def _copy_main(file: int, destination: Path, check: Callable[[int, int], None]) -> None:
