@@ -10,11 +10,12 @@ import logging
 import signal
 from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, BrokenExecutor, Executor, Future, ProcessPoolExecutor, wait
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from importlib import import_module
 from math import fsum
 from multiprocessing import active_children, get_context
+from threading import current_thread, main_thread
 from time import monotonic
 from typing import Any
 
@@ -190,19 +191,25 @@ def sweep_stories(
             batch.outcomes[seed] = outcome
             heard(batch, outcome)
 
+    def step() -> bool:
+        while len(in_flight) < room and (job := next(todo, None)) is not None:
+            batch, seed, again = job
+            future = executor.submit(run_seed, stories[batch.number], seed, keep and not again, inside)
+            in_flight[future] = job
+        if not in_flight:
+            return False
+        waiting(batches)
+        finished, _ = wait(in_flight, timeout=_POLL_INTERVAL, return_when=FIRST_COMPLETED)
+        # Keep submission order; `finished` is an unordered set.
+        for future in [future for future in in_flight if future in finished]:
+            take(future)
+        return True
+
     try:
-        while True:
-            while len(in_flight) < room and (job := next(todo, None)) is not None:
-                batch, seed, again = job
-                future = executor.submit(run_seed, stories[batch.number], seed, keep and not again, inside)
-                in_flight[future] = job
-            if not in_flight:
-                break
-            waiting(batches)
-            finished, _ = wait(in_flight, timeout=_POLL_INTERVAL, return_when=FIRST_COMPLETED)
-            # Keep submission order; `finished` is an unordered set.
-            for future in [future for future in in_flight if future in finished]:
-                take(future)
+        more = True
+        while more:
+            with nullcontext() if isinstance(executor, Here) else _interrupt_deferred():
+                more = step()
     except (KeyboardInterrupt, Exception) as error:
         if isinstance(error, Exception) and not is_lost(error):
             raise
@@ -238,6 +245,25 @@ class Here(Executor):
 def is_lost(error: Exception) -> bool:
     """Return whether the error means that a worker died, as opposed to its job failing."""
     return isinstance(error, BrokenExecutor) or type(error).__name__ == "KilledWorker"  # Dask's name
+
+
+@contextmanager
+def _interrupt_deferred() -> Iterator[None]:
+    """Raise `KeyboardInterrupt` for Ctrl-C only at the end of the block.
+
+    Raised inside `concurrent.futures`, it can leave a future's lock held, and the pool then never shuts down.
+    """
+    if current_thread() is not main_thread() or signal.getsignal(signal.SIGINT) != signal.default_int_handler:
+        yield
+        return
+    received: list[int] = []
+    signal.signal(signal.SIGINT, lambda number, _: received.append(number))
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        if received:
+            raise KeyboardInterrupt
 
 
 def _ignore_interrupts() -> None:
