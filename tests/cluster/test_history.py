@@ -144,7 +144,8 @@ def test_a_coordinator_rolls_a_folder_back_without_receiving_it(cluster: Cluster
         holder.client.wait_for("models", "policy", newer_than=step - 1, timeout=TIMEOUT)
     until(lambda: len(operator.client.versions("models", "policy")) == 2)
     receipt = operator.client.rollback("models", "policy", to=1, timeout=TIMEOUT)
-    assert "holder" in receipt.holders and receipt.artifact.path is None
+    # Either node can finish first; both are checked below.
+    assert {"holder", "trainer"} & set(receipt.holders) and receipt.artifact.path is None
     for node in (holder, trainer):
         path = node.client.wait_for("models", "policy", newer_than=2, timeout=TIMEOUT).path
         assert path is not None and (Path(path) / "step.txt").read_text() == "1"

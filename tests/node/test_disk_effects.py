@@ -30,6 +30,9 @@ class Disk:
     def submit(self, *job: Any) -> None:
         self.jobs.append(job)
 
+    def may_adopt(self, record: Record) -> bool:
+        return False
+
     def persist_batch(self, records: list[Record], certificates: list[bytes]) -> None:
         if self.full:
             raise StoreError("the disk is full")

@@ -12,6 +12,11 @@ from ringgossip.simulation.world import PeerSpec
 from ringgossip.wire.messages import Offer
 
 
+def artifact_flags(world, index):
+    """Return a peer's persisted flags about artifacts; those about members have a key without a kind."""
+    return {flag: number for flag, number in world.nodes[index].disk.flags.items() if flag[0].kind}
+
+
 def test_a_named_target_gets_what_it_lacks_and_the_row_says_moved() -> None:
     world = world_of(*quiet(3))
     world.publish(0, "games", "games.db", size=300 * KB)
@@ -258,7 +263,7 @@ def test_what_an_absent_target_should_have_is_offered_when_it_is_back_even_if_we
     world.run(10.0)
     key = ArtifactKey("games", "n0", "games.db")
     assert world.nodes[1].disk.holds(key, 1)
-    assert not world.nodes[2].disk.flags, "the target answered, and remembers it itself"
+    assert not artifact_flags(world, 2), "the target answered, and remembers it itself"
     assert world.nodes[1].disk.flags[key, "asked"] == 1
     assert core(world, 1).rules.asked()[key] == (1, "high")
 
@@ -350,4 +355,4 @@ def test_the_back_off_of_what_our_disk_refuses_goes_on_after_a_restart() -> None
     took = world.run_until(lambda: world.nodes[1].disk.holds(key, 1), 120.0)
     step = 5.0 * 2 ** (tries - 1)
     assert took is not None and 0.5 * step <= took <= step + 2.0, (took, tries, at)
-    assert world.nodes[1].disk.flags == {(key, "asked"): 1}, "it is here: nothing is put off any more"
+    assert artifact_flags(world, 1) == {(key, "asked"): 1}, "it is here: nothing is put off any more"
