@@ -246,7 +246,7 @@ class Link:
             self.say(RoundTrip(True))
             return
         self.rtt.answered(now)
-        self._host.core.link_measured(self.peer, self.rtt.seconds)
+        self._host.core.link_measured(self.peer, self.rtt.seconds, trio.current_time())
         if self.rtt.warming_up:
             self._probe(now)
 

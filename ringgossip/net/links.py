@@ -526,7 +526,7 @@ class Links:
                 number, link.peer, certificate, address, link.dialled, trio.current_time()
             )
         )
-        self._host.core.link_measured(link.peer, link.rtt.seconds)
+        self._host.core.link_measured(link.peer, link.rtt.seconds, trio.current_time())
         try:
             reason = await link.run()
         finally:

@@ -1301,7 +1301,7 @@ class PeerCore:
         """Return the bytes that a peer has requested and that we have not sent yet."""
         return self.serving.backlog(peer)
 
-    def link_measured(self, peer: PeerId, rtt: float) -> None:
+    def link_measured(self, peer: PeerId, rtt: float, now: float) -> None:
         """Record the round-trip time of a peer's current link, in seconds."""
         if (source := self.transfer.scheduler.sources.get(peer)) is not None:
             source.rtt = rtt

@@ -123,7 +123,7 @@ class MembersCore:
         out.append(Send(peer, Hello(PROTOCOL_VERSION, *self._hello, self.membership.own_card), LINK))
         return self._settle(out + self.membership.link_opened(peer, address, now), now)
 
-    def link_measured(self, peer: PeerId, rtt: float) -> None:
+    def link_measured(self, peer: PeerId, rtt: float, now: float) -> None:
         """Do nothing: only downloads use the round-trip time."""
 
     def link_broken(self, link: LinkId, reason: str, now: float) -> Out:

@@ -366,7 +366,7 @@ class Node:
             return []
         self._current.setdefault(peer.peer_id, []).append(end)
         effects = core.link_opened(LinkId(end.number), peer.peer_id, peer, address, dialled, now)
-        core.link_measured(peer.peer_id, end.out.rtt())
+        core.link_measured(peer.peer_id, end.out.rtt(), now)
         return effects
 
     def backlog(self, end: End) -> int:

@@ -74,7 +74,7 @@ class RecordingCore:
     def backlog(self, peer: PeerId) -> int:
         return self.queued
 
-    def link_measured(self, peer: PeerId, rtt: float) -> None:
+    def link_measured(self, peer: PeerId, rtt: float, now: float) -> None:
         self.rtt = rtt
 
     def sent(self, length: int, now: float) -> list[Effect]:
