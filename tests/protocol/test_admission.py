@@ -1,4 +1,4 @@
-"""Do all true records enter, in any order, and nothing that is not?"""
+"""Record admission: valid records enter the catalog in any order, and invalid ones never do."""
 
 from random import Random
 
@@ -27,7 +27,7 @@ def door(*known: Origin) -> tuple[Admission, Catalog]:
 
 
 def check(admission: Admission, effects: list[Effect | Notice]) -> list[Admitted]:
-    """Let workers check what is to be verified."""
+    """Run the requested signature checks, as the worker threads would."""
     return [
         admission.records_verified(
             effect.batch, tuple(ALICE.notary.verify_record(record, der) for record, der in effect.records)
@@ -37,7 +37,7 @@ def check(admission: Admission, effects: list[Effect | Notice]) -> list[Admitted
     ]
 
 
-def test_a_record_enters_once_its_signature_is_checked() -> None:
+def test_record_is_admitted_after_signature_check() -> None:
     admission, catalog = door(ALICE)
     record = ALICE.record(manifest_of(1))
     offered = admission.offer((record.packed,), BRINGER)
@@ -49,7 +49,7 @@ def test_a_record_enters_once_its_signature_is_checked() -> None:
     assert admission.waiting() == 0
 
 
-def test_one_broken_record_does_not_take_the_others_with_it() -> None:
+def test_malformed_record_does_not_affect_its_batch() -> None:
     admission, catalog = door(ALICE)
     first, second = (ALICE.record(manifest_of(1), name) for name in ("a", "b"))
     offered = admission.offer((first.packed, b"\x93rubbish", second.packed), BRINGER)
@@ -60,7 +60,7 @@ def test_one_broken_record_does_not_take_the_others_with_it() -> None:
     assert admission.waiting() == 0
 
 
-def test_a_record_signed_with_anothers_key_is_refused_with_the_reason() -> None:
+def test_record_signed_with_another_nodes_key_is_refused() -> None:
     admission, catalog = door(ALICE, BOB)
     forged = ALICE.record(manifest_of(1), sign=BOB.notary.sign)
     posing = BOB.record(manifest_of(1), origin="alice")
@@ -71,7 +71,7 @@ def test_a_record_signed_with_anothers_key_is_refused_with_the_reason() -> None:
     assert len(catalog) == 0
 
 
-def test_a_false_signature_keeps_nobody_from_the_true_one() -> None:
+def test_forged_record_does_not_block_the_genuine_one() -> None:
     admission, catalog = door(BOB)
     true = ALICE.record(manifest_of(1))
     false = ALICE.record(manifest_of(1), sign=BOB.notary.sign)
@@ -89,7 +89,7 @@ def test_a_false_signature_keeps_nobody_from_the_true_one() -> None:
     assert admission.waiting() == 0
 
 
-def test_who_brings_rubbish_leaves_room_at_the_door(monkeypatch: MonkeyPatch) -> None:
+def test_sender_of_invalid_records_cannot_fill_the_verification_queue(monkeypatch: MonkeyPatch) -> None:
     monkeypatch.setattr("ringgossip.protocol.catalog.admission._MAX_CHECKING", 4)
     monkeypatch.setattr("ringgossip.protocol.catalog.admission._MAX_PER_SENDER", 2)
     admission, catalog = door(ALICE, BOB)
@@ -103,7 +103,7 @@ def test_who_brings_rubbish_leaves_room_at_the_door(monkeypatch: MonkeyPatch) ->
     assert [len(table) for table in (admission._checked, admission._brought)] == [0, 0]
 
 
-def test_who_publishes_too_much_is_named_and_not_who_brings_it() -> None:
+def test_origin_limit_is_charged_to_the_origin_not_the_sender() -> None:
     catalog = Catalog(CLUSTER, CatalogLimits(records_per_origin=2))
     catalog.add_certificate(ALICE.notary.certificate)
     admission = Admission(catalog)
@@ -115,7 +115,7 @@ def test_who_publishes_too_much_is_named_and_not_who_brings_it() -> None:
     ] * 4
 
 
-def test_a_record_waits_for_the_certificate_of_its_signer_and_asks_again_when_told_again() -> None:
+def test_record_waits_for_certificate_and_requests_it_from_each_sender() -> None:
     admission, catalog = door()
     record = ALICE.record(manifest_of(1))
     for bringer in (BRINGER, peer(8)):
@@ -128,7 +128,7 @@ def test_a_record_waits_for_the_certificate_of_its_signer_and_asks_again_when_to
     assert admission.waiting() == 0
 
 
-def test_invented_signers_cannot_keep_out_what_is_true() -> None:
+def test_unknown_signers_cannot_crowd_out_valid_records() -> None:
     admission, catalog = door(ALICE)
     for number in range(5000):
         signer = number.to_bytes(16)
@@ -144,7 +144,7 @@ def test_invented_signers_cannot_keep_out_what_is_true() -> None:
     assert catalog.get(waits.key) == waits
 
 
-def test_an_origin_that_signs_two_records_with_one_sequence_is_told_and_one_is_kept_everywhere() -> None:
+def test_equivocation_is_reported_and_resolved_deterministically() -> None:
     one, two = (ALICE.record(manifest_of(1, seed)) for seed in ("x", "y"))
     kept = []
     for order in ((one, two), (two, one)):
@@ -155,13 +155,13 @@ def test_an_origin_that_signs_two_records_with_one_sequence_is_told_and_one_is_k
                 told += admitted.effects
         assert told == [Tell(OriginEquivocated(one.key.text, 1))]
         kept.append(catalog.get(one.key))
-        # Both are known from now on: neither is checked again.
+        # Both records are now known, so neither is verified again.
         assert len(admission.offer((one.packed, two.packed), BRINGER).known) == 2
     assert kept[0] == kept[1]
 
 
 @given(st.integers())
-def test_the_same_records_in_every_order_give_one_catalog(seed: int) -> None:
+def test_catalog_is_independent_of_arrival_order(seed: int) -> None:
     rng = Random(seed)
     records: list[Record] = [
         origin.record(manifest_of(1, f"{twin}"), name, sequence=sequence)

@@ -1,4 +1,4 @@
-"""Do two catalogs end up equal, and do equal ones stay silent?"""
+"""Anti-entropy: two catalogs converge, and equal catalogs cause no further tree walks."""
 
 from random import Random
 
@@ -41,7 +41,7 @@ class Side:
         self.late: list[bytes] = []
 
     def take(self, message: Certificates | Records) -> None:
-        """Admission, with free signatures."""
+        """Admit certificates and records without checking signatures."""
         if isinstance(message, Certificates):
             for der in message.certificates:
                 self.catalog.add_certificate(AUTHORITY.read(der))
@@ -52,7 +52,7 @@ class Side:
 
 
 def talk(alice: Side, bob: Side, start: list[tuple[Side, Out]], now: float) -> int:
-    """Deliver all that is said until nobody has a word left; return how many messages it took."""
+    """Deliver messages until none is left, and return how many were delivered."""
     queue = [(side, effect) for side, out in start for effect in out]
     for count in range(3000):
         if not queue:
@@ -71,7 +71,7 @@ NUMBERS = st.lists(st.integers(0, len(RECORDS) - 1), max_size=20)
 
 
 @given(NUMBERS, NUMBERS, st.integers())
-def test_two_catalogs_become_equal_in_a_few_seconds_and_then_nothing_is_said(
+def test_catalogs_converge_and_then_stop_walking(
     mine: list[int], theirs: list[int], seed: int
 ) -> None:
     alice, bob = Side(seed, mine, [0, 1, 2]), Side(seed + 1, theirs, [2])
@@ -99,7 +99,7 @@ def test_two_catalogs_become_equal_in_a_few_seconds_and_then_nothing_is_said(
     assert bob.machine.exchanges
 
 
-def test_a_difference_that_rumors_settle_is_not_walked() -> None:
+def test_difference_resolved_by_rumors_starts_no_walk() -> None:
     side = Side(1, [0], [0])
     side.machine.link_opened(B, 0.0)
     side.machine.heard_root(B, b"another!", 0.0)
@@ -108,7 +108,7 @@ def test_a_difference_that_rumors_settle_is_not_walked() -> None:
     assert side.machine.walks == 0
 
 
-def test_a_partner_that_differs_and_is_not_linked_is_dialled_not_too_often() -> None:
+def test_dials_to_unlinked_differing_partner_are_rate_limited() -> None:
     side = Side(1, [0], [0])
     side.machine.heard_root(B, b"another!", 0.0)
     asked, now = 0, 0.0
@@ -119,7 +119,7 @@ def test_a_partner_that_differs_and_is_not_linked_is_dialled_not_too_often() -> 
     assert 3 <= asked <= 6
 
 
-def test_a_partner_that_says_nonsense_ends_the_walk_at_once() -> None:
+def test_malformed_step_aborts_the_walk() -> None:
     side = Side(1, [0], [0])
     side.machine.link_opened(B, 0.0)
     side.machine.heard_root(B, b"another!", 0.0)
@@ -133,7 +133,7 @@ def test_a_partner_that_says_nonsense_ends_the_walk_at_once() -> None:
     assert side.machine.wake(3.0) != [], "others, or it again, may be walked with"
 
 
-def test_a_partner_that_keeps_a_walk_open_for_ever_is_left() -> None:
+def test_endless_walk_times_out() -> None:
     side = Side(1, [0], [0])
     side.machine.link_opened(B, 0.0)
     side.machine.heard_root(B, b"another!", 0.0)
@@ -158,7 +158,7 @@ def test_a_broken_link_ends_its_walk() -> None:
     assert side.machine._walking is None
 
 
-def test_two_that_differ_tell_each_other_once() -> None:
+def test_differing_roots_are_exchanged_once() -> None:
     alice, bob = Side(1, [0], [0, 1]), Side(2, [], [0, 1])
     for side, other in ((alice, B), (bob, A)):
         side.machine.link_opened(other, 0.0)
@@ -168,7 +168,7 @@ def test_two_that_differ_tell_each_other_once() -> None:
     assert bob.machine.receive(root, A, ON, 0.2) == []
 
 
-def test_a_member_that_walks_without_end_is_answered_with_its_share_and_others_as_ever() -> None:
+def test_walk_requests_are_rate_limited_per_member() -> None:
     side = Side(1, list(range(len(RECORDS))), [0, 1, 2])
     settings = AntiEntropySettings(units_each_second=100.0, units_at_once=5000.0)
     machine = AntiEntropy(settings, side.catalog, Random(1), 0.0)
@@ -186,12 +186,12 @@ def test_a_member_that_walks_without_end_is_answered_with_its_share_and_others_a
     assert is_answered(peer(3), 0.0) and machine.receive(wanted, peer(3), ON, 0.0) != []
     answered = [is_answered(B, tick / 10) for tick in range(1000)]
     assert 200 < sum(answered) < 500, "for a hundred seconds"
-    # In long stretches: beginnings of walks, one at a time, would find nothing.
+    # Replies come in long runs: a walk that only ever got its first step answered would find nothing.
     assert max(map(len, "".join("y" if each else "n" for each in answered).split("n"))) > 80
     assert machine.receive(wanted, B, ON, 160.0) != []
 
 
-def test_who_differs_and_has_a_link_is_compared_with_when_that_has_lasted_and_not_sooner() -> None:
+def test_walk_starts_only_after_the_settle_delay() -> None:
     side, settings = Side(1, [0], [0]), AntiEntropySettings()
     side.machine.link_opened(A, 0.0)
     before = side.machine.next_wakeup()
@@ -202,7 +202,7 @@ def test_who_differs_and_has_a_link_is_compared_with_when_that_has_lasted_and_no
     assert side.machine.next_wakeup() == 0.1 + settings.settle
 
 
-def test_who_differed_and_agrees_again_is_not_compared_with() -> None:
+def test_walk_is_cancelled_when_roots_agree_again() -> None:
     side = Side(1, [0], [0])
     side.machine.link_opened(A, 0.0)
     before, root = side.machine.next_wakeup(), side.catalog.root

@@ -1,4 +1,4 @@
-"""Which number does a publication get, and when may it go out?"""
+"""Authorship: which sequence a publication gets, and when it may be announced."""
 
 from dataclasses import replace
 
@@ -14,7 +14,7 @@ CONTENT = manifest_of(2)
 
 
 class Desk:
-    """An author whose disk answers when told to."""
+    """An author whose disk writes complete only when the test calls `persist`."""
 
     def __init__(self, fresh: bool = False, limits: CatalogLimits | None = None) -> None:
         self.origin = Origin()
@@ -38,7 +38,7 @@ class Desk:
         return Draft(ticket, "models", name, content.size, content.chunk_size, content.root, {"quality": 0.5})
 
     def persist(self, out: Out) -> tuple[Record, Out]:
-        """The record is on disk and in the catalog."""
+        """Complete the pending write and add the record to the catalog."""
         record = next(effect.record for effect in out if isinstance(effect, Persist))
         assert self.author.record_persisted(record) is not None
         self.catalog.admit(record)
@@ -46,7 +46,7 @@ class Desk:
         return record, self.author.next_after(record.key)
 
 
-def test_a_sequence_is_on_disk_before_the_next_is_given() -> None:
+def test_sequence_is_persisted_before_the_next_is_assigned() -> None:
     desk = Desk()
     first = desk.author.publish(desk.draft(1, "a"), 0.0)
     assert desk.author.publish(desk.draft(2, "b"), 0.0) == []
@@ -64,7 +64,7 @@ def test_unchanged_content_and_metadata_give_the_known_record() -> None:
     assert isinstance(desk.author.publish(desk.draft(3), 0.0)[0], Persist), "the copy was lost: a new version"
 
 
-def test_a_disk_that_does_not_take_the_record_refuses_the_publication_and_the_number_is_free() -> None:
+def test_failed_write_refuses_publication_and_frees_the_sequence() -> None:
     desk = Desk()
     out = desk.author.publish(desk.draft(1), 0.0)
     assert isinstance(out[0], Persist)
@@ -73,7 +73,7 @@ def test_a_disk_that_does_not_take_the_record_refuses_the_publication_and_the_nu
     assert desk.persist(desk.author.publish(desk.draft(2), 0.0))[0].sequence == 1
 
 
-def test_what_no_member_would_admit_is_refused_and_the_next_goes_on() -> None:
+def test_invalid_draft_is_refused_and_dequeued() -> None:
     desk = Desk()
     bad = Draft(1, "models", "../x", 1, 65536, CONTENT.root, {})
     out = desk.author.publish(bad, 0.0)
@@ -81,7 +81,7 @@ def test_what_no_member_would_admit_is_refused_and_the_next_goes_on() -> None:
     assert desk.author._queues == {}
 
 
-def test_an_origin_with_as_many_artifacts_as_it_may_have_hears_it_before_anything_is_displaced() -> None:
+def test_origin_at_its_artifact_limit_cannot_publish_new_names() -> None:
     desk = Desk(limits=CatalogLimits(records_per_origin=1))
     desk.persist(desk.author.publish(desk.draft(1, name="one"), 0.0))
     out = desk.author.publish(desk.draft(2, name="two"), 0.0)
@@ -100,7 +100,7 @@ def test_a_fresh_store_waits_for_one_exchange_and_publishes_above_what_it_saw() 
     assert desk.author.next_wakeup() == NEVER
 
 
-def test_a_fresh_store_that_is_alone_waits_ten_seconds_and_in_bad_company_a_minute() -> None:
+def test_fresh_store_waits_10_seconds_alone_and_60_without_an_exchange() -> None:
     for alone, until in ((True, 10.0), (False, 60.0)):
         desk = Desk(fresh=True)
         desk.alone = alone
@@ -116,7 +116,7 @@ def test_a_fresh_store_that_is_alone_waits_ten_seconds_and_in_bad_company_a_minu
         assert isinstance(out[0], Persist)
 
 
-def test_what_a_lost_disk_had_published_turns_up_later_and_ours_goes_above_it() -> None:
+def test_record_from_a_lost_disk_is_superseded_by_republishing() -> None:
     desk = Desk()
     ours, _ = desk.persist(desk.author.publish(desk.draft(1), 0.0))
     old = Origin(store=b"the lost").record(manifest_of(9, "old"), "m.pth", "models", sequence=7)
@@ -127,23 +127,23 @@ def test_what_a_lost_disk_had_published_turns_up_later_and_ours_goes_above_it() 
     assert desk.author.met(old, None, 6.0) == []
 
 
-def test_what_a_copy_of_our_disk_signs_with_older_credentials_does_not_stand() -> None:
+def test_record_signed_with_another_certificate_of_ours_is_superseded() -> None:
     desk = Desk()
     ours, _ = desk.persist(desk.author.publish(desk.draft(1), 0.0))
     other = Origin()
     other.notary = other.authority.enroll("alice", generation=2)
-    # The same name and the same store, but not the certificate of today.
+    # Same name and store, but not our current certificate.
     stolen = other.record(manifest_of(9, "evil"), "m.pth", "models", sequence=7)
     desk.catalog.add_certificate(other.notary.certificate)
     desk.catalog.admit(stolen)
     again, _ = desk.persist(desk.author.met(stolen, ours, 5.0))
     assert (again.sequence, again.root) == (8, ours.root)
-    # A backup of our own disk was restored: what the later one had published is newer.
+    # Our disk was restored from a backup, so a record published after the backup is rightly newer.
     newer = desk.origin.record(manifest_of(9, "newer"), "m.pth", "models", sequence=9)
     assert desk.author.met(newer, again, 6.0) == []
 
 
-def test_the_last_number_ends_no_name_unless_the_last_stamp_is_taken_too() -> None:
+def test_publishing_continues_at_max_sequence_until_stamps_run_out() -> None:
     desk = Desk()
     last = {"name": "m.pth", "kind": "models", "sequence": MAX_SEQUENCE}
     desk.catalog.admit(desk.origin.record(manifest_of(2, "a"), **last))

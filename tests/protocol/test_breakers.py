@@ -1,4 +1,4 @@
-"""Does a breaker open in time, heal in any case, and leave everybody else alone?"""
+"""Circuit breakers: they open after repeated failures, always allow a retry, and affect only one route."""
 
 from random import Random
 
@@ -48,7 +48,7 @@ def state(machine: Breakers, now: float, route: str = BY_DIALLING) -> str:
     return found[0] if found else "closed"
 
 
-def test_five_failures_in_a_row_open_it_for_about_a_minute() -> None:
+def test_five_consecutive_failures_open_breaker_for_about_a_minute() -> None:
     machine = breakers()
     assert fail(machine, 4, 0.0) == []
     assert machine.held_until(BOB, BY_DIALLING, 0.0) == -NEVER
@@ -59,7 +59,7 @@ def test_five_failures_in_a_row_open_it_for_about_a_minute() -> None:
     assert machine.held_until(BOB, BY_DIALLING, 2.0) == pytest.approx(1.0 + told.event.seconds)
 
 
-def test_a_success_in_between_begins_the_count_anew() -> None:
+def test_success_resets_the_failure_count() -> None:
     machine = breakers()
     for _ in range(10):
         assert fail(machine, 4, 0.0) == []
@@ -67,7 +67,7 @@ def test_a_success_in_between_begins_the_count_anew() -> None:
     assert machine.views(0.0) == ()
 
 
-def test_each_failed_trial_doubles_the_time_up_to_ten_minutes() -> None:
+def test_failed_trial_doubles_backoff_up_to_ten_minutes() -> None:
     machine = breakers()
     now, lengths = 0.0, []
     fail(machine, 5, now)
@@ -83,7 +83,7 @@ def test_each_failed_trial_doubles_the_time_up_to_ten_minutes() -> None:
     assert len(set(lengths)) == len(lengths), "jitter"
 
 
-def test_one_success_closes_it_and_the_next_time_begins_with_a_minute() -> None:
+def test_success_closes_breaker_and_resets_backoff() -> None:
     machine = breakers()
     fail(machine, 5, 0.0)
     fail(machine, 1, 100.0)
@@ -93,7 +93,7 @@ def test_one_success_closes_it_and_the_next_time_begins_with_a_minute() -> None:
     assert machine.held_until(BOB, BY_DIALLING, 200.0) <= 266.0
 
 
-def test_half_open_lets_one_trial_through_until_it_has_an_outcome() -> None:
+def test_half_open_breaker_allows_one_trial_at_a_time() -> None:
     machine = breakers()
     fail(machine, 5, 0.0)
     now = machine.held_until(BOB, BY_DIALLING, 0.0)
@@ -107,7 +107,7 @@ def test_half_open_lets_one_trial_through_until_it_has_an_outcome() -> None:
     assert machine.held_until(BOB, BY_DIALLING, late) <= late, "a trial that nobody answers for is over"
 
 
-def test_evidence_that_the_peer_is_back_lets_a_trial_through_at_once() -> None:
+def test_reachable_peer_gets_an_immediate_trial() -> None:
     machine = breakers()
     fail(machine, 5, 0.0)
     fail(machine, 5, 0.0, BY_ASKING)
@@ -118,7 +118,7 @@ def test_evidence_that_the_peer_is_back_lets_a_trial_through_at_once() -> None:
     assert machine.wake(1.0) == [NeedLink(BOB)]
 
 
-def test_evidence_before_it_opened_is_none() -> None:
+def test_reachability_does_not_reset_a_closed_breaker() -> None:
     machine = breakers()
     fail(machine, 4, 0.0)
     assert machine.reachable(BOB, 0.0) is False
@@ -134,7 +134,7 @@ def test_routes_and_peers_are_independent() -> None:
     assert state(machine, 0.0, BY_ASKING) == "closed"
 
 
-def test_when_its_time_is_over_a_link_is_tried_although_nobody_needs_one() -> None:
+def test_link_is_retried_after_backoff_even_if_unneeded() -> None:
     machine = breakers()
     fail(machine, 5, 0.0)
     due = machine.next_wakeup()
@@ -142,7 +142,7 @@ def test_when_its_time_is_over_a_link_is_tried_although_nobody_needs_one() -> No
     assert machine.wake(due) == [NeedLink(BOB)]
 
 
-def test_what_nobody_uses_any_more_is_forgotten() -> None:
+def test_unused_breaker_is_removed() -> None:
     machine = breakers()
     fail(machine, 5, 0.0, BY_ASKING)
     for _ in range(3):
@@ -159,7 +159,7 @@ def test_a_dead_member_has_no_breaker() -> None:
 
 
 class Asking:
-    """A puller whose questions obey breakers, as a whole peer arranges it."""
+    """A `Puller` whose requests go through circuit breakers, as in a full peer."""
 
     def __init__(self) -> None:
         self.machine = breakers()
@@ -170,7 +170,7 @@ class Asking:
         self.puller.want(self.record, BOB)
 
     def heed(self) -> None:
-        """Give what the transfer says of routes to the breakers."""
+        """Pass the transfer's route successes and failures to the breakers."""
         for effect in self.puller.log:
             if isinstance(effect, RouteFailed):
                 self.machine.failed(effect.peer, effect.route, effect.reason, self.puller.now)
@@ -185,7 +185,7 @@ class Asking:
         self.puller.link(BOB)
 
 
-def test_a_holder_whose_links_break_before_anything_comes_is_not_asked_for_a_while_and_then_once() -> None:
+def test_links_that_break_without_data_open_the_request_breaker() -> None:
     asking = Asking()
     puller = asking.puller
     for _ in range(5):
@@ -207,7 +207,7 @@ def test_a_holder_whose_links_break_before_anything_comes_is_not_asked_for_a_whi
     assert len({request for _, request, _ in puller.asked()}) > 1, "and all the rest"
 
 
-def test_a_link_that_brought_something_before_it_broke_is_no_failure() -> None:
+def test_link_that_delivered_data_before_breaking_is_not_a_failure() -> None:
     asking = Asking()
     for _ in range(20):
         _, request, index = asking.puller.asked()[0]
@@ -216,7 +216,7 @@ def test_a_link_that_brought_something_before_it_broke_is_no_failure() -> None:
     assert asking.machine.views(0.0) == ()
 
 
-def test_a_holder_that_says_nothing_for_long_is_not_asked_more_but_its_late_answer_counts() -> None:
+def test_silent_holder_opens_breaker_and_late_reply_closes_it() -> None:
     asking = Asking()
     puller = asking.puller
     _, request, index = puller.asked()[0]
@@ -229,7 +229,7 @@ def test_a_holder_that_says_nothing_for_long_is_not_asked_more_but_its_late_answ
     assert state(asking.machine, puller.now, BY_ASKING) == "closed"
 
 
-def test_a_holder_that_is_only_slow_has_no_breaker() -> None:
+def test_slow_holder_does_not_open_breaker() -> None:
     asking = Asking()
     for _ in range(20):
         asking.puller.transfer.heard(BOB, asking.puller.now + 5.0)
@@ -239,7 +239,7 @@ def test_a_holder_that_is_only_slow_has_no_breaker() -> None:
 
 
 @pytest.mark.parametrize("about", ["n0", "n1"])
-def test_whoever_is_told_that_a_node_recovered_waits_for_no_breaker(about: str) -> None:
+def test_node_recovered_signal_bypasses_the_breaker(about: str) -> None:
     world = World([PeerSpec("n0"), PeerSpec("n1"), PeerSpec("n2")], seed=1)
     world.plan([Partition(1.0, (0,), (1,), seconds=500.0)])
     world.start()
@@ -252,7 +252,7 @@ def test_whoever_is_told_that_a_node_recovered_waits_for_no_breaker(about: str) 
     assert any(isinstance(effect, Dial) and effect.peer == n0 for effect in out), "it is dialled at once"
 
 
-def test_a_peer_that_nobody_but_us_fails_to_reach_is_told_of_and_healed_the_moment_it_answers() -> None:
+def test_one_sided_partition_opens_breaker_and_healing_closes_it() -> None:
     takes_nothing = RuleSettings(want=(), copies=1)
     world = World([PeerSpec("n0"), PeerSpec("n1"), PeerSpec("n2", rules=takes_nothing)], seed=1)
     world.plan([Partition(1.0, (0,), (1,), seconds=110.0)])
@@ -281,7 +281,7 @@ def test_a_peer_that_nobody_but_us_fails_to_reach_is_told_of_and_healed_the_mome
         st.tuples(st.sampled_from(["fail", "work", "back", "try", "wait"]), st.floats(0, 400)), max_size=60
     )
 )
-def test_whatever_happens_it_lets_a_trial_through_within_eleven_minutes(
+def test_trial_is_always_allowed_within_eleven_minutes(
     steps: list[tuple[str, float]],
 ) -> None:
     machine, now = breakers(), 0.0
@@ -300,7 +300,7 @@ def test_whatever_happens_it_lets_a_trial_through_within_eleven_minutes(
         assert machine.held_until(BOB, BY_DIALLING, now) <= now + 660.0
 
 
-def test_whoever_is_behind_an_open_breaker_is_not_dialled_until_it_lets_a_trial_through() -> None:
+def test_open_breaker_delays_dialing_until_the_trial() -> None:
     machine = breakers()
     dialing = Dialing(
         LinkSettings(),
@@ -318,7 +318,7 @@ def test_whoever_is_behind_an_open_breaker_is_not_dialled_until_it_lets_a_trial_
     assert dialing.wake(until) == [Dial(Address("127.0.0.1", 1), BOB)]
 
 
-def test_who_lacks_only_a_bulk_connection_can_be_asked() -> None:
+def test_open_bulk_breaker_does_not_block_requests() -> None:
     machine = breakers(failures=1)
     machine.failed(BOB, BY_BULK, "reset", 0.0)
     assert machine.open_for(BOB, 1.0) is None
@@ -327,11 +327,11 @@ def test_who_lacks_only_a_bulk_connection_can_be_asked() -> None:
     assert found is not None and found.reason == "timed out"
 
 
-def test_who_waits_for_it_badly_may_try_soon_after_the_last_failure_however_long_it_is_open() -> None:
+def test_urgent_caller_may_retry_before_the_backoff_ends() -> None:
     machine = breakers()
     fail(machine, 5, 0.0)
     until = machine.held_until(BOB, BY_DIALLING, 1.0)
     assert until > 50.0 and machine.held_until(BOB, BY_DIALLING, 1.0, 40.0) == 40.0
-    fail(machine, 1, 45.0)  # such a try: it does not keep others longer from it
+    fail(machine, 1, 45.0)  # A failed early retry does not extend the backoff for other callers.
     assert machine.held_until(BOB, BY_DIALLING, 46.0) == until
     assert machine.held_until(BOB, BY_DIALLING, 46.0, 40.0) == min(until, 85.0)

@@ -1,4 +1,4 @@
-"""How many bytes may still leave today?"""
+"""Daily and monthly send budgets."""
 
 from datetime import date
 
@@ -13,7 +13,7 @@ def day(text: str) -> int:
     return (date.fromisoformat(text) - date(1970, 1, 1)).days
 
 
-def test_a_day_and_a_month_are_counted_apart() -> None:
+def test_daily_and_monthly_budgets_are_counted_separately() -> None:
     budget = Budget(send_bytes_per_day=100, send_bytes_per_month=250)
     spent = Spent()
     rests = []
@@ -25,15 +25,15 @@ def test_a_day_and_a_month_are_counted_apart() -> None:
     assert spent == Spent(day("2026-02-01"), 100, 100)
 
 
-def test_without_a_budget_everything_may_leave() -> None:
+def test_no_budget_means_unlimited() -> None:
     assert left(Budget(), Spent(5, 10**15, 10**15), 5) is None
 
 
-def test_more_than_the_budget_leaves_nothing_and_never_less_than_nothing() -> None:
+def test_remaining_budget_is_never_negative() -> None:
     assert left(Budget(send_bytes_per_day=10), spend(Spent(), 25, 100), 100) == 0
 
 
-def test_a_clock_that_goes_back_gives_nothing_back() -> None:
+def test_clock_going_back_does_not_refund_budget() -> None:
     spent = spend(Spent(), 80, day("2026-03-02"))
     assert turn_page(spent, day("2026-02-27")) is spent
     assert left(Budget(send_bytes_per_day=100), spent, day("2026-02-27")) == 20
@@ -45,18 +45,18 @@ def test_the_same_month_of_another_year_is_another_month() -> None:
 
 
 @pytest.mark.parametrize("wild", [-(10**12), 10**12])
-def test_a_wild_day_stops_nobody(wild: int) -> None:
+def test_out_of_range_day_is_tolerated(wild: int) -> None:
     assert spend(Spent(), 5, wild).today == 5
 
 
-def test_a_crash_forgives_no_more_than_a_small_part_of_a_small_budget() -> None:
+def test_spending_is_persisted_often_for_a_small_budget() -> None:
     account = Account(Budget(send_bytes_per_day=6400), Spent())
     account.day_changed(100)
     written = [account.take(60), account.take(60), account.take(60)]
     assert written == [[], [PersistSpent(Spent(100, 120, 120))], []]
 
 
-def test_a_clock_that_was_far_ahead_once_does_not_end_all_days() -> None:
+def test_budget_resets_again_after_clock_was_far_ahead() -> None:
     account = Account(Budget(send_bytes_per_day=100), Spent())
     account.day_changed(50_000)
     account.take(100)

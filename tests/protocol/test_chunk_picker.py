@@ -1,4 +1,4 @@
-"""Is the rarest chunk found, and are sets of bits sets?"""
+"""Chunk bitsets and rarest-first selection."""
 
 from collections import Counter
 from random import Random
@@ -30,14 +30,14 @@ CHUNKS = st.integers(0, 3).flatmap(
 
 
 @given(CHUNKS)
-def test_a_set_keeps_its_members(chunks: set[int]) -> None:
+def test_bitset_round_trip(chunks: set[int]) -> None:
     as_int = sum(1 << index for index in chunks)
     assert set_of(sorted(chunks)) == as_int
     assert list(bits_of(as_int)) == sorted(chunks)
 
 
 @given(st.lists(st.integers(0, 300), max_size=40))
-def test_a_set_is_made_of_chunks_in_any_order_and_said_twice(chunks: list[int]) -> None:
+def test_bitset_accepts_unordered_and_duplicate_chunks(chunks: list[int]) -> None:
     assert set(bits_of(set_of(chunks))) == set(chunks)
 
 
@@ -47,7 +47,7 @@ def test_without_is_the_difference(chunks: set[int], others: set[int]) -> None:
 
 
 @given(CHUNKS, CHUNKS, st.lists(st.integers(0, COUNT - 1), max_size=30))
-def test_a_growing_set_agrees_with_a_plain_one(start: set[int], more: set[int], added: list[int]) -> None:
+def test_chunk_set_matches_builtin_set(start: set[int], more: set[int], added: list[int]) -> None:
     chunks = ChunkSet(COUNT, set_of(sorted(start)))
     chunks.add_all(set_of(sorted(more)))
     for index in added:
@@ -75,7 +75,7 @@ def test_the_rarest_are_those_with_the_fewest_holders(holders: list[set[int]], d
 
 
 @given(CHUNKS, st.integers(0, 80), st.integers())
-def test_a_pick_goes_up_from_a_random_place_and_wraps_around(chunks: set[int], limit: int, seed: int) -> None:
+def test_pick_ascends_from_random_index_and_wraps_around(chunks: set[int], limit: int, seed: int) -> None:
     start = Random(seed).getrandbits(32) * COUNT >> 32
     expected = sorted(chunks, key=lambda index: (index < start, index))[:limit]
     assert pick(set_of(sorted(chunks)), COUNT, limit, Random(seed)) == expected
@@ -89,6 +89,6 @@ def test_every_chunk_may_be_picked_first() -> None:
 
 
 @given(st.integers(0, 300), st.integers(1, 12))
-def test_every_nth_chunk_is_a_share_and_the_shares_are_all(count: int, step: int) -> None:
+def test_strided_shares_partition_all_chunks(count: int, step: int) -> None:
     shares = [set(bits_of(every(count, step, first))) for first in range(step)]
     assert shares == [set(range(first, count, step)) for first in range(step)]

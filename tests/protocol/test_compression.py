@@ -1,4 +1,4 @@
-"""Who gets chunks compressed, what is asked for as a patch, and do limits count what travels?"""
+"""Chunk compression and deltas: when they are used, and that rate limits count bytes on the wire."""
 
 from random import Random
 
@@ -29,7 +29,7 @@ NEW = Manifest(
 RECORD = Origin().record(NEW)
 
 
-# --- giving ----------------------------------------------------------------------------------
+# --- upload ---------------------------------------------------------------------------------------
 
 
 def serving(rate: float | None = None, **more) -> Serving:
@@ -51,7 +51,7 @@ def ask(
     return machine.receive(wanted, A, LinkId(1), 0.0)
 
 
-def test_chunks_are_compressed_for_those_who_can_open_them() -> None:
+def test_chunks_are_compressed_only_on_request() -> None:
     bases = OLD.chunk_hash(0) + bytes(HASH_BYTES)
     machine = serving()
     first, *more = granted(ask(machine, 1, (0, 101), True, bases))
@@ -61,8 +61,8 @@ def test_chunks_are_compressed_for_those_who_can_open_them() -> None:
     assert not any(sent.compress for sent in granted(ask(serving(), 1, (0, 101), False)))
 
 
-def test_a_limit_counts_what_travels() -> None:
-    """With a limit of a chunk a second and chunks that shrink to a tenth, ten leave in a second."""
+def test_send_limit_counts_compressed_bytes() -> None:
+    """At a limit of one chunk per second and 10:1 compression, ten chunks are sent per second."""
     machine = serving(rate=float(CHUNK))
     waiting, now, left = granted(ask(machine, 1, tuple(range(60)), True)), 0.0, 0
     while now < 5.0:
@@ -75,14 +75,14 @@ def test_a_limit_counts_what_travels() -> None:
     assert machine.chunk_bytes_not_sent == left * (CHUNK - CHUNK // 10)
 
 
-def test_pages_come_with_what_the_asker_has() -> None:
+def test_page_reply_uses_the_requesters_delta_bases() -> None:
     wanted = GetPages(7, RECORD.root, (0, 0), (0, 1), bytes(HASH_BYTES) + OLD.root)
     [effect] = serving().receive(wanted, A, LinkId(1), 0.0)
     assert effect == SendPages(A, 7, RECORD.root, ((0, 0), (0, 1)), (b"", OLD.root))
 
 
 def tries(machine: Compression, share: float, count: int, rate: float = 0.0, has_base: bool = False) -> int:
-    """Send chunks one after the other; return how many were compressed."""
+    """Send `count` chunks in sequence and return how many were compressed."""
     done = 0
     for index in range(count):
         key = (A, 1, index)
@@ -92,15 +92,15 @@ def tries(machine: Compression, share: float, count: int, rate: float = 0.0, has
     return done
 
 
-def test_what_does_not_shrink_is_tried_once_in_a_while() -> None:
+def test_incompressible_data_is_retried_rarely() -> None:
     machine = Compression()
     assert tries(machine, 1.0, 1000) == 6
-    # An older version helps where compression alone does not, and the other way round.
+    # Deltas and plain compression back off separately, because either can work where the other fails.
     assert tries(machine, 0.02, 100, has_base=True) == 100
     assert tries(machine, 1.0, 10) == 0
 
 
-def test_a_chunk_that_does_not_shrink_among_others_that_do_stops_nothing() -> None:
+def test_one_incompressible_chunk_does_not_stop_compression() -> None:
     compression = Compression()
     for index, sent in enumerate((CHUNK // 50, CHUNK, CHUNK // 50)):
         compress, _ = compression.grant((A, 1, index), RECORD.root, CHUNK, True, True, 0.0)
@@ -108,12 +108,12 @@ def test_a_chunk_that_does_not_shrink_among_others_that_do_stops_nothing() -> No
         compression.left((A, 1, index), sent)
 
 
-def test_a_line_that_is_faster_than_we_are_gets_whole_chunks() -> None:
+def test_link_faster_than_the_compressor_gets_raw_chunks() -> None:
     assert tries(Compression(), 0.1, 100, rate=0.9 * FASTER_THAN_US) == 100
     assert tries(Compression(), 0.1, 100, rate=1.1 * FASTER_THAN_US) == 0
 
 
-def test_a_line_is_measured_by_how_long_it_takes_what_we_send() -> None:
+def test_link_speed_is_measured_from_send_time() -> None:
     machine = serving()
     chunks = granted(ask(machine, 1, tuple(range(64)), False)) + granted(
         ask(machine, 2, tuple(range(64)), False)
@@ -133,13 +133,13 @@ def least_gain_of(machine: Serving) -> float:
     return chunk.least_gain
 
 
-def test_small_gains_are_taken_only_where_bytes_are_known_to_be_dear() -> None:
+def test_small_gains_are_accepted_only_on_slow_or_metered_links() -> None:
     assert least_gain_of(serving()) == least_gain_of(serving(rate=2 * SLOW_LINE)) == approx(1 / 3)
     assert least_gain_of(serving(rate=SLOW_LINE / 2)) == 0
     assert least_gain_of(serving(budget=Budget(send_bytes_per_day=10**12))) == 0
 
 
-def test_a_slow_line_shows_within_a_second_unless_our_processors_are_short() -> None:
+def test_slow_link_is_detected_within_a_second_unless_cpu_bound() -> None:
     for slack, expected in ((0.0, 0.0), (0.5, 1 / 3)):
         lag = Lag()
         lag.slack = slack
@@ -150,13 +150,13 @@ def test_a_slow_line_shows_within_a_second_unless_our_processors_are_short() -> 
         assert least_gain_of(machine) == approx(expected)
 
 
-def test_a_fast_line_is_believed_also_while_our_processors_are_short() -> None:
+def test_fast_link_measurement_counts_even_when_cpu_bound() -> None:
     line = Line()
     line.moved(2**24, 2**24 / (4 * SLOW_LINE), 0.1, lagging=True)
     assert line.rate == approx(4 * SLOW_LINE)
 
 
-def test_patches_go_on_soon_after_a_layer_that_is_all_new() -> None:
+def test_deltas_resume_soon_after_a_fully_changed_layer() -> None:
     machine, together = Compression(), [(B, 1, index) for index in range(8)]
     for key in together:
         machine.grant(key, b"root", CHUNK, True, True, 0.0)
@@ -166,18 +166,18 @@ def test_patches_go_on_soon_after_a_layer_that_is_all_new() -> None:
     assert tries(Compression(), 1.0, 100, has_base=True) <= 7, "if all is new, few are tried"
 
 
-def test_what_gains_too_little_for_a_fast_line_is_still_compressed_for_a_slow_one() -> None:
+def test_gain_too_small_for_fast_link_is_still_used_on_slow_link() -> None:
     machine = Compression()
     machine.grant((B, 1, 0), b"root", CHUNK, True, False, 0.0, 1 / 3)
     machine.left((B, 1, 0), CHUNK)
     assert tries(machine, 0.8, 10) == 10
 
 
-# --- taking -----------------------------------------------------------------------------------
+# --- download -------------------------------------------------------------------------------------
 
 
 def pulling() -> Puller:
-    """A puller that has the old version and asks A, which can compress, and B, which cannot."""
+    """Return a puller that has the old version and links to A (can compress) and B (cannot)."""
     puller = Puller()
     puller.rules.compresses = lambda one: one == A  # type: ignore[method-assign]
     puller.bases[RECORD.root] = OLD
@@ -185,7 +185,7 @@ def pulling() -> Puller:
     return puller
 
 
-def test_of_a_changed_manifest_only_changes_travel() -> None:
+def test_changed_manifest_is_sent_as_delta() -> None:
     puller = pulling()
     puller.want(RECORD, A)
     [question] = puller.sent(GetPages)
@@ -198,7 +198,7 @@ def test_of_a_changed_manifest_only_changes_travel() -> None:
     assert puller.pull.manifest == NEW
 
 
-def test_false_changes_of_a_page_count_as_a_false_page() -> None:
+def test_invalid_page_delta_counts_as_invalid_page() -> None:
     puller = pulling()
     puller.want(RECORD, A, B)
     question = puller.sent(GetPages)[0]
@@ -210,10 +210,10 @@ def test_false_changes_of_a_page_count_as_a_false_page() -> None:
 
 def have_manifest(puller: Puller) -> None:
     puller.manifests[RECORD.root] = NEW
-    puller.elsewhere[RECORD.root] = ((1 << 100) - 1) ^ ((1 << 10) - 1)  # what did not change
+    puller.elsewhere[RECORD.root] = ((1 << 100) - 1) ^ ((1 << 10) - 1)  # unchanged chunks
 
 
-def test_patches_are_asked_only_of_those_who_can_make_them() -> None:
+def test_deltas_are_requested_only_from_capable_peers() -> None:
     for giver in (A, B):
         puller = pulling()
         have_manifest(puller)
@@ -225,7 +225,7 @@ def test_patches_are_asked_only_of_those_who_can_make_them() -> None:
         assert wanted.bases == (b"".join(hashes) if giver == A else b"")
 
 
-def test_a_shorter_body_is_taken_only_where_it_was_asked_for_so() -> None:
+def test_compressed_body_is_accepted_only_if_requested() -> None:
     for able in (True, False):
         puller = pulling()
         puller.rules.compresses = lambda one, able=able: able  # type: ignore[misc, method-assign]
@@ -237,7 +237,7 @@ def test_a_shorter_body_is_taken_only_where_it_was_asked_for_so() -> None:
         assert puller.transfer.scheduler.sources[A].strikes == (0 if able else 1)
 
 
-def test_a_limit_of_receiving_counts_what_travels() -> None:
+def test_receive_limit_counts_compressed_bytes() -> None:
     puller = pulling()
     have_manifest(puller)
     bucket = TokenBucket(100_000.0, 0.0)
@@ -251,7 +251,7 @@ def test_a_limit_of_receiving_counts_what_travels() -> None:
     assert puller.transfer.chunk_bytes_not_received == len(puller.asked()) * (CHUNK - 100)
 
 
-def test_if_the_older_version_is_lost_chunks_are_asked_for_without_it() -> None:
+def test_chunks_are_requested_without_delta_base_once_it_is_lost() -> None:
     puller = pulling()
     have_manifest(puller)
     puller.want(RECORD, A)
@@ -267,7 +267,7 @@ def test_if_the_older_version_is_lost_chunks_are_asked_for_without_it() -> None:
     puller.check()
 
 
-def test_the_partial_file_is_told_which_version_patches_refer_to() -> None:
+def test_partial_file_is_given_the_delta_base() -> None:
     puller = pulling()
     have_manifest(puller)
     puller.known[RECORD.root] = [A]
@@ -276,7 +276,7 @@ def test_the_partial_file_is_told_which_version_patches_refer_to() -> None:
     assert begin == BeginPartial(RECORD, NEW, OLD.root)
 
 
-def test_after_a_failed_try_only_one_chunk_at_a_time_is_tried() -> None:
+def test_only_one_chunk_at_a_time_is_tried_after_a_failure() -> None:
     compression, receiver = Compression(), bytes(16)
 
     def tried(index: int) -> bool:

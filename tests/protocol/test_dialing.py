@@ -1,4 +1,4 @@
-"""Is there one link to whom we need, and no storm of attempts?"""
+"""Dialing: one link per needed peer, with backoff between attempts."""
 
 from itertools import pairwise
 from random import Random
@@ -38,7 +38,7 @@ def test_addresses_are_tried_in_order_and_then_the_peer_is_asked_to_dial_us() ->
     ]
 
 
-def test_each_round_waits_longer_and_the_need_is_forgotten_in_the_end() -> None:
+def test_dial_rounds_back_off_and_eventually_stop() -> None:
     machine = dialing()
     rounds: list[float] = []
     out = machine.need(LARGE, 0.0)
@@ -58,7 +58,7 @@ def test_each_round_waits_longer_and_the_need_is_forgotten_in_the_end() -> None:
     assert pauses == sorted(pauses)
 
 
-def test_of_two_links_dialled_at_once_both_sides_keep_the_one_dialled_by_the_smaller() -> None:
+def test_simultaneous_dial_keeps_the_link_from_the_smaller_peer_id() -> None:
     for first in ("by small", "by large"):
         kept = []
         for me, other in ((SMALL, LARGE), (LARGE, SMALL)):
@@ -95,7 +95,7 @@ def test_we_do_not_link_to_ourselves() -> None:
     assert machine.peers() == []
 
 
-def test_beyond_the_most_links_one_is_turned_away_and_its_peer_may_be_dialled_again_later() -> None:
+def test_link_over_the_limit_is_closed_and_can_be_redialled_later() -> None:
     machine = dialing(most_links=1)
     machine.link_opened(LinkId(1), SMALL, False, 0.0)
     assert machine.need(LARGE, 0.0) == [Dial(FIRST, LARGE)]
@@ -106,7 +106,7 @@ def test_beyond_the_most_links_one_is_turned_away_and_its_peer_may_be_dialled_ag
     assert machine.need(LARGE, 100.0) == [Dial(FIRST, LARGE)]
 
 
-def test_who_hangs_up_without_a_hello_is_dialled_ever_more_seldom_until_it_says_one() -> None:
+def test_peer_that_closes_before_hello_is_redialled_with_backoff() -> None:
     machine, now, dialled = dialing(wanted=1000.0), 0.0, []
     machine.need(LARGE, now)
     for number in range(12):
@@ -124,7 +124,7 @@ def test_who_hangs_up_without_a_hello_is_dialled_ever_more_seldom_until_it_says_
 
 
 @given(st.lists(st.integers(0, 2**32 - 1), min_size=1, max_size=80))
-def test_whatever_comes_there_is_at_most_one_link_a_peer_and_no_busy_waiting(steps: list[int]) -> None:
+def test_at_most_one_link_per_peer_and_no_busy_loop(steps: list[int]) -> None:
     machine, now, number = dialing(most_links=2), 0.0, 0
     opened: dict[LinkId, PeerId] = {}
     for step in steps:

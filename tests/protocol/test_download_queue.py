@@ -1,4 +1,4 @@
-"""Does what waits come in order, each once, and does the queue stay as small as what waits?"""
+"""The download queue: ordering, deduplication, weights and bounded size."""
 
 from random import Random
 
@@ -15,14 +15,14 @@ def record(name: str, sequence: int = 1) -> Record:
 
 
 def names(queue: DownloadQueue) -> list[str]:
-    """Take all; return their names."""
+    """Drain the queue and return the names in order."""
     taken = []
     while queue.first_rank("games") is not None:
         taken.append(queue.take("games")[-1].key.name)
     return taken
 
 
-def test_the_most_urgent_comes_first_then_the_scarcest_each_once() -> None:
+def test_queue_orders_by_rank_then_rarity_without_duplicates() -> None:
     queue = DownloadQueue(["games"], Random(1))
     for name, rank, holders in (("common", 1, 5), ("rare", 1, 1), ("urgent", 0, 9), ("gone", 0, 0)):
         queue.put(record(name), rank, holders)
@@ -34,7 +34,7 @@ def test_the_most_urgent_comes_first_then_the_scarcest_each_once() -> None:
     assert len(queue) == 0
 
 
-def test_a_newer_version_takes_the_place_of_an_older_one_and_what_is_put_back_waits_on() -> None:
+def test_newer_version_replaces_older_and_put_back_keeps_position() -> None:
     queue = DownloadQueue(["games"], Random(1))
     old, new = record("a", 1), record("a", 2)
     queue.put(old, 1, 1)
@@ -47,7 +47,7 @@ def test_a_newer_version_takes_the_place_of_an_older_one_and_what_is_put_back_wa
     assert names(queue) == ["b", "a"]
 
 
-def test_who_makes_one_version_move_again_and_again_does_not_make_the_queue_grow() -> None:
+def test_repeated_reprioritization_does_not_grow_the_queue() -> None:
     queue = DownloadQueue(["games"], Random(1))
     one = record("a")
     for turn in range(5_000):
@@ -61,7 +61,7 @@ def test_who_makes_one_version_move_again_and_again_does_not_make_the_queue_grow
 
 
 def busy_turns(turns: int, weights: dict[str, float], seed: int = 1) -> list[str]:
-    """Let eight of each sort always wait; return of which sort was what was taken, turn by turn."""
+    """Keep eight entries of each weight class queued, and return the class taken at each turn."""
     queue, number, taken = DownloadQueue(["games"], Random(seed)), 0, []
     for sort, weight in weights.items():
         for _ in range(8):
@@ -75,15 +75,15 @@ def busy_turns(turns: int, weights: dict[str, float], seed: int = 1) -> list[str
     return taken
 
 
-def test_twice_the_weight_is_twice_the_chance_at_every_turn_however_long_others_wait() -> None:
+def test_selection_probability_is_proportional_to_weight() -> None:
     taken = busy_turns(6000, {"light": 25.0, "heavy": 50.0})
-    # One turn in nine is of what waits longest, and of those that wait as many are light as are heavy.
+    # Skip every ninth turn: it goes to the oldest entry regardless of weight.
     chosen = [sort for turn, sort in enumerate(taken, 1) if turn % 9]
     for part in (chosen[:2000], chosen[-2000:]):
         assert abs(part.count("heavy") / len(part) - 2 / 3) < 0.035
 
 
-def test_a_weight_that_changes_while_it_waits_counts_at_the_next_turn() -> None:
+def test_weight_change_applies_at_the_next_turn() -> None:
     first = 0
     for seed in range(1200):
         queue = DownloadQueue(["games"], Random(seed))
@@ -94,7 +94,7 @@ def test_a_weight_that_changes_while_it_waits_counts_at_the_next_turn() -> None:
     assert abs(first / 1200 - 3 / 4) < 0.04
 
 
-def test_nothing_that_waits_starves_behind_what_is_more_urgent_and_scarcer_and_never_ends() -> None:
+def test_low_priority_entry_does_not_starve() -> None:
     queue = DownloadQueue(["games"], Random(1))
     for number in range(3):
         queue.put(record(f"old {number}"), 1, 1, 100.0)

@@ -1,4 +1,4 @@
-"""Who may receive what, and with which reason is it refused?"""
+"""Eligibility: which peer may receive which kind, and the reason code for each refusal."""
 
 from typing import Any
 
@@ -38,17 +38,17 @@ RULES = DiskRules(min_free_bytes=100 * GB, floor_bytes=2 * GB)
         ({"disk": DiskUse(99 * GB, 1 * GB), "disk_stopped": True}, dict.fromkeys(KINDS, "disk")),
         ({"disk": None, "disk_stopped": True}, {}),
         ({"storage_group": "nfs"}, {}),
-        # What a person would have to change comes before what passes by itself.
+        # A reason that needs operator action takes precedence over a temporary one.
         ({"role": "coordinator", "state": "offline", "excluded": KINDS}, dict.fromkeys(KINDS, "coordinator")),
         ({"state": "offline", "excluded": ("npz",)},
          {"games": "status", "models": "status", "npz": "excluded"}),
     ],
 )  # fmt: skip
-def test_what_a_peer_refuses_and_why(facts: dict[str, Any], refused: dict[str, str]) -> None:
+def test_refusal_reasons(facts: dict[str, Any], refused: dict[str, str]) -> None:
     assert refusals(peer("gpu-1", **facts), KINDS, RULES) == refused
 
 
-def test_what_a_card_tells_is_believed_whatever_we_would_have_said() -> None:
+def test_refusals_in_node_metadata_override_local_rules() -> None:
     other = peer("gpu-1", refuses={"games": "disk"})
     verdict = may_receive(other, "games")
     assert isinstance(verdict, No)
@@ -57,25 +57,25 @@ def test_what_a_card_tells_is_believed_whatever_we_would_have_said() -> None:
     assert may_receive(peer("full", disk=DiskUse(10, 0), disk_stopped=True, refuses={}), "games")
 
 
-def test_a_code_of_a_newer_peer_is_passed_on() -> None:
+def test_unknown_reason_code_is_passed_through() -> None:
     verdict = may_receive(peer("gpu-1", refuses={"games": "eclipse"}), "games")
     assert isinstance(verdict, No)
     assert verdict.code == "eclipse"
 
 
-def test_nothing_is_pushed_to_a_peer_that_reads_our_disk() -> None:
+def test_no_push_within_a_storage_group() -> None:
     verdict = may_push(peer("a", storage_group="nfs"), peer("b", storage_group="nfs"), "models")
     assert isinstance(verdict, No)
     assert verdict.code == "storage_group"
     assert may_push(peer("a", storage_group="nfs"), peer("b", storage_group="other"), "models")
-    assert may_push(peer("a"), peer("b"), "models")  # no group is no group in common
+    assert may_push(peer("a"), peer("b"), "models")  # two peers without a group do not share storage
 
 
 def test_every_code_is_explained() -> None:
     assert set(CODES) >= {"coordinator", "excluded", "status", "disk", "storage_group", "kind", "not_wanted"}
 
 
-# --- the disk ------------------------------------------------------------------------
+# --- disk space -----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -83,19 +83,19 @@ def test_every_code_is_explained() -> None:
     [
         (70, 100 * GB, False),  # "> 70 %", not ">="
         (71, 100 * GB, True),
-        (75, 912 * GB, False),  # 228 GB free once blocked a cluster for five days
+        (75, 912 * GB, False),  # a percentage-only rule once blocked a cluster for five days with 228 GB free
         (89, 1000 * GB, False),
         (91, 1000 * GB, True),
         (50, 3 * GB, True),  # under the absolute floor, however little is used
     ],
 )
-def test_a_disk_stops_when_its_share_and_its_free_bytes_say_so(
+def test_disk_stop_depends_on_percent_used_and_free_bytes(
     percent: float, total: int, stops: bool
 ) -> None:
     assert disk_stops(False, disk(percent, total), RULES) is stops
 
 
-def test_once_stopped_it_goes_on_at_sixty_percent() -> None:
+def test_stopped_disk_resumes_at_sixty_percent() -> None:
     stopped, seen = False, []
     for percent in (69, 71, 69, 65, 61, 60, 65, 70, 71):
         stopped = disk_stops(stopped, disk(percent, 100 * GB), RULES)
@@ -103,12 +103,13 @@ def test_once_stopped_it_goes_on_at_sixty_percent() -> None:
     assert seen == [False, True, True, True, True, False, False, False, True]
 
 
-def test_a_large_disk_that_was_cleaned_goes_on_before_sixty_percent() -> None:
+def test_large_disk_resumes_above_sixty_percent() -> None:
     assert disk_stops(True, disk(75, 2000 * GB), RULES) is False
-    assert disk_stops(True, disk(85, 1000 * GB), RULES) is True  # 150 GB: not yet twice what is demanded
+    # 150 GB free: still under twice `min_free_bytes`
+    assert disk_stops(True, disk(85, 1000 * GB), RULES) is True
 
 
-def test_a_floor_in_percent_stops_by_itself() -> None:
+def test_percent_floor_alone_stops_the_disk() -> None:
     rules = DiskRules(floor_percent=15)
     assert disk_stops(False, disk(84, 2000 * GB), rules) is False
     assert disk_stops(False, disk(86, 2000 * GB), rules) is True

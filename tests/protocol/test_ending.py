@@ -1,4 +1,4 @@
-"""What is withdrawn or retired: does it end everywhere, and does every file stay where it is?"""
+"""Withdrawal and retirement unlist artifacts on every peer without deleting any file."""
 
 from typing import Any
 
@@ -24,7 +24,7 @@ KEY = ArtifactKey("models", "n0", "best.pth")
 
 
 def takers(count: int = 3, **rules: Any) -> World:
-    """Peers that take everything."""
+    """Return a cluster of peers that want every kind."""
     settings = RuleSettings(**{"want": tuple(KINDS), "copies": 1, **rules})
     return world_of(*[PeerSpec(f"n{index}", rules=settings) for index in range(count)])
 
@@ -34,7 +34,7 @@ def listed(world: World, index: int) -> list[str]:
 
 
 def files(world: World) -> list[dict[str, tuple[str, bool]]]:
-    """Every file of ours and of users, with where it lies."""
+    """Return each node's files (replicas and user files) with their paths."""
     return [
         {f"{key.text}@{n}": (held.path, held.of_user) for (key, n), held in node.disk.holdings.items()}
         for node in world.nodes
@@ -51,7 +51,7 @@ def withdraw(world: World, index: int = 0, origin: int = 0, name: str = "best.pt
     world.run(3.0)
 
 
-def test_a_withdrawal_ends_listing_and_wanting_everywhere_and_no_file() -> None:
+def test_withdrawal_unlists_everywhere_and_keeps_files() -> None:
     world = takers()
     publish(world)
     before = files(world)
@@ -71,7 +71,7 @@ def test_a_withdrawal_ends_listing_and_wanting_everywhere_and_no_file() -> None:
     assert files(world) == before and listed(world, 1) == []
 
 
-def test_who_comes_later_learns_that_it_is_withdrawn_and_pulls_nothing() -> None:
+def test_late_peer_learns_of_withdrawal_and_downloads_nothing() -> None:
     world = takers()
     world.crash(2)
     publish(world)
@@ -83,7 +83,7 @@ def test_who_comes_later_learns_that_it_is_withdrawn_and_pulls_nothing() -> None
     assert sync(world, 2, data_type="models", targets=("n2",)).rows == ()
 
 
-def test_publishing_again_is_a_new_sequence_and_works_even_with_the_same_bytes() -> None:
+def test_republishing_same_bytes_after_withdrawal_gets_new_sequence() -> None:
     world = takers()
     publish(world)
     withdraw(world)
@@ -100,7 +100,7 @@ def test_publishing_again_is_a_new_sequence_and_works_even_with_the_same_bytes()
     assert world.counter("chunk_bytes_received") == 2 * 300 * KB, "the bytes were there"
 
 
-def test_a_transfer_under_way_ends_with_what_it_brings() -> None:
+def test_withdrawal_cancels_running_transfer() -> None:
     settings = RuleSettings(want=tuple(KINDS), copies=1)
     specs = [PeerSpec(f"n{index}", rules=settings) for index in range(2)]
     world = world_of(*specs, carrier="pieces")
@@ -114,7 +114,7 @@ def test_a_transfer_under_way_ends_with_what_it_brings() -> None:
     assert holders(world, *KEY) == {"n0"}
 
 
-def test_only_its_origin_withdraws_and_only_what_it_published() -> None:
+def test_only_the_origin_can_withdraw_a_published_artifact() -> None:
     world = takers()
     publish(world)
     node = world.nodes[1]
@@ -124,7 +124,7 @@ def test_only_its_origin_withdraws_and_only_what_it_published() -> None:
     assert listed(world, 1) == [KEY.text]
 
 
-def test_withdrawn_twice_is_withdrawn_once() -> None:
+def test_withdrawal_is_idempotent() -> None:
     world = takers()
     publish(world)
     withdraw(world)
@@ -133,7 +133,7 @@ def test_withdrawn_twice_is_withdrawn_once() -> None:
     assert record is not None and record.sequence == 2
 
 
-def test_the_alarm_below_target_ends_with_what_it_was_about() -> None:
+def test_withdrawal_clears_the_missing_copies_alarm() -> None:
     world = takers(want=(), copies=5)
     world.crash(2)
     publish(world)
@@ -145,7 +145,7 @@ def test_the_alarm_below_target_ends_with_what_it_was_about() -> None:
     assert told(world, 0, CopiesComplete)
 
 
-def test_keep_lets_go_of_what_is_withdrawn_without_pledges_and_of_nothing_within_its_rule() -> None:
+def test_keep_evicts_withdrawn_artifacts_outside_its_rule_without_pledges() -> None:
     specs = [
         PeerSpec(f"n{index}", rules=RuleSettings(want=tuple(KINDS), copies=3, keep=keep))
         for index, keep in enumerate(((), (Keep(kind="models", newest=2),)))
@@ -162,7 +162,7 @@ def test_keep_lets_go_of_what_is_withdrawn_without_pledges_and_of_nothing_within
     assert holders(world, "models", "n0", "b.pth") == {"n0", "n1"}
 
 
-def test_a_wiped_origin_that_withdrew_keeps_it_withdrawn() -> None:
+def test_withdrawal_survives_a_wipe_of_the_origin() -> None:
     world = takers()
     publish(world)
     withdraw(world)
@@ -173,7 +173,7 @@ def test_a_wiped_origin_that_withdrew_keeps_it_withdrawn() -> None:
     assert [listed(world, index) for index in range(3)] == [[], [], []]
 
 
-def test_a_retired_node_ends_with_all_it_published_and_no_file() -> None:
+def test_retirement_unlists_the_nodes_artifacts_and_keeps_files() -> None:
     world = takers(copies=2)
     publish(world)
     publish(world, "second.pth")

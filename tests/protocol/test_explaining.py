@@ -1,7 +1,7 @@
-"""Does `explain` say what is so, of every artifact and node, in every odd moment and whoever is asked?
+"""`explain` is accurate for every artifact and node, whichever peer answers.
 
-Whole peers in the made world. After each thing that happens, what every peer says
-of every (artifact, node) is held against what lies on that node's disk.
+The tests run full peers in the simulator. After each change, every peer's explanation of every
+(artifact, node) pair is compared with that node's disk.
 """
 
 import re
@@ -54,7 +54,7 @@ def running(world: World) -> list[int]:
 
 
 def answers(world: World) -> list[tuple[str, int, Explanation]]:
-    """What every peer that runs says of every artifact and node: (who says it, of which node, what)."""
+    """Return (answering peer, node index, explanation) for every running peer, artifact and node."""
     found = []
     for asked in running(world):
         for record in core(world, asked).catalog.records():
@@ -65,7 +65,7 @@ def answers(world: World) -> list[tuple[str, int, Explanation]]:
 
 
 def agree(world: World, arrived: bool = True) -> list[Explanation]:
-    """See that all of it is so. `arrived`: what is wanted, and to be had, is there by now."""
+    """Assert that the explanations match the disks; with `arrived`, also that no wanted copy is pending."""
     found = []
     for asker, index, answer in answers(world):
         node = world.nodes[index]
@@ -90,13 +90,13 @@ def about(found: list[Explanation], node: str, kind: str) -> set[str]:
     return {one.code for one in found if one.node == node and one.artifact.startswith(kind)}
 
 
-def test_nobody_says_anything_else_than_what_is_so_while_disks_fill_and_nodes_pause() -> None:
+def test_explanations_stay_accurate_with_full_disks_and_suspended_nodes() -> None:
     world = together()
     publish(world, TRAIN, PLAY)
     assert world.settle(30.0) is not None
     world.run(3.0)
     agree(world)
-    workload.fill(world, OTHER, 0.99, GB // 2)  # below its floor: nothing at all
+    workload.fill(world, OTHER, 0.99, GB // 2)  # below the disk floor, so it accepts no kind
     world.nodes[LATER].give(3, 0, core(world, LATER).change_rules, replace(RULES, state="suspended"))
     world.run(5.0)
     publish(world, TRAIN, PLAY, name="b")
@@ -114,7 +114,7 @@ def test_nobody_says_anything_else_than_what_is_so_while_disks_fill_and_nodes_pa
     assert not {"disk", "status"} & {one.code for one in found}
 
 
-def test_who_waits_for_a_spent_budget_is_said_to_wait_and_until_when() -> None:
+def test_spent_budget_is_explained_with_its_reset_time() -> None:
     world = together()
     spends = replace(RULES, budget=Budget(send_bytes_per_day=1_500_000))
     world.nodes[PLAY].give(3, 0, core(world, PLAY).change_rules, spends)
@@ -128,7 +128,7 @@ def test_who_waits_for_a_spent_budget_is_said_to_wait_and_until_when() -> None:
         assert one.hindrance != "budget" or "byte budget spent until" in one.sentence
 
 
-def test_of_who_went_it_is_said_that_it_went_and_nobody_is_promised_what_lies_there_alone() -> None:
+def test_departed_holder_is_explained_and_its_sole_copies_are_unavailable() -> None:
     world = together()
     world.limit(PLAY, up=200e3, down=None)
     publish(world, PLAY, size=2_000_000)
@@ -146,12 +146,12 @@ def test_of_who_went_it_is_said_that_it_went_and_nobody_is_promised_what_lies_th
     assert core(world, TRAIN).explainer.held_back(world.now) is None, "a loss is no standing alarm"
     world.restart(PLAY)
     assert world.settle(120.0) is not None
-    world.run(3.0)  # who holds it is heard on links, a moment later
+    world.run(3.0)  # holder reports arrive over links shortly afterwards
     assert core(world, TRAIN).explainer.held_back(world.now) is None
     assert not any(one.hindrance for one in agree(world))
 
 
-def test_what_nobody_knows_is_said_to_be_unknown() -> None:
+def test_unknown_node_or_artifact_is_an_error() -> None:
     world = together()
     publish(world, TRAIN)
     world.run(5.0)
@@ -164,7 +164,7 @@ def test_what_nobody_knows_is_said_to_be_unknown() -> None:
     assert about(agree(world), "other", "games") == {"withdrawn"}
 
 
-def test_a_node_says_what_comes_first_and_how_long_it_will_take() -> None:
+def test_explanation_gives_queue_position_and_eta() -> None:
     world = World(
         [PeerSpec("play", up=1e6), PeerSpec("train", role="training", max_concurrent=1)],
         seed=1,
@@ -192,7 +192,7 @@ def test_a_node_says_what_comes_first_and_how_long_it_will_take() -> None:
     assert upload.bytes_per_second == pytest.approx(1e6, rel=0.2)
 
 
-def test_who_waits_hears_in_short_what_keeps_it_from_coming() -> None:
+def test_why_not_here_gives_a_short_reason() -> None:
     world = together()
     workload.fill(world, OTHER, 0.99, GB // 2)
     world.limit(TRAIN, up=200e3, down=None)

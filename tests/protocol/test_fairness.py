@@ -1,4 +1,4 @@
-"""Shares, limits and budgets of what we give: twice the share twice the bytes, and nobody starves."""
+"""Upload shares, limits and budgets: bytes are proportional to shares, and no peer starves."""
 
 from random import Random
 
@@ -22,11 +22,11 @@ MODEL = ORIGIN.record(manifest_of(4000, "model"), "m.pth", "models")
 A, B, C = peer(1), peer(2), peer(3)
 SPENT = "byte budget spent until 1970-04-12 00:00 UTC"
 MONTH = "byte budget spent until 1970-05-01 00:00 UTC"
-UPLINK = 20 * CHUNK  # bytes a second
+UPLINK = 20 * CHUNK  # bytes per second
 
 
 class Uplink:
-    """A thin uplink: every asker always has more to ask, and bodies leave one after the other."""
+    """A saturated uplink: every requester always has requests queued, and bodies are sent one at a time."""
 
     def __init__(self, machine: Serving, wishes: dict[PeerId, tuple[Record, str]]) -> None:
         self.machine = machine
@@ -60,7 +60,7 @@ class Uplink:
                 now += 0.002
                 continue
             sent = self._queue.pop(0)
-            now += sent.length / (4 * UPLINK)  # the limit is what is thin
+            now += sent.length / (4 * UPLINK)  # the rate limit is the bottleneck, not the link
             self.given[sent.peer] += sent.length
             self.order.append(sent.peer)
             self.gaps[sent.peer] = max(self.gaps[sent.peer], now - self._last[sent.peer])
@@ -80,14 +80,14 @@ def serving(**more: object) -> Serving:
 
 
 @pytest.mark.parametrize("words", [("low", "normal"), ("normal", "critical"), ("background", "high")])
-def test_priority_words_divide_a_thin_uplink_as_their_shares(words: tuple[str, str]) -> None:
+def test_priorities_divide_saturated_uplink_by_their_shares(words: tuple[str, str]) -> None:
     uplink = Uplink(serving(), {A: (GAMES, words[0]), B: (GAMES, words[1])})
     uplink.run(60.0)
     ratio = uplink.given[B] / uplink.given[A]
     assert ratio == pytest.approx(share_of(words[1]) / share_of(words[0]), rel=0.05)
 
 
-def test_twice_the_weight_is_twice_the_bytes() -> None:
+def test_bytes_are_proportional_to_weight() -> None:
     machine = serving(weight_of=lambda who: {A: 50.0, B: 100.0, C: 50.0}[who])
     uplink = Uplink(machine, dict.fromkeys((A, B, C), (GAMES, "normal")))
     uplink.run(60.0)
@@ -95,18 +95,18 @@ def test_twice_the_weight_is_twice_the_bytes() -> None:
     assert uplink.given[A] == pytest.approx(uplink.given[C], rel=0.05)
 
 
-def test_games_beside_models_that_never_end_are_slow_but_never_starve() -> None:
+def test_games_do_not_starve_behind_continuous_models() -> None:
     uplink = Uplink(serving(), {A: (MODEL, "critical"), B: (GAMES, "background"), C: (GAMES, "normal")})
     uplink.run(120.0)
-    # Of two that wait none waits longer than 5 s + 2, and one chunk on its way.
+    # With two peers waiting, the longest gap is 5 s + 2 s, plus the time for chunks in flight.
     assert max(uplink.gaps[B], uplink.gaps[C]) <= 5.0 + 2.0 + 2 * CHUNK / UPLINK
-    # And no more than a ninth of what leaves is games.
+    # Games get at most a ninth of the bytes.
     assert uplink.given[A] / sum(uplink.given.values()) > 0.88
     pairs = zip(uplink.order, uplink.order[1:], strict=False)
     assert not [pair for pair in pairs if A not in pair]
 
 
-def test_one_peer_gets_no_more_than_its_own_limit_and_leaves_the_rest_to_others() -> None:
+def test_per_peer_limit_leaves_remaining_bandwidth_to_others() -> None:
     limit = 5 * CHUNK
     machine = serving(limit_of=lambda who: float(limit) if who == A else None)
     uplink = Uplink(machine, {A: (GAMES, "normal"), B: (GAMES, "normal")})
@@ -115,7 +115,7 @@ def test_one_peer_gets_no_more_than_its_own_limit_and_leaves_the_rest_to_others(
     assert uplink.given[B] / 20.0 == pytest.approx(UPLINK - limit, rel=0.05)
 
 
-def test_a_limit_that_is_lifted_at_run_time_holds_no_longer() -> None:
+def test_limit_can_be_lifted_at_run_time() -> None:
     limits: dict[PeerId, float | None] = {A: float(CHUNK)}
     machine = serving(limit_of=limits.get)
     uplink = Uplink(machine, {A: (GAMES, "normal")})
@@ -126,7 +126,7 @@ def test_a_limit_that_is_lifted_at_run_time_holds_no_longer() -> None:
     assert [effect for effect in out if isinstance(effect, SendChunk)]
 
 
-def test_a_byte_budget_that_has_left_serves_only_what_is_critical_until_the_next_day() -> None:
+def test_spent_budget_serves_only_critical_requests_until_next_day() -> None:
     machine = serving(budget=Budget(send_bytes_per_day=3 * CHUNK))
     machine.account.day_changed(100)
     machine.link_opened(A, 0.0)
@@ -149,7 +149,7 @@ def test_a_byte_budget_that_has_left_serves_only_what_is_critical_until_the_next
     assert SendChunk(A, 4, GAMES.root, 7, CHUNK) in out
 
 
-def test_a_restart_forgives_no_spent_byte() -> None:
+def test_spent_budget_survives_restart() -> None:
     machine = serving(budget=Budget(send_bytes_per_month=CHUNK), spent=Spent(100, 0, CHUNK))
     machine.link_opened(A, 0.0)
     refused = machine.receive(GetChunks(1, GAMES.root, (0,)), A, LinkId(1), 0.0)

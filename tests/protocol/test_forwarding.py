@@ -1,11 +1,11 @@
-"""How much do we pass on for others?"""
+"""Limits on the traffic that a node relays for other peers."""
 
 from ringgossip.config.settings import Forward
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.upload.budget import Forwarding
 
 
-def test_what_passes_is_bounded_by_the_second_and_by_the_day() -> None:
+def test_relaying_is_limited_per_second_and_per_day() -> None:
     bound = Forwarding(Forward(bytes_per_second=1000.0, bytes_per_day=5000), now=0.0)
     bound.day_changed(20_000)
     assert bound.ready(0.0) == 0.0
@@ -19,7 +19,7 @@ def test_what_passes_is_bounded_by_the_second_and_by_the_day() -> None:
     assert bound.ready(1000.0) == 0.0
 
 
-def test_who_opts_out_passes_nothing_until_the_file_says_otherwise() -> None:
+def test_disabled_relay_forwards_nothing_until_reconfigured() -> None:
     bound = Forwarding(Forward(enabled=False), now=0.0)
     assert bound.ready(0.0) == NEVER
     bound.change(Forward(), 1.0)

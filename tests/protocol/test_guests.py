@@ -1,4 +1,4 @@
-"""How much can somebody cost who has found a token, and starts node after node?"""
+"""Limits on token nodes, which bound the cost of a leaked token that is used to start many nodes."""
 
 from ringgossip.protocol.settings import ProtocolSettings
 from ringgossip.simulation.specs import PeerSpec
@@ -8,14 +8,14 @@ ENROLLED = ("gpu-0", "gpu-1")
 
 
 def flooded(settings: ProtocolSettings, guests: int) -> World:
-    """Return a cluster of two nodes, with so many that joined; `late` has not begun."""
+    """Return a cluster of two enrolled nodes and `guests` token nodes; `late` is not started."""
     joined = [PeerSpec(f"spot-{number}", joined=True) for number in range(guests)]
     world = World([*map(PeerSpec, ENROLLED), *joined, PeerSpec("late")], settings=settings)
     world.start(*range(guests + 2))
     return world
 
 
-def test_a_token_lets_in_so_many_at_once_and_then_one_a_minute_until_all_agree() -> None:
+def test_token_admits_a_burst_of_nodes_then_one_per_minute() -> None:
     world = flooded(ProtocolSettings().with_values({"membership.joined_at_once": 3}), guests=6)
     enrolled = [node.core for node in world.nodes[:2]]
 
@@ -33,7 +33,7 @@ def test_a_token_lets_in_so_many_at_once_and_then_one_a_minute_until_all_agree()
     assert world.run_until(lambda: not world.problems(), 120.0) is not None
 
 
-def test_enrolled_nodes_find_a_link_and_a_place_beside_any_number_of_guests() -> None:
+def test_token_nodes_cannot_crowd_out_enrolled_nodes() -> None:
     settings = ProtocolSettings().with_values({"links.most_links": 8, "membership.most_members": 16})
     world = flooded(settings, guests=16)
     world.run(30.0)
@@ -51,6 +51,6 @@ def test_enrolled_nodes_find_a_link_and_a_place_beside_any_number_of_guests() ->
 
 
 def is_linked(world: World, name: str) -> bool:
-    """Tell whether both enrolled nodes have a link with this one."""
+    """Return whether both enrolled nodes have a link to `name`."""
     cores = [node.core for node in world.nodes[:2]]
     return all(core and name in map(core.membership.name_of, core.dialing.peers()) for core in cores)

@@ -1,4 +1,4 @@
-"""Who else is asked for what somebody owes us, and who hears that it need not send?"""
+"""Hedged requests: when a late chunk is requested from other sources, and which requests are cancelled."""
 
 from artifacts import manifest_of, peer
 from puller import Puller, pulling
@@ -10,13 +10,13 @@ A, B, C = peer(1), peer(2), peer(3)
 
 
 def begin(puller: Puller, entry: tuple[PeerId, int, int]) -> None:
-    """The first byte of a chunk is here."""
+    """Deliver the first byte of a chunk."""
     who, request, index = entry
     puller.see(puller.transfer.body_arrives(who, request, index, 65536, puller.now))
 
 
 def entry_of(puller: Puller, who: PeerId, index: int) -> tuple[PeerId, int, int]:
-    """What was asked last of somebody about a chunk."""
+    """Return the latest request to `who` for chunk `index`."""
     return next(entry for entry in reversed(puller.asked()) if (entry[0], entry[2]) == (who, index))
 
 
@@ -28,7 +28,7 @@ def cancelled(puller: Puller) -> list[tuple[object, tuple[int, ...]]]:
     ]
 
 
-def test_what_nobody_begins_is_asked_of_all_who_are_idle_but_of_no_more_than_eight() -> None:
+def test_unstarted_chunk_is_hedged_to_at_most_eight_idle_sources() -> None:
     puller, _ = pulling(manifest_of(1), *(peer(number) for number in range(1, 13)))
     assert len(puller.asked()) == 1
     puller.wake(0.01)
@@ -38,7 +38,7 @@ def test_what_nobody_begins_is_asked_of_all_who_are_idle_but_of_no_more_than_eig
     puller.check()
 
 
-def test_where_much_came_twice_nobody_is_asked_again_while_others_take_as_long() -> None:
+def test_hedging_waits_longer_after_many_duplicate_bytes() -> None:
     puller, _ = pulling(manifest_of(1), A, B)
     puller.pull.delay = 3.0
     puller.pull.bytes_received, puller.pull.bytes_twice = 100, 50
@@ -49,7 +49,7 @@ def test_where_much_came_twice_nobody_is_asked_again_while_others_take_as_long()
     puller.check()
 
 
-def test_the_first_byte_cancels_all_others_that_were_asked() -> None:
+def test_first_byte_cancels_the_other_requests() -> None:
     puller, record = pulling(manifest_of(1), A, B, C)
     puller.wake(0.3)
     assert {who for who, _, _ in puller.asked()} == {A, B, C}
@@ -64,7 +64,7 @@ def test_the_first_byte_cancels_all_others_that_were_asked() -> None:
     assert puller.finished == [record]
 
 
-def test_a_body_that_began_and_does_not_end_is_asked_once_more() -> None:
+def test_stalled_body_is_hedged_once() -> None:
     puller, _ = pulling(manifest_of(1), A, B, C)
     begin(puller, puller.asked()[0])
     puller.wake(3.0)
@@ -74,11 +74,11 @@ def test_a_body_that_began_and_does_not_end_is_asked_once_more() -> None:
     puller.check()
 
 
-def test_late_is_what_takes_longer_than_other_chunks_did() -> None:
+def test_hedge_delay_follows_measured_chunk_time() -> None:
     puller, record = pulling(manifest_of(2), A, B)
     first, slow = puller.asked()
     begin(puller, first)
-    puller.now += 20.0  # a thin line: so long a chunk takes
+    puller.now += 20.0  # a slow link: each chunk takes this long
     puller.see(puller.transfer.chunk_stored(*first[:2], record.root, first[2], 65536, puller.now))
     begin(puller, slow)
     start = puller.now
@@ -89,12 +89,12 @@ def test_late_is_what_takes_longer_than_other_chunks_did() -> None:
     puller.check()
 
 
-def test_who_was_given_up_and_then_begins_first_is_counted_on_again() -> None:
+def test_timed_out_source_that_starts_first_is_used_again() -> None:
     puller, _ = pulling(manifest_of(1), A, B)
     slow = puller.asked()[0]
     other = B if slow[0] == A else A
     source = puller.transfer.scheduler.sources[slow[0]]
-    # As after a silence: the chunk may be asked of others, a late answer is welcome.
+    # Simulate a timeout: the chunk may be requested elsewhere, but a late reply is still accepted.
     puller.see(puller.transfer.scheduler.silent(source, puller.now))
     puller.see(puller.transfer.wake(puller.now))
     assert puller.asked()[-1][0] == other
@@ -104,7 +104,7 @@ def test_who_was_given_up_and_then_begins_first_is_counted_on_again() -> None:
     puller.check()
 
 
-def test_a_chunk_that_comes_after_two_silences_is_taken_and_ends_the_others_for_it() -> None:
+def test_chunk_after_two_timeouts_is_accepted_and_cancels_duplicates() -> None:
     puller, record = pulling(manifest_of(2), A, B, silence=2.0)
     who, request, index = puller.asked()[0]
     begin(puller, (who, request, index))
@@ -121,7 +121,7 @@ def test_a_chunk_that_comes_after_two_silences_is_taken_and_ends_the_others_for_
     assert all(index not in ask.waiting for each in sources for ask in each.asks.values())
 
 
-def test_what_came_since_the_look_of_the_same_moment_is_not_asked_again() -> None:
+def test_chunk_stored_since_the_last_scan_is_not_hedged() -> None:
     puller, record = pulling(manifest_of(4), A, request_chunks=1)
     late = puller.asked()
     puller.known[record.root] += [B, C]
@@ -138,14 +138,14 @@ def test_what_came_since_the_look_of_the_same_moment_is_not_asked_again() -> Non
     puller.check()
 
 
-def test_an_idle_source_is_considered_for_every_pull_and_not_only_for_the_first() -> None:
+def test_idle_source_is_considered_for_every_download() -> None:
     puller, first = pulling(manifest_of(1, "one"), A)
     other = manifest_of(1, "two")
     second = puller.origin.record(other, "two.db")
     puller.manifests[second.root] = other
     puller.link(B)
     puller.want(second, B)
-    begin(puller, puller.asked()[0])  # A gives, slowly; B does not begin
+    begin(puller, puller.asked()[0])  # A sends slowly; B never starts
     for record in (first, second):
         puller.known[record.root].append(C)
     puller.link(C)

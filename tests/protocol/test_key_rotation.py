@@ -1,4 +1,4 @@
-"""Does everybody get a new gossip key, also who was away, and does nobody get lost on the way?"""
+"""Gossip key rotation reaches every member, including absent ones, without any being declared dead."""
 
 from cores import core, world_of
 
@@ -8,7 +8,7 @@ from ringgossip.simulation.world import PeerSpec, World
 
 
 def keys(world: World) -> list[tuple[int, bool]]:
-    """Return how many keys open packets at each node, and whether it seals with the newest."""
+    """Return, per node, the number of decryption keys and whether it encrypts with the newest."""
     newest = world.authority.read_key_order(world.nodes[0].disk.keys[0]).key.hex()
     return [(len(node.keys), node.keys[0] == newest) for node in world.nodes]
 
@@ -17,7 +17,7 @@ def everybody_is_there(world: World) -> bool:
     return all(len(core(world, node.index).membership.alive()) == len(world.nodes) for node in world.nodes)
 
 
-def test_all_members_change_together_and_nobody_is_lost() -> None:
+def test_all_members_rotate_keys_without_losing_a_peer() -> None:
     world = world_of(*[PeerSpec(f"n{index}") for index in range(8)])
     world.run(10.0)
     world.rotate_keys(by=0)
@@ -31,7 +31,7 @@ def test_all_members_change_together_and_nobody_is_lost() -> None:
     assert not [event for node in world.nodes for _, event in node.told if isinstance(event, PeerLost)]
 
 
-def test_who_was_away_or_behind_a_wall_learns_the_key_when_it_is_back() -> None:
+def test_crashed_or_partitioned_node_learns_the_key_on_return() -> None:
     world = world_of(*[PeerSpec(f"n{index}") for index in range(6)])
     world.run(10.0)
     world.crash(5)
@@ -50,7 +50,7 @@ def test_who_was_away_or_behind_a_wall_learns_the_key_when_it_is_back() -> None:
     assert core(world, 0).key_rotation.next_wakeup() == float("inf"), "its disk remembers"
 
 
-def test_nobody_seals_with_it_while_an_older_version_is_there() -> None:
+def test_new_key_is_unused_while_an_older_release_is_a_member() -> None:
     world = world_of(*[PeerSpec(f"n{index}") for index in range(3)], PeerSpec("old", version="older"))
     world.rotate_keys(by=0)
     world.run(100.0)

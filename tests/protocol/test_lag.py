@@ -1,4 +1,4 @@
-"""When does a peer take itself for short of processors?"""
+"""CPU lag detection from late wakeups."""
 
 import pytest
 
@@ -12,7 +12,7 @@ def slack_after(*lateness):
     return lag.slack
 
 
-def test_neither_a_timer_nor_one_long_stop_is_lag():
+def test_timer_jitter_and_single_long_pause_are_not_lag():
     assert slack_after(*[0.002] * 20) == slack_after(0.0, 60.0, 0.0) == 0.0
 
 
@@ -21,5 +21,5 @@ def test_slack_grows_with_the_lag_up_to_a_second():
     assert slack_after(5.0, 5.0) == 1.0
 
 
-def test_it_ends_when_the_peer_is_in_time_again():
+def test_slack_resets_when_wakeups_are_on_time():
     assert slack_after(*[0.3] * 20, *[0.0] * 7) == 0.0

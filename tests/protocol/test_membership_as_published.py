@@ -1,4 +1,4 @@
-"""Can membership be set to do what the papers say, where production does better?"""
+"""Settings that make membership follow the SWIM and Lifeguard papers where our defaults differ."""
 
 from typing import Any
 
@@ -26,12 +26,12 @@ def accusations_heard_by_bob(buddy: bool) -> int:
                for updates in packed for update in read_updates(updates))  # fmt: skip
 
 
-def test_without_the_buddy_system_a_suspect_hears_of_it_as_often_as_of_any_other_news() -> None:
-    limit = 4  # times the logarithm of two members
+def test_without_buddy_system_suspicion_is_gossiped_like_other_updates() -> None:
+    limit = 4  # multiplied by the log of the member count (two)
     assert accusations_heard_by_bob(buddy=False) <= limit < accusations_heard_by_bob(buddy=True)
 
 
-def test_members_that_start_in_step_probe_in_step() -> None:
+def test_probes_are_synchronized_without_stagger() -> None:
     in_step = ProtocolSettings(MembershipSettings(probe_stagger=0.0))
     for settings, alike in ((in_step, True), (ProtocolSettings(), False)):
         net = MemberNetwork(settings=settings)
@@ -45,7 +45,7 @@ def test_members_that_start_in_step_probe_in_step() -> None:
         assert (phases == {0.0}) is alike
 
 
-def test_as_in_swim_the_silent_are_to_blame_however_late_we_come() -> None:
+def test_without_stall_detection_late_wakeup_suspects_the_target() -> None:
     for stalled_after, events in ((NEVER, [PeerSuspected("bob")]), (2.0, [])):
         settings = ProtocolSettings(MembershipSettings(stalled_after=stalled_after), QUIET)
         lab = Lab("bob", settings=settings)

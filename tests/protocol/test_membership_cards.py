@@ -1,4 +1,4 @@
-"""What does a member say of itself, and what of it is believed?"""
+"""Node metadata (`Card`): encoding, limits and signature verification."""
 
 from dataclasses import replace
 
@@ -22,14 +22,14 @@ FACTS = MemberFacts(
 )  # fmt: skip
 
 
-def test_a_card_says_what_was_put_in() -> None:
+def test_metadata_round_trip() -> None:
     card = make_card(NOTARY, CLUSTER, FACTS, 17, b"n" * 8, 3)
     assert (card.name, card.peer, card.boot, card.version) == ("carol", NOTARY.certificate.peer_id, 17, 3)
     assert read_card(bytes(card.packed)).facts == FACTS
     assert fault_of(card, NOTARY.certificate, NOTARY, CLUSTER) is None
 
 
-def test_a_card_is_of_one_member_and_one_cluster() -> None:
+def test_metadata_is_bound_to_one_member_and_cluster() -> None:
     card = make_card(NOTARY, CLUSTER, FACTS, 17, b"n" * 8, 3)
     assert "certificate" in (fault_of(card, certificate("dave"), NOTARY, CLUSTER) or "")
     assert "signed" in (fault_of(card, NOTARY.certificate, NOTARY, "other") or "")
@@ -37,7 +37,7 @@ def test_a_card_is_of_one_member_and_one_cluster() -> None:
     assert "signed" in (fault_of(changed, NOTARY.certificate, NOTARY, CLUSTER) or "")
 
 
-def test_fields_of_newer_peers_are_passed_over_but_signed() -> None:
+def test_unknown_fields_are_ignored_but_signed() -> None:
     card = make_card(NOTARY, CLUSTER, FACTS, 17, b"n" * 8, 3)
     body = msgpack.packb([*msgpack.unpackb(card.packed[64:]), ["a word", "kind:maps"], "a host", "more"])
     newer = read_card(NOTARY.sign(b"ringgossip card 1\0" + CLUSTER.encode() + b"\0" + body) + body)
@@ -45,7 +45,7 @@ def test_fields_of_newer_peers_are_passed_over_but_signed() -> None:
     assert fault_of(newer, NOTARY.certificate, NOTARY, CLUSTER) is None
 
 
-def test_who_has_no_abilities_says_what_the_first_version_said() -> None:
+def test_metadata_without_abilities_keeps_the_original_format() -> None:
     def fields(facts: MemberFacts) -> list[object]:
         card = make_card(NOTARY, CLUSTER, facts, 17, b"n" * 8, 3)
         assert card.facts == facts
@@ -58,7 +58,7 @@ def test_who_has_no_abilities_says_what_the_first_version_said() -> None:
     assert fields(replace(FACTS, host="ip-10-0-0-7"))[19:] == [[], "ip-10-0-0-7"]
 
 
-def test_nobody_says_more_than_a_card_holds() -> None:
+def test_oversized_or_invalid_metadata_is_a_usage_error() -> None:
     many = tuple(Address("h" * 250, port) for port in range(5))
     with pytest.raises(UsageError, match="at most 1200"):
         make_card(NOTARY, CLUSTER, MemberFacts(many), 1, b"n" * 8, 1)
@@ -72,7 +72,7 @@ def test_nobody_says_more_than_a_card_holds() -> None:
      (6, [["h", 70000]]), (6, [["", 1]]), (6, [["h"]]), (6, [["h", 1]] * 9), (7, "r" * 129), (8, 1), (9, 5),
      (11, 1.1), (11, float("nan")), (13, float("inf")), (13, -1.0), (13, 1)],
 )  # fmt: skip
-def test_what_no_member_can_say_is_refused(field: int, value: object) -> None:
+def test_invalid_field_is_refused(field: int, value: object) -> None:
     fields = msgpack.unpackb(make_card(NOTARY, CLUSTER, FACTS, 17, b"n" * 8, 3).packed[64:])
     fields[field] = value
     with pytest.raises(PeerMisbehaved):
@@ -80,16 +80,16 @@ def test_what_no_member_can_say_is_refused(field: int, value: object) -> None:
 
 
 @given(st.binary(max_size=1300))
-def test_any_bytes_are_read_or_refused(data: bytes) -> None:
+def test_random_bytes_are_refused(data: bytes) -> None:
     with pytest.raises(PeerMisbehaved):
         read_card(data)
 
 
-def test_nobody_is_impatient_for_more_than_a_minute() -> None:
+def test_requested_timeout_is_capped_at_a_minute() -> None:
     assert make_card(NOTARY, CLUSTER, MemberFacts((), patience=900.0), 1, b"n" * 8, 1).facts.patience == 60.0
 
 
-def test_a_forged_card_changes_nothing_and_is_complained_about_once_in_a_while() -> None:
+def test_forged_metadata_is_ignored_and_reported_once() -> None:
     lab = Lab("bob", "carol")
     carol = card_of("carol", version=2)
     forged = carol.packed[:64] + carol.packed[64:].replace(b"selfplay", b"training")
@@ -101,7 +101,7 @@ def test_a_forged_card_changes_nothing_and_is_complained_about_once_in_a_while()
     assert member is not None and member.facts.role == "selfplay"
 
 
-def test_a_card_waits_for_its_certificate() -> None:
+def test_metadata_waits_for_its_certificate() -> None:
     lab = Lab("bob")
     dave = card_of("dave")
     assert lab.hear(Gossip(b"", (dave.packed,), ()), lab.cards["bob"], 1.0) == [
@@ -112,7 +112,7 @@ def test_a_card_waits_for_its_certificate() -> None:
     assert lab.machine.member(dave.peer) is not None
 
 
-def test_a_newcomers_certificate_may_come_with_its_card() -> None:
+def test_certificate_may_accompany_new_members_metadata() -> None:
     lab = Lab("bob")
     dave = card_of("dave")
     lab.hear(Gossip(b"", (dave.packed,), (certificate("dave").der,)), lab.cards["bob"], 1.0)

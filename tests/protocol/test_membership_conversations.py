@@ -1,4 +1,4 @@
-"""One machine, spoken to: what does it answer, and when?"""
+"""One membership state machine: its replies to each input, and their timing."""
 
 import itertools
 from typing import Any
@@ -75,7 +75,7 @@ def first_ping(lab: Lab, until: float = 1.01) -> tuple[float, Send]:
 # --- pings --------------------------------------------------------------------------------
 
 
-def test_a_ping_is_answered_where_it_came_from_with_what_we_say_of_ourselves() -> None:
+def test_ping_is_acked_to_its_source_with_our_heartbeat() -> None:
     lab = Lab("bob")
     bob = lab.cards["bob"]
     digest = int.from_bytes(lab.machine.state_digest, "big")
@@ -87,12 +87,12 @@ def test_a_ping_is_answered_where_it_came_from_with_what_we_say_of_ourselves() -
     assert (answer.to, answer.lane) == (bob.peer, LINK)
 
 
-def test_a_ping_for_whoever_had_our_address_before_is_not_answered() -> None:
+def test_ping_for_another_member_is_ignored() -> None:
     lab = Lab("bob")
     assert lab.hear(Ping(3, b"somebody", pulse_of(lab.cards["bob"]), b""), lab.cards["bob"], 0.1) == []
 
 
-def test_the_root_of_the_catalog_rides_on_pings_and_answers() -> None:
+def test_catalog_root_is_piggybacked_on_pings_and_acks() -> None:
     lab = Lab("bob")
     bob = lab.cards["bob"]
     lab.machine.catalog_changed(lambda: b"our root" + bytes(24))
@@ -101,7 +101,7 @@ def test_the_root_of_the_catalog_rides_on_pings_and_answers() -> None:
     assert PULSE.unpack(messages(out, Ack)[0].pulse)[4] == b"our root"
 
 
-def test_a_stranger_who_pings_is_answered_and_asked_who_it_is() -> None:
+def test_ping_from_unknown_member_is_acked_and_metadata_requested() -> None:
     lab = Lab()
     out = lab.hear(Ping(3, lab.card.key, pulse_of(card_of("dave")), b""), card_of("dave"), 0.1)
     assert messages(out, CardsWanted) == [CardsWanted(b"", card_of("dave").key)]
@@ -121,7 +121,7 @@ def test_a_silent_member_is_probed_by_link_and_through_others_before_it_is_suspe
     assert told([e for _, e in lab.run(at + 1.01)]) == [PeerSuspected(target.name)]
 
 
-def test_the_one_who_is_suspected_hears_of_it_first() -> None:
+def test_suspect_is_notified_first() -> None:
     lab = Lab("bob", settings=QUIET)
     first_ping(lab)
     out = [e for _, e in lab.run(2.1)]
@@ -132,7 +132,7 @@ def test_the_one_who_is_suspected_hears_of_it_first() -> None:
 
 
 @pytest.mark.parametrize("how", ["ack", "vouch"])
-def test_an_answer_saves_a_member_from_suspicion(how: str) -> None:
+def test_direct_or_indirect_ack_prevents_suspicion(how: str) -> None:
     lab = Lab("bob", "carol", settings=QUIET)
     at, ping = first_ping(lab)
     target = next(card for card in lab.cards.values() if card.facts.addresses[0] == ping.to)
@@ -147,7 +147,7 @@ def test_an_answer_saves_a_member_from_suspicion(how: str) -> None:
     assert lab.machine.health == 0
 
 
-def test_who_is_asked_to_probe_says_not_yet_at_80_percent_of_the_timeout() -> None:
+def test_indirect_prober_nacks_at_80_percent_of_the_timeout() -> None:
     lab = Lab("bob", "carol")
     bob, carol = lab.cards["bob"], lab.cards["carol"]
     out = lab.hear(PingRequest(77, carol.key), bob, 0.01)
@@ -168,7 +168,7 @@ def test_missing_nacks_lower_our_own_health_and_slow_us_down() -> None:
     assert max(gaps) >= 2.0
 
 
-def test_nacks_say_that_it_is_not_us() -> None:
+def test_nacks_preserve_local_health() -> None:
     lab = Lab("bob", "carol", "dave", "erin", settings=QUIET)
     at, ping = first_ping(lab)
     for effect in [e for _, e in lab.run(at + 0.6)]:
@@ -179,7 +179,7 @@ def test_nacks_say_that_it_is_not_us() -> None:
     assert lab.machine.health == 0
 
 
-def test_after_a_long_sleep_nobody_is_blamed_for_silence() -> None:
+def test_local_stall_causes_no_suspicion() -> None:
     lab = Lab("bob", settings=QUIET)
     at, _ = first_ping(lab)
     assert told(lab.machine.wake(at + 30.0)) == []
@@ -194,7 +194,7 @@ def test_a_member_at_a_new_address_is_answered_and_probed_there() -> None:
     assert first_ping(lab)[1].to == elsewhere
 
 
-def test_where_datagrams_are_blocked_the_link_is_used_and_it_is_told_once() -> None:
+def test_blocked_datagrams_fall_back_to_link_and_are_reported_once() -> None:
     lab = Lab("bob", settings=QUIET)
     bob = lab.cards["bob"]
     lab.machine.link_opened(bob.peer, bob.facts.addresses[0], 0.0)
@@ -209,7 +209,7 @@ def test_where_datagrams_are_blocked_the_link_is_used_and_it_is_told_once() -> N
     assert events == [DatagramsBlocked("bob")]
 
 
-def test_a_member_that_was_away_and_answers_on_its_link_first_has_no_blocked_datagrams() -> None:
+def test_link_ack_after_a_pause_is_not_reported_as_blocked_datagrams() -> None:
     lab = Lab("bob", settings=QUIET)
     bob = lab.cards["bob"]
     address = bob.facts.addresses[0]
@@ -220,7 +220,7 @@ def test_a_member_that_was_away_and_answers_on_its_link_first_has_no_blocked_dat
         out = lab.machine.wake(at)
         events += told(out)
         for effect in out:
-            # Away from second 5 to 10; what lay on its link meanwhile is read before its datagrams.
+            # Bob pauses from second 5 to 10, then reads his link's backlog before any datagram.
             if isinstance(effect, Send) and isinstance(effect.message, Ping) and not 5 < at < 10:
                 ack = Ack(effect.message.number, pulse_of(bob), b"")
                 for source in (5, address) if at < 12 else (address,):
@@ -228,7 +228,7 @@ def test_a_member_that_was_away_and_answers_on_its_link_first_has_no_blocked_dat
     assert DatagramsBlocked("bob") not in events
 
 
-def test_a_link_that_breaks_makes_us_look_at_once() -> None:
+def test_broken_link_triggers_immediate_probe() -> None:
     lab = Lab("bob", "carol", settings=QUIET)
     at, ping = first_ping(lab)
     target = next(card for card in lab.cards.values() if card.facts.addresses[0] == ping.to)
@@ -238,10 +238,10 @@ def test_a_link_that_breaks_makes_us_look_at_once() -> None:
     assert (again.to, when) == (ping.to, pytest.approx(at + 0.3))
 
 
-# --- beliefs --------------------------------------------------------------------------------
+# --- member states --------------------------------------------------------------------------------
 
 
-def test_a_member_comes_is_doubted_recovers_leaves_and_comes_back() -> None:
+def test_member_lifecycle_emits_events() -> None:
     lab = Lab("bob")
     carol = card_of("carol")
     assert lab.meet(carol, 1.0) == [
@@ -257,7 +257,7 @@ def test_a_member_comes_is_doubted_recovers_leaves_and_comes_back() -> None:
     assert out == [Tell(PeerRestarted("carol", "carol.example:7946")), MemberUp(carol.peer, 1001)]
 
 
-def test_a_suspect_that_is_silent_is_dead_after_its_time_and_not_before() -> None:
+def test_silent_suspect_is_declared_dead_at_the_timeout() -> None:
     lab = Lab("bob", "carol", "dave", "erin", "fred", settings=QUIET)
     lab.gossip(update_of(lab.cards["carol"], 0, SUSPECT, b"one."), now=0.001)
     for accuser in (b"two.", b"tre.", b"for."):
@@ -267,7 +267,7 @@ def test_a_suspect_that_is_silent_is_dead_after_its_time_and_not_before() -> Non
     assert lost[0] == (pytest.approx(4.001), PeerLost("carol"))
 
 
-def test_a_patient_member_is_not_declared_dead_earlier_than_it_asked_for() -> None:
+def test_members_requested_timeout_delays_its_death() -> None:
     lab = Lab("bob", settings=QUIET)
     lab.meet(card_of("carol", patience=15.0), 0.0)
     lab.gossip(update_of(lab.cards["carol"], 0, SUSPECT), now=0.001)
@@ -279,7 +279,7 @@ def test_a_patient_member_is_not_declared_dead_earlier_than_it_asked_for() -> No
     assert lab.state("carol") == "dead"
 
 
-def test_a_boot_number_by_hearsay_is_not_believed_but_asked_for() -> None:
+def test_gossiped_boot_number_triggers_metadata_request() -> None:
     lab = Lab("bob", "carol")
     carol = lab.cards["carol"]
     out = lab.gossip(update_of(carol, 0, DEAD, boot=2**63), now=1.0)
@@ -289,7 +289,7 @@ def test_a_boot_number_by_hearsay_is_not_believed_but_asked_for() -> None:
     assert lab.state("carol") == "alive"
 
 
-def test_a_boot_number_in_a_list_is_not_believed_either() -> None:
+def test_boot_number_in_member_list_is_not_trusted() -> None:
     lab = Lab("bob", "carol")
     carol = lab.cards["carol"]
     for boot in (2**63, 999):
@@ -299,7 +299,7 @@ def test_a_boot_number_in_a_list_is_not_believed_either() -> None:
     assert lab.state("carol") == "alive"
 
 
-def test_an_older_card_does_not_bring_back_an_older_life() -> None:
+def test_metadata_of_an_older_boot_is_ignored() -> None:
     lab = Lab("bob")
     lab.meet(card_of("carol", boot=2000, nonce=b"new life"), 1.0)
     assert lab.meet(card_of("carol", boot=1999, version=9), 2.0) == []
@@ -307,7 +307,7 @@ def test_an_older_card_does_not_bring_back_an_older_life() -> None:
     assert member is not None and member.boot == 2000
 
 
-def test_who_accuses_us_hears_our_refutation_at_once() -> None:
+def test_suspicion_is_refuted_to_the_sender_immediately() -> None:
     lab = Lab("bob")
     out = lab.gossip(update_of(lab.card, 0, SUSPECT), now=1.0)
     [answer] = messages(out, Gossip)
@@ -318,7 +318,7 @@ def test_who_accuses_us_hears_our_refutation_at_once() -> None:
     assert lab.machine.health == 1
 
 
-def test_when_the_incarnations_run_out_the_boot_takes_the_carry() -> None:
+def test_incarnation_overflow_increments_boot_number() -> None:
     lab = Lab("bob")
     lab.gossip(update_of(lab.card, MAX_INCARNATION, DEAD), now=1.0)
     assert (lab.card.boot, lab.card.version) == (1001, 2)
@@ -331,7 +331,7 @@ def test_when_the_incarnations_run_out_the_boot_takes_the_carry() -> None:
     assert told(other.meet(bumped, 2.0)) == []
 
 
-def test_who_is_held_dead_is_told_so_when_it_speaks() -> None:
+def test_ack_notifies_a_member_that_it_is_considered_dead() -> None:
     lab = Lab("bob", "carol")
     carol = lab.cards["carol"]
     lab.gossip(update_of(carol, 0, SUSPECT), now=0.0)
@@ -342,8 +342,8 @@ def test_who_is_held_dead_is_told_so_when_it_speaks() -> None:
     assert told(out) == [PeerRecovered("carol")]
 
 
-def test_whoever_we_hold_alive_is_not_dead_because_somebody_says_so() -> None:
-    """He may have been on the other side of a partition; the accused hears of it, and says otherwise."""
+def test_gossiped_death_of_live_member_only_causes_suspicion() -> None:
+    """The sender may have been across a partition, so the member is notified and can refute."""
     lab = Lab("bob", "carol")
     carol = lab.cards["carol"]
     out = lab.gossip(update_of(carol, 0, DEAD), now=1.0)
@@ -359,12 +359,12 @@ def test_whoever_we_hold_alive_is_not_dead_because_somebody_says_so() -> None:
     assert told(lab.gossip(update_of(carol, 1, DEAD), now=3.0)) == [PeerLost("carol")]
 
 
-def test_who_was_away_believes_no_death_that_had_waited_for_it_and_gives_suspects_time_to_answer() -> None:
+def test_deaths_queued_during_local_stall_are_ignored() -> None:
     lab = Lab("bob", "carol", "dave")
     carol, dave = lab.cards["carol"], lab.cards["dave"]
     lab.gossip(update_of(carol, 0, SUSPECT), update_of(dave, 0, SUSPECT), now=0.5)
     lab.run(3.5)
-    # Their time would have been over long ago; and a world may read the socket before it wakes us.
+    # The suspicion timeouts passed long ago, and the driver may read the socket before calling `wake`.
     assert told(lab.gossip(update_of(carol, 0, DEAD), now=40.0)) == []
     lab.machine.wake(40.0)
     assert told(lab.gossip(update_of(carol, 0, DEAD), now=40.1)) == [], "said while we were away"
@@ -373,7 +373,7 @@ def test_who_was_away_believes_no_death_that_had_waited_for_it_and_gives_suspect
     assert told(lab.gossip(update_of(dave, 0, DEAD), now=41.6)) == [PeerLost("dave")]
 
 
-def test_a_suspect_whose_time_was_all_but_over_gets_an_interval_when_we_come_back() -> None:
+def test_suspect_gets_a_grace_interval_after_local_stall() -> None:
     lab = Lab("bob", settings=QUIET)
     lab.gossip(update_of(lab.cards["bob"], 0, SUSPECT), now=0.001)
     died = next(at for at, e in lab.run(60.0) if told([e]) == [PeerLost("bob")])
@@ -386,7 +386,7 @@ def test_a_suspect_whose_time_was_all_but_over_gets_an_interval_when_we_come_bac
     assert back + 1.0 <= again < back + 3.0
 
 
-def test_the_dead_are_visited_at_a_bounded_rate_and_told_what_is_said_of_them() -> None:
+def test_dead_members_are_pinged_at_a_bounded_rate_with_their_state() -> None:
     lab = Lab("bob", settings=QUIET)
     bob = lab.cards["bob"]
     lab.gossip(update_of(bob, 0, SUSPECT), now=0.001)
@@ -428,7 +428,7 @@ def test_of_two_certificates_with_one_name_the_higher_generation_wins_at_once() 
     assert late.machine.state_digest == lab.machine.state_digest
 
 
-def test_who_loses_its_name_stops() -> None:
+def test_superseded_node_stops() -> None:
     lab = Lab("bob")
     out = lab.meet(card_of("alice", generation=2), 1.0, generation=2)
     [stop] = [item for item in out if isinstance(item, Stop)]
@@ -458,7 +458,7 @@ def test_a_clone_met_on_a_link_stops_the_older_at_once_and_not_the_newer() -> No
     assert any(isinstance(item, Stop) for item in out)
 
 
-def test_our_own_former_life_is_outbid_once_and_whoever_outbids_back_is_a_clone() -> None:
+def test_earlier_boot_is_superseded_once_and_a_second_conflict_is_a_clone() -> None:
     lab = Lab("bob", settings=QUIET)
     former = card_of("alice", boot=5000, nonce=b"former..")
     lab.hear(Gossip(b"", (former.packed,), ()), lab.cards["bob"], 1.0)
@@ -469,7 +469,7 @@ def test_our_own_former_life_is_outbid_once_and_whoever_outbids_back_is_a_clone(
     assert any(isinstance(item, Stop) for item in out)
 
 
-def test_a_forged_clone_stops_nobody() -> None:
+def test_forged_clone_is_ignored() -> None:
     lab = Lab("bob")
     clone = card_of("alice", boot=1005, nonce=b"clone...")
     forged = bytes(64) + clone.packed[64:]
@@ -525,7 +525,7 @@ def test_a_seed_that_is_known_or_is_ourselves_is_dialled_no_more() -> None:
     assert bob.machine._seeds.next_wakeup() == NEVER
 
 
-def test_who_joins_shows_its_list_and_gets_what_it_lacks() -> None:
+def test_joiner_sends_its_list_and_receives_missing_members() -> None:
     seed, joiner = Lab("bob", "carol"), card_of("dave")
     carol = seed.cards["carol"]
     seed.gossip(update_of(carol, 2, SUSPECT), now=-0.5)
@@ -541,7 +541,7 @@ def test_who_joins_shows_its_list_and_gets_what_it_lacks() -> None:
     assert states == {"alice": "alive", "bob": "alive", "carol": "dead", "dave": "alive"}
 
 
-def test_what_an_old_list_calls_dead_is_doubted_and_asked() -> None:
+def test_death_in_stale_list_causes_suspicion_and_notifies_the_member() -> None:
     lab = Lab("bob", "carol")
     carol = lab.cards["carol"]
     entry = update_of(carol, 0, DEAD, (1).to_bytes(4, "big"))
@@ -550,7 +550,7 @@ def test_what_an_old_list_calls_dead_is_doubted_and_asked() -> None:
     assert [item.to for item in out if isinstance(item, Send)] == [carol.facts.addresses[0]]
 
 
-def test_digests_that_differ_for_long_are_compared_and_not_too_often() -> None:
+def test_persistent_digest_mismatch_triggers_rate_limited_sync() -> None:
     lab = Lab("bob", settings=QUIET)
     bob = lab.cards["bob"]
     pages = []
@@ -562,7 +562,7 @@ def test_digests_that_differ_for_long_are_compared_and_not_too_often() -> None:
     assert pages[0] == pytest.approx(5.65, abs=0.1)
 
 
-def test_who_leaves_tells_all_and_is_silent_then() -> None:
+def test_leaving_node_notifies_all_and_goes_silent() -> None:
     lab = Lab("bob", "carol", settings=QUIET)
     lab.machine.link_opened(lab.cards["bob"].peer, lab.cards["bob"].facts.addresses[0], 0.1)
     out = lab.machine.leave(1.0)
@@ -571,7 +571,7 @@ def test_who_leaves_tells_all_and_is_silent_then() -> None:
     assert lab.hear(Ping(3, lab.card.key, pulse_of(lab.cards["bob"]), b""), lab.cards["bob"], 2.0) == []
 
 
-def test_changed_facts_travel_as_a_newer_card() -> None:
+def test_changed_metadata_is_gossiped_with_a_new_version() -> None:
     lab = Lab("bob")
     before = lab.machine.state_digest
     lab.machine.change_facts(MemberFacts(lab.card.facts.addresses, training=True), 1.0)
@@ -583,7 +583,7 @@ def test_changed_facts_travel_as_a_newer_card() -> None:
         lab.machine.change_facts(MemberFacts((), role="r" * 2000), 2.0)
 
 
-def test_views_are_copies_with_ourselves_in_them() -> None:
+def test_member_views_are_immutable_and_include_self() -> None:
     lab = Lab("bob")
     assert [member.name for member in lab.machine.members()] == ["alice", "bob"]
     assert lab.machine.alive() == (lab.machine.me, lab.cards["bob"].peer)
@@ -593,7 +593,7 @@ def test_views_are_copies_with_ourselves_in_them() -> None:
         lab.machine.members()[0].state = "dead"  # type: ignore[misc]
 
 
-def test_a_list_of_members_has_an_end() -> None:
+def test_member_list_is_bounded() -> None:
     lab = Lab(settings=ProtocolSettings(MembershipSettings(most_members=4)))
     for number in range(6):
         lab.meet(card_of(f"peer-{number}"), 1.0)
@@ -603,7 +603,7 @@ def test_a_list_of_members_has_an_end() -> None:
     assert lab.machine.peer_named("peer-9") is not None
 
 
-def test_cards_are_told_on_until_several_members_show_that_they_have_them() -> None:
+def test_metadata_is_gossiped_until_several_members_confirm_the_digest() -> None:
     names = ("bob", "carol", "dave", "eve", "frank")
     lab = Lab(*names)
     waiting = len(lab.machine._broadcaster.cards)
@@ -613,7 +613,7 @@ def test_cards_are_told_on_until_several_members_show_that_they_have_them() -> N
         card = lab.cards[name]
         lab.hear(Ping(3, lab.card.key, pulse_of(card, digest=digest), b""), card, 0.1)
 
-    for _ in range(20):  # it may lie: what it repeats is what we told it
+    for _ in range(20):  # one member is not enough: it could just echo our digest
         shows_our_digest("bob")
     assert len(lab.machine._broadcaster.cards) == waiting > 0
     for name in names:
@@ -621,7 +621,7 @@ def test_cards_are_told_on_until_several_members_show_that_they_have_them() -> N
     assert len(lab.machine._broadcaster.cards) == 0
 
 
-def test_while_many_come_a_list_by_datagram_is_answered_with_a_few_cards_to_begin_with() -> None:
+def test_list_reply_by_datagram_is_truncated_during_mass_join() -> None:
     def answered(*names: str) -> int:
         lab, page = Lab("bob", *names), pages(Lab("bob").machine._member_table, False, None)[0]
         out = lab.hear(page, lab.cards["bob"], 0.1)
@@ -632,7 +632,7 @@ def test_while_many_come_a_list_by_datagram_is_answered_with_a_few_cards_to_begi
     assert answered(*(f"n{number}" for number in range(30))) == 8
 
 
-def test_while_many_come_rounds_of_gossip_are_fewer() -> None:
+def test_gossip_slows_down_during_mass_join() -> None:
     def next_round(count: int) -> float:
         gossiper = Lab(*(f"n{number}" for number in range(count))).machine._gossiper
         gossiper.wake(1.0)
@@ -642,13 +642,13 @@ def test_while_many_come_rounds_of_gossip_are_fewer() -> None:
     assert next_round(60) > 5 * next_round(3)
 
 
-def test_a_card_that_others_tell_us_is_told_less_often_whatever_is_remembered_of_its_bytes() -> None:
+def test_hearing_metadata_reduces_retransmits_even_after_cache_eviction() -> None:
     lab = Lab("bob", "carol", "dave")
     lab.machine._broadcaster._heard_too = 3
     carol, told = lab.cards["carol"], lab.machine._broadcaster.cards.waiting
     assert told[carol.key] == 0
     for times, teller in ((3, "bob"), (6, "dave")):
-        read_card.cache_clear()  # as where there are more cards than it keeps
+        read_card.cache_clear()  # as if the cache had overflowed
         lab.hear(Gossip(b"", (carol.packed,), ()), lab.cards[teller], 0.1)
         assert told.get(carol.key, times) == times
     for _ in range(3):
@@ -656,7 +656,7 @@ def test_a_card_that_others_tell_us_is_told_less_often_whatever_is_remembered_of
     assert carol.key not in told
 
 
-def test_who_blames_itself_waits_longer_for_an_answer() -> None:
+def test_poor_local_health_lengthens_probe_timeout() -> None:
     lab = Lab("bob", "carol", "dave", "erin", settings=QUIET)
     lab.machine._health.note(2)
     at, _ = first_ping(lab)
@@ -665,7 +665,7 @@ def test_who_blames_itself_waits_longer_for_an_answer() -> None:
     assert asked[0] - at == pytest.approx(1.5)
 
 
-def test_who_answers_from_elsewhere_than_its_card_says_is_asked_there() -> None:
+def test_member_is_probed_at_its_observed_address() -> None:
     lab, elsewhere = Lab("bob", settings=QUIET), Address("nat.example", 40_000)
     _, ping = first_ping(lab)
     bob = lab.cards["bob"]

@@ -1,4 +1,4 @@
-"""Which statement about a member is believed? SWIM's override table, row by row, and its algebra."""
+"""Precedence of membership updates: SWIM's override table, row by row, and order independence."""
 
 from itertools import product
 
@@ -19,12 +19,12 @@ from ringgossip.protocol.membership.member_table import (
 from ringgossip.protocol.settings import MembershipSettings, ProtocolSettings
 
 CARD = card_of("carol")
-# A death that is told of whom we hold alive is doubted at first: this is about what it is then, evidence.
+# By default, a reported death of a live member only causes suspicion. Turn that off to test the table itself.
 BELIEVING = ProtocolSettings(MembershipSettings(doubt_deaths=False))
 
 
 def believed(*statements: tuple[int, int]) -> tuple[str, int]:
-    """What a machine that knows carol believes after hearing (incarnation, state) in this order."""
+    """Return carol's (state, incarnation) after applying the (incarnation, state) updates in order."""
     lab = Lab("bob", "carol", settings=BELIEVING)
     for at, (incarnation, state) in enumerate(statements):
         lab.gossip(update_of(lab.cards["carol"], incarnation, state), now=0.001 * (at + 1))
@@ -57,12 +57,12 @@ def believed(*statements: tuple[int, int]) -> tuple[str, int]:
         ((3, SUSPECT), (4, DEAD), True),
         ((3, ALIVE), (2, DEAD), False),
         ((3, SUSPECT), (2, DEAD), False),
-        # Nothing old brings back the dead; a refutation does.
+        # Only a higher incarnation revives a dead member.
         ((3, DEAD), (3, ALIVE), False),
         ((3, DEAD), (3, SUSPECT), False),
         ((3, DEAD), (2, ALIVE), False),
         ((3, DEAD), (4, ALIVE), True),
-        # Leaving is like death, and more.
+        # Left behaves like dead, and overrides dead.
         ((3, ALIVE), (3, LEFT), True),
         ((3, DEAD), (3, LEFT), True),
         ((3, LEFT), (3, DEAD), False),
@@ -75,7 +75,7 @@ def test_override(before: tuple[int, int], heard: tuple[int, int], overrides: bo
     assert believed(before, heard) == (STATE_NAMES[winner[1]], winner[0])
 
 
-def test_the_table_above_is_the_order_of_incarnation_and_state() -> None:
+def test_override_table_is_ordering_by_incarnation_then_state() -> None:
     statements = list(product(range(3), range(4)))
     for (i, a), (j, b) in product(statements, statements):
         assert Standing(CARD, i, a).is_overridden_by(CARD.boot, j, b) == ((j, b) > (i, a))
@@ -87,7 +87,7 @@ def test_the_table_above_is_the_order_of_incarnation_and_state() -> None:
     ),
     st.randoms(use_true_random=False),
 )
-def test_the_same_evidence_in_any_order_and_number_gives_one_view(
+def test_view_is_independent_of_update_order_and_duplicates(
     statements: list[tuple[int, int]], rng: object
 ) -> None:
     shuffled = statements * 2
@@ -96,7 +96,7 @@ def test_the_same_evidence_in_any_order_and_number_gives_one_view(
 
 
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.integers(1, 3), st.integers(0, 2)), max_size=8))
-def test_cards_in_any_order_give_one_view(said: list[tuple[str, int, int]]) -> None:
+def test_view_is_independent_of_metadata_order(said: list[tuple[str, int, int]]) -> None:
     def view(order: list[tuple[str, int, int]]) -> object:
         lab = Lab("bob")
         for at, (name, boot, version) in enumerate(order):
@@ -106,6 +106,6 @@ def test_cards_in_any_order_give_one_view(said: list[tuple[str, int, int]]) -> N
     assert view(said) == view(said[::-1])
 
 
-def test_updates_come_back_as_they_were_packed_and_unknown_states_are_passed_over() -> None:
+def test_updates_round_trip_and_unknown_states_are_skipped() -> None:
     packed = update_of(CARD, 7, SUSPECT, b"eve.") + update_of(CARD, 1, 9)
     assert read_updates(packed) == [(CARD.key, 1000, 7, SUSPECT, b"eve.")]

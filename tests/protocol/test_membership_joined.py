@@ -1,4 +1,4 @@
-"""What is said of members that joined by a token, and to whom? Older members must see equal lists."""
+"""Token nodes are hidden from older releases, whose member lists must still compare equal."""
 
 from typing import Any
 
@@ -33,7 +33,7 @@ def broadcaster() -> Broadcaster:
     return Broadcaster(member_table, member_table.by_key[NEW.key], 4)
 
 
-def test_each_member_compares_digests_of_what_it_hears(broadcaster: Broadcaster) -> None:
+def test_digest_covers_only_members_the_recipient_can_see(broadcaster: Broadcaster) -> None:
     for listener, theirs in ((OLD, table_of(OLD, NEW)), (SPOT, table_of(SPOT, NEW, OLD))):
         standing = standing_of(listener, 0, ALIVE)
         assert (
@@ -44,7 +44,7 @@ def test_each_member_compares_digests_of_what_it_hears(broadcaster: Broadcaster)
     assert digest_in(broadcaster.ack(1, None)) == table_of(OLD, NEW).digest, "a stranger may be old"
 
 
-def test_news_of_joined_members_goes_only_to_those_who_know_of_such(broadcaster: Broadcaster) -> None:
+def test_token_node_updates_go_only_to_capable_members(broadcaster: Broadcaster) -> None:
     broadcaster.introduce(SPOT, b"certificate")
     broadcaster.tell(standing_of(SPOT, 0, SUSPECT), b"mia.")
     old, spot = standing_of(OLD, 0, ALIVE), standing_of(SPOT, 0, ALIVE)
@@ -61,7 +61,7 @@ def test_news_of_joined_members_goes_only_to_those_who_know_of_such(broadcaster:
     assert told.updates[:8] == broadcaster.ping(1, spot).updates[:8] == SPOT.key
 
 
-def test_lists_for_older_members_are_complete_without_joined_ones() -> None:
+def test_lists_for_older_members_omit_token_nodes() -> None:
     ours, theirs = table_of(NEW, OLD, SPOT), table_of(OLD, NEW)
     [page] = pages(ours, True, OLD)
     assert SPOT.key not in page.states
@@ -73,7 +73,7 @@ def test_lists_for_older_members_are_complete_without_joined_ones() -> None:
     assert SPOT.key in page.states
 
 
-def test_no_datagram_goes_to_who_has_no_key_for_it() -> None:
+def test_no_datagrams_to_or_from_token_nodes() -> None:
     ping: Any = pulse_of(NEW)
     joined, enrolled = standing_of(SPOT, 0, ALIVE), standing_of(NEW, 0, ALIVE)
     for routes, standing in ((Routes(), joined), (Routes(by_link_alone=True), enrolled)):

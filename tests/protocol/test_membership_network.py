@@ -1,6 +1,7 @@
-"""Many machines in a small world with faults: does every view become the set of who is there?
+"""Many membership state machines on a faulty network.
 
-Promise L2 of the design, no resurrection, monotone evidence, and the times of targets.md, section 3.
+Every view converges to the set of running members, dead members are not resurrected, a member's
+state never moves backwards, and changes are detected within fixed time bounds.
 """
 
 from collections.abc import Callable
@@ -29,7 +30,7 @@ Belief = tuple[int, int, int]
 
 
 def watch(net: MemberNetwork) -> None:
-    """Check after every step: what a machine believes of anybody never goes back while it runs."""
+    """Assert after every step that no running node's view of a member moves backwards."""
     seen: dict[tuple[int, int, PeerId], Belief] = {}
 
     def check(node: Node) -> None:
@@ -65,7 +66,7 @@ def all_say(net: MemberNetwork, who: Node, state: str) -> Callable[[], bool]:
     return check
 
 
-def test_fifty_that_join_one_seed_at_once_all_see_all() -> None:
+def test_fifty_simultaneous_joins_converge() -> None:
     took = []
     for seed in range(5):
         net = world(50, seed, joined=False, watched=False)
@@ -73,7 +74,7 @@ def test_fifty_that_join_one_seed_at_once_all_see_all() -> None:
     assert sorted(took)[2] <= 1.5
 
 
-def test_fifty_that_join_at_once_say_little_and_nothing_once_all_know() -> None:
+def test_fifty_simultaneous_joins_send_few_datagrams_then_stop() -> None:
     net = world(50, joined=False, watched=False)
     net.run_until(net.agreed, 5.0)
     assert sum(node.datagrams for node in net.nodes) <= 18 * 50
@@ -81,7 +82,7 @@ def test_fifty_that_join_at_once_say_little_and_nothing_once_all_know() -> None:
     assert not any(node.machine._broadcaster.has_news for node in net.nodes)
 
 
-def test_fifty_that_join_under_loss_all_see_all() -> None:
+def test_fifty_joins_converge_under_loss() -> None:
     net = MemberNetwork(3)
     net.loss = 0.2
     for _ in range(50):
@@ -90,7 +91,7 @@ def test_fifty_that_join_under_loss_all_see_all() -> None:
     assert net.run_until(net.agreed, 10.0) <= 5.0
 
 
-def test_where_no_handshake_ends_datagrams_let_all_join_a_seed_that_has_just_begun() -> None:
+def test_join_succeeds_by_datagram_when_handshakes_hang() -> None:
     net = MemberNetwork(5)
     net.handshakes_end = False
     for _ in range(20):
@@ -99,7 +100,7 @@ def test_where_no_handshake_ends_datagrams_let_all_join_a_seed_that_has_just_beg
     assert net.run_until(net.agreed, 10.0) <= 5.0
 
 
-def test_they_find_each_other_though_the_seed_starts_last() -> None:
+def test_cluster_forms_when_the_seed_starts_last() -> None:
     net = MemberNetwork(4)
     for _ in range(6):
         net.add()
@@ -110,7 +111,7 @@ def test_they_find_each_other_though_the_seed_starts_last() -> None:
     assert net.run_until(net.agreed, 25.0) <= 25.0
 
 
-def test_idle_members_say_little() -> None:
+def test_idle_traffic_is_low() -> None:
     net = world(50, watched=False)
     net.run(net.now + 5.0)
     before = [(node.datagrams, node.bytes) for node in net.nodes]
@@ -131,7 +132,7 @@ def test_a_crash_is_seen_by_all_in_time() -> None:
     assert sorted(took)[2] <= 8.6
 
 
-def test_leaving_is_seen_by_all_at_once_and_is_no_death() -> None:
+def test_leave_is_seen_quickly_and_not_as_death() -> None:
     net = world(30)
     net.leave(net.nodes[3])
     assert net.run_until(all_say(net, net.nodes[3], "left"), 1.0, step=0.005) <= 0.2
@@ -148,7 +149,7 @@ def test_leaving_is_seen_under_loss() -> None:
 
 
 @pytest.mark.parametrize("pause", [0.0, 30.0])
-def test_a_restart_is_seen_at_once_dead_or_not_yet(pause: float) -> None:
+def test_restart_is_seen_quickly_before_or_after_declared_death(pause: float) -> None:
     net = world(20)
     victim = net.nodes[5]
     net.crash(victim)
@@ -165,10 +166,10 @@ def test_a_restart_is_seen_at_once_dead_or_not_yet(pause: float) -> None:
     assert {len(node.told(PeerLost)) for node in net.running() if node is not victim} == {1 if pause else 0}
 
 
-def test_a_question_to_an_earlier_life_makes_no_suspect_of_the_new_one() -> None:
+def test_probe_of_previous_boot_does_not_cause_suspicion_after_restart() -> None:
     for seed in range(12):
         net = world(8, seed)
-        net.handshakes_end = False  # with a link the new life answers in time
+        net.handshakes_end = False  # over a link, the restarted node would answer in time
         victim = net.nodes[5]
         net.crash(victim)
         net.run(net.now + 0.5 + 0.04 * seed)
@@ -179,18 +180,18 @@ def test_a_question_to_an_earlier_life_makes_no_suspect_of_the_new_one() -> None
         assert [len(node.told(PeerSuspected)) for node in net.nodes] == before, seed
 
 
-def test_who_comes_back_says_so_to_all_itself() -> None:
+def test_restarted_node_announces_itself_to_all_directly() -> None:
     net = world(50, watched=False)
     victim = net.nodes[5]
     net.leave(victim)
     net.run(net.now + 1.0)
     net.restart(victim)
-    # A question, the answer and a word to each, of 2 ms at most; by rumor it takes ten times as long.
+    # Request, reply and one announcement per member take at most 2 ms each; gossip takes ten times as long.
     assert net.run_until(all_say(net, victim, "alive"), 1.0, step=0.001) <= 0.01
     assert victim.datagrams < 150
 
 
-def test_slander_at_the_highest_incarnation_costs_its_victim_a_second_and_nothing_for_good() -> None:
+def test_false_death_at_max_incarnation_is_refuted_quickly() -> None:
     net = world(20)
     victim, liar = net.nodes[5], net.nodes[9]
 
@@ -207,11 +208,12 @@ def test_slander_at_the_highest_incarnation_costs_its_victim_a_second_and_nothin
         slander(state)
         assert not all_say(net, victim, "alive")()
         assert net.run_until(all_say(net, victim, "alive"), 5.0) <= 2.5
-    for _ in range(40):  # as long as it goes on, others try the victim last; then it is over
+    for _ in range(40):  # while this lasts, other peers try the victim last; there is no lasting effect
         slander(DEAD)
         net.run(net.now + 0.1)
     assert net.run_until(all_say(net, victim, "alive"), 5.0) <= 2.5
-    # Its store knows nothing of the lives it had to begin: it finds them out, and goes above.
+    # The victim's store does not have the boot numbers it used to refute. It learns them from peers and picks
+    # a higher one.
     net.crash(victim)
     net.run(net.now + 1.0)
     net.restart(victim)
@@ -219,7 +221,7 @@ def test_slander_at_the_highest_incarnation_costs_its_victim_a_second_and_nothin
     assert victim.stopped is None
 
 
-def test_a_piece_of_news_is_everywhere_at_once() -> None:
+def test_metadata_change_spreads_quickly() -> None:
     last = []
     for seed in range(5):
         net = world(50, seed, watched=False)
@@ -232,7 +234,7 @@ def test_a_piece_of_news_is_everywhere_at_once() -> None:
             return sum(view is not None and view.facts.training for view in views)
 
         net.run_until(lambda known=known: known() >= 25, 0.02, step=0.005)  # type: ignore[misc]
-        # Whom gossip misses by chance hears it when digests are compared: one run in forty.
+        # In about one run in forty, gossip misses a member, which then catches up by digest comparison.
         last.append(net.run_until(lambda known=known: known() == 50, 3.0, step=0.005))  # type: ignore[misc]
     assert sorted(last)[2] <= 0.2
 
@@ -256,14 +258,14 @@ def test_a_long_partition_is_healed_too() -> None:
     net.run_until(net.agreed, 60.0)
 
 
-def test_nobody_is_declared_dead_under_heavy_loss() -> None:
+def test_no_false_deaths_under_heavy_loss() -> None:
     net = world(10)
     net.loss = 0.5
     net.run(net.now + 30.0)
     assert [node.told(PeerLost) for node in net.nodes] == [[]] * 10
 
 
-def test_where_datagrams_are_blocked_nobody_is_suspected_and_it_is_told_once() -> None:
+def test_blocked_datagrams_cause_no_suspicion_and_are_reported_once() -> None:
     net = world(6)
     net.udp_blocked = {2}
     net.run(net.now + 60.0)
@@ -277,7 +279,7 @@ def test_where_datagrams_are_blocked_nobody_is_suspected_and_it_is_told_once() -
     )
 
 
-def test_a_member_that_cannot_be_dialled_is_a_member() -> None:
+def test_undialable_member_stays_a_member() -> None:
     net = MemberNetwork(6)
     net.unreachable = {4}
     for _ in range(6):
@@ -309,7 +311,7 @@ def test_members_behind_nat_that_only_others_reach_are_not_suspected(loss: float
     assert {event.name for node in net.nodes for event in node.told(PeerLost)} == {"node-13"}  # type: ignore[attr-defined]
 
 
-def test_a_patient_member_that_stalls_is_not_lost() -> None:
+def test_stalled_member_with_long_timeout_is_not_lost() -> None:
     net = MemberNetwork(8)
     net.add()
     net.add(facts=MemberFacts((), patience=15.0))
@@ -336,7 +338,7 @@ def test_a_name_enrolled_again_replaces_the_old_node_everywhere() -> None:
     assert all(node.told(NameTakenOver) for node in net.running() if node is not new)
 
 
-def test_of_a_cloned_image_the_older_stops_with_the_address_of_the_other() -> None:
+def test_older_clone_stops_and_reports_the_other_address() -> None:
     net = world(6)
     clone = net.add(clone_of=net.nodes[3], boot=2000)
     net.start(clone)
@@ -373,7 +375,7 @@ fault = st.tuples(
 
 @settings(max_examples=25)
 @given(st.integers(0, 2**32), st.integers(1, 10).flatmap(lambda n: st.lists(fault, min_size=n, max_size=n)))
-def test_once_faults_stop_every_view_is_the_set_of_who_is_there(
+def test_views_converge_once_faults_stop(
     seed: int, faults: list[tuple[str, int]]
 ) -> None:
     net = MemberNetwork(seed)

@@ -1,4 +1,4 @@
-"""The small parts of membership: deadlines, the queue of news, the member_table, lists in pages."""
+"""Membership components: deadlines, the broadcast queue, the member table and paged member lists."""
 
 import itertools
 from collections import Counter
@@ -53,7 +53,7 @@ def test_moving_a_deadline_often_takes_no_more_memory() -> None:
     assert deadlines.next() == 9999.0
 
 
-def test_news_is_told_so_often_newest_and_least_told_first() -> None:
+def test_broadcasts_are_limited_and_ordered_by_fewest_sends_then_newest() -> None:
     news: BroadcastQueue[str] = BroadcastQueue()
     for name in ("old", "new"):
         news.put(name.encode(), 10, name)
@@ -65,19 +65,19 @@ def test_news_is_told_so_often_newest_and_least_told_first() -> None:
     assert len(news) == 0
 
 
-def test_news_that_others_tell_us_is_told_less_often() -> None:
+def test_update_heard_from_others_is_sent_less_often() -> None:
     news: BroadcastQueue[str] = BroadcastQueue()
     news.put(b"a", 10, "a")
     news.put(b"b", 10, "b")
     news.known(b"a", 2, 4)
-    news.known(b"c", 2, 4)  # of whom nothing is told
+    news.known(b"c", 2, 4)  # not in the queue
     assert [news.take(10, 4) for _ in range(7)] == [["b"], ["b"], ["b"], ["a"], ["a"], ["b"], []]
     news.put(b"a", 10, "a")
     news.known(b"a", 9, 4)
     assert not news
 
 
-def test_newer_news_of_a_member_replaces_older() -> None:
+def test_newer_update_replaces_older() -> None:
     news: BroadcastQueue[str] = BroadcastQueue()
     news.put(b"bob", 10, "suspect")
     news.take(10, 3)
@@ -86,7 +86,7 @@ def test_newer_news_of_a_member_replaces_older() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 9), st.integers(1, 50)), max_size=30), st.integers(0, 120))
-def test_news_fits_into_the_room_it_gets(items: list[tuple[int, int]], room: int) -> None:
+def test_broadcasts_fit_the_size_limit(items: list[tuple[int, int]], room: int) -> None:
     news: BroadcastQueue[int] = BroadcastQueue()
     for key, size in items:
         news.put(bytes([key]), size, size)
@@ -94,7 +94,7 @@ def test_news_fits_into_the_room_it_gets(items: list[tuple[int, int]], room: int
         assert sum(news.take(room, 4)) <= room
 
 
-def test_everybody_is_probed_once_a_round_and_newcomers_in_between() -> None:
+def test_each_member_is_probed_once_per_round_including_newcomers() -> None:
     rng, member_table = Random(1), table_of(20)
     for _ in range(3):
         drawn = [member_table.next_target(rng) for _ in range(20)]
@@ -109,7 +109,7 @@ def test_everybody_is_probed_once_a_round_and_newcomers_in_between() -> None:
     assert min(new) < 10 and max(new) > 35
 
 
-def test_a_table_that_was_filled_is_one_that_met_everybody() -> None:
+def test_bulk_fill_equals_adding_members_one_by_one() -> None:
     cards = tuple(card_of(name) for name in ("me", "ann", "bob"))
     filled, met = MemberTable(cards[0], 5000), MemberTable(cards[0], 5000)
     filled.fill(cards)
@@ -138,7 +138,7 @@ def test_ring_digest_and_count_follow_the_table(changes: list[tuple[int, int]]) 
 
 
 @pytest.mark.parametrize("size", [0, 2, 3, 4, 5, 30])
-def test_a_sample_has_different_members_without_ourselves(size: int) -> None:
+def test_sample_is_distinct_and_excludes_self(size: int) -> None:
     rng, member_table = Random(2), table_of(size)
     for _ in range(50):
         but = card_of("peer-1").key
@@ -158,7 +158,7 @@ def test_pages_cover_every_key_once_and_fit_into_datagrams() -> None:
 
 
 @given(st.integers(0, 60), st.integers(0, 60), st.integers(0, 60))
-def test_two_that_compare_pages_find_all_that_differs(common: int, ours: int, theirs: int) -> None:
+def test_page_comparison_finds_all_differences(common: int, ours: int, theirs: int) -> None:
     mine, yours = table_of(common), table_of(common)
     for number in range(ours):
         mine.put(standing_of(card_of(f"mine-{number}"), 0, ALIVE), 0.0)
