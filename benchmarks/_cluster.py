@@ -1,7 +1,6 @@
-"""Real peers on loopback for benchmarks, and what the kernel says they cost.
+"""Run real peers on loopback for benchmarks, and read their resource use from /proc.
 
-Every peer is a `ringgossip peer` process of its own; they are ended by their
-process ids. CPU seconds count a peer and its snapshot helper.
+Each peer is a separate `ringgossip peer` process. CPU time includes the peer's snapshot helper.
 """
 
 import contextlib
@@ -28,7 +27,7 @@ _ports = iter(random.sample(range(12_000, 32_000), 20_000))
 
 
 def free_port() -> int:
-    """Return a port that nobody uses, below those that the kernel gives to clients: else one may take it."""
+    """Return a free port below the ephemeral range, so that no outgoing connection takes it first."""
     for port in _ports:
         tcp, udp = socket.socket(), socket.socket(type=socket.SOCK_DGRAM)
         with contextlib.suppress(OSError), tcp, udp:
@@ -43,7 +42,7 @@ def _stat(pid: int) -> list[str]:
 
 
 def family(pid: int) -> list[int]:
-    """Return a process and its children, and theirs."""
+    """Return the ids of a process and all its descendants."""
     found = [pid]
     for parent in found:
         for task in Path(f"/proc/{parent}/task").glob("*/children"):
@@ -61,7 +60,7 @@ def cpu_seconds(pid: int) -> float:
 
 
 def peak_bytes(pid: int) -> int:
-    """Return the largest resident size that a process has had."""
+    """Return the peak resident set size of a process."""
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
         if line.startswith("VmHWM:"):
             return int(line.split()[1]) * 1024
@@ -69,7 +68,7 @@ def peak_bytes(pid: int) -> int:
 
 
 def resident_bytes(pid: int) -> int:
-    """Return what a process and its children hold in memory now."""
+    """Return the current resident set size of a process and its descendants."""
     total = 0
     for one in family(pid):
         for line in Path(f"/proc/{one}/status").read_text().splitlines():
@@ -95,7 +94,7 @@ class RunningPeer:
         return peak_bytes(self.process.pid)
 
     def wait_complete(self, kind: str, origin: str, name: str, sequence: int, timeout: float) -> Path:
-        """Return the path of a verified copy; raise `TimedOut` when it does not come."""
+        """Wait for a verified copy and return its path; raise `TimedOut` if none arrives."""
         artifact = self.client.wait_for(kind, name, origin=origin, newer_than=sequence - 1, timeout=timeout)
         assert artifact.path is not None
         return Path(artifact.path)
@@ -113,18 +112,20 @@ def cluster(
     settle: float = 3.0,
     own: Sequence[str] = (),
 ) -> Iterator[list[RunningPeer]]:
-    """Run `count` peers that know each other; `extra` is added to every node.yaml, `only_first` to one.
+    """Run a cluster of `count` peers and yield them once they all see each other.
 
-    `again`: those that ran in this folder before, on what they left. `statuses`: `status:` of each.
-    `last_program`: Python that runs before the last peer, in its process. `settle`: seconds until it begins.
-    `own`: more of the node.yaml of each.
+    - `extra`, `only_first`, `own`: YAML to append to every node.yaml, to the first, and per peer.
+    - `again`: restart the peers that ran in this folder before, with their data.
+    - `statuses`: the `status:` address of each peer.
+    - `last_program`: Python code to run in the last peer's process before the peer starts.
+    - `settle`: seconds to wait before yielding.
     """
     command = [sys.executable, "-m", "ringgossip"]
     ca = folder / "authority"
     if not again:
         create_cluster(ca, "bench")
     ports = [free_port() for _ in range(count)]
-    patience = 60.0 + 5.0 * count  # a peer answered after 10 s at load 13 (measured)
+    startup_timeout = 60.0 + 5.0 * count  # Startup took 10 s at a load average of 13.
     processes: list[subprocess.Popen[bytes]] = []
     peers: list[RunningPeer] = []
     try:
@@ -149,11 +150,13 @@ def cluster(
             processes.append(subprocess.Popen([*program, "peer", "--config", config], stdout=log, stderr=log))
             log.close()
         for number, process in enumerate(processes):
-            peers.append(_connect(f"node-{number}", folder, process, patience))
+            peers.append(_connect(f"node-{number}", folder, process, startup_timeout))
         wait_until(
-            lambda: all(_alive(peer) == count for peer in peers), patience, "the peers to see each other"
+            lambda: all(_alive(peer) == count for peer in peers),
+            startup_timeout,
+            "the peers to see each other",
         )
-        # Links are opened in the first seconds; a measurement starts with them open, as in a running cluster.
+        # Links open in the first seconds. Measure with open links, as in a running cluster.
         time.sleep(settle)
         yield peers
     finally:
@@ -171,8 +174,10 @@ def _alive(peer: RunningPeer) -> int:
     return sum(member["state"] == "alive" for member in peer.client.members())
 
 
-def _connect(name: str, folder: Path, process: subprocess.Popen[bytes], patience: float) -> RunningPeer:
-    deadline = time.monotonic() + patience
+def _connect(
+    name: str, folder: Path, process: subprocess.Popen[bytes], startup_timeout: float
+) -> RunningPeer:
+    deadline = time.monotonic() + startup_timeout
     while True:
         try:
             return RunningPeer(name, folder, process)
@@ -184,7 +189,7 @@ def _connect(name: str, folder: Path, process: subprocess.Popen[bytes], patience
 
 
 def wait_until(true: Callable[[], bool], timeout: float, what: str) -> float:
-    """Wait for something; return the seconds it took."""
+    """Poll until the condition holds; return the elapsed seconds."""
     start = time.monotonic()
     while not true():
         if time.monotonic() - start > timeout:
@@ -215,7 +220,7 @@ def scratch(where: str | None) -> Iterator[Path]:
 
 
 def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """Return rows under their heads, the first column to the left, numbers to the right."""
+    """Format a table with the first column left-aligned and the others right-aligned."""
     widths = [max(len(row[column]) for row in (head, *rows)) for column in range(len(head))]
     lines = []
     for row in (head, ["-" * width for width in widths], *rows):

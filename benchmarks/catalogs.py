@@ -1,11 +1,10 @@
 #!/usr/bin/env python3
-"""What does it cost to find where two large catalogs differ? The table of targets.md, section 2.
+"""Measure the cost of finding the differences between two large catalogs.
 
-Two digests of n keys differ in d of them: a third only here, a third only there,
-a third with different values on both sides. One walk, as two peers do it, through
-msgpack; bytes are those of all payloads in both directions, the bound is
-d * (32 + 32). CPU counts both sides. Exits 1 when the walk did not find exactly
-the differences, or when a target is missed (times only without --quick).
+Two Merkle digests of n keys differ in d keys: a third exist only on one side, a third only on the
+other, and a third have different values. One anti-entropy walk runs through msgpack, as between peers.
+Bytes and CPU time count both sides; the lower bound is d * (32 + 32) bytes. Exits 1 if the walk does
+not find exactly the differences, or if a target is missed (--quick skips the timing targets).
 
     python benchmarks/catalogs.py            n = 1,000,000
     python benchmarks/catalogs.py --quick    n = 100,000: a self-check of a few seconds
@@ -70,7 +69,7 @@ def measure_walk(
         here.insert(key, value)
     for key, value in only_there | newer:
         there.insert(key, value)
-    # What is measured is the walk, not the hashing that the insertions put off.
+    # Insertions defer hashing. Force it now, so that only the walk is timed.
     assert here.root != there.root
 
     began = time.process_time()
@@ -109,7 +108,7 @@ def measure_walk(
 
 
 def measure_insert(digest: Digest, rng: random.Random) -> float:
-    """Return microseconds for one insertion and the new root, median of 2,000; they are taken out again."""
+    """Return the median microseconds to insert a key and recompute the root; restore the digest."""
     took = []
     for _ in range(2000):
         key, value = rng.randbytes(32), rng.randbytes(32)
@@ -135,7 +134,7 @@ def measure_memory(count: int, rng: random.Random) -> float:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--quick", action="store_true", help="100,000 keys, and no verdict about times")
+    parser.add_argument("--quick", action="store_true", help="100,000 keys, without the timing targets")
     parser.add_argument("--seed", type=int, default=1)
     arguments = parser.parse_args()
     count = 100_000 if arguments.quick else 1_000_000
@@ -170,8 +169,8 @@ def main() -> int:
 
     insert = measure_insert(here, rng)
     memory = measure_memory(count, rng)
-    print(f"\ninsert one and take the root   {insert:7.1f} us       (allowed 100)")
-    print(f"memory a key                   {memory:7.1f} bytes    (allowed 250)")
+    print(f"\ninsert and recompute the root  {insert:7.1f} us       (allowed 100)")
+    print(f"memory per key                 {memory:7.1f} bytes    (allowed 250)")
     if insert > 100 and not arguments.quick:
         failures.append(f"an insertion takes {insert:.1f} us, allowed 100")
     if memory > 250:

@@ -1,16 +1,16 @@
 #!/usr/bin/env python3
-"""What does a small change cost? Bytes on the wire both ways, and seconds, beside rsync.
+"""Measure the wire bytes and latency of a small change, compared with rsync.
 
-Two peers talk in a network namespace of their own, over a line of 1 Gbit/s: what its interface counts is
-all that they say, gossip and TCP's headers too. Each case changes a file that the other peer has:
+Two peers run in a private network namespace with a 1 Gbit/s link. The interface counter covers all
+traffic in both directions, including gossip and TCP headers. The cases:
 
     games      a database of 10,000 self-play games (244 MB) gets 100 more
-    model      a checkpoint of 100 MB in bf16, saved by `torch.save` to the same path, has new values in 1 %
-    pages      a database of 1 GiB has random bytes in 1 % of its pages of 4 KiB
-    first      the 244 MB of games go to a peer that has nothing, over 20 MB/s (`bandwidth:`)
+    model      1 % of the values change in a 100 MB bf16 checkpoint that `torch.save` overwrites
+    pages      1 % of the 4 KiB pages of a 1 GiB database get random bytes
+    first      the 244 MB database goes to an empty peer, limited to 20 MB/s (`bandwidth:`)
 
-Seconds are from the call of `publish`, snapshot included, to the receipt of the verified copy. rsync (a
-daemon, in blocks of 4 KiB, `--inplace`) sends the same change of the copy that the peer has made.
+Time runs from the `publish` call, snapshot included, to the receipt for the verified copy. rsync (a
+daemon, 4 KiB blocks, `--inplace`) transfers the same change between the old and the new replica.
 
     python benchmarks/changes.py                 all, 3 rounds: 10 minutes
     python benchmarks/changes.py --only games    one case
@@ -40,7 +40,7 @@ from database_update import change, make_database
 
 _INSIDE = "RINGGOSSIP_BENCHMARK_NAMESPACE"
 _LINE = "1gbit"
-_SLOW = 20_000_000  # bytes a second
+_SLOW = 20_000_000  # bytes per second
 
 Sample = tuple[float, int]  # seconds, bytes
 
@@ -59,7 +59,7 @@ CREATE INDEX IF NOT EXISTS moves_by_turn ON game_moves(game_id, turn_number);
 
 
 def add_games(path: Path, count: int, rng: random.Random, moves: int = 40) -> None:
-    """Commit games as self-play programs do: text keys, which scatter them over the file, and JSON."""
+    """Commit games as self-play programs do: JSON values, and random text keys that scatter writes."""
     with contextlib.closing(sqlite3.connect(path)) as database:
         database.execute("PRAGMA journal_mode=WAL")
         database.executescript(SCHEMA)
@@ -95,11 +95,11 @@ def _policy(rng: random.Random) -> str:
     return json.dumps({f"{rng.randrange(9)},{rng.randrange(9)}": round(rng.random(), 4) for _ in range(20)})
 
 
-# --- the line -------------------------------------------------------------------------------
+# --- the link -------------------------------------------------------------------------------------
 
 
 def enter_namespace() -> int | None:
-    """Run this program again in a network namespace of its own; None: it runs in one."""
+    """Re-run this program in a new network namespace and return its exit code; None if already inside."""
     if os.environ.get(_INSIDE):
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as control:
             up = struct.pack("16sH14x", b"lo", 1)  # IFF_UP
@@ -108,7 +108,7 @@ def enter_namespace() -> int | None:
             line = f"tc qdisc add dev lo root tbf rate {_LINE} burst 1mb latency 50ms"
             subprocess.run(line.split(), check=True)
         else:
-            print("tc is missing: the line is as fast as this machine", file=sys.stderr)
+            print("tc is missing: the link is not rate-limited", file=sys.stderr)
         return None
     unshare = ["unshare", "--net"] if os.getuid() == 0 else ["unshare", "--map-root-user", "--net"]
     environment = {**os.environ, _INSIDE: "1"}
@@ -116,7 +116,7 @@ def enter_namespace() -> int | None:
 
 
 def wire_bytes() -> int:
-    """Return what the only interface here has carried: what one side sent the other received."""
+    """Return the bytes carried by this namespace's only interface, in both directions."""
     for line in Path("/proc/net/dev").read_text().splitlines():
         name, _, counted = line.partition(":")
         if name.strip() == "lo":
@@ -124,7 +124,7 @@ def wire_bytes() -> int:
     raise SystemExit("this namespace has no interface")
 
 
-# --- who carries a change -----------------------------------------------------------------------
+# --- the transfer tools ---------------------------------------------------------------------------
 
 
 def ours(peers: list[RunningPeer], kind: str, source: Path) -> Sample:
@@ -132,7 +132,7 @@ def ours(peers: list[RunningPeer], kind: str, source: Path) -> Sample:
     start, before = time.monotonic(), wire_bytes()
     receipt = peers[0].client.publish(kind, source, copies=1, timeout=600)
     if receipt.copies < 1:
-        raise SystemExit(f"nobody has a copy of {source.name}")
+        raise SystemExit(f"no peer has a copy of {source.name}")
     return time.monotonic() - start, wire_bytes() - before
 
 
@@ -163,7 +163,7 @@ def rsync(url: str, source: Path, target: Path) -> Sample:
     return time.monotonic() - start, wire_bytes() - before
 
 
-# --- what changes -----------------------------------------------------------------------------------
+# --- the workloads --------------------------------------------------------------------------------
 
 
 class Games:
@@ -215,14 +215,14 @@ CASES = {"games": Games, "model": Model, "pages": Pages}
 
 
 def measure(case: str, folder: Path, rounds: int, scale: float) -> list[list[str]]:
-    """Change a file again and again, and let both carry each change; the first two are not counted."""
+    """Change a file repeatedly and transfer each change with both tools, after two warm-up versions."""
     what = CASES[case]
     source = folder / what.file
     changing = what(source, scale)
     samples: dict[str, list[Sample]] = {"ours": [], "rsync, 4 KiB blocks": []}
     with cluster(folder, 2) as peers, rsync_daemon(folder) as url:
         ours(peers, what.kind, source)
-        # From the second version on a publisher knows that there will be more, and keeps what they change.
+        # A publisher starts tracking changes only with the second version of a file.
         changing.change()
         ours(peers, what.kind, source)
         resting, target = folder / "resting", folder / "target"
@@ -243,7 +243,7 @@ def measure(case: str, folder: Path, rounds: int, scale: float) -> list[list[str
 
 
 def measure_first(folder: Path, rounds: int, scale: float) -> list[list[str]]:
-    """The first copy of a database over a slow line: a new name each time is a new database."""
+    """Measure the first copy of a database over a slow link, using a new name in each round."""
     samples: dict[str, list[Sample]] = {"ours": []}
     line = f"bandwidth: {{send_bytes_per_second: {int(_SLOW)}}}\n"
     with cluster(folder, 2, extra=line) as peers:
@@ -288,7 +288,7 @@ def main() -> int:
                     found += measure_first(folder, rounds, scale)
                 else:
                     found += measure(case, folder, rounds, scale)
-    print(f"What a change costs, {rounds} round(s), medians; the line carries {_LINE}")
+    print(f"What a change costs, {rounds} round(s), medians; link rate {_LINE}")
     print(table(["change and tool", "MB on the wire", "seconds", "target"], found))
     return 0
 

@@ -1,13 +1,13 @@
 #!/usr/bin/env python3
-"""Spot machines die without notice: does a trainer that joins afterwards collect all that survived?
+"""Kill spot nodes without notice, and check that a trainer joining later collects all surviving games.
 
 python benchmarks/churn.py            100 deaths
 python benchmarks/churn.py --quick    4 deaths: a self-check
 
-Real peers. Spots join by a token, publish a growing database over a thin uplink, and are killed with
-SIGKILL, most of them while a version is in flight; their disks are deleted. Two lasting nodes take all
-games. The trainer then starts with `collect: true`. Exits 1 unless it collects every game that reached a
-lasting node, and all three nodes end up healthy.
+Real peers. Spot nodes join with a token, publish a growing database over a slow uplink, and get
+SIGKILL, mostly in mid-transfer; their disks are deleted. Two permanent nodes replicate all games.
+The trainer then starts with `collect: true`. Exits 1 unless it collects every game that reached a
+permanent node, and all three nodes end up healthy.
 """
 
 import argparse
@@ -32,12 +32,12 @@ from ringgossip.identity.authority import enroll
 from ringgossip.identity.tokens import make_token
 
 TIMEOUT = 300.0
-UPLINK = 200_000  # bytes a second: a version takes long enough to be killed in the middle
+UPLINK = 200_000  # bytes per second: slow enough that kills interrupt transfers
 
 
 @contextlib.contextmanager
 def peer(folder: Path, name: str, **keys: object) -> Iterator[RunningPeer]:
-    """Run a peer that is configured by its environment, and kill it with its helper processes."""
+    """Run a peer configured by environment variables; kill its process group on exit."""
     keys |= {"data": folder / name, "listen": f"127.0.0.1:{free_port()}"}
     environment = os.environ | {f"RINGGOSSIP_{key.upper()}": str(value) for key, value in keys.items()}
     with (folder / f"{name}.log").open("wb") as log:
@@ -52,7 +52,7 @@ def peer(folder: Path, name: str, **keys: object) -> Iterator[RunningPeer]:
 
 
 def live_and_die(folder: Path, token: str, archive: RunningPeer, number: int) -> None:
-    """Run one spot: some versions reach the archive, then it dies soon after announcing another."""
+    """Run a spot node until the archive has some versions; kill it soon after it announces another."""
     rng, home = random.Random(number), folder / f"spot-{number}"
     home.mkdir()
     path, limit = home / "selfplay.db", f"{{send_bytes_per_second: {UPLINK}}}"
@@ -81,7 +81,7 @@ def games_in(paths: Iterator[Path]) -> set[str]:
 
 
 def settled(condition: Callable[[], bool]) -> float | None:
-    """Return the seconds until a condition holds; None if it does not in time."""
+    """Return the seconds until a condition holds, or None on timeout."""
     start = time.monotonic()
     while not condition():
         if time.monotonic() - start > TIMEOUT:
@@ -108,7 +108,7 @@ def main() -> int:
             TIMEOUT,
             "the deaths",
         )
-        # Read from the disks, so that the peers' own view of what survived plays no part.
+        # Read the disks directly instead of trusting the peers' reports.
         survived = games_in(folder.glob("node-*/replicas/games/*/selfplay.db"))
 
         credentials = enroll(folder / "authority", "trainer", folder / "trainer-credentials")
@@ -129,7 +129,7 @@ def main() -> int:
                     "of them in mid-transfer",
                     str(sum(not one.complete for one in archives[0].client.artifacts("games"))),
                 ],
-                ["games that reached a lasting node", str(len(survived))],
+                ["games that reached a permanent node", str(len(survived))],
                 ["of them collected by the late trainer", str(len(survived & collected()))],
                 ["seconds from its start", "never" if complete is None else f"{complete:.1f}"],
                 ["MiB of an archive, before", f"{memory / 2**20:.0f}"],

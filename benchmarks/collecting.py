@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
-"""One database of all games: what does it cost to fill it, to add to a large one, and how fresh is it?
+"""Measure the collected games database: initial fill, incremental updates and freshness.
 
-The first fill is compared with a plain `INSERT ... SELECT` of the very games that are unique, into a
-database with the same tables and indices, in WAL mode too. Replicas hold lean games of 40 moves, 24 KB
-each, of which half are the same ones everywhere. Then 50 games are added to one replica, beside few and
-beside many collected ones, and `since` is asked while others are being collected. At last two real peers:
-one game after the other is committed at one, and looked for in the other's collected database.
+The initial fill is compared with a plain `INSERT ... SELECT` of the same unique games into a WAL
+database with the same tables and indices. Games have 40 moves (24 KB), and half of them are common to
+all replicas. Next, 50 games are added to one replica, with a small and with a large collected database,
+and `since` is timed during collection. Finally, with two real peers, games are committed one at a time
+at one peer and timed until they appear in the other's collected database.
 
     python benchmarks/collecting.py             40 replicas of 500 games; 10,000 and 100,000 collected
     python benchmarks/collecting.py --quick     small sizes: a self-check
@@ -48,7 +48,7 @@ TABLES = ("games", "game_players", "game_initial_state", "game_moves")
 
 
 def play(database: sqlite3.Connection, made: random.Random, games: int, moves: int = 40) -> None:
-    """Write so many finished games, in one transaction."""
+    """Write `games` finished games in one transaction."""
     rows: dict[str, list[tuple[object, ...]]] = {name: [] for name in TABLES}
     for _ in range(games):
         id_ = str(uuid.UUID(int=made.getrandbits(128), version=4))
@@ -69,7 +69,7 @@ def play(database: sqlite3.Connection, made: random.Random, games: int, moves: i
 
 
 def make(path: Path, games: int, seed: int) -> Path:
-    """Make a replica of so many games."""
+    """Create a replica with `games` games."""
     with closing(sqlite3.connect(path)) as database:
         database.execute("PRAGMA synchronous = OFF")
         database.executescript(SCHEMA)
@@ -80,7 +80,7 @@ def make(path: Path, games: int, seed: int) -> Path:
 
 
 def make_crowd(path: Path, games: int) -> Path:
-    """Make a database of many short games, quickly: what counts is how many there are."""
+    """Quickly create a database of many short games, for cases where only their number matters."""
     with closing(sqlite3.connect(path, isolation_level=None)) as database:
         database.execute("PRAGMA synchronous = OFF")
         database.executescript(f"""{SCHEMA} BEGIN;
@@ -95,7 +95,7 @@ def make_crowd(path: Path, games: int) -> Path:
 
 
 def copy_plainly(replicas: list[Path], target: Path) -> int:
-    """Insert the games of all replicas that are not there yet; return how many there are then."""
+    """Merge the replicas with plain SQL, skipping duplicates; return the total number of games."""
     with closing(sqlite3.connect(target, isolation_level=None)) as database:
         database.execute("PRAGMA journal_mode = WAL")
         database.execute("PRAGMA synchronous = NORMAL")
@@ -169,8 +169,8 @@ def measure_first_fill(folder: Path, nodes: int, games: int, rounds: int) -> lis
 
 
 def measure_growth(folder: Path, sizes: tuple[int, int], rounds: int) -> list[list[str]]:
-    """Add 50 games to one replica beside few and many collected ones, in turns, and ask `since` meanwhile."""
-    # What else runs on the machine changes CPU seconds less than wall time, and both sizes alike.
+    """Time adding 50 games to a small and a large collected database, and `since` during writes."""
+    # Other load affects CPU time less than wall time. Alternate the sizes so that it affects both alike.
     added: dict[int, list[float]] = {size: [] for size in sizes}
     worked: dict[int, list[float]] = {size: [] for size in sizes}
     with ExitStack() as open_files:
@@ -201,9 +201,9 @@ def measure_growth(folder: Path, sizes: tuple[int, int], rounds: int) -> list[li
     less, more = (median(worked[size]) for size in sizes)
     return [
         [
-            f"50 new games beside {sizes[1]:,}",
+            f"50 new games with {sizes[1]:,} collected",
             f"{many * 1e3:.0f} ms",
-            f"beside {sizes[0]:,}: {few * 1e3:.0f} ms, {many / few:.2f} times, CPU {more / less:.2f} times",
+            f"with {sizes[0]:,}: {few * 1e3:.0f} ms, {many / few:.2f} times, CPU {more / less:.2f} times",
         ],
         [
             f"since(), {sizes[1]:,} games, while writing",
@@ -214,7 +214,7 @@ def measure_growth(folder: Path, sizes: tuple[int, int], rounds: int) -> list[li
 
 
 def ask_while_writing(merger: Merger, collected: Collected, replica: Path, rounds: int) -> list[float]:
-    """Return how long `since` takes while 500 games are collected, one transaction after the other."""
+    """Return the latencies of `since` while 500 games are being collected."""
     with closing(sqlite3.connect(replica)) as database:
         play(database, random.Random(0), 500)
     ended = threading.Event()
@@ -255,7 +255,7 @@ def measure_freshness(folder: Path, games: int, interval: float) -> list[str]:
         for number in range(games):
             play(database, random.Random(100 + number), 1)
             begun = time.perf_counter()
-            time.sleep(random.random() * interval)  # Publication is not in step with games.
+            time.sleep(random.random() * interval)  # Games end at random points of the publish interval.
             peers[1].client.publish("games", str(played / "selfplay.db"))
             wait_until(lambda wanted=21 + number: collected.games == wanted, 60.0, "a new game")
             took.append(time.perf_counter() - begun)
@@ -273,9 +273,9 @@ if __name__ == "__main__":
     parser.add_argument("--quick", action="store_true")
     parser.add_argument("--only", choices=("fill", "growth", "freshness"))
     parser.add_argument("--nodes", type=int, default=40, help="replicas of the first fill")
-    parser.add_argument("--collected", type=int, default=100_000, help="games beside which 50 are added")
-    parser.add_argument("--rounds", type=int, default=3, help="of the first fill")
-    parser.add_argument("--folder", help="where to measure; else the folder for temporary files")
+    parser.add_argument("--collected", type=int, default=100_000, help="games collected before 50 are added")
+    parser.add_argument("--rounds", type=int, default=3, help="rounds of the first fill")
+    parser.add_argument("--folder", help="where to work; default: the temporary folder")
     given = parser.parse_args()
     parts = [given.only] if given.only else ["fill", "growth", "freshness"]
     rows = []
@@ -288,4 +288,4 @@ if __name__ == "__main__":
             rows += measure_growth(folder, sizes, 3 if given.quick else 30)
         if "freshness" in parts:
             rows.append(measure_freshness(folder, *((2, 0.5) if given.quick else (6, 5.0))))
-    print(table(["what", "here", "compared with"], rows))
+    print(table(["what", "measured", "compared with"], rows))

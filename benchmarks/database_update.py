@@ -1,13 +1,12 @@
 #!/usr/bin/env python3
-"""A game database with 1 % of its pages changed: bring the replica up to date.
+"""Measure updating a replica after 1 % of a game database's pages changed.
 
-The database lies open in WAL mode in this process the whole time, as at a
-self-play worker. "Ours" is from the call of `publish` (snapshot included) to the
-new version verified, synced and visible at the other peer. Beside it `cp` and
-fsync of the same file, and rsync in its cheapest safe form for a file at rest.
+This process keeps the database open in WAL mode, like a self-play worker. "Ours" runs from the
+`publish` call (snapshot included) until the new version is verified, synced and visible at the other
+peer. The baselines are `cp` with fsync, and rsync in its cheapest safe mode for an idle file.
 
-Both ends write a version into the file of the one before the last. The second version finds none and costs
-a whole file at each end, so it has a row of its own.
+Both peers reuse the file of the version before last. The second version has no such file and costs a
+full write at each end, so it gets a separate row.
 
     python benchmarks/database_update.py           1 GiB, 3 rounds
     python benchmarks/database_update.py --quick   64 MiB, 1 round: a self-check
@@ -47,7 +46,7 @@ def make_database(path: Path, size: int) -> sqlite3.Connection:
 
 
 def change(database: sqlite3.Connection, share: float, rng: random.Random) -> None:
-    """Rewrite a share of the rows, which are a page each."""
+    """Rewrite the fraction `share` of the rows; each row fills one page."""
     (rows,) = database.execute("SELECT count(*) FROM rows").fetchone()
     chosen = rng.sample(range(rows), int(rows * share))
     with database:

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""What do the doors cost: `--help`, importing the client, a call of it? targets.md, section 4.
+"""Measure the entry points: `--help`, importing the client, and one client call.
 
-Each figure is the best of several, taken in turn with a bare interpreter's:
-other processes only ever make one slower.
+Each figure is the best of several runs, because other load can only slow a run down. Runs alternate
+with those of a bare interpreter.
 
 python benchmarks/doors.py            20 rounds
 python benchmarks/doors.py --quick    3 rounds: a self-check
@@ -32,7 +32,7 @@ def start_seconds(*arguments: str) -> float:
 
 
 def import_cost(modules: str) -> tuple[float, float]:
-    """Return seconds, and the peak of the process in MiB."""
+    """Return the import time in seconds and the peak memory in MiB."""
     command = [sys.executable, "-c", IMPORT.format(modules=modules)]
     done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
     seconds, kib = done.stdout.split()
@@ -66,11 +66,11 @@ def main() -> int:
         ["ringgossip --help", f"{1000 * help_:.0f} ms", f"{help_ / bare:.1f} of a bare interpreter", "6"],
         ["import ringgossip.client", f"{1000 * ours[0]:.1f} ms",
          f"{ours[0] / needed[0]:.1f} of json and socket", "30 ms"],
-        ["the process then", f"{ours[1]:.1f} MiB", f"{ours[1] / needed[1]:.2f} of json and socket", "18 MiB"],
+        ["peak memory", f"{ours[1]:.1f} MiB", f"{ours[1] / needed[1]:.2f} of json and socket", "18 MiB"],
         ["a call to a running peer", f"{1000 * call:.3f} ms", "", "0.3 ms"],
     ]  # fmt: skip
-    print(table(["door", "measured", "ratio", "at most"], rows))
-    # Memory does not depend on what else the machine does.
+    print(table(["entry point", "measured", "ratio", "at most"], rows))
+    # Only memory decides the exit code: it does not depend on machine load.
     return int(ours[1] > 2 * 18)
 
 

@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""A peer embedded in a worker that never rests, beside a standalone one: does either slow the other down?
+"""Compare a peer embedded in a CPU-bound worker with a standalone peer.
 
-The worker plays games in pure Python threads. What it publishes must arrive as soon as if a standalone
-peer beside it had published it, and it must play as many games as without a peer. Its games are counted
-on a core of its own, with 3 threads; "standalone" has the same busy process beside it, without a peer.
+The worker plays games in pure Python threads. Its files should arrive as fast as with a standalone peer,
+and it should play as many games as without a peer. Games are counted with 3 threads on a dedicated core.
+The "standalone" column runs the same busy worker next to a separate peer.
 
     python benchmarks/embedded.py           5 rounds, 50 and 500 MB
     python benchmarks/embedded.py --quick   1 round, 5 and 50 MB, 3 busy threads: a self-check
@@ -28,7 +28,7 @@ BUSY = (0, 1, 3)
 WINDOW = 3.0  # seconds in which games are counted
 
 
-# --- the worker: one command a line, one answer a line --------------------------------------
+# --- the worker: one JSON line per command and per reply ------------------------------------------
 
 
 def resident_bytes(pid: int | str = "self") -> int:
@@ -37,7 +37,7 @@ def resident_bytes(pid: int | str = "self") -> int:
 
 
 def work(threads: int) -> None:
-    """Play games, and do what standard input says."""
+    """Play games while executing commands from standard input."""
     games = [0] * threads
 
     def play(number: int) -> None:
@@ -83,7 +83,7 @@ def work(threads: int) -> None:
 
 
 class Worker:
-    """A worker process, as the benchmark sees it."""
+    """A handle to a worker process."""
 
     def __init__(self, threads: int, core: int | None = None) -> None:
         command = [sys.executable, __file__, "--work", str(threads)]
@@ -92,18 +92,18 @@ class Worker:
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         self.ask("count", 0)
 
-    def tell(self, *command: object) -> None:
+    def send(self, *command: object) -> None:
         assert self.process.stdin is not None
         self.process.stdin.write(json.dumps(command) + "\n")
         self.process.stdin.flush()
 
-    def hear(self) -> Any:
+    def receive(self) -> Any:
         assert self.process.stdout is not None
         return json.loads(self.process.stdout.readline())
 
     def ask(self, *command: object) -> Any:
-        self.tell(*command)
-        return self.hear()
+        self.send(*command)
+        return self.receive()
 
 
 @contextlib.contextmanager
@@ -127,7 +127,7 @@ class Bench:
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        """Run all but the worker's peer."""
+        """Run all peers except the embedded one."""
         first, second = self.folder / "standalone", self.folder / "embedded"
         for folder in (first, second):
             folder.mkdir()
@@ -152,9 +152,9 @@ class Bench:
         return path
 
     def standalone(self, threads: int) -> tuple[float, float]:
-        """Return the seconds in which a peer beside a busy worker publishes, and receives."""
+        """Return the seconds that a standalone peer next to a busy worker takes to publish and to receive."""
         with worker(threads):
-            # The first file of a link is slower, whoever sends it: chunks get a connection of their own.
+            # Warm up: the first transfer on a link must open the chunk connection.
             self.publish(self.beside, self.small)
             return self.publish(self.beside, self.small), self.publish(self.far, self.large)
 
@@ -168,7 +168,7 @@ class Bench:
         assert peer.client.publish("models", path, copies=1, timeout=600).fulfilled
 
     def embedded(self, threads: int) -> tuple[float, float, float, list[float]]:
-        """Return the same of the worker's own peer; the seconds of a plain call, and what the start took."""
+        """Return the embedded peer's seconds to publish, receive and answer a call, and its startup cost."""
         with worker(threads) as busy:
             took = self.open(busy)
             answered = busy.ask("ask")
@@ -179,7 +179,7 @@ class Bench:
             return published, received, answered, took
 
     def open(self, busy: Worker) -> list[float]:
-        """Open the worker's peer, and wait for its link; return what the start took."""
+        """Start the embedded peer and wait for its link; return startup seconds, pid and added memory."""
         took: list[float] = busy.ask("open", str(self.config))
         wait_until(
             lambda: bool(self.partner.client.status()["links"]), 60.0, "the worker's peer to be linked"
@@ -188,10 +188,10 @@ class Bench:
         return took
 
     def games(self) -> tuple[float, float, float]:
-        """Return the games of a worker on a core of its own, as shares of those that it plays alone.
+        """Return the worker's game rates on a dedicated core, relative to its rate without a peer.
 
-        Beside an idle peer, while its peer receives a file, and while two others move one: memory and the
-        kernel are everybody's.
+        The three rates: with an idle peer, while its peer receives a file, and while two other peers transfer
+        one. The last is the control, because all processes share memory bandwidth and the kernel.
         """
         core = max(os.sched_getaffinity(0))
         with worker(max(BUSY), core) as busy:
@@ -208,7 +208,7 @@ class Bench:
         return idle / alone, receiving / alone, others / alone
 
     def count_while_sending(self, busy: Worker, peer: RunningPeer) -> float:
-        """Return the games a second of a worker while a peer sends a file to its partner."""
+        """Return the worker's games per second while a peer sends a file to its partner."""
         counted, path = [], self.file(self.large)
         sending = threading.Thread(target=self.publish_file, args=(peer, path))
         sending.start()
@@ -260,9 +260,9 @@ def main() -> int:
             ours, theirs = middle(inside[threads], column), middle(beside[threads], column)
             name = f"{what}, {threads} busy threads"
             rows.append([name, f"{ours:.2f} s", f"{theirs:.2f} s", f"{ours / theirs:.2f}", "<= 1.3"])
-    rows.append(["games beside an idle peer", "", "", f"{middle(games, 0):.3f}", ">= 0.98"])
+    rows.append(["game rate with an idle peer", "", "", f"{middle(games, 0):.3f}", ">= 0.98"])
     arriving, elsewhere = middle(games, 1), middle(games, 2)
-    what = f"games while {large} MB arrive; here, between two others"
+    what = f"game rate during a {large} MB transfer (to this peer, between others)"
     rows.append([what, f"{arriving:.3f}", f"{elsewhere:.3f}", f"{arriving / elsewhere:.3f}", ">= 0.95"])
     took = [run[3] for run in inside[busy[0]]]
     rows.append(["start, until `publish` may be called", f"{middle(took, 0):.2f} s", "", "", "<= 0.8 s"])

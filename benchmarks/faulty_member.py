@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
-"""What does a member cost the others that misbehaves, as a build with bugs or a mistaken user's does?
+"""Measure what a buggy or misconfigured member costs the other members.
 
 python benchmarks/faulty_member.py            two clusters of 10 peers, 10 minutes
 python benchmarks/faulty_member.py --quick    two clusters of 3 peers, 2 seconds: a self-check
 
-Both clusters run at once, so that the machine is as busy for one as for the other. The last
-peer of the second one claims to share a disk with the first, asks every member 50 times a
-second for chunks, lists, records and certificates, and tells of a record whose signature is wrong.
+Both clusters run at once, so they see the same machine load. The last peer of the second cluster is
+faulty: it claims to share a disk with the first peer, requests chunks, lists, records and certificates
+from every member 50 times a second, and sends records with invalid signatures.
 """
 
 import argparse
@@ -49,7 +49,7 @@ PeerCore.next_wakeup = lambda core: min(next_wakeup(core), again[0])
 
 
 def disk_bytes(folder: Path) -> int:
-    """Return what a peer's data folder takes; files may go meanwhile."""
+    """Return the disk usage of a data folder, ignoring files deleted during the scan."""
     total = 0
     for path in folder.rglob("*"):
         try:
@@ -105,7 +105,7 @@ def main() -> int:
                 time.sleep(pause)
             passed = time.monotonic() - began
             rows, complete = [], []
-            for what, peers, before, where in zip(("without", "with it"), (calm, faulty), cpu, folders):
+            for what, peers, before, where in zip(("no fault", "faulty"), (calm, faulty), cpu, folders):
                 for peer in peers[:-1]:
                     latest = max(one.sequence for one in peers[1].client.artifacts("models", name=name))
                     complete.append(peer.wait_complete("models", "node-1", name, latest, 120.0))
@@ -114,11 +114,11 @@ def main() -> int:
                     cells = [choose([row[column] for row in found]) for column in range(4)]
                     rows.append([f"{what}, {label}", *(f"{cell:.2f}" for cell in cells)])
             limits = faulty[0].client.status()["limits"]
-    print(f"{count} peers, {passed:.0f} s, {published} models of 1 MiB: an honest peer beside a faulty one")
+    print(f"{count} peers, {passed:.0f} s, {published} models of 1 MiB: cost per honest peer")
     print(table(["", "% of a core", "resident MiB", "log lines", "disk MiB"], rows))
     for hit in limits:
         print(f"{hit['member']} reached its limit of {hit['limit']}, {hit['times']} times")
-    # Every honest peer has the last model, also the one whose disk the faulty one claims to share.
+    # Every honest peer must have the last model, even the one whose disk the faulty peer claims to share.
     return int(len(complete) != 2 * (count - 1))
 
 

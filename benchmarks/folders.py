@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
-"""A folder from A to B: beside one file of its size, one shard alone, and tar through a socket.
+"""Measure a folder transfer from A to B, compared with single files and with tar over a socket.
 
-Each time runs from the call of `publish` to a copy that is verified, synced and visible at B,
-over TLS. The two of a pair run in turns, since the machine is shared: compare ratios.
+Time runs from the `publish` call until the copy is verified, synced and visible at B, over TLS.
+Each case alternates with its baseline, because machine load varies: compare ratios.
 
-    8 shards             a folder, beside one file with as many bytes
-    one shard changed    the next version of that folder, beside this shard as a file of its own
-    10,000 small files   a folder, beside `tar | socket | tar`, which hashes nothing, and one `sync -f`
+    8 shards             a folder, versus one file of the same size
+    one shard changed    the next version of that folder, versus that shard as a separate file
+    10,000 small files   a folder, versus `tar | socket | tar` (no hashing) and one `sync -f`
 
     python benchmarks/folders.py            1 GiB, 4 rounds
     python benchmarks/folders.py --quick    64 MiB and 1,000 files, 1 round: a self-check
@@ -33,7 +33,7 @@ Sample = tuple[float, float]  # wall seconds, CPU seconds of both ends
 
 
 def ours(peers: list[RunningPeer], source: Path, name: str, sequence: int = 1) -> Sample:
-    """Publish, and wait until it is at B."""
+    """Publish `source` and wait until B has it."""
     start, cpu = time.monotonic(), sum(peer.cpu() for peer in peers)
     peers[0].client.publish("models", source, name=name, timeout=600)
     copy = peers[1].wait_complete("models", "node-0", name, sequence, 600)
@@ -43,7 +43,7 @@ def ours(peers: list[RunningPeer], source: Path, name: str, sequence: int = 1) -
 
 
 def tar(source: Path, target: Path) -> Sample:
-    """Pack here, unpack there, and bring it to the disk."""
+    """Copy a folder with tar over a socket, then sync it."""
     target.mkdir()
     used = os.times()
     start, cpu = time.monotonic(), used.children_user + used.children_system
@@ -73,13 +73,13 @@ def main() -> int:
 
     def pair(row: str, number: int, one: Callable[[], Sample], other: Callable[[], Sample]) -> None:
         found: list[Sample] = []
-        # Who goes first may have the better moment; what the one wrote must not slow down the other.
+        # Alternate the order to avoid bias, and sync first so that earlier writes do not slow a run.
         for run in (one, other) if number % 2 else (other, one):
             os.sync()
             found.append(run())
         found = found if number % 2 else found[::-1]
         samples.setdefault(row, []).append((found[0], found[1]))
-        print(f"  {row}: {found[0][0]:.2f} s beside {found[1][0]:.2f} s", file=sys.stderr)
+        print(f"  {row}: {found[0][0]:.2f} s, baseline {found[1][0]:.2f} s", file=sys.stderr)
 
     with scratch(options.folder) as folder, cluster(folder, 2) as peers:
         for number in range(rounds):
@@ -96,7 +96,7 @@ def main() -> int:
             )
             random_file(top / "shard-3.pth", shard)
             shutil.copy(top / "shard-3.pth", single)
-            with single.open("r+b") as file:  # chunks that are there already would not travel
+            with single.open("r+b") as file:  # Modify every chunk: chunks that B already has are not sent.
                 for at in range(0, shard, 2**20):
                     os.pwrite(file.fileno(), os.urandom(16), at)
             pair(
@@ -134,7 +134,7 @@ def main() -> int:
             ]
         )
     print(f"A folder from A to B, {rounds} round(s), medians")
-    print(table(["folder", "wall s", "beside", "ratio", "must", "CPU s", "beside"], rows))
+    print(table(["folder", "wall s", "baseline", "ratio", "target", "CPU s", "baseline"], rows))
     return 0
 
 

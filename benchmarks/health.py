@@ -1,11 +1,10 @@
 #!/usr/bin/env python3
-"""Does `/health` answer at once while a peer works? Field notes, incident 10: within 50 ms under full load.
+"""Measure `/health` latency under full load. The target is 50 ms.
 
-Two peers. One snapshots and publishes a live database that a writer fills, and
-hashes files, again and again; the other pulls, proves and syncs all of it. Both
-are asked for `/health` every 20 ms, idle first, and so is a bare server of the
-standard library that does nothing else: with two cores there is more to do than
-can be done at once, and what it takes is what the kernel makes everybody wait.
+One peer repeatedly snapshots and publishes a live database and hashes files; the other downloads,
+verifies and syncs them. Both are polled every 20 ms, first idle and then under load. A bare
+`http.server` is polled too: the load saturates two cores, so its latency shows the scheduling delay
+that every process suffers.
 
 python benchmarks/health.py            30 s of load, files of 256 MiB
 python benchmarks/health.py --quick    5 s, files of 32 MiB: a self-check
@@ -24,7 +23,7 @@ from pathlib import Path
 
 from _cluster import RunningPeer, cluster, free_port, random_file, scratch, table, wait_until
 
-MOST = 0.050
+MAX_LATENCY = 0.050
 PAUSE = 0.02
 
 
@@ -42,15 +41,15 @@ http.server.HTTPServer(("127.0.0.1", int(sys.argv[1])), Page).serve_forever()
 
 
 def ask(port: int) -> float:
-    """Return the seconds of one answer."""
+    """Return the latency of one `/health` request in seconds."""
     began = time.perf_counter()
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=10)
     connection.request("GET", "/health")
     answer = connection.getresponse()
-    told = answer.read()
+    body = answer.read()
     connection.close()
     if answer.status != 200:
-        raise SystemExit(f"/health answered {answer.status}: {told.decode()}")
+        raise SystemExit(f"/health answered {answer.status}: {body.decode()}")
     return time.perf_counter() - began
 
 
@@ -83,7 +82,7 @@ def sample(ports: dict[str, int], seconds: float) -> dict[str, list[float]]:
 
 
 def until(over: threading.Event, work: Callable[[int], None]) -> threading.Thread:
-    """Do some work again and again, in a thread."""
+    """Repeat `work` in a thread until `over` is set."""
 
     def run() -> None:
         number = 0
@@ -96,8 +95,8 @@ def until(over: threading.Event, work: Callable[[int], None]) -> threading.Threa
     return thread
 
 
-def load(folder: Path, giver: RunningPeer, size: int, over: threading.Event) -> list[threading.Thread]:
-    """Let the giver snapshot a live database and hash files all the time."""
+def load(folder: Path, publisher: RunningPeer, size: int, over: threading.Event) -> list[threading.Thread]:
+    """Keep the publisher busy snapshotting a live database and hashing files."""
     path = folder / "live.db"
     file = folder / "arrays.npz"
     with sqlite3.connect(path) as made:
@@ -112,12 +111,12 @@ def load(folder: Path, giver: RunningPeer, size: int, over: threading.Event) -> 
         time.sleep(0.05)
 
     def publish_database(number: int) -> None:
-        giver.client.publish("games", path, timeout=120)
+        publisher.client.publish("games", path, timeout=120)
 
     def publish_file(number: int) -> None:
         random_file(folder / "arrays.new", size)
         (folder / "arrays.new").replace(file)
-        giver.client.publish("models", file, name=f"{number % 4}.pth", replace=True, timeout=120)
+        publisher.client.publish("models", file, name=f"{number % 4}.pth", replace=True, timeout=120)
 
     return [until(over, work) for work in (write, publish_database, publish_file)]
 
@@ -127,7 +126,7 @@ def main() -> int:
     parser.add_argument("--quick", action="store_true")
     quick = parser.parse_args().quick
     seconds, size = (5.0, 2**25) if quick else (30.0, 2**28)
-    ports = {"the giver": free_port(), "the taker": free_port()}
+    ports = {"the publisher": free_port(), "the receiver": free_port()}
     statuses = [f"127.0.0.1:{port}" for port in ports.values()]
     ports["a bare server"] = free_port()
     with (
@@ -153,12 +152,12 @@ def main() -> int:
     rows = []
     for name, used in zip(ports, [*cores, 0.0], strict=True):
         calm, hard = idle[name], busy[name]
-        within = sum(one <= MOST for one in hard) / len(hard)
+        within = sum(one <= MAX_LATENCY for one in hard) / len(hard)
         slow = f"{1000 * hard[int(0.99 * len(hard))]:.0f} ms", f"{1000 * hard[-1]:.0f} ms"
         ratio = hard[len(hard) // 2] / calm[len(calm) // 2]
         median = f"{1000 * hard[len(hard) // 2]:.1f} ms", f"{ratio:.1f} of idle"
         rows.append([name, f"{used:.2f} cores", *median, *slow, f"{100 * within:.1f} %"])
-    print(table(["/health of", "busy with", "median", "ratio", "99 in 100", "slowest", "within 50 ms"], rows))
+    print(table(["/health of", "CPU use", "median", "ratio", "p99", "slowest", "within 50 ms"], rows))
     print(f"{moved / 1e6:.0f} MB moved meanwhile; {sum(map(len, busy.values()))} answers")
     return 0
 

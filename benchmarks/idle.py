@@ -1,15 +1,15 @@
 #!/usr/bin/env python3
-"""What does a peer cost that has nothing to do? Memory, CPU and packets. targets.md, 3 and 4.
+"""Measure the memory, CPU time and packets of an idle peer.
 
 python benchmarks/idle.py            10 peers, 30 seconds
 python benchmarks/idle.py --quick    3 peers, 5 seconds: a self-check
 
-3.0 ms of CPU a second are twice the 1.5 that a member may cost by targets.md, 3 (0.5 % of a core, its
-section 4, are met). They are some four turns of the loop a second, each 0.5 ms in ten peers of one process
-and more in a process that wakes from cold caches: two datagrams, the probe, and 0.8 in all for links to
-look after (0.2), books of holders compared (0.4, until they calm down), links watched (0.13) and catalogs
-compared (0.06).
-Three turns, those of SWIM itself, are the floor of this shape.
+An idle peer was measured at 3.0 ms of CPU per second. That meets the target of 0.5 % of a core, but is
+twice the 1.5 ms that `membership.py` aims for. The event loop wakes about four times a second, at 0.5 ms
+each with ten peers in one process, and more in a separate process with cold caches. SWIM itself needs
+three wakeups (two datagrams and the probe), which is the floor for this design. The other 0.8 are link
+maintenance (0.2), comparing holder lists (0.4, until they back off), link monitoring (0.13) and
+comparing catalogs (0.06).
 """
 
 import argparse
@@ -58,7 +58,7 @@ def main() -> int:
         )
     )
     print("target: at most 60 MiB, 0.5 %, 3 datagrams/s and 400 bytes/s")
-    # The packets are the protocol's own, so they do not depend on the machine.
+    # Only the packet rate decides the exit code: it does not depend on the machine.
     return int(middle[2] > 6.0 or middle[2] == 0.0)
 
 

@@ -1,21 +1,18 @@
 #!/usr/bin/env python3
-"""Does a limit hold, and does bulk delay probes? Issue: within 5 % over 10 s, and no probe delayed by bulk.
+"""Check that bandwidth limits hold within 5 % over 10 s, and that bulk transfers do not delay probes.
 
-Two real peers, one file from A to B, with `bandwidth:` at the one that sends or
-at the one that receives: in total, for everybody, for a name, for names that
-match, for a provider. They run all the time: every limit is written to
-node.yaml and read at SIGHUP, the last two while the file moves. What passed is
-what B's chunks say, over a stretch in which the file moved all the time.
-Meanwhile a third program of the cluster pings both peers by datagram, 20 times
-a second, before the bulk and during it.
+One file goes from real peer A to B, with `bandwidth:` set at the sender or the receiver: in total, per
+peer, by name, by glob or by provider. The peers keep running: each limit is written to node.yaml and
+reloaded with SIGHUP, the last two in mid-transfer. The rate comes from B's chunk counter while the
+transfer is active. A third program with cluster credentials pings both peers over UDP 20 times a
+second, before and during the transfer.
 
-    python benchmarks/limits.py           10 s a limit: 5, 20 and 60 MB/s, at either side; every kind at 20
-    python benchmarks/limits.py --quick   2 s of three, one of them changed under way: a self-check
+    python benchmarks/limits.py           10 s per limit: 5, 20 and 60 MB/s at either side; every kind at 20
+    python benchmarks/limits.py --quick   three limits for 2 s, one changed in mid-transfer: a self-check
 
-Measured, 10 s a row, nothing else running (load 1.4): 0.997 to 1.006 of the limit in
-all twelve rows, 5, 20 and 60 MB/s at either side, every kind, and both that change
-under way; no probe lost, their median at most 0.9 ms as before the bulk, 99 % below
-5.1 ms. Without a limit 243 MB/s; then probes 1.6 ms, 8.6 ms.
+Measured on an otherwise idle machine: 0.997 to 1.006 of the limit in all twelve rows. No probe was lost;
+the median round trip stayed at 0.9 ms or less, and p99 below 5.1 ms. Without a limit: 243 MB/s, and
+probes took 1.6 ms (median) and 8.6 ms (p99).
 """
 
 import argparse
@@ -42,7 +39,7 @@ _SEND = "send_bytes_per_second"
 
 
 class Prober:
-    """Pings peers as a member would, from a thread, and notes the round trips."""
+    """Pings peers from a thread, as a member would, and records the round-trip times."""
 
     def __init__(self, credentials: Credentials, peers: dict[tuple[str, int], bytes]) -> None:
         self.trips: list[float] = []
@@ -83,7 +80,7 @@ class Prober:
             except TimeoutError:
                 break
             answer = decode(self._opener.open(packet).plaintext)
-            # Peers also ask this stranger for its card; that is no answer.
+            # Peers also request this unknown sender's node metadata; skip those messages.
             if isinstance(answer, Ack) and answer.number == number:
                 self.trips.append(time.monotonic() - start)
                 return
@@ -101,7 +98,7 @@ def received(peer: RunningPeer) -> int:
 
 
 def prober(folder: Path, peers: list[RunningPeer]) -> Prober:
-    """Return one with credentials of the peers' cluster."""
+    """Return a prober with credentials for the peers' cluster."""
     place = folder / "prober-credentials"
     if not place.exists():
         command = [sys.executable, "-m", "ringgossip", "enroll", folder / "authority", "--node", "prober"]
@@ -116,7 +113,7 @@ def prober(folder: Path, peers: list[RunningPeer]) -> Prober:
 
 
 class Case(NamedTuple):
-    """A limit at one of the two peers, as its node.yaml says it; `before` holds until the file moves."""
+    """A `bandwidth:` setting at one of the two peers; `before` applies until the transfer has started."""
 
     name: str
     peer: int  # 0 sends, 1 receives
@@ -137,7 +134,7 @@ def cases(quick: bool) -> list[Case]:
         "for one name": "hosts: {node-%d: %d}",
         "for a glob": "globs: {'nod*-%d': %d}",
         "for a provider": "providers: {node: %.0s%d}",
-        "for everybody": "peer_bytes_per_second: %.0s%d",
+        "for each peer": "peer_bytes_per_second: %.0s%d",
     }
     under_way = [
         Case("send 5, then 20 MB/s", 0, f"{_SEND}: {rate}", rate, f"{_SEND}: {slow}"),
@@ -148,10 +145,10 @@ def cases(quick: bool) -> list[Case]:
         return [total("send", slow), glob, under_way[0]]
     return [
         *(total(side, each) for each in (slow, rate, 60_000_000) for side in ("send", "receive")),
-        # Each kind at one of the ends, in turn: both read the same table.
+        # Test each kind at one end only, alternating: both ends use the same limit table.
         *(
-            Case(f"{word}, {('sender', 'receiver')[peer]}", peer, said % (1 - peer, rate), rate)
-            for peer, (word, said) in zip((0, 1, 0, 1), kinds.items(), strict=True)
+            Case(f"{word}, {('sender', 'receiver')[peer]}", peer, template % (1 - peer, rate), rate)
+            for peer, (word, template) in zip((0, 1, 0, 1), kinds.items(), strict=True)
         ),
         *under_way,
         Case("none", 0, "", None),
@@ -159,7 +156,7 @@ def cases(quick: bool) -> list[Case]:
 
 
 def reload(folder: Path, peer: RunningPeer, bandwidth: str) -> None:
-    """Let a limit hold from now on."""
+    """Write a new bandwidth limit and make the peer reload it."""
     config = folder / f"{peer.name}.yaml"
     kept = [line for line in config.read_text().splitlines() if not line.startswith("bandwidth:")]
     config.write_text("\n".join([*kept, f"bandwidth: {{{bandwidth}}}", ""]))
@@ -168,7 +165,7 @@ def reload(folder: Path, peer: RunningPeer, bandwidth: str) -> None:
 
 
 def measure(folder: Path, peers: list[RunningPeer], case: Case, seconds: float) -> tuple[list[str], float]:
-    """Return a row of the table, and what passed as a share of the limit."""
+    """Return a table row, and the measured rate as a fraction of the limit."""
     limited = peers[case.peer]
     reload(folder, limited, case.bandwidth if case.before is None else case.before)
     fastest = 20_000_000 if case.before else case.rate
@@ -186,7 +183,7 @@ def measure(folder: Path, peers: list[RunningPeer], case: Case, seconds: float) 
         time.sleep(0.02)
     if case.before is not None:
         reload(folder, limited, case.bandwidth)
-    time.sleep(0.7)  # The burst that a bucket saves for a late wake-up is part of no stretch.
+    time.sleep(0.7)  # Exclude the token bucket's initial burst.
     with prober(folder, peers) as busy:
         before, start = received(peers[1]), time.monotonic()
         while True:
@@ -223,7 +220,7 @@ def main() -> int:
     head = ["limit", "MB/s", "of limit", "idle ms", "bulk ms", "idle p99", "bulk p99", "lost"]
     print(table(head, rows))
     print("target: within 5 % of the limit over 10 s; no probe delayed by bulk (timeout of a probe: 500 ms)")
-    # A slow machine may stay below a limit; above it nobody may be, but for a chunk and its burst.
+    # A slow machine may stay below a limit, but may exceed it only by one chunk and the burst.
     return int(max(shares) > 1.05 + 0.5 / seconds)
 
 

@@ -1,18 +1,17 @@
 #!/usr/bin/env python3
-"""How soon does a cluster of real peers agree who is there? targets.md, 3.
+"""Measure how fast the membership of a cluster of real peers converges.
 
 python benchmarks/membership.py            50 peers, 5 rounds
 python benchmarks/membership.py --quick    6 peers, 1 round: a self-check
 
-All peers run in this one process, as those that targets.md compares with: real
-sockets, TLS, stores and files, one core for all of them. The one that crashes is
-a process of its own, and gets SIGKILL. Partitions are in `tests/protocol/`, in
-virtual time: loopback cannot be cut without root.
+All peers share this process and one core, like the implementations that the targets come from. They use
+real sockets, TLS, stores and files. The peer that crashes is a separate process and gets SIGKILL.
+Partitions are tested in `tests/protocol/` in virtual time, because cutting loopback needs root.
 
-Join is not met: 1.9 to 2.8 s once all are open. Of what the one core does in a join a third is verifying
-2,450 cards (132 us each), a quarter datagrams, a fifth 49 handshakes. To open fifty stores takes 1.4 s
-before that, mostly in their threads. News reaches all in one hop: the median hears of it in the very turn
-of the loop in which the last does, so in one process both are what one turn of all peers takes.
+The join target is missed: it takes 1.9 to 2.8 s once all peers are open. A third of that verifies 2,450
+node metadata signatures (132 us each), a quarter handles datagrams, and a fifth is 49 handshakes. Opening
+fifty stores takes another 1.4 s beforehand, mostly in threads. An announcement reaches all peers in one
+hop, so the median and the last peer both measure one event loop iteration over all peers.
 """
 
 import argparse
@@ -35,14 +34,14 @@ from ringgossip.identity.authority import create_cluster, enroll
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
 
-LOOK = 0.002
+POLL_INTERVAL = 0.002
 
 
-MUST = {
-    "others join one at once: all see all, since the last is open": "1.5 / 5",
-    "the same, since the first began to open": "",
-    "one piece of news: median member": "0.02",
-    "one piece of news: last member": "0.2",
+TARGETS = {
+    "simultaneous join: converged, after the last peer opened": "1.5 / 5",
+    "the same, including opening the peers": "",
+    "announcement: median member": "0.02",
+    "announcement: last member": "0.2",
     "graceful leave: all see it": "0.2",
     "restart, same name: all see it": "0.3",
     "crash: the last one sees it": "8.6 / 12",
@@ -50,7 +49,7 @@ MUST = {
 
 
 class Opened:
-    """One peer of this process, which can leave and come back."""
+    """An in-process peer that can leave and restart."""
 
     def __init__(self, config: PeerConfig) -> None:
         self.config = config
@@ -102,10 +101,11 @@ class Bench:
         )
 
     async def join(self, nursery: trio.Nursery) -> tuple[float, float]:
-        """Open the seed, then all others at once.
+        """Open the seed, then all other peers at once.
 
-        Return the seconds until all see all, since the last of them is open and since the first began to
-        open: making fifty stores on disk, synced, is no part of what others measure.
+        Return the seconds until full membership, counted from when the last peer is open and from when the
+        first began to open. The first figure excludes creating and syncing fifty stores, as other
+        implementations do.
         """
         await nursery.start(self.all[0].run)
         start = trio.current_time()
@@ -117,7 +117,7 @@ class Bench:
             nonlocal last_open
             if not all(one.peer for one in self.all):
                 last_open = trio.current_time()
-            # To look costs as much as a packet: at one who lacks somebody until he does not.
+            # A check costs as much as a packet, so poll only one incomplete peer at a time.
             while missing and missing[-1].alive() == count:
                 missing.pop()
             return not missing
@@ -127,7 +127,7 @@ class Bench:
         return now - last_open, now - start
 
     async def news(self, nursery: trio.Nursery, number: int) -> tuple[float, float]:
-        """Publish something; return how long after its origin the median and the last peer heard of it."""
+        """Publish a file; return the announcement's delay to the median peer and to the last peer."""
         path = self._folder / "news.pth"
         path.write_bytes(f"news {number}".encode())
         origin = self.all[number % len(self.all)].peer
@@ -150,19 +150,19 @@ class Bench:
                     await listening.start(listen, opened.peer)
                 nursery.start_soon(partial(origin.publish, "models", path, name=name))
         if len(heard) < len(self.all):
-            raise SystemExit("waited 120 s for all to hear the news")
+            raise SystemExit("waited 120 s for all peers to get the announcement")
         first, *others = heard
-        await trio.sleep(1.0)  # until nothing more is told of it
+        await trio.sleep(1.0)  # Let gossip about it finish.
         return median(others) - first, others[-1] - first
 
     async def leave(self, opened: Opened, nursery: trio.Nursery) -> float:
-        """Let one say goodbye; return the seconds until all others know."""
+        """Make one peer leave gracefully; return the seconds until all others know."""
         start = trio.current_time()
         nursery.start_soon(opened.leave)
         return await self._seen(opened, "left") - start
 
     async def restart(self, opened: Opened, nursery: trio.Nursery) -> float:
-        """Open one again; return the seconds from when it is open until all others know."""
+        """Restart a peer; return the seconds from when it is open until all others know."""
         await opened.gone.wait()
         async with trio.open_nursery() as watching:
             seen = 0.0
@@ -177,14 +177,14 @@ class Bench:
         return max(0.0, seen - opened_at)
 
     async def _seen(self, whom: Opened, state: str) -> float:
-        """Wait until all others say so of one; return when it was."""
+        """Wait until all other peers see `whom` in `state`; return the current time."""
         others = [opened for opened in self.all if opened is not whom]
         name = whom.config.node
         await self._until(lambda: all(o.state(name) == state for o in others), f"{name} to be {state} to all")
         return trio.current_time()
 
     async def crash(self) -> float:
-        """Kill a peer of its own process; return the seconds until the last one says that it is dead."""
+        """Kill a peer in a separate process; return the seconds until all peers declare it dead."""
         config = self._folder / "victim.yaml"
         config.write_text(
             f"cluster: bench\nnode: victim\ndata: {self._folder / 'victim'}\n"
@@ -207,20 +207,20 @@ class Bench:
             victim.wait()
 
     def datagrams(self) -> int:
-        """Return how many all have sent."""
+        """Return the total number of datagrams sent."""
         return sum(opened.peer.counters.get("datagrams_sent", 0) for opened in self.all if opened.peer)
 
     async def _until(self, true: Callable[[], bool], what: str, seconds: float = 120.0) -> None:
         with trio.move_on_after(seconds):
             while not true():
-                await trio.sleep(LOOK)
+                await trio.sleep(POLL_INTERVAL)
             return
         raise SystemExit(f"waited {seconds:.0f} s for {what}")
 
 
 async def measured(folder: Path, count: int, rounds: int, idle: float) -> dict[str, list[float]]:
-    """Return the seconds of each round, by what was measured, and what a peer costs when nothing happens."""
-    figures: dict[str, list[float]] = {name: [] for name in MUST}
+    """Return each round's seconds by measurement name, and print the idle cost of a peer."""
+    figures: dict[str, list[float]] = {name: [] for name in TARGETS}
     join, join_all, middle, last, leave, restart, crash = figures.values()
     for number in range(rounds):
         (folder / str(number)).mkdir()
@@ -230,14 +230,16 @@ async def measured(folder: Path, count: int, rounds: int, idle: float) -> dict[s
             join.append(seconds[0])
             join_all.append(seconds[1])
             print(f"round {number + 1}: joined in {join[-1]:.2f} s", flush=True)
-            await trio.sleep(15.0 if count > 10 else 2.0)  # all links are open
+            await trio.sleep(15.0 if count > 10 else 2.0)  # Wait for all links to open.
             if number == 0:
                 used, start = time.process_time(), trio.current_time()
                 sent = bench.datagrams()
                 await trio.sleep(idle)
                 passed = (trio.current_time() - start) * count
                 cost = 1000 * (time.process_time() - used) / passed, (bench.datagrams() - sent) / passed
-                print("idle: {:.2f} ms CPU (at most 1.5) and {:.2f} datagrams (3) a peer and s".format(*cost))
+                print(
+                    "idle: {:.2f} ms CPU (at most 1.5) and {:.2f} datagrams (3) per peer-second".format(*cost)
+                )
             for turn in range(5):
                 heard = await bench.news(nursery, turn)
                 middle.append(heard[0])
@@ -261,7 +263,9 @@ def main() -> int:
     with scratch(None) as folder:
         figures = trio.run(measured, folder, count, rounds, 3.0 if options.quick else 20.0)
     print(f"{count} real peers in one process, {rounds} rounds; seconds")
-    rows = [[name, f"{median(seen):.3f}", f"{max(seen):.3f}", MUST[name]] for name, seen in figures.items()]
+    rows = [
+        [name, f"{median(seen):.3f}", f"{max(seen):.3f}", TARGETS[name]] for name, seen in figures.items()
+    ]
     print(table(["what", "median", "worst", "at most"], rows))
     return 0
 

@@ -1,13 +1,12 @@
 #!/usr/bin/env python3
-"""A database grows by 100 games: what does its new version cost both ends, beside the size of the file?
+"""Measure what 100 new games cost the sender and the receiver, for different database sizes.
 
-The database is that of `changes.py`, open in WAL mode in this process as at a self-play worker.
-Time is from the call of
-`publish` to the new version verified, synced and visible at the other peer. What is written is counted by
-the receiver's disk, which root can give it (`--disk`): /proc/PID/io counts up to 2 MB for a block of 4 KiB
-(measured: 33.6 MB where 0.5 were written).
+The database is that of `changes.py`, kept open in WAL mode as by a self-play worker. Time runs from the
+`publish` call until the new version is verified, synced and visible at the other peer. Written bytes
+are counted on a loop device for the receiver (`--disk`, needs root), because /proc/PID/io counts up to
+2 MB for a 4 KiB block (measured: 33.6 MB reported for 0.5 MB written).
 
-    python benchmarks/new_versions.py                       1 GiB beside 250 MB, 3 versions of each
+    python benchmarks/new_versions.py                       1 GiB and 250 MB, 3 versions of each
     python benchmarks/new_versions.py --mb 10000 --mb 250   other sizes
     python benchmarks/new_versions.py --kills 5             one file of 300 MB, its receiver killed 5 times
     python benchmarks/new_versions.py --quick               64 and 16 MB: a self-check
@@ -36,7 +35,7 @@ _TABLES = ("games", "game_players", "game_initial_state", "game_moves")
 
 
 def make_database(path: Path, size: int) -> sqlite3.Connection:
-    """Return an open WAL database of about `size` bytes: the same 100 games under ever new keys."""
+    """Return an open WAL database of about `size` bytes: 100 games, repeated under new keys."""
     add_games(path, 100, random.Random(1))
     with contextlib.closing(sqlite3.connect(path)) as database:
         for pragma in ("journal_mode=OFF", "synchronous=OFF", "cache_size=-2000000"):
@@ -60,14 +59,14 @@ def make_database(path: Path, size: int) -> sqlite3.Connection:
 
 
 def play(path: Path, games: int) -> None:
-    """Commit each game by itself, as workers do: SQLite begins its WAL anew several times meanwhile."""
+    """Commit each game separately, as workers do, so that SQLite restarts its WAL several times."""
     for _ in range(games):
         add_games(path, 1, random.Random())
 
 
 @contextlib.contextmanager
 def own_disk(folder: Path, size: int) -> Iterator[Path]:
-    """Mount a disk of its own at a folder; give the file that counts what is written to it."""
+    """Mount a loop device at `folder`; yield the path of its I/O statistics."""
     image = folder.with_suffix(".img")
     folder.mkdir()
     with image.open("wb") as file:
@@ -104,7 +103,7 @@ def grow(folder: Path, size: int, disk: Path | None) -> Generator[tuple[float, .
             receiver.wait_complete("games", "node-0", "games.db", artifact.sequence, 600)
             wall = time.monotonic() - start
             cpu = [peer.cpu() - before for peer, before in zip(peers, cpu, strict=True)]
-            time.sleep(3.0)  # what is done in the background belongs to it too
+            time.sleep(3.0)  # Include background writes.
             amount = written(disk) - already
             sent = received(receiver) - sent
             print(
@@ -116,7 +115,7 @@ def grow(folder: Path, size: int, disk: Path | None) -> Generator[tuple[float, .
 
 
 def kill(folder: Path, size: int, kills: int) -> float:
-    """Return which share of a file is sent twice when its receiver is killed again and again on the way."""
+    """Return the fraction of a file that is sent twice when its receiver is killed `kills` times."""
     source = folder / "net.bin"
     random_file(source, size)
     with cluster(folder, 2) as [author, receiver]:
@@ -150,10 +149,10 @@ def kill(folder: Path, size: int, kills: int) -> float:
 def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--quick", action="store_true")
-    parser.add_argument("--kills", type=int, help="kill the receiver of one file of 300 MB so often")
+    parser.add_argument("--kills", type=int, help="how many times to kill the receiver of a 300 MB file")
     parser.add_argument("--mb", type=int, action="append")
     parser.add_argument("--rounds", type=int)
-    parser.add_argument("--disk", action="store_true", help="count what the receiver writes; for root")
+    parser.add_argument("--disk", action="store_true", help="count what the receiver writes; needs root")
     parser.add_argument("--folder", help="where to work; default: the temporary folder")
     options = parser.parse_args()
     if options.kills:
@@ -172,7 +171,7 @@ def main() -> int:
             if options.disk:
                 disk = held.enter_context(own_disk(folder / "node-1", 3 * size * 10**6 + 2**32))
             databases.append(held.enter_context(contextlib.closing(grow(folder, size * 10**6, disk))))
-        # The sizes take turns, since the speed of a shared host changes within minutes.
+        # Alternate the sizes, because the speed of a shared host changes within minutes.
         turns = [[next(versions) for versions in databases] for _ in range(2 + rounds)][2:]
     found = [[median(column) for column in zip(*one, strict=True)] for one in zip(*turns, strict=True)]
     rows = [
@@ -181,7 +180,7 @@ def main() -> int:
     ]
     if len(found) > 1:
         ratios = [f"{first / max(last, 0.01):.2f}" for first, last in zip(found[0], found[-1], strict=True)]
-        rows.append(["the first beside the last", *ratios])
+        rows.append(["ratio, first to last", *ratios])
     print(f"A database and 100 more games, from the third version on, median of {rounds}")
     print(table(["size", "s", "CPU s, author", "CPU s, receiver", "MB written", "MB received"], rows))
     return 0

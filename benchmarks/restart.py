@@ -1,13 +1,11 @@
 #!/usr/bin/env python3
-"""A peer with 20,000 small files in a shared folder starts again: how long, and does it read them?
+"""Measure the restart of a peer that shares 20,000 small files, and check that it does not reread them.
 
-"Answers" is when its control socket does. What it read is the kernel's `rchar`
-of the process until it has looked through its folder again: modules and index,
-and none of the files if all is well (issue "First light", point 6).
+Startup ends when the control socket answers. Bytes read are the kernel's `rchar` after the peer has
+rescanned its folder: they should cover modules and the index, but none of the files.
 
-Measured at load 3: published in 225 s (7 ms of CPU a file, in a straight line);
-started again it answered after 16 s, of which 6.5 s CPU, and had read 68 MB where
-the files have 328 MB.
+Measured at a load average of 3: publishing took 225 s (linear, 7 ms of CPU per file). After a restart
+the peer answered in 16 s (6.5 s of CPU) and read 68 MB; the files total 328 MB.
 
     python benchmarks/restart.py           20,000 files of 16 KiB
     python benchmarks/restart.py --quick   100 files: a self-check
@@ -25,7 +23,7 @@ SIZE = 16384
 
 
 def bytes_read(peer: RunningPeer) -> int:
-    """Return how many bytes a process has read so far, from wherever."""
+    """Return the bytes that a process has read so far, from any source."""
     lines = Path(f"/proc/{peer.process.pid}/io").read_text().splitlines()
     return next(int(line.split()[1]) for line in lines if line.startswith("rchar:"))
 
@@ -44,19 +42,19 @@ def main() -> int:
         share = f"share:\n  - {{kind: models, folder: {shared}, match: '*.pth', settle_seconds: 1}}\n"
         start = time.monotonic()
         with cluster(folder, 1, share) as (peer,):
-            # To ask for 20,000 artifacts takes the peer seconds: seldom.
+            # Poll rarely: listing 20,000 artifacts takes the peer seconds.
             while len(peer.client.artifacts("models")) < files:
                 time.sleep(0.5 if options.quick else 10.0)
             first = time.monotonic() - start
         start = time.monotonic()
         with cluster(folder, 1, share, again=True) as (peer,):
             answers, cpu = peer.answered - start, peer.cpu()
-            # Long enough to look through the folder, and to publish what seems to be new.
+            # Long enough to rescan the folder and publish any file that appears changed.
             time.sleep(2.0 if options.quick else 90.0)
             read, peak = bytes_read(peer), peer.peak()
             newest = max(artifact.sequence for artifact in peer.client.artifacts("models"))
     print(f"{files} files of {SIZE} bytes in a shared folder")
-    head = ["published s", "answers again s", "CPU s by then", "read MB", "files MB", "peak MB"]
+    head = ["published s", "restart s", "CPU s by then", "read MB", "files MB", "peak MB"]
     row = [first, answers, cpu, read / 1e6, files * SIZE / 1e6, peak / 1e6]
     print(table(head, [[f"{value:.1f}" for value in row]]))
     if newest != 1:

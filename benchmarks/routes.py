@@ -1,13 +1,13 @@
 #!/usr/bin/env python3
-"""One incompressible file by every way that leads to a peer, and by the plain tool for that way.
+"""Measure one incompressible file over every route to a peer, and with the usual tool for that route.
 
-"Ours" is from the call of `publish` at one peer to a copy that is verified, synced and visible at the
-other. The tools write a file and sync it. They take turns, since the machine is shared: compare
-ratios, not seconds. Through ssh our bytes are encrypted twice. The proxy is a small one in Python, the
-same for both. "Files" is curl at a peer's own HTTPS port. Needs OpenSSH's server, rsync and curl.
+"Ours" runs from the `publish` call until the copy is verified, synced and visible at the other peer.
+The tools write a file and sync it. Runs alternate, because machine load varies: compare ratios, not
+seconds. Over ssh our bytes are encrypted twice. Both sides use the same small Python proxy. "Files" is
+curl against a peer's own HTTPS port. Needs OpenSSH's server, rsync and curl.
 
     python benchmarks/routes.py              200 MB, 5 rounds
-    python benchmarks/routes.py --quick      10 MB, 1 round: a self-check; without OpenSSH's server it says so
+    python benchmarks/routes.py --quick      10 MB, 1 round: a self-check; skipped without OpenSSH's server
 """
 
 import argparse
@@ -30,10 +30,10 @@ from socks import SocksProxy
 from sshd import AVAILABLE, Sshd, there
 from waiting import until
 
-# Loopback addresses where nobody listens: what else leads there?
+# Loopback addresses without a listener: advertising them forces an indirect route.
 GIVER, TAKER = "127.77.0.1", "127.77.0.2"
 
-# What http.server cannot do by itself before Python 3.14.
+# The http.server command supports TLS only from Python 3.14.
 TLS_SERVER = """
 import functools, http.server, ssl, sys
 folder, port, certificate, key = sys.argv[1:]
@@ -48,9 +48,10 @@ server.serve_forever()
 
 @contextmanager
 def pair(folder: Path, way: str, port: int, seed: str, **more: Any) -> Iterator[Callable[[Path], None]]:
-    """Run two peers that one way connects; what is yielded moves a file.
+    """Run two peers connected only by the route `way`; yield a function that transfers a file.
 
-    For `relay` and `https` they meet at a third, at `seed`; for `https`, `port` is where the giver has files.
+    For `relay` and `https` they join through a third peer at `seed`. For `https`, `port` is the sender's
+    HTTPS port.
     """
     folder.mkdir()
     make_cluster(folder, "giver", "taker", "third")
@@ -60,12 +61,12 @@ def pair(folder: Path, way: str, port: int, seed: str, **more: Any) -> Iterator[
         third = {"listen": seed, "want": [], "receive": [], "forward": way == "relay"}
         peers.append(PeerProcess(write_config(folder, "third", **third)))
     for name, host in (("giver", GIVER), ("taker", TAKER)):
-        said = {"listen": f"127.0.0.1:{ports[name]}", "advertise": [f"{host}:{ports[name]}"]}
+        keys = {"listen": f"127.0.0.1:{ports[name]}", "advertise": [f"{host}:{ports[name]}"]}
         if name == "giver" and way == "https":
-            said |= {"chunks": f"{host}:{port}"}
+            keys |= {"chunks": f"{host}:{port}"}
         if name == "taker" or meet:
-            said |= {"seeds": [seed], **more}
-        peers.append(PeerProcess(write_config(folder, name, **said)))
+            keys |= {"seeds": [seed], **more}
+        peers.append(PeerProcess(write_config(folder, name, **keys)))
     giver, taker = peers[-2:]
     try:
         for peer in peers:
@@ -152,7 +153,7 @@ def main() -> None:
             "ssh: rsync": lambda file: run("rsync", "-W", "-e", shell, f"127.0.0.1:{file}", got),
         }
         ways["relay"] = ours("relay", f"127.0.0.1:{ports['third']}")
-        before = {"files": by_https}  # published already: it only has to be fetched
+        before = {"files": by_https}  # Publish beforehand, to time only the download.
         taken: dict[str, list[float]] = {way: [] for way in ways}
         for number in range(options.rounds):
             for way, move in ways.items():

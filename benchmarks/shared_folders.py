@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""How soon is what programs write into shared folders at another node?
+"""Measure how soon data written to a shared folder reaches another node.
 
-files      3,000 files of 10 KB appear at once, each an artifact of its own: seconds until the first and
-           the last copy, beside `tar` and one `sync`. They are whole, so `settle_seconds` is 0.
-games      two nodes commit 5 games a second each to databases of 244 MB: for how long has the oldest
-           game been committed that a third node cannot read yet? All settings are the defaults.
+files      3,000 files of 10 KB appear at once, one artifact each: seconds until the first and the last
+           copy, versus `tar` and one `sync`. The files are complete, so `settle_seconds` is 0.
+games      two nodes commit 5 games a second each to databases of 244 MB: the age of the oldest game
+           that a third node cannot read yet. All settings are the defaults.
 
 python benchmarks/shared_folders.py                  both: 3 minutes
 python benchmarks/shared_folders.py --only files --files 30000 --rounds 1
@@ -30,7 +30,7 @@ _GAME_SECONDS = 0.2
 
 
 def copies(peer: RunningPeer, folder: str) -> int:
-    """Count without asking the peer, and not so often that counting takes its processor."""
+    """Count the replicas on disk, pausing first so that polling takes little CPU from the peer."""
     time.sleep(0.04)
     try:
         return len(os.listdir(peer.data / "replicas/models/node-0" / folder))  # noqa: PTH208
@@ -39,7 +39,7 @@ def copies(peer: RunningPeer, folder: str) -> int:
 
 
 def share_files(folder: Path, peers: list[RunningPeer], name: str, count: int) -> list[float]:
-    """Return seconds until the first and the last copy, those of `tar`, and CPU ms a file at both ends."""
+    """Return seconds to the first and the last copy, seconds for `tar`, and CPU ms per file at both ends."""
     files, unpacked = folder / name, folder / f"{name}.unpacked"
     files.mkdir()
     unpacked.mkdir()
@@ -70,7 +70,7 @@ def count_games(path: Path) -> int:
 
 
 def measure_games(folder: Path, games: int, seconds: float) -> list[float]:
-    """Return the ages that were seen, but for the first quarter, in which the first versions are made."""
+    """Return samples of the replication lag, without the first quarter (warm-up)."""
     rng, writers = random.Random(1), ("node-1", "node-2")
     sources = [folder / f"{name}-games" / "selfplay.db" for name in writers]
     own = [""]
@@ -109,13 +109,13 @@ def main() -> int:
         for _ in range(options.rounds or (1 if options.quick else 3)):
             with scratch(options.folder) as folder:
                 samples.append(measure_files(folder, count))
-        head = ["files", "first copy, s", "last", "tar and sync", "CPU ms a file, author", "receiver"]
+        head = ["files", "first copy, s", "last", "tar and sync", "CPU ms/file, author", "receiver"]
         print(table(head, [[str(count), *(f"{median(column):.2f}" for column in zip(*samples))]]))
         print("target: the first within 1 s, the last of 3,000 within 6 s (aim 3)")
     if options.only != "files":
         with scratch(options.folder) as folder:
             ages = measure_games(folder, *((100, 4.0) if options.quick else (10_000, 100.0)))
-        print(f"The oldest game that cannot be read yet: {median(ages):.1f} s, worst {max(ages):.1f}")
+        print(f"Age of the oldest unreplicated game: {median(ages):.1f} s, worst {max(ages):.1f}")
         print("target: 2.5 s, worst 5")
     return 0
 

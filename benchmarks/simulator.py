@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""How fast is the simulator, and how large does it grow? Each row in a process of its own.
+"""Measure the simulator's speed and peak memory. Each row runs in a separate process.
 
-python benchmarks/simulator.py            the sizes of the targets: minutes
-python benchmarks/simulator.py --quick    small ones, for a look whether everything runs: seconds
+python benchmarks/simulator.py            full sizes: minutes
+python benchmarks/simulator.py --quick    small sizes, a self-check: seconds
 python benchmarks/simulator.py --only stories
 
 The profile is flat: no function takes more than a few percent. Compiling membership and the hot half of the
@@ -57,24 +57,24 @@ promises:
 
 @dataclass(frozen=True)
 class Row:
-    """What was measured: the figure that has a target, and a sentence about what was done."""
+    """A measured value and a description of the work done."""
 
     value: float
     done: str
 
 
 def members(count: int, wire: str, seconds: float) -> Row:
-    """Only membership, nothing goes wrong."""
+    """Simulate membership alone, without faults."""
     from ringgossip.simulation.members import MembersWorld
 
     world = MembersWorld(count, seed=7, wire=wire, seeds=())
     world.start()
     world.acquaint()
     world.run(seconds)
-    # Equal digests are equal lists; making every list to look at it would be the peak of memory.
+    # Compare digests: building every member list would dominate peak memory.
     seen = [node.core.membership for node in world.nodes if node.core is not None]
     digests = dict.fromkeys(membership.state_digest for membership in seen)
-    assert len(seen) == len(seen[0].alive()) == count and len(digests) == 1, "somebody does not see all"
+    assert len(seen) == len(seen[0].alive()) == count and len(digests) == 1, "membership has not converged"
     return Row(time.process_time(), f"{world.kernel.events} events")
 
 
@@ -90,7 +90,7 @@ def story_from(text: str) -> object:
 
 
 def selfplay(peers: int, minutes: int) -> Row:
-    """Whole peers, each of which publishes 16 chunks a minute."""
+    """Simulate full peers that each publish 16 chunks a minute."""
     from ringgossip.simulation import run_story
 
     safety = 60 * minutes
@@ -101,7 +101,7 @@ def selfplay(peers: int, minutes: int) -> Row:
 
 
 def stories(count: int) -> Row:
-    """Small stories of whole peers, each with the faults that its seed draws; in stories a second."""
+    """Measure stories per second for small stories with full peers and seeded random faults."""
     from ringgossip.simulation import run_story
 
     story = story_from(SMALL)
@@ -115,13 +115,13 @@ def stories(count: int) -> Row:
 
 
 def suite(jobs: int, runs_at_least: int, most: int | None) -> Row:
-    """What CI tells: every story of `simulations/`, made small, as many seeds of each; wall seconds."""
+    """Measure the wall time of CI's sweep: every story in `simulations/`, scaled down, with equal seeds."""
     from ringgossip.simulation import read_story
     from ringgossip.simulation.sweep import engine, sweep
 
     begun, runs = time.monotonic(), 0
     paths = sorted((ROOT / "simulations").glob("*.yaml"))[:most]
-    # A number of seeds for each story would make the row dearer with every story that is added.
+    # Fix the total number of runs, so that adding a story does not make this row slower.
     seeds = -(-runs_at_least // len(paths))
     with engine(jobs=jobs) as executor:
         for path in paths:
@@ -136,12 +136,12 @@ def suite(jobs: int, runs_at_least: int, most: int | None) -> Row:
 
 @dataclass(frozen=True)
 class Case:
-    """One row of the table: how it is run, small and in full, and what it must reach."""
+    """One table row: its full and quick variants, and its targets."""
 
     what: str
     full: Callable[[], Row]
     quick: Callable[[], Row]
-    unit: str  # "s" has a most, "/s" a least
+    unit: str  # The target is a minimum for "/s", otherwise a maximum.
     target: float
     peak: int | None = None  # MB
 
@@ -160,16 +160,16 @@ CASES = {
         "CPU s", 20.0, 400,
     ),
     "selfplay": Case(
-        "whole peers, N=50, 10 minutes of self-play",
+        "full peers, N=50, 10 minutes of self-play",
         lambda: selfplay(50, 10),
         lambda: selfplay(8, 2),
         "CPU s", 60.0,
     ),
     "stories": Case(
-        "small stories, 5 whole peers, faults", lambda: stories(40), lambda: stories(3), "/s", 8.0
+        "small stories, 5 full peers, faults", lambda: stories(40), lambda: stories(3), "/s", 8.0
     ),
     "suite": Case(
-        "all stories made small, 200 seeds or a few more, 2 jobs",
+        "all stories scaled down, at least 200 seeds, 2 jobs",
         lambda: suite(2, 200, None),
         lambda: suite(1, 4, 4),
         "s", 90.0,
@@ -178,7 +178,7 @@ CASES = {
 
 
 def run_here(name: str, quick: bool) -> None:
-    """Run one case in this process and say what came of it."""
+    """Run one case in this process and print the result as JSON."""
     case = CASES[name]
     row = case.quick() if quick else case.full()
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 / _MB
@@ -189,10 +189,10 @@ def line(name: str, quick: bool) -> tuple[list[str], bool]:
     """Run one case in a process of its own; return its line, and whether it reached its target."""
     case = CASES[name]
     command = [sys.executable, __file__, "--case", name, *(["--quick"] if quick else [])]
-    said = subprocess.run(command, stdout=subprocess.PIPE, text=True)
-    if said.returncode:
-        sys.exit(f"{case.what}: it ended with {said.returncode}")
-    found = json.loads(said.stdout)
+    result = subprocess.run(command, stdout=subprocess.PIPE, text=True)
+    if result.returncode:
+        sys.exit(f"{case.what}: exited with status {result.returncode}")
+    found = json.loads(result.stdout)
     value, peak = found["value"], found["peak"]
     ratio = case.target / value if case.unit == "/s" else value / case.target
     good = ratio <= 1 and (case.peak is None or peak <= case.peak)
@@ -207,14 +207,16 @@ def line(name: str, quick: bool) -> tuple[list[str], bool]:
 def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--quick", action="store_true")
-    parser.add_argument("--only", choices=CASES, action="append", help="this row; may be given again")
+    parser.add_argument("--only", choices=CASES, action="append", help="run only this row; repeatable")
     parser.add_argument("--case", choices=CASES, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.case:
         run_here(options.case, options.quick)
         return 0
     lines = [line(name, options.quick) for name in options.only or CASES]
-    print(table(["what", "measured", "peak MB", "target", "of it", "done"], [cells for cells, _ in lines]))
+    print(
+        table(["what", "measured", "peak MB", "target", "of target", "done"], [cells for cells, _ in lines])
+    )
     missed = sum(not good for _, good in lines)
     if missed:
         print(f"{missed} of {len(lines)} targets missed")

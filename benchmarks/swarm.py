@@ -1,19 +1,23 @@
 #!/usr/bin/env python3
-"""One file from one node to many: does the swarm carry it, or the seed alone? Tables C and D of targets.md.
+"""Measure one file from one seed to many peers, and how much of the upload the swarm takes over.
 
-C: 512 MiB to four peers, no limits: bounded by the CPU of this machine. Beside it, in the
-   same run, four rsync clients of one daemon: the target was set where they took 1.35 s.
-D: 256 MiB to eight peers, every upload capped at 20 MB/s. The fluid bound is
-   max(F / u, N F / (u + N u)) (Mundinger, Weber, Weiss 2008): no scheme is faster.
+- C: 512 MiB to four peers without limits, so CPU-bound. The baseline is four rsync clients of one daemon;
+  the target was set on a machine where they took 1.35 s.
+- D: 256 MiB to eight peers, every upload capped at 20 MB/s. The fluid bound is
+  max(F / u, N F / (u + N u)) (Mundinger, Weber, Weiss 2008): no scheme is faster.
 
-Where C's CPU seconds go, for each GiB delivered, by the threads' clocks (load 4.5; 7.5 in all):
-receiving threads 3.5, of which 2.5 in the kernel, most of it writing four copies to memory that
-this virtual machine had to ask of its host first (rsync pays that too: 2.9 to 4.7 in all, without
-cryptography); the five loops 2.2, for a chunk costs them a question, an answer and three messages
-that it is here, and at 12 MB/s a link nothing of that comes in batches; sending threads 1.6;
-fdatasync and index 0.15. Where seed and pullers are equally short of processors the seed gave 1.35
-copies, since both were asked alike; spared (`protocol/download/request_scheduler.py`) 1.10 to 1.15.
-Two cores thus need 7 to 8 s for 2 GiB; 4 s is what plain rsync takes here (3.3 to 5.8).
+CPU seconds per GiB delivered in C, from thread clocks (load average 4.5; 7.5 in total):
+
+    receiving threads     3.5   2.5 in the kernel, mostly writing four copies to memory that the VM must
+                                first get from its host (rsync too: 2.9 to 4.7 in total, unencrypted)
+    five event loops      2.2   per chunk a request, a reply and three announcements; at 12 MB/s per
+                                link these are not batched
+    sending threads       1.6
+    fdatasync and index   0.15
+
+Two cores thus need 7 to 8 s for 2 GiB; plain rsync takes about 4 s (3.3 to 5.8). With all peers equally
+CPU-bound, the seed uploads 1.35 copies if all holders are asked alike, and 1.10 to 1.15 when requests
+avoid the seed (`protocol/download/request_scheduler.py`).
 
     python benchmarks/swarm.py            C, then D
     python benchmarks/swarm.py --quick    D with 16 MiB and three peers: a self-check
@@ -30,7 +34,7 @@ from pathlib import Path
 from _cluster import RunningPeer, cluster, cpu_seconds, random_file, scratch, table
 from one_file import children_cpu, rsync_daemon
 
-_MUST, _RSYNC = 4.0, 1.35  # seconds for C, where the target was set
+_TARGET, _RSYNC = 4.0, 1.35  # seconds for C: our target, and rsync on the same machine
 
 
 def rsync(folder: Path, count: int, size: int) -> tuple[float, float]:
@@ -99,18 +103,20 @@ def main() -> int:
             start = [name, str(count), f"{size / 2**20:.0f}"]
             of_bound = f"{seconds / bound:.2f}" if bound else ""
             rows.append([*start, f"{seconds:.2f}", of_bound, f"{copies:.2f}", f"{cpu / gib:.1f}"])
-            # Faster than the bound means that the limit does not limit.
+            # Beating the bound means that the upload limit is not enforced.
             failed = failed or (bound > 0 and seconds < 0.9 * bound)
             if limit is None and shutil.which("rsync") is not None:
                 least, cpu = rsync(folder / "rsync", count, size)
                 rows.append(
                     ["rsync, plain", *start[1:], f"{least:.2f}", "", f"{count:.2f}", f"{cpu / gib:.1f}"]
                 )
-                beside = f"; C took {seconds / least:.2f} of rsync, at most {_MUST / _RSYNC:.2f} are allowed"
+                beside = (
+                    f"; C took {seconds / least:.2f} of rsync, at most {_TARGET / _RSYNC:.2f} are allowed"
+                )
     head = ["", "receivers", "MiB", "last copy, s", "of the bound", "copies from seed", "CPU s/GiB"]
     print(table(head, rows))
     print(
-        f"target: C at most {_MUST:.0f} s where rsync takes {_RSYNC} s, and 1.3 copies from the seed; "
+        f"target: C at most {_TARGET:.0f} s where rsync takes {_RSYNC} s, and 1.3 copies from the seed; "
         f"D at most 1.3 of the bound and 1.2 copies{beside}"
     )
     if failed:

@@ -47,7 +47,7 @@ def main() -> int:
         with cluster(folder, 3) as (author, receiver, _):
             without = measure(folder, author, receiver, seconds)
 
-        # The others learn the records, but receive nothing while their holder is alive.
+        # The other peers learn the records but download nothing while the holder is alive.
         for number in range(count):
             (shared / f"{number}.bin").write_bytes(os.urandom(1000))
         share = f"share: [{{kind: models, folder: {shared}, settle_seconds: 0.1}}]\n"

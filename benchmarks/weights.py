@@ -1,14 +1,13 @@
 #!/usr/bin/env python3
-"""New weights for actors: how long from `save` until all of them play with them?
+"""Measure the time from `save` until all actors have loaded the new weights.
 
-A trainer changes 1 % of the values of 100 MB in bf16 and calls `ringgossip.torch.save`. On another node
-(both on this machine, over loopback) eight processes take each version with `latest` and copy it into their
-model. The same is done through a shared folder: the trainer writes the whole file and renames it, and the
-actors look for a new one each 10 ms; that is one disk, and no network at all. And over HTTP, as tools do that
-send weights as whole files: each actor downloads each version from the trainer.
+A trainer changes 1 % of the values of a 100 MB bf16 model and calls `ringgossip.torch.save`. On a second
+node (over loopback), eight processes get each version with `latest` and copy it into their model. There
+are two baselines. Shared folder: the trainer writes and renames the whole file, and actors poll every
+10 ms, with one disk and no network. HTTP: each actor downloads each whole version from the trainer.
 
     python benchmarks/weights.py                 100 MB, 8 actors, 10 steps
-    python benchmarks/weights.py --peers 8       each actor has a node of its own
+    python benchmarks/weights.py --peers 8       one node per actor
     python benchmarks/weights.py --quick         10 MB, 2 actors, 3 steps: a self-check
 """
 
@@ -36,7 +35,7 @@ _LAYERS = 25
 
 
 def make(megabytes: int) -> dict[str, torch.Tensor]:
-    """Return weights like those of a model; the first value of all is the step."""
+    """Return model-like weights, plus a `step` counter."""
     torch.manual_seed(1)
     size = megabytes * 1_000_000 // 2 // _LAYERS
     weights = {f"layers.{at}.weight": (0.02 * torch.randn(size)).to(torch.bfloat16) for at in range(_LAYERS)}
@@ -44,7 +43,7 @@ def make(megabytes: int) -> dict[str, torch.Tensor]:
 
 
 def change(weights: dict[str, torch.Tensor]) -> None:
-    """Give 1 % of the values new ones."""
+    """Replace 1 % of the values and increment the step."""
     weights["step"] += 1
     for name, weight in weights.items():
         if name != "step":
@@ -53,7 +52,7 @@ def change(weights: dict[str, torch.Tensor]) -> None:
 
 
 def act(way: str, where: str, megabytes: int) -> None:
-    """Be an actor: copy each version into the model, and say which step it is and when that was done."""
+    """Run an actor: copy each version into the model, then print its step and the time."""
     torch.set_num_threads(1)
     model = make(megabytes)
     print("ready", flush=True)
@@ -100,7 +99,7 @@ WAYS = {"peer": from_peer, "folder": from_folder, "http": from_http}
 
 
 class Files(SimpleHTTPRequestHandler):
-    """Serves a folder, and tells which version of a file it has."""
+    """Serves a folder, with each file's version in the X-Version header."""
 
     protocol_version = "HTTP/1.1"
 
@@ -109,12 +108,12 @@ class Files(SimpleHTTPRequestHandler):
         super().end_headers()
 
     def log_message(self, *_: object) -> None:
-        """Say nothing."""
+        """Suppress request logging."""
 
 
 @contextmanager
 def served(folder: Path) -> Iterator[str]:
-    """Serve a folder over HTTP on this machine alone, from a process of its own."""
+    """Serve a folder over HTTP on loopback, from a separate process."""
     code = (
         "import sys, functools, http.server, weights\n"
         "handler = functools.partial(weights.Files, directory=sys.argv[1])\n"
@@ -138,7 +137,7 @@ def served(folder: Path) -> Iterator[str]:
 
 @contextmanager
 def actors(way: str, places: Sequence[Path | str], megabytes: int) -> Iterator[list[subprocess.Popen[str]]]:
-    """Run an actor for each place."""
+    """Run one actor for each source in `places`."""
     command = [sys.executable, __file__, "--act", way]
     running = [
         subprocess.Popen([*command, str(place), "--mb", str(megabytes)], stdout=subprocess.PIPE, text=True)
@@ -171,12 +170,12 @@ def measure(
         for actor in running:
             assert actor.stdout is not None
             number, at = 0, ""
-            while int(number) < step:  # An actor may still find what an earlier measurement left.
+            while int(number) < step:  # Skip weights left by an earlier measurement.
                 number, at = actor.stdout.readline().split()
             assert int(number) == step, f"an actor has step {number} and not {step}"
             ends.append(float(at))
         loaded.append(max(ends) - begun)
-    return returned[1:], loaded[1:]  # The first one is a whole copy.
+    return returned[1:], loaded[1:]  # Drop the first step, which is a full copy.
 
 
 if __name__ == "__main__":
@@ -186,9 +185,9 @@ if __name__ == "__main__":
     parser.add_argument("--quick", action="store_true")
     parser.add_argument("--mb", type=int, default=100)
     parser.add_argument("--actors", type=int, default=8)
-    parser.add_argument("--peers", type=int, default=1, help="nodes on which the actors are")
+    parser.add_argument("--peers", type=int, default=1, help="number of nodes that run actors")
     parser.add_argument("--steps", type=int, default=10)
-    parser.add_argument("--folder", help="where to measure; else the folder for temporary files")
+    parser.add_argument("--folder", help="where to work; default: the temporary folder")
     parser.add_argument("--act", nargs=2, help=argparse.SUPPRESS)
     given = parser.parse_args()
     if given.act:
