@@ -1,4 +1,4 @@
-"""Records and certificates for the tests of this room, signed with real keys."""
+"""Records and certificates for the content tests, signed with real keys."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -19,13 +19,13 @@ CLUSTER = "ringrift"
 
 @dataclass(frozen=True)
 class Author:
-    """A node with a key; it looks to the content room like a `NodeCertificate`."""
+    """A node with a key; stands in for a `NodeCertificate`."""
 
     name: str
     generation: int = 1
     cluster: str = CLUSTER
-    retires: bool = False  # no node at all: an order of the authority
-    token: str = ""  # by which it joined; empty: it was enrolled
+    retires: bool = False  # a retirement order from the authority, not a node
+    token: str = ""  # the join token; empty for an enrolled node
     may: tuple[str, ...] | None = None
 
     @property
@@ -60,7 +60,7 @@ class Author:
         return True
 
     def record(self, name: str = "canonical_hex8_2p.pth", **changes: Any) -> Record:
-        """A valid record of this author, `changes` aside."""
+        """Return a valid record by this author, with `changes` applied."""
         size, chunk_size = changes.get("size", 100_000), changes.get("chunk_size", 65536)
         content = changes.pop("content", b"")
         hashes = hash_bytes(content) * chunk_count(size, chunk_size)

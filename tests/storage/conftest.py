@@ -1,4 +1,4 @@
-"""What tests of the store share."""
+"""Shared fixtures for the storage tests."""
 
 from collections.abc import Iterator
 

@@ -1,4 +1,4 @@
-"""A disk that fails: nothing is believed that it may have lost, and nothing is left behind."""
+"""Disk errors: the store trusts no data that may have been lost, and leaks no files or descriptors."""
 
 import errno
 import os
@@ -18,7 +18,7 @@ from ringgossip.storage.store import Store
 
 
 def failing_once(call, number: int):  # type: ignore[no-untyped-def]
-    """Return `call` with its first use failing."""
+    """Wrap `call` so that its first call raises `OSError(number)`."""
     failures = [OSError(number, os.strerror(number))]
 
     def once(*arguments):  # type: ignore[no-untyped-def]
@@ -34,10 +34,11 @@ def open_descriptors() -> int:
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.ENOSPC])
-def test_what_a_failed_sync_may_have_lost_is_written_again_before_it_is_shown(
+def test_chunks_are_rewritten_after_a_failed_fsync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
-    # Linux tells of a failed write once, and forgets the pages: the next sync succeeds without them.
+    # Linux reports a failed writeback once and marks the pages clean, so the next fsync succeeds without
+    # them.
     data = content(4 * MIB)
     manifest = manifest_of(data)
     record = record_of(manifest)
@@ -55,12 +56,12 @@ def test_what_a_failed_sync_may_have_lost_is_written_again_before_it_is_shown(
         written: list[int] = []
         pwrite = os.pwrite
         monkeypatch.setattr("os.pwrite", lambda *call: written.append(call[2]) or pwrite(*call))
-        assert fill(store, record, manifest, data) == []  # the kernel still has it
+        assert fill(store, record, manifest, data) == []  # still in the page cache
         assert min(written) == 2 * MIB and max(written) >= 3 * MIB
         assert store.finalise(record, False).read_bytes() == data
 
 
-def test_the_scrubber_moves_a_copy_aside_that_cannot_be_read(
+def test_scrubber_reports_an_unreadable_replica_as_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     told: list[str] = []
@@ -74,7 +75,7 @@ def test_the_scrubber_moves_a_copy_aside_that_cannot_be_read(
         assert "I/O error" in damaged and lost == ["net.bin"] and told == [damaged]
 
 
-def test_a_version_that_could_not_be_begun_keeps_what_it_had_and_costs_no_descriptor(
+def test_failed_begin_keeps_chunks_and_leaks_no_descriptor(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data = content(4 * MIB)
@@ -98,7 +99,7 @@ def test_a_version_that_could_not_be_begun_keeps_what_it_had_and_costs_no_descri
         assert read_all(store, record) == data
 
 
-def test_a_version_given_up_while_chunks_are_copied_is_no_trouble_of_the_disk(tmp_path: Path) -> None:
+def test_abandon_during_local_copy_is_not_a_disk_error(tmp_path: Path) -> None:
     with Store.open(tmp_path / "data") as store:
         old = content(80 * MIB)
         receive(store, old)
@@ -113,10 +114,10 @@ def test_a_version_given_up_while_chunks_are_copied_is_no_trouble_of_the_disk(tm
         assert list(copying) == []
 
 
-def test_a_users_file_that_cannot_be_read_for_now_is_no_fault_of_its_own(
+def test_transient_read_error_of_a_source_is_retryable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # Whoever watches over a folder tries again only what is not to blame itself.
+    # The folder watcher retries only errors that are not caused by the file's content.
     path = tmp_path / "net.bin"
     path.write_bytes(content(MIB))
     with Store.open(tmp_path / "data") as store:
@@ -126,10 +127,10 @@ def test_a_users_file_that_cannot_be_read_for_now_is_no_fault_of_its_own(
         assert store.prepare("models", path, "net.bin").size == MIB
 
 
-def test_a_users_file_that_cannot_be_read_once_is_not_withdrawn(
+def test_transient_read_error_does_not_withdraw_a_source(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # It does not change: whoever watches over its folder would never publish it again.
+    # The file is unchanged, so the folder watcher would never publish it again.
     path, lost, trouble = tmp_path / "net.bin", [], []
     path.write_bytes(content(MIB))
     monkeypatch.setattr("ringgossip.storage.publishing.clone", lambda *_: False)
@@ -145,7 +146,7 @@ def test_a_users_file_that_cannot_be_read_once_is_not_withdrawn(
         assert read_all(store, record) == content(MIB) and not lost
 
 
-def test_a_snapshot_that_the_index_cannot_note_does_not_stay_on_the_full_disk(
+def test_snapshot_is_deleted_if_the_index_write_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     create_games_db(tmp_path / "games.db")
@@ -160,7 +161,7 @@ def test_a_snapshot_that_the_index_cannot_note_does_not_stay_on_the_full_disk(
 
 
 @pytest.mark.parametrize("table", ["records", "sqlite_autoindex_pages_1"])
-def test_an_index_too_large_to_be_checked_is_rebuilt_when_damage_is_met_in_it(
+def test_large_index_is_rebuilt_after_a_query_hits_damage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, table: str
 ) -> None:
     monkeypatch.setattr("ringgossip.storage.index._CHECK_UP_TO", 0)
@@ -175,7 +176,7 @@ def test_an_index_too_large_to_be_checked_is_rebuilt_when_damage_is_met_in_it(
         file.seek((page - 1) * 4096)
         file.write(b"\xff" * 4096)
     if table != "records":
-        # Nothing that a start reads: it is met later, and the start after that knows.
+        # Startup does not read this table. A later query hits the damage, and the next start rebuilds.
         with Store.open(tmp_path / "data") as store, pytest.raises(StoreError, match="restart the peer"):
             store.find_pages([(0, 0, bytes(32))])
     with Store.open(tmp_path / "data", on_trouble=told.append) as store:
@@ -196,7 +197,7 @@ def test_an_index_too_large_to_be_checked_is_rebuilt_when_damage_is_met_in_it(
         (errno.EIO, "kernel log"),
     ],
 )
-def test_a_start_that_the_disk_refuses_says_what_to_do(
+def test_disk_error_at_startup_names_the_remedy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int, remedy: str
 ) -> None:
     with Store.open(tmp_path / "data"):
@@ -218,7 +219,7 @@ def _raise(problem: Exception) -> None:
     raise problem
 
 
-def test_a_replica_in_whose_place_a_folder_lies_is_found_and_comes_again(tmp_path: Path) -> None:
+def test_replica_replaced_by_a_directory_is_downloaded_again(tmp_path: Path) -> None:
     lost: list[str] = []
     data = content(MIB)
     for scrubbing in (True, False):
@@ -233,9 +234,7 @@ def test_a_replica_in_whose_place_a_folder_lies_is_found_and_comes_again(tmp_pat
         assert receive(store, data)[1].read_bytes() == data
 
 
-def test_a_file_that_its_server_gave_another_number_is_opened_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_stale_file_handle_is_reopened(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     told: list[str] = []
     with Store.open(tmp_path, on_trouble=told.append) as store:
         record, _ = receive(store, content(MIB))
@@ -243,7 +242,7 @@ def test_a_file_that_its_server_gave_another_number_is_opened_again(
         assert bytes(store.read_chunk(record.root, 0)) == content(MIB) and told == []
 
 
-def test_a_replica_that_we_may_not_read_is_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replica_without_read_permission_is_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     told: list[str] = []
     with Store.open(tmp_path, on_trouble=told.append) as store:
         record, path = receive(store, content(MIB))

@@ -1,4 +1,4 @@
-"""Many files made visible at once: they share syncs, and no failure."""
+"""Finalising files in a batch: they share fsyncs, but one rejected file does not fail the others."""
 
 import errno
 
@@ -21,7 +21,7 @@ def filled(store, names, **changes):
     return versions
 
 
-def test_a_folder_is_synced_once_when_all_have_their_names(tmp_path, monkeypatch):
+def test_directory_is_synced_once_after_all_renames(tmp_path, monkeypatch):
     names, seen = [f"{number}.bin" for number in range(20)], []
     with Store.open(tmp_path / "data") as store:
         _, first = receive(store, b"first")
@@ -31,9 +31,9 @@ def test_a_folder_is_synced_once_when_all_have_their_names(tmp_path, monkeypatch
     assert [path.read_text() for path in paths] == names
 
 
-def test_none_counts_as_a_copy_if_that_sync_fails(tmp_path, monkeypatch):
+def test_failed_directory_sync_fails_the_whole_batch(tmp_path, monkeypatch):
     def fail(_):
-        monkeypatch.undo()  # The kernel tells of a failure once.
+        monkeypatch.undo()  # The kernel reports the error only once.
         raise OSError(errno.EIO, "Input/output error")
 
     with Store.open(tmp_path / "data") as store:
@@ -43,7 +43,7 @@ def test_none_counts_as_a_copy_if_that_sync_fails(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("names", [("run", "run/a.bin"), ("run/a.bin", "run")])
-def test_one_that_is_refused_takes_no_other_with_it(tmp_path, names):
+def test_rejected_file_does_not_fail_the_batch(tmp_path, names):
     with Store.open(tmp_path / "data") as store:
         batch = filled(store, ["no.db"], kind="games") + filled(store, [*names, "last.bin"])
         refused, first, in_its_way, last = store.finalise_all(batch)
@@ -54,7 +54,7 @@ def test_one_that_is_refused_takes_no_other_with_it(tmp_path, names):
 
 
 @pytest.mark.parametrize("ours", [True, False])
-def test_a_manifest_that_met_a_full_disk_is_written_with_its_copy(tmp_path, monkeypatch, ours):
+def test_manifest_write_is_retried_after_a_full_disk(tmp_path, monkeypatch, ours):
     def refuse(*_):
         monkeypatch.undo()
         raise NoRoom("the disk is full")

@@ -1,4 +1,4 @@
-"""Of a large live database only what changed is kept; every version stays whole for whoever asks."""
+"""Snapshots of a large live database are stored as deltas, and every version is still served in full."""
 
 import errno
 import os
@@ -50,12 +50,12 @@ def commit(source: Path, *numbers: int) -> None:
 
 
 def snapshots(store: Store) -> list[int]:
-    """The bytes that the files of all snapshots take, the smallest first."""
+    """Return the disk usage of each snapshot file in bytes, smallest first."""
     return sorted(path.stat().st_blocks * 512 for path in (store.data / "snapshots").iterdir())
 
 
 def published(store: Store, source: Path) -> tuple[Record, Path]:
-    """Publish the first version; return it and where it lies, whole."""
+    """Publish the first version; return its record and the path of its full snapshot."""
     first = publish(store, source, "games")
     path = store.path_of(first)
     assert path is not None
@@ -63,7 +63,7 @@ def published(store: Store, source: Path) -> tuple[Record, Path]:
 
 
 def assert_whole(store: Store, record: Record, tmp_path: Path) -> None:
-    """What is served under a record is its content, and a whole database."""
+    """Assert that the content served for `record` is an intact database with the recorded game count."""
     body = read_all(store, record)
     copy = tmp_path / "copy.db"
     copy.write_bytes(body)
@@ -85,7 +85,7 @@ def test_only_changed_chunks_are_kept_and_every_version_is_served_whole(
     commit(source, 30)
     third = publish(store, source, "games", sequence=3)
     assert snapshots(store)[-1] == whole and sum(snapshots(store)) < 1.4 * whole
-    # It is no file that could be opened, and says so.
+    # A delta cannot be opened as a database, so it has no path.
     assert store.path_of(third) is None
     bodies = [read_all(store, record) for record in (first, second, third)]
     assert len(set(bodies)) == 3
@@ -93,7 +93,7 @@ def test_only_changed_chunks_are_kept_and_every_version_is_served_whole(
         assert_whole(store, record, tmp_path)
 
 
-def test_what_a_version_leans_on_stays_until_nothing_does(store: Store, source: Path, tmp_path: Path) -> None:
+def test_delta_base_is_kept_while_a_delta_needs_it(store: Store, source: Path, tmp_path: Path) -> None:
     first = publish(store, source, "games")
     commit(source, 7)
     second = publish(store, source, "games", sequence=2)
@@ -104,9 +104,9 @@ def test_what_a_version_leans_on_stays_until_nothing_does(store: Store, source: 
     third = publish(store, source, "games", sequence=3)
     assert store.drop(second)
     assert_whole(store, third, tmp_path)
-    # The file of the second one stays for the next.
+    # The second version's file is kept for reuse.
     assert len(snapshots(store)) == 3
-    # So much that it is kept whole: the next one's base.
+    # A change this large is stored in full and becomes the next delta base.
     commit(source, *range(GAMES - 10))
     fourth = publish(store, source, "games", sequence=4)
     assert store.path_of(fourth) is not None
@@ -121,9 +121,7 @@ def test_what_a_version_leans_on_stays_until_nothing_does(store: Store, source: 
     assert_whole(store, fifth, tmp_path)
 
 
-def test_a_version_that_waits_for_its_signature_keeps_its_base(
-    store: Store, source: Path, tmp_path: Path
-) -> None:
+def test_unsigned_delta_keeps_its_base(store: Store, source: Path, tmp_path: Path) -> None:
     first = publish(store, source, "games")
     commit(source, 7)
     prepared = store.prepare("games", source, "games.db")
@@ -148,7 +146,7 @@ def test_a_version_that_waits_for_its_signature_keeps_its_base(
     assert snapshots(store) == []
 
 
-def test_without_a_commit_the_changes_are_not_taken_again(store: Store, source: Path) -> None:
+def test_no_new_delta_without_a_commit(store: Store, source: Path) -> None:
     publish(store, source, "games")
     commit(source, 7)
     second = publish(store, source, "games", sequence=2)
@@ -160,9 +158,7 @@ def test_without_a_commit_the_changes_are_not_taken_again(store: Store, source: 
     assert store.drop(second) and len(snapshots(store)) == 2
 
 
-def test_changes_and_what_they_lean_on_survive_restarts(
-    opened: Callable[[], Store], source: Path, tmp_path: Path
-) -> None:
+def test_delta_and_base_survive_restarts(opened: Callable[[], Store], source: Path, tmp_path: Path) -> None:
     with opened() as store:
         publish(store, source, "games")
         commit(source, 7)
@@ -178,7 +174,7 @@ def test_changes_and_what_they_lean_on_survive_restarts(
             assert_whole(store, record, tmp_path)
 
 
-def test_a_base_that_is_the_copy_of_another_name_outlives_what_leaned_on_it(
+def test_base_published_under_another_name_outlives_its_delta(
     opened: Callable[[], Store], source: Path, tmp_path: Path
 ) -> None:
     with opened() as store:
@@ -186,7 +182,7 @@ def test_a_base_that_is_the_copy_of_another_name_outlives_what_leaned_on_it(
         commit(source, 7)
         changes = publish(store, source, "games", "changes", sequence=1)
         assert store.path_of(changes) is None
-    # Its row comes after that of what leans on it.
+    # In the index, the base's row comes after the delta's row.
     with opened() as store:
         assert store.drop(changes)
         assert_whole(store, base, tmp_path)
@@ -194,9 +190,7 @@ def test_a_base_that_is_the_copy_of_another_name_outlives_what_leaned_on_it(
         assert store.restored.holdings == (base,)
 
 
-def test_a_damaged_base_withdraws_what_leans_on_it(
-    opened: Callable[[], Store], source: Path, tmp_path: Path
-) -> None:
+def test_damaged_base_withdraws_its_deltas(opened: Callable[[], Store], source: Path, tmp_path: Path) -> None:
     with opened() as store:
         first, path = published(store, source)
         commit(source, 1)
@@ -212,13 +206,11 @@ def test_a_damaged_base_withdraws_what_leans_on_it(
             read_all(store, second)
         assert lost == [second]
         assert snapshots(store) == []
-        # The source is as it was: what was lost is published again.
+        # The source is unchanged, but the lost version must be published again.
         assert_whole(store, publish(store, source, "games", sequence=3), tmp_path)
 
 
-def test_a_base_that_went_between_two_starts_withdraws_what_leaned_on_it(
-    opened: Callable[[], Store], source: Path
-) -> None:
+def test_base_deleted_between_starts_withdraws_its_deltas(opened: Callable[[], Store], source: Path) -> None:
     with opened() as store:
         _, path = published(store, source)
         commit(source, 1)
@@ -228,7 +220,7 @@ def test_a_base_that_went_between_two_starts_withdraws_what_leaned_on_it(
         assert store.restored.holdings == () and snapshots(store) == []
 
 
-def test_a_base_that_is_another_file_now_is_read_and_leant_on_as_before(
+def test_touched_base_is_verified_and_still_used(
     opened: Callable[[], Store], source: Path, tmp_path: Path
 ) -> None:
     with opened() as store:
@@ -245,7 +237,7 @@ def test_a_base_that_is_another_file_now_is_read_and_leant_on_as_before(
 
 
 def two_versions(store: Store, source: Path) -> Record:
-    """Leave a version that is kept as changes of one that is gone."""
+    """Return a version stored as a delta whose base version has been dropped."""
     first = publish(store, source, "games")
     commit(source, 7)
     second = publish(store, source, "games", sequence=2)
@@ -253,7 +245,7 @@ def two_versions(store: Store, source: Path) -> Record:
     return second
 
 
-def test_changes_become_one_whole_file_without_their_source(
+def test_delta_becomes_a_full_file_without_the_source(
     opened: Callable[[], Store], source: Path, tmp_path: Path
 ) -> None:
     with opened() as store:
@@ -270,7 +262,7 @@ def test_changes_become_one_whole_file_without_their_source(
 
 
 @pytest.mark.parametrize("why", ["not wanted", "no room", "full disk"])
-def test_a_version_that_does_not_become_whole_stays_as_it_was(
+def test_failed_make_whole_leaves_the_delta_intact(
     store: Store, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why: str
 ) -> None:
     record = two_versions(store, source)
@@ -292,7 +284,7 @@ def test_a_version_that_does_not_become_whole_stays_as_it_was(
     assert_whole(store, record, tmp_path)
 
 
-def test_changes_stay_until_the_index_names_the_whole_file(
+def test_delta_is_kept_until_the_full_file_is_indexed(
     opened: Callable[[], Store], source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with opened() as store:
@@ -305,7 +297,7 @@ def test_changes_stay_until_the_index_names_the_whole_file(
         assert_whole(store, record, tmp_path)
 
 
-def test_changes_that_wait_for_another_signature_outlast_their_whole_file(
+def test_delta_reused_by_an_unsigned_version_survives_make_whole(
     store: Store, source: Path, tmp_path: Path
 ) -> None:
     second = two_versions(store, source)
@@ -319,7 +311,7 @@ def test_changes_that_wait_for_another_signature_outlast_their_whole_file(
 
 
 def work(data: Path, source: Path, log: int, seed: int) -> None:
-    """Commit, publish and drop what is old, until somebody kills us."""
+    """Commit, publish and drop old versions until the process is killed."""
     rng = random.Random(seed)
     with Store.open(data, changes_from=0) as store:
         held = list(store.restored.holdings)
@@ -333,7 +325,7 @@ def work(data: Path, source: Path, log: int, seed: int) -> None:
                 store.drop(held.pop(0))
 
 
-def test_killed_at_any_instant_a_peer_still_serves_what_it_published_last(
+def test_last_published_version_survives_a_kill_at_any_time(
     opened: Callable[[], Store], source: Path, tmp_path: Path
 ) -> None:
     rng = random.Random(7)

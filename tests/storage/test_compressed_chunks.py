@@ -1,4 +1,4 @@
-"""Are chunks taken that came compressed, and are older versions kept for those who need only changes?"""
+"""Receiving compressed and delta chunks, and keeping older versions as delta bases."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -29,7 +29,7 @@ def compressed(data: bytes, base: bytes | None = None) -> memoryview:
     return memoryview(made)
 
 
-def test_chunks_come_as_patches_of_the_version_that_is_here(store: Store) -> None:
+def test_chunks_arrive_as_deltas_against_the_local_version(store: Store) -> None:
     old, _ = receive(store, OLD)
     manifest = manifest_of(NEW)
     record = record_of(manifest, sequence=2)
@@ -43,13 +43,13 @@ def test_chunks_come_as_patches_of_the_version_that_is_here(store: Store) -> Non
     assert store.verify_and_write(record.root, 0, first, None)
     assert store.verify_and_write(record.root, 0, first[:-3], None) is False
     assert store.verify_and_write(record.root, 1, memoryview(NEW[MIB : 2 * MIB]), None), "as it is"
-    # The older chunk in that place was shorter, and after it there is none.
+    # The base's chunk at this index is shorter, and it is the base's last chunk.
     assert store.verify_and_write(record.root, 2, compressed(NEW[2 * MIB : 3 * MIB], OLD[2 * MIB :]), None)
     assert store.verify_and_write(record.root, 3, compressed(NEW[3 * MIB :]), None)
     assert store.finalise(record).read_bytes() == NEW
 
 
-def test_a_patch_of_what_is_gone_is_nobodys_fault(store: Store) -> None:
+def test_delta_against_a_dropped_base_does_not_blame_the_sender(store: Store) -> None:
     old, _ = receive(store, OLD)
     manifest = manifest_of(NEW)
     record = record_of(manifest, sequence=2)
@@ -61,18 +61,18 @@ def test_a_patch_of_what_is_gone_is_nobodys_fault(store: Store) -> None:
     assert store.verify_and_write(record.root, 0, memoryview(NEW[:MIB]), None)
 
 
-def test_a_publisher_keeps_the_version_before_and_only_that(store: Store, tmp_path: Path) -> None:
+def test_publisher_keeps_only_the_previous_version(store: Store, tmp_path: Path) -> None:
     path = tmp_path / "model.pth"
     bodies = [content(2 * MIB, seed=number) for number in range(4)]
     records = []
     for number, body in enumerate(bodies):
-        path.write_bytes(body)  # over the last one, as `torch.save` does
+        path.write_bytes(body)  # overwrites in place, as `torch.save` does
         records.append(publish(store, path, sequence=number + 1))
         store.keep_copies()
         if number:
             store.drop(records[number - 1], superseded=True)
         found = [store.find_chunk(hash_bytes(one[:MIB])) is not None for one in bodies[: number + 1]]
-        # Of the first nobody knew that there would be a second.
+        # The first version was not copied: the store could not know yet that the file gets overwritten.
         assert found == [False] * (number - 1) + [number != 1] * (number > 0) + [True]
     assert store.find_chunk(hash_bytes(bodies[2][:MIB]), records[-1].root, 0) == bodies[2][:MIB]
     assert read_all(store, records[-1]) == bodies[-1]
@@ -101,7 +101,7 @@ def test_a_file_that_is_replaced_needs_no_copy(store: Store, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("as_patches", [True, False])
-def test_who_got_patches_keeps_the_version_before_to_make_them_for_others(store, monkeypatch, as_patches):
+def test_receiver_of_deltas_keeps_the_base_to_serve_deltas(store, monkeypatch, as_patches):
     monkeypatch.setattr("ringgossip.storage.layout.Space.is_plenty", lambda _: True)
     before = [content(MIB, seed=number) for number in range(5)]
     after = [b"new" + chunk[3:] for chunk in before]  # no chunk stays the same, as with weights

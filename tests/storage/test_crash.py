@@ -1,8 +1,7 @@
-"""A process is killed at random instants while it receives and publishes; nothing it promised is lost.
+"""Kill a process at random times while it receives and publishes; no acknowledged write may be lost.
 
-The kernel keeps what a killed process wrote. To be as hard as a power cut, all
-chunks of partial files that the index does not call synced are overwritten
-before the store is opened again.
+The page cache survives a kill. To simulate a power cut, every chunk of a partial file that the index does not
+mark as synced is overwritten before the store is reopened.
 """
 
 import contextlib
@@ -31,12 +30,12 @@ from ringgossip.storage.receiving import Receiving
 from ringgossip.storage.store import Store
 
 KILLS = 24
-NAMES = ("n0.bin", "n1.bin", "n2.bin", "f0/")  # of the last one each version is a whole folder
+NAMES = ("n0.bin", "n1.bin", "n2.bin", "f0/")  # the last is a folder artifact
 CHUNK = 4096
 
 
 def files(name: str, sequence: int) -> dict[str, bytes]:
-    """A folder of which one shard changes each time, and sometimes which files there are."""
+    """Return a folder's files. One shard changes in each version, and the set of small files varies."""
     shards = {
         f"s{number}": content(9 * CHUNK + 100, seed=NAMES.index(name) + 10 * number) for number in range(3)
     }
@@ -46,7 +45,7 @@ def files(name: str, sequence: int) -> dict[str, bytes]:
 
 
 def there(path: Path) -> object:
-    """What lies at a path: the bytes of a file, or those of all files of a folder."""
+    """Return the bytes of a file, or a dict with the bytes of every file in a folder."""
     if not path.is_dir():
         return path.read_bytes()
     return {str(file.relative_to(path)): file.read_bytes() for file in path.rglob("*") if file.is_file()}
@@ -57,7 +56,7 @@ def expected(name: str, sequence: int) -> object:
 
 
 def version(name: str, sequence: int) -> bytes:
-    """Some content that follows from its name and sequence, with much in common with its predecessor."""
+    """Return deterministic content that shares most chunks with the previous sequence."""
     if name.endswith("/"):
         return folder_content(files(name, sequence), CHUNK)
     chunks = [content(CHUNK, seed=NAMES.index(name)) for _ in range(60)]
@@ -67,7 +66,7 @@ def version(name: str, sequence: int) -> bytes:
 
 
 def work(data: Path, log: int, seed: int) -> None:
-    """Receive version after version, and publish, until somebody kills us."""
+    """Receive and publish versions until the process is killed."""
     partial.SYNC_BYTES, partial.SYNC_SECONDS = 16 * CHUNK, 0.004  # type: ignore[misc]
     spares.SPARE_FROM = 0  # type: ignore[misc]
     rng = random.Random(seed)
@@ -109,7 +108,7 @@ def log(tmp_path: Path) -> Iterator[Path]:
 
 
 def cpu_seconds(process: int) -> float:
-    """Return how long the first thread of a process has run."""
+    """Return the CPU time of a process's main thread."""
     return int(Path(f"/proc/{process}/schedstat").read_text().split()[0]) / 1e9
 
 
@@ -125,17 +124,17 @@ def kill_while_working(data: Path, log: Path, rng: random.Random) -> None:
             os._exit(1)
     failed = (data.parent / "failure").exists
     until(lambda: log.stat().st_size > before or failed(), "the child to begin")
-    # Counted in what it did: in so many seconds it does nothing where others have the processors.
+    # Measure CPU time: on a busy machine the child may get no work done in a fixed wall-clock time.
     began, more = cpu_seconds(child), rng.random() * 0.03
     until(lambda: cpu_seconds(child) >= began + more or failed(), "the child to work")
-    time.sleep(rng.random() * 0.03)  # also while it waits for the disk
+    time.sleep(rng.random() * 0.03)  # so that the kill can also hit during disk I/O
     os.kill(child, signal.SIGKILL)
     killed = os.WIFSIGNALED(os.waitpid(child, 0)[1])
     assert killed, (data.parent / "failure").read_text()
 
 
 def spoil_unsynced(data: Path) -> None:
-    """Overwrite what a power cut could have taken; read the index from a copy, so as not to touch it."""
+    """Overwrite what a power cut could have lost. Read a copy of the index, to leave it untouched."""
     copy = data.parent / "copy.db"
     for suffix in ("", "-wal"):
         source = Path(f"{data / 'index.db'}{suffix}")
@@ -199,11 +198,11 @@ def check(data: Path, log: Path, resumed: list[int]) -> None:
             store.abandon(row.record.root, keep=True)
 
 
-def test_a_kill_at_any_instant_loses_nothing_that_was_promised(tmp_path: Path, log: Path) -> None:
+def test_kill_at_any_time_loses_no_acknowledged_write(tmp_path: Path, log: Path) -> None:
     data, rng = tmp_path / "data", random.Random(7)
     resumed: list[int] = []
     kills = 0
-    # How often a kill meets what it should meet depends on how busy the machine is: as many as it takes.
+    # Whether a kill hits a partly synced transfer depends on machine load, so repeat until one does.
     while kills < KILLS or (not any(resumed) and kills < 10 * KILLS):
         kills += 1
         kill_while_working(data, log, rng)
@@ -214,7 +213,7 @@ def test_a_kill_at_any_instant_loses_nothing_that_was_promised(tmp_path: Path, l
     assert "visible f0/" in log.read_text()
 
 
-def test_a_rename_that_the_index_did_not_hear_of_is_a_complete_version(tmp_path: Path) -> None:
+def test_version_renamed_but_not_indexed_is_recovered(tmp_path: Path) -> None:
     data = tmp_path / "data"
     body = version("n0.bin", 5)
     manifest = manifest_of(body, CHUNK)
@@ -230,7 +229,7 @@ def test_a_rename_that_the_index_did_not_hear_of_is_a_complete_version(tmp_path:
 
 
 @pytest.mark.parametrize("keep", [False, True])
-def test_a_predecessor_outlives_a_crash_of_its_successors_birth_only_if_it_is_to_be_kept(
+def test_predecessor_survives_a_crash_in_finalise_only_if_pinned(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keep: bool
 ) -> None:
     def crash(*_: object) -> None:
@@ -245,7 +244,7 @@ def test_a_predecessor_outlives_a_crash_of_its_successors_birth_only_if_it_is_to
             fill(store, record, manifest, body)
             if sequence == 1:
                 path = store.finalise(record)
-        # When both have their names, and before the index knows.
+        # Crash after both renames, before the index commit.
         monkeypatch.setattr(Receiving, "_commit", crash)
         with pytest.raises(KeyboardInterrupt):
             store.finalise(record, keep)

@@ -1,4 +1,4 @@
-"""What happens on a data folder that is not fit for us? One line says what to do; nothing is touched."""
+"""An unusable data folder is left untouched and refused with one line that says what to do."""
 
 import contextlib
 import shutil
@@ -13,7 +13,7 @@ from ringgossip.storage.store import Store
 
 
 def refusal(folder: Path) -> str:
-    """Return the one line with which a folder is refused."""
+    """Return the one-line error from opening `folder`."""
     with pytest.raises(StoreError) as refused:
         Store.open(folder)
     assert len(str(refused.value).splitlines()) == 1
@@ -25,7 +25,7 @@ def everything(folder: Path) -> dict[str, bytes | None]:
 
 
 @pytest.mark.parametrize("place", ["replicas/mine.txt", "partial/half.part", "snapshots/a/b.db", "damaged/x"])
-def test_what_somebody_keeps_under_a_name_of_ours_is_left_alone(tmp_path: Path, place: str) -> None:
+def test_foreign_files_under_reserved_names_are_left_alone(tmp_path: Path, place: str) -> None:
     mine = tmp_path / place
     mine.parent.mkdir(parents=True)
     mine.write_text("mine")
@@ -34,7 +34,7 @@ def test_what_somebody_keeps_under_a_name_of_ours_is_left_alone(tmp_path: Path, 
     assert everything(tmp_path) == before
 
 
-def test_somebody_elses_database_is_neither_moved_nor_opened(tmp_path: Path) -> None:
+def test_foreign_index_db_is_refused_and_untouched(tmp_path: Path) -> None:
     with contextlib.closing(sqlite3.connect(tmp_path / "index.db")) as theirs:
         theirs.execute("CREATE TABLE users(name)")
         theirs.commit()
@@ -43,7 +43,7 @@ def test_somebody_elses_database_is_neither_moved_nor_opened(tmp_path: Path) -> 
     assert everything(tmp_path) == before
 
 
-def test_other_files_beside_ours_do_no_harm(tmp_path: Path) -> None:
+def test_unrelated_files_in_the_data_folder_are_allowed(tmp_path: Path) -> None:
     (tmp_path / "lost+found").mkdir()
     (tmp_path / "node.yaml").write_text("cluster: ringrift")
     Store.open(tmp_path).close()
@@ -51,7 +51,7 @@ def test_other_files_beside_ours_do_no_harm(tmp_path: Path) -> None:
     assert (tmp_path / "node.yaml").read_text() == "cluster: ringrift"
 
 
-def test_a_store_that_lost_its_lock_is_a_store(tmp_path: Path) -> None:
+def test_store_opens_without_its_lock_file(tmp_path: Path) -> None:
     data = content(MIB)
     with Store.open(tmp_path / "old") as store:
         record, _ = receive(store, data)
@@ -61,7 +61,7 @@ def test_a_store_that_lost_its_lock_is_a_store(tmp_path: Path) -> None:
         assert read_all(store, record) == data
 
 
-def test_a_copy_of_a_folder_in_use_is_a_store_without_its_lock(tmp_path: Path) -> None:
+def test_copy_of_an_open_store_opens_without_its_lock_file(tmp_path: Path) -> None:
     data = content(MIB)
     with Store.open(tmp_path / "old") as store:
         record, _ = receive(store, data)
@@ -69,14 +69,14 @@ def test_a_copy_of_a_folder_in_use_is_a_store_without_its_lock(tmp_path: Path) -
         shutil.copytree(tmp_path / "old", tmp_path / "new", ignore=shutil.ignore_patterns("lock"))
     with Store.open(tmp_path / "new") as store:
         assert store.restored.store == number
-        # Its files have other inodes: they are read again, and nothing is fetched.
+        # The copies have new inodes, so they are hashed again, but nothing is downloaded.
         manifest = manifest_of(data)
         store.begin_partial(record, manifest)
         assert [copied for copied, _ in store.copy_local(record.root)] == [1]
         assert store.finalise(record).read_bytes() == data
 
 
-def test_a_copy_without_an_index_is_told_what_is_missing(tmp_path: Path) -> None:
+def test_copy_without_index_is_refused_naming_the_missing_files(tmp_path: Path) -> None:
     with Store.open(tmp_path / "old") as store:
         receive(store, content(MIB))
     shutil.copytree(tmp_path / "old", tmp_path / "new", ignore=shutil.ignore_patterns("lock", "index.db*"))
@@ -85,13 +85,13 @@ def test_a_copy_without_an_index_is_told_what_is_missing(tmp_path: Path) -> None
     )
 
 
-def test_a_file_in_the_way_is_named(tmp_path: Path) -> None:
+def test_file_in_place_of_the_data_folder_is_named(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     assert f"{tmp_path / 'file'} is not a folder: move it away" in refusal(tmp_path / "file")
     assert "has a parent that is not a folder" in refusal(tmp_path / "file" / "below")
 
 
-def test_an_index_of_a_later_program_is_left_as_it_is(tmp_path: Path) -> None:
+def test_newer_index_format_is_refused_and_untouched(tmp_path: Path) -> None:
     Store.open(tmp_path).close()
     with contextlib.closing(sqlite3.connect(tmp_path / "index.db")) as index:
         index.execute("UPDATE meta SET value = 99 WHERE key = 'format'")

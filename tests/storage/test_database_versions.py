@@ -1,8 +1,8 @@
-"""Databases that change in every way, receivers that are killed, readers that stay: every replica is right.
+"""Database replicas stay correct under random writes, killed receivers and long-lived readers.
 
-Two stores without a network between them. The author publishes a live database version after version; the
-receiver is killed now and then in the middle of one. Each replica is compared with what the writer had
-committed, and whoever opened one reads on in the version that he opened.
+Two stores, no network. The author publishes successive versions of a live database, and the receiver is
+sometimes killed in mid-transfer. Each replica is compared with what the writer committed. A reader must keep
+seeing the version that it opened.
 """
 
 import os
@@ -27,7 +27,7 @@ CHUNK = 64 * 1024
 
 
 class Large(SnapshotHelper):
-    """Takes every database for a large one, of which only what changed is read."""
+    """Treats every database as large, so that only changed pages are read."""
 
     def snapshot(self, source: Path, destination: Path, **options: Any) -> SnapshotTaken:
         return super().snapshot(source, destination, check_up_to=0, **options)
@@ -40,7 +40,7 @@ def rows_of(path: Path) -> list[tuple[object, ...]]:
 
 
 def receive(store: Store, record: Record, manifest: Manifest, data: bytes, stop_after: int | None) -> Path:
-    """Receive a version, and end this process like a kill after so many chunks."""
+    """Receive a version; kill this process after `stop_after` chunks, if given."""
     store.reserve(record)
     have, _ = store.begin_partial(record, manifest)
     for copied, _ in store.copy_local(record.root):

@@ -1,4 +1,4 @@
-"""What goes wrong again and again must not cost a descriptor each time."""
+"""Repeated errors do not leak file descriptors."""
 
 import errno
 import os
@@ -16,7 +16,7 @@ def open_descriptors() -> int:
     return len(list(Path("/proc/self/fd").iterdir()))
 
 
-def test_a_partial_file_that_is_not_ours_is_refused_and_closed(tmp_path: Path) -> None:
+def test_hard_linked_partial_file_is_refused_and_closed(tmp_path: Path) -> None:
     with Store.open(tmp_path / "data") as store:
         manifest = manifest_of(b"weights" * 1000)
         record = record_of(manifest)
@@ -30,7 +30,7 @@ def test_a_partial_file_that_is_not_ours_is_refused_and_closed(tmp_path: Path) -
         assert open_descriptors() == before
 
 
-def test_a_clone_without_room_is_refused_and_closed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clone_on_a_full_disk_is_refused_and_closed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(source: int, target: int) -> bool:
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -46,7 +46,7 @@ def test_a_clone_without_room_is_refused_and_closed(tmp_path: Path, monkeypatch:
         assert not list((tmp_path / "data" / "published").iterdir())
 
 
-def test_where_few_descriptors_are_allowed_files_take_a_part_of_them(tmp_path: Path) -> None:
+def test_open_files_use_a_fraction_of_a_low_descriptor_limit(tmp_path: Path) -> None:
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (64, before[1]))
     try:

@@ -1,4 +1,4 @@
-"""What the file helpers of the store promise."""
+"""The store's low-level file helpers."""
 
 import errno
 import os
@@ -14,7 +14,7 @@ MIB = 1 << 20
 @pytest.mark.parametrize(
     "error", [errno.EXDEV, errno.ENOSYS, None], ids=["two disks", "old kernel", "no call"]
 )
-def test_a_range_is_copied_where_the_kernel_does_not_do_it(
+def test_copy_range_falls_back_without_copy_file_range(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: int | None
 ) -> None:
     content = os.urandom(2 * MIB + 5)

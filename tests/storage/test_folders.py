@@ -1,4 +1,4 @@
-"""A folder is one version: all of it is there, or nothing."""
+"""A folder is one artifact version and becomes visible atomically."""
 
 import contextlib
 import errno
@@ -23,7 +23,7 @@ from ringgossip.storage.store import Store
 
 
 def move(source: Store, target: Store, record: Record, seed: int | None = None) -> list[int]:
-    """Bring a version from one store to another, chunk by chunk; return which were fetched."""
+    """Transfer a version between stores, chunk by chunk; return the indices that were fetched."""
     manifest = source._holdings.manifests.get(record.root)
     assert manifest is not None
     target.reserve(record)
@@ -54,14 +54,14 @@ def test_a_folder_arrives_whole_in_whatever_order_its_chunks_come(tmp_path: Path
         assert tree(path) == tree(tmp_path / "ckpt")
         assert (path.parent / "ckpt").resolve() == path
         assert list((tmp_path / "two/partial").iterdir()) == []
-        # What came is served on.
+        # The receiver can serve the folder in turn.
         with Store.open(tmp_path / "three") as three:
             move(two, three, record)
             assert tree(three.finalise(record)) == tree(tmp_path / "ckpt")
 
 
 def received(one: Store, two: Store, folder: Path, sequence: int) -> tuple[Record, Path, list[int]]:
-    """Publish a folder in one store, and bring it to another."""
+    """Publish a folder in one store and transfer it to the other."""
     record = sent(one, folder, sequence)
     fetched = move(one, two, record)
     return record, two.finalise(record), fetched
@@ -104,7 +104,7 @@ def test_a_file_that_changes_at_its_end_leaves_the_older_version_alone(tmp_path:
         assert tree(second) == tree(folder) != before == tree(first)
 
 
-def test_what_is_signed_as_a_folder_and_is_none_never_becomes_visible(tmp_path: Path) -> None:
+def test_invalid_folder_content_never_becomes_visible(tmp_path: Path) -> None:
     hostile = msgpack.packb([["../../stolen", 3, False]])
     for data in (content(3 * MIB), b"abc" + hostile + len(hostile).to_bytes(8) + b"RGfolder"):
         with Store.open(tmp_path / "two") as two:
@@ -128,7 +128,7 @@ def test_a_folder_of_live_databases_is_refused_when_it_arrives(tmp_path: Path) -
             two.finalise(record)
 
 
-def test_a_disk_that_was_full_when_the_files_were_made_is_tried_again(
+def test_folder_creation_is_retried_after_a_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: object) -> None:
@@ -149,7 +149,7 @@ def test_a_disk_that_was_full_when_the_files_were_made_is_tried_again(
         assert tree(two.finalise(record)) == tree(folder)
 
 
-def test_replicas_may_lie_on_another_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replicas_can_be_on_another_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder, rename = checkpoint(tmp_path / "ckpt"), Path.rename
 
     def across(source: Path, target: Path) -> Path:
@@ -165,7 +165,9 @@ def test_replicas_may_lie_on_another_disk(tmp_path: Path, monkeypatch: pytest.Mo
         assert list((tmp_path / "two/partial").iterdir()) == []
 
 
-def test_who_reads_the_older_version_reads_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reader_of_the_older_version_is_not_disturbed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     folder = checkpoint(tmp_path / "ckpt")
     with Store.open(tmp_path / "one") as one, Store.open(tmp_path / "two") as two:
         record, first, _ = received(one, two, folder, 1)
@@ -176,10 +178,10 @@ def test_who_reads_the_older_version_reads_on(tmp_path: Path, monkeypatch: pytes
         assert two.drop(record, superseded=True)
         two._holdings.old_folders.delete_due()
         assert tree(first) == before
-        # However long it takes, as long as it has a file open.
+        # The old folder is kept for as long as a reader has one of its files open.
         monkeypatch.setattr(old_folders, "LINGER_LAST", 0)
         with (first / "a.bin").open("rb") as file:
-            if is_known_who_reads(file.fileno()):  # on Linux, on its own file systems
+            if is_known_who_reads(file.fileno()):  # Linux with a local file system
                 two._holdings.old_folders.delete_due()
                 assert tree(first) == before
         two._holdings.old_folders.delete_due()
@@ -204,7 +206,7 @@ def test_only_a_superseded_folder_gets_the_long_delay(
         assert list(second.parent.iterdir()) == []
 
 
-def test_versions_that_come_in_another_order_or_again_are_shown_by_their_sequence(tmp_path: Path) -> None:
+def test_link_follows_the_highest_sequence_in_any_arrival_order(tmp_path: Path) -> None:
     folder = checkpoint(tmp_path / "ckpt")
     with Store.open(tmp_path / "one") as one, Store.open(tmp_path / "two") as two:
         link = tmp_path / "two/replicas/models/alice/ckpt"
@@ -212,13 +214,13 @@ def test_versions_that_come_in_another_order_or_again_are_shown_by_their_sequenc
         for sequence in (1, 2, 3):
             (folder / "a.bin").write_bytes(
                 content(3 * MIB, seed=sequence % 2)
-            )  # the third is the first again
+            )  # version 3 has the same content as version 1
             trees[sequence], records[sequence] = tree(folder), sent(one, folder, sequence)
             if sequence == 2:
                 move(one, two, records[2])
                 two.finalise(records[2])
         move(one, two, records[3])
-        # The first took longer than the second.
+        # Version 1 finishes after version 2.
         late = record_of(Manifest(0, MIB, b""), "ckpt/", 1, size=records[3].size, root=records[3].root)
         path = two.finalise(late)
         assert (path.name, link.resolve().name) == ("ckpt@1", "ckpt@2")
@@ -229,9 +231,7 @@ def test_versions_that_come_in_another_order_or_again_are_shown_by_their_sequenc
         assert link.resolve() == path and two.restored.holdings == (records[3],)
 
 
-def test_a_superseded_folder_makes_room_for_what_comes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_superseded_folder_is_deleted_to_make_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = checkpoint(tmp_path / "ckpt")
     with Store.open(tmp_path / "one") as one, Store.open(tmp_path / "two") as two:
         record, first, _ = received(one, two, folder, 1)
@@ -248,7 +248,7 @@ def test_a_superseded_folder_makes_room_for_what_comes(
         assert not first.exists()
 
 
-def test_a_superseded_folder_goes_at_the_next_start(tmp_path: Path) -> None:
+def test_superseded_folder_is_deleted_at_the_next_start(tmp_path: Path) -> None:
     folder = checkpoint(tmp_path / "ckpt")
     with Store.open(tmp_path / "one") as one, Store.open(tmp_path / "two") as two:
         record, _, _ = received(one, two, folder, 1)
@@ -265,7 +265,7 @@ def test_a_superseded_folder_goes_at_the_next_start(tmp_path: Path) -> None:
         assert tree(second) == tree(folder)
 
 
-def test_a_transfer_that_was_broken_off_goes_on(tmp_path: Path) -> None:
+def test_interrupted_transfer_resumes(tmp_path: Path) -> None:
     folder = checkpoint(tmp_path / "ckpt")
     with Store.open(tmp_path / "one") as one:
         record = sent(one, folder)
@@ -284,7 +284,7 @@ def test_a_transfer_that_was_broken_off_goes_on(tmp_path: Path) -> None:
                     assert tree(two.finalise(record)) == tree(folder)
 
 
-def test_a_data_folder_that_was_moved_has_its_folders_still(tmp_path: Path) -> None:
+def test_moved_data_folder_keeps_its_folder_replicas(tmp_path: Path) -> None:
     folder, other = checkpoint(tmp_path / "ckpt"), checkpoint(tmp_path / "other", seed=50)
     with Store.open(tmp_path / "one") as one:
         second = publish(one, other, name="other/")
@@ -327,7 +327,7 @@ def test_a_damaged_file_is_found_and_the_folder_fetched_again(tmp_path: Path) ->
         assert tree(two.finalise(record)) == tree(folder)
 
 
-def test_a_user_who_changes_his_folder_changes_nobody_elses(tmp_path: Path) -> None:
+def test_changed_source_folder_is_withdrawn(tmp_path: Path) -> None:
     folder, told = checkpoint(tmp_path / "ckpt"), []
     with Store.open(tmp_path / "one", on_lost=lambda record, reason: told.append(reason)) as one:
         record = sent(one, folder)
@@ -340,7 +340,7 @@ def test_a_user_who_changes_his_folder_changes_nobody_elses(tmp_path: Path) -> N
         assert len(read_all(one, again)) == again.size
 
 
-def test_the_version_before_can_be_read_where_files_are_written_over(tmp_path: Path) -> None:
+def test_previous_version_stays_readable_when_files_are_overwritten(tmp_path: Path) -> None:
     folder = checkpoint(tmp_path / "ckpt")
     with Store.open(tmp_path / "one") as one:
         records = []
@@ -350,7 +350,7 @@ def test_the_version_before_can_be_read_where_files_are_written_over(tmp_path: P
             one.keep_copies()
             for older in records[:-1]:
                 one.drop(older, superseded=True)
-        # So what differs can be sent as changes, from the third version on.
+        # The previous version is kept, so deltas can be sent from the third version on.
         with pytest.raises(StoreError):
             one.read_chunk(records[0].root, 0)
         assert bytes(one.read_chunk(records[1].root, 0)) == content(3 * MIB, seed=2)[:MIB]
@@ -362,7 +362,7 @@ def test_the_version_before_can_be_read_where_files_are_written_over(tmp_path: P
         assert one.restored.holdings == (records[2],)
 
 
-def test_what_cannot_be_part_of_a_folder_is_refused_by_name(tmp_path: Path) -> None:
+def test_invalid_folder_entries_are_refused_by_name(tmp_path: Path) -> None:
     outside = tmp_path / "outside.bin"
     outside.write_bytes(b"secret")
     with Store.open(tmp_path / "one") as one:

@@ -1,6 +1,6 @@
-"""A disk that fills up is told in one line, and the store goes on when there is room again.
+"""A full disk is reported in one line, and the store recovers when space is freed.
 
-The disk is a real one of a few MiB: tmpfs, mounted in a mount namespace of a forked child.
+The disk is a real tmpfs of a few MiB, mounted in a forked child's mount namespace.
 """
 
 import ctypes
@@ -28,7 +28,7 @@ _NOT_ALLOWED = 77
 
 
 def on_small_disk(where: Path, size: int, play: Callable[[Path], None]) -> None:
-    """Run `play` in a child for which `where` is a disk of `size` bytes; fail as it fails."""
+    """Run `play` in a child process in which `where` is a disk of `size` bytes; propagate failures."""
     where.mkdir()
     report = where.parent / "report"
     child = os.fork()
@@ -57,7 +57,7 @@ def on_small_disk(where: Path, size: int, play: Callable[[Path], None]) -> None:
 
 
 @pytest.mark.linux
-def test_a_full_disk_stops_a_transfer_that_goes_on_when_there_is_room(tmp_path: Path) -> None:
+def test_transfer_stops_on_a_full_disk_and_resumes(tmp_path: Path) -> None:
     def play(disk: Path) -> None:
         told: list[str] = []
         with Store.open(disk / "data", min_free_bytes=0, on_trouble=told.append) as store:
@@ -67,7 +67,7 @@ def test_a_full_disk_stops_a_transfer_that_goes_on_when_there_is_room(tmp_path: 
             record = record_of(manifest, "large.bin")
             store.reserve(record)
             ballast = disk / "ballast"
-            ballast.write_bytes(bytes(8 * MIB))  # after the promise, by somebody who knows of none
+            ballast.write_bytes(bytes(8 * MIB))  # another program takes the reserved space
             with pytest.raises(NoRoom, match="the disk is full") as refused:
                 store.begin_partial(record, manifest)
             assert "\n" not in str(refused.value)
@@ -79,18 +79,18 @@ def test_a_full_disk_stops_a_transfer_that_goes_on_when_there_is_room(tmp_path: 
             store.reserve(record)
             store.begin_partial(record, manifest)
             with pytest.raises(OSError), ballast.open("wb") as greedy:
-                greedy.write(bytes(8 * MIB))  # the room is taken, although nothing was written yet
+                greedy.write(bytes(8 * MIB))  # the space is preallocated, though not yet written
             for index in range(8):
                 chunk = memoryview(data)[index * MIB : (index + 1) * MIB]
                 assert store.verify_and_write(record.root, index, chunk, manifest.chunk_hash(index))
-            ballast.unlink()  # the index needs some too
+            ballast.unlink()  # the index needs space too
             assert store.finalise(record).read_bytes() == data
 
     on_small_disk(tmp_path / "disk", 16 * MIB, play)
 
 
 @pytest.mark.linux
-def test_of_too_little_room_nothing_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_preallocation_releases_its_blocks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def as_ext4(fd: int, *_: object) -> int:
         os.posix_fallocate(fd, 0, MIB)
         ctypes.set_errno(errno.ENOSPC)
@@ -104,7 +104,7 @@ def test_of_too_little_room_nothing_is_kept(tmp_path: Path, monkeypatch: pytest.
     assert (found.st_size, found.st_blocks) == (0, 0)
 
 
-def test_an_index_that_cannot_grow_says_so_and_keeps_what_it_had(tmp_path: Path) -> None:
+def test_full_index_reports_the_error_and_keeps_its_records(tmp_path: Path) -> None:
     def play(disk: Path) -> None:
         with Store.open(disk / "data", min_free_bytes=0) as store:
             for number in range(50):
@@ -123,7 +123,7 @@ def test_an_index_that_cannot_grow_says_so_and_keeps_what_it_had(tmp_path: Path)
     on_small_disk(tmp_path / "disk", 8 * MIB, play)
 
 
-def test_on_a_full_disk_a_store_opens_and_says_what_it_cannot_do(tmp_path: Path) -> None:
+def test_store_opens_on_a_full_disk_and_reports_failed_writes(tmp_path: Path) -> None:
     def play(disk: Path) -> None:
         with Store.open(disk / "data", min_free_bytes=0) as store:
             record, _ = receive(store, content(MIB))
@@ -145,8 +145,8 @@ def test_on_a_full_disk_a_store_opens_and_says_what_it_cannot_do(tmp_path: Path)
     on_small_disk(tmp_path / "disk", 8 * MIB, play)
 
 
-@pytest.mark.parametrize("depth", [0, 2])  # of folders whose names are too long for the path of a socket
-def test_on_a_full_disk_programs_find_the_peer_all_the_same(tmp_path: Path, depth: int) -> None:
+@pytest.mark.parametrize("depth", [0, 2])  # depth 2 exceeds the socket path limit
+def test_local_socket_works_on_a_full_disk(tmp_path: Path, depth: int) -> None:
     def play(disk: Path) -> None:
         data = disk.joinpath(*["x" * 100] * depth)
         data.mkdir(parents=True, exist_ok=True)
@@ -160,7 +160,7 @@ def test_on_a_full_disk_programs_find_the_peer_all_the_same(tmp_path: Path, dept
     on_small_disk(tmp_path / "disk", MIB, play)
 
 
-def test_replicas_may_lie_on_a_disk_of_their_own(tmp_path: Path) -> None:
+def test_replicas_can_be_on_a_separate_disk(tmp_path: Path) -> None:
     def play(disk: Path) -> None:
         told: list[str] = []
         with Store.open(disk.parent, min_free_bytes=0, on_trouble=told.append) as store:
@@ -178,7 +178,7 @@ def test_replicas_may_lie_on_a_disk_of_their_own(tmp_path: Path) -> None:
     on_small_disk(tmp_path / "data/replicas", 16 * MIB, play)
 
 
-def test_a_snapshot_without_room_is_refused_before_it_is_begun(tmp_path: Path) -> None:
+def test_snapshot_without_space_is_refused_before_it_starts(tmp_path: Path) -> None:
     source = tmp_path / "games.db"
     with closing(sqlite3.connect(source)) as database:
         database.execute("CREATE TABLE games(body)")
@@ -194,7 +194,7 @@ def test_a_snapshot_without_room_is_refused_before_it_is_begun(tmp_path: Path) -
     on_small_disk(tmp_path / "disk", 8 * MIB, play)
 
 
-def test_what_nobody_fills_makes_room_for_what_is_fetched_now(tmp_path: Path) -> None:
+def test_idle_partial_file_is_deleted_to_make_space(tmp_path: Path) -> None:
     def play(disk: Path) -> None:
         data = content(4 * MIB)
         idle = record_of(manifest_of(data), "idle.bin")

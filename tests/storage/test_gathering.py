@@ -1,4 +1,4 @@
-"""What changed is gathered from a live database itself: base and changes together are one committed state."""
+"""Deltas read directly from a live database: base plus delta is always one committed state."""
 
 import random
 import sqlite3
@@ -39,7 +39,7 @@ def take(helper: SnapshotHelper, source: Path, target: Path, base: bytes = b"") 
 
 
 def composed(target: Path, base: Path, taken: SnapshotTaken, under: SnapshotTaken) -> Path:
-    """Put the changes into a copy of their base, as whoever reads a version sees it."""
+    """Apply the delta to a copy of its base, giving the version as readers see it."""
     if not taken.only_changes:
         return target
     whole = target.with_suffix(".whole")
@@ -61,12 +61,12 @@ def assert_one_state(whole: Path, taken: SnapshotTaken) -> None:
     with closing(sqlite3.connect(f"file:{whole}?mode=ro", uri=True)) as copy:
         assert copy.execute("PRAGMA integrity_check").fetchone() == ("ok",)
         count, total = copy.execute("SELECT count(*), sum(balance) FROM games").fetchone()
-    # Games are counted at the live database, and it is this very state.
+    # The game count comes from the live database and must match this snapshot.
     assert (total, count) == (0, taken.games_total)
 
 
 def write(source: Path, seed: int, stopped: threading.Event, failures: list[BaseException]) -> None:
-    """Commit all over the file, grow it, shrink it, and bring its WAL in, in every way there is."""
+    """Commit all over the file, grow and shrink it, and checkpoint in every mode."""
     rng = random.Random(seed)
     row = ROWS * seed
     try:
@@ -94,7 +94,7 @@ def write(source: Path, seed: int, stopped: threading.Event, failures: list[Base
         failures.append(failure)
 
 
-def test_beside_writers_checkpoints_and_vacuums_no_state_is_torn(
+def test_snapshot_is_consistent_under_writers_checkpoints_and_vacuums(
     helper: SnapshotHelper, source: Path, tmp_path: Path
 ) -> None:
     stopped = threading.Event()
@@ -121,7 +121,7 @@ def test_beside_writers_checkpoints_and_vacuums_no_state_is_torn(
     assert {entry.name for entry in tmp_path.iterdir() if "-" in entry.name} == set()
 
 
-def test_of_few_changes_only_these_are_written_and_the_source_is_as_it_was(
+def test_only_changed_chunks_are_written_and_the_source_is_untouched(
     helper: SnapshotHelper, source: Path, tmp_path: Path
 ) -> None:
     with closing(sqlite3.connect(source, isolation_level=None)) as database:
@@ -146,7 +146,7 @@ def test_of_few_changes_only_these_are_written_and_the_source_is_as_it_was(
 
 
 @pytest.mark.parametrize("what", ["grown", "shrunk", "most of it"])
-def test_a_database_that_grew_shrank_or_changed_much_is_taken_too(
+def test_snapshot_of_a_grown_shrunk_or_mostly_changed_database(
     helper: SnapshotHelper, source: Path, tmp_path: Path, what: str
 ) -> None:
     with closing(sqlite3.connect(source, isolation_level=None)) as database:
@@ -170,14 +170,14 @@ def test_a_database_that_grew_shrank_or_changed_much_is_taken_too(
         assert_one_state(composed(tmp_path / "copy", tmp_path / "base", one, under), one)
 
 
-def test_a_database_that_was_only_read_since_it_was_opened_is_taken_as_it_is(
+def test_snapshot_of_an_open_database_with_an_empty_wal(
     helper: SnapshotHelper, source: Path, tmp_path: Path
 ) -> None:
     under = take(helper, source, tmp_path / "base")
     with closing(sqlite3.connect(source, isolation_level=None)) as database:
         database.execute("UPDATE games SET body = randomblob(3000) WHERE id = 7")
     with closing(sqlite3.connect(source, isolation_level=None)) as database:
-        # Its WAL is empty, and so its index says nothing of pages yet.
+        # The WAL is empty, so the WAL index has no page size or count yet.
         database.execute("SELECT count(*) FROM games").fetchone()
         assert Path(f"{source}-shm").exists() and not Path(f"{source}-wal").stat().st_size
         one = take(helper, source, tmp_path / "copy", under.hashes)
@@ -185,7 +185,7 @@ def test_a_database_that_was_only_read_since_it_was_opened_is_taken_as_it_is(
         assert_one_state(composed(tmp_path / "copy", tmp_path / "base", one, under), one)
 
 
-def test_the_index_of_a_wal_that_nobody_has_open_is_not_believed(
+def test_stale_wal_index_of_a_closed_database_is_ignored(
     helper: SnapshotHelper, source: Path, tmp_path: Path
 ) -> None:
     under = take(helper, source, tmp_path / "base")
@@ -196,7 +196,7 @@ def test_the_index_of_a_wal_that_nobody_has_open_is_not_believed(
         database.execute("PRAGMA wal_checkpoint(RESTART)")
         database.execute("INSERT INTO games VALUES (8001, 0, NULL)")
         left[""], left["-wal"] = source.read_bytes(), Path(f"{source}-wal").read_bytes()
-    # As a power cut leaves it, or who copies them one after the other: it speaks of the WAL before.
+    # A power cut or a file-by-file copy can leave this: a WAL index that describes the previous WAL.
     for suffix, content in left.items():
         Path(f"{source}{suffix}").write_bytes(content)
     one = take(helper, source, tmp_path / "copy", under.hashes)
@@ -205,7 +205,7 @@ def test_the_index_of_a_wal_that_nobody_has_open_is_not_believed(
 
 
 @pytest.mark.parametrize("how", ["rollback mode", "closed"])
-def test_where_it_cannot_be_gathered_a_whole_copy_is_made_and_only_changes_are_kept(
+def test_fallback_makes_a_full_copy_and_keeps_only_the_delta(
     helper: SnapshotHelper, source: Path, tmp_path: Path, how: str
 ) -> None:
     under = take(helper, source, tmp_path / "base")
@@ -219,7 +219,7 @@ def test_where_it_cannot_be_gathered_a_whole_copy_is_made_and_only_changes_are_k
     assert sorted(entry.name for entry in tmp_path.iterdir()) == ["base", "copy", "copy.whole", "live"]
 
 
-def test_a_file_that_takes_the_place_of_the_one_that_is_copied_is_copied_whole(
+def test_source_replaced_during_the_copy_is_copied_again(
     source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     newer, target = tmp_path / "newer", tmp_path / "copy"
@@ -237,10 +237,10 @@ def test_a_file_that_takes_the_place_of_the_one_that_is_copied_is_copied_whole(
     assert target.read_bytes() == source.read_bytes()
 
 
-def test_without_a_reader_of_its_own_games_are_counted_in_a_whole_copy(
+def test_full_copy_is_made_without_a_direct_sqlite_reader(
     source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As where SQLite is built into Python itself."""
+    """This is the case when SQLite is linked statically into Python."""
     monkeypatch.setattr(snapshot_source, "can_read", lambda: False)
     target = tmp_path / "copy"
     target.touch()
@@ -249,7 +249,7 @@ def test_without_a_reader_of_its_own_games_are_counted_in_a_whole_copy(
 
 
 @pytest.mark.skipif(not Path("/proc/self/io").exists(), reason="needs the kernel's count of bytes read")
-def test_only_changes_are_read_although_the_wal_began_anew_many_times(helper, source, tmp_path) -> None:
+def test_only_changes_are_read_across_many_wal_resets(helper, source, tmp_path) -> None:
     def read_by_helper() -> int:
         return int(Path(f"/proc/{helper.pid}/io").read_text().split()[1])
 
@@ -260,7 +260,7 @@ def test_only_changes_are_read_although_the_wal_began_anew_many_times(helper, so
         under = take(helper, source, tmp_path / "base")
         for row in range(500, ROWS, 500):
             database.execute("UPDATE games SET body = randomblob(3000) WHERE id = ?", (row,))
-            for _ in range(3):  # until it has surely looked
+            for _ in range(3):  # until the helper has certainly seen the commit
                 before = read_by_helper()
                 until(lambda before=before: read_by_helper() > before, "the helper to poll the WAL")
         before = read_by_helper()

@@ -1,4 +1,4 @@
-"""Group commit: writes share a transaction, and a failure is told to those whom it concerns."""
+"""Group commit: writes share a transaction, and a failure is raised only for the writes it affects."""
 
 import sqlite3
 import threading
@@ -47,7 +47,7 @@ def test_a_write_that_fails_undoes_only_itself(index):
     assert (first.result(), last.result(), index.read(numbers)) == (1, 1, [1, 3])
 
 
-def test_all_whose_transaction_a_full_disk_ended_hear_of_it(index):
+def test_full_disk_fails_every_write_in_the_transaction(index):
     index.read(lambda database: database.execute("PRAGMA max_page_count=200").fetchall())
     lost = [index.call(write(1)), index.call(write(bytes(2**21)))]
     later = index.call(write(2))
@@ -57,7 +57,7 @@ def test_all_whose_transaction_a_full_disk_ended_hear_of_it(index):
     assert (later.result(), index.read(numbers)) == (1, [2])
 
 
-def test_what_nobody_waits_for_is_committed_a_moment_later(index, monkeypatch):
+def test_unawaited_write_is_committed_after_a_delay(index, monkeypatch):
     monkeypatch.setattr("ringgossip.storage.index._COMMIT_DELAY", 0.01)
     committed = threading.Event()
     index.read(

@@ -1,4 +1,4 @@
-"""Can somebody who may write to a shared folder make us publish what lies elsewhere, by turning links?"""
+"""Changing symlinks in a shared folder cannot make the peer publish files from outside it."""
 
 import os
 import sqlite3
@@ -52,7 +52,7 @@ def test_links_that_lead_out_are_refused_in_one_line(shared: Path, target: str) 
         place_inside(shared, shared / "evil.pth")
 
 
-def test_a_link_that_is_turned_between_looking_and_opening_is_not_followed(
+def test_symlink_swapped_between_resolve_and_open_is_not_followed(
     shared: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     looked = Path.resolve
@@ -61,7 +61,7 @@ def test_a_link_that_is_turned_between_looking_and_opening_is_not_followed(
     def turn_then(self: Path, strict: bool = False) -> Path:
         found = looked(self, strict)
         if self.name == "real.pth":
-            # Now that it was looked at: the file, then the folder, become links.
+            # After the path is resolved, replace the file (or its folder) with a symlink.
             found.unlink()
             found.symlink_to(shared.parent / "secret")
         if self.name == "other.pth":
@@ -78,10 +78,8 @@ def test_a_link_that_is_turned_between_looking_and_opening_is_not_followed(
         open_inside(shared, shared / "way/other.pth", os.O_RDONLY)
 
 
-def test_whoever_turns_a_link_all_the_time_gets_nothing_of_the_outside_published(
-    shared: Path, tmp_path: Path
-) -> None:
-    """A race for real: another thread turns a link while files are prepared."""
+def test_symlink_race_never_publishes_an_outside_file(shared: Path, tmp_path: Path) -> None:
+    """A real race: another thread retargets a symlink while files are prepared."""
     ours, theirs, link = shared / "deep/real.pth", tmp_path / "secret", shared / "best.pth"
     link.symlink_to(ours)
     over = threading.Event()
@@ -112,7 +110,7 @@ def test_whoever_turns_a_link_all_the_time_gets_nothing_of_the_outside_published
         assert store.prepare("models", theirs, "secret.pth").root != expected
 
 
-def test_a_database_that_a_link_outside_leads_to_is_not_published(shared: Path, tmp_path: Path) -> None:
+def test_symlink_to_an_outside_database_is_not_published(shared: Path, tmp_path: Path) -> None:
     database = sqlite3.connect(tmp_path / "private.db")
     database.execute("CREATE TABLE games (game_id TEXT)")
     database.commit()

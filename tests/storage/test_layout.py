@@ -1,4 +1,4 @@
-"""Names from strangers never lead out of the store, whatever else is broken."""
+"""Untrusted names never resolve to a path outside the store, even if other checks fail."""
 
 from pathlib import Path
 
@@ -76,14 +76,14 @@ def test_a_link_where_the_replica_belongs_is_replaced_not_followed(tmp_path: Pat
     assert precious.read_bytes() == b"mine"
 
 
-def test_a_name_that_is_another_ones_folder_is_told_in_one_line(tmp_path: Path) -> None:
+def test_name_that_conflicts_with_a_folder_is_reported(tmp_path: Path) -> None:
     with Store.open(tmp_path) as store:
         receive(store, content(MIB), "a/b")
         with pytest.raises(StoreError, match="is a folder"):
             receive(store, content(MIB, seed=1), "a")
 
 
-def test_what_was_set_aside_before_is_not_overwritten(tmp_path: Path) -> None:
+def test_set_aside_does_not_overwrite_earlier_files(tmp_path: Path) -> None:
     layout = Layout(tmp_path / "data")
     for number in range(3):
         path = layout.data / "replicas" / "x"
@@ -94,7 +94,7 @@ def test_what_was_set_aside_before_is_not_overwritten(tmp_path: Path) -> None:
         layout.set_aside(tmp_path)
 
 
-def test_new_folders_are_there_after_a_power_cut(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_parents_of_new_folders_are_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     synced: list[Path] = []
     monkeypatch.setattr("ringgossip.storage.layout.sync_folder", synced.append)
     Layout(tmp_path / "made/ringgossip")

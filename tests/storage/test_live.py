@@ -1,4 +1,4 @@
-"""Live databases: snapshots that share what did not change."""
+"""Live databases: successive snapshots share their unchanged chunks."""
 
 import sqlite3
 from collections.abc import Iterator
@@ -64,7 +64,7 @@ def test_an_old_snapshot_keeps_only_what_differs_and_is_still_served_whole(
     kept = [path.stat().st_blocks * 512 for path in (store.data / "snapshots").iterdir()]
     assert sorted(kept)[1] < len(body) / 2
     assert read_all(store, old) == body
-    # The middle one goes while the oldest, which reads through it, is still pulled.
+    # Drop the middle version while the oldest, a delta against it, is still being served.
     store.drop(middle)
     assert read_all(store, old) == body
     store.drop(old)
@@ -102,7 +102,7 @@ def test_another_peer_fetches_only_what_changed(store: Store, source: Path, tmp_
         assert record_of(manifest, kind="games").root == record.root
 
 
-def test_a_snapshot_that_is_let_go_while_another_publication_takes_it_stays(
+def test_snapshot_discarded_during_concurrent_reuse_is_kept(
     store: Store, source: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first = store.prepare("games", source, "games.db")
@@ -110,7 +110,7 @@ def test_a_snapshot_that_is_let_go_while_another_publication_takes_it_stays(
 
     def meanwhile(*given: Any) -> Any:
         place = held(*given)
-        store.discard(first)  # in another thread, between the look and the moment it is written down
+        store.discard(first)  # as if by another thread, between the lookup and its registration
         return place
 
     monkeypatch.setattr(Publishing, "_held", meanwhile)

@@ -1,4 +1,4 @@
-"""Which manifests does the index keep, and on what does a sparse copy lean in it?"""
+"""Manifests in the index: retention, delta bases, chunk lookup and caching."""
 
 import random
 import sqlite3
@@ -26,7 +26,7 @@ def leans(on: bytes) -> ChangesRow:
     return ChangesRow(NEWER.root, b"\x01", on, "/data/whole", Signature(1, 2, 3, 4))
 
 
-def test_the_manifest_of_what_a_sparse_copy_leans_on_stays_as_long_as_that(tmp_path: Path) -> None:
+def test_manifest_of_a_delta_base_is_kept_while_the_delta_exists(tmp_path: Path) -> None:
     def work(database: sqlite3.Connection) -> None:
         manifests.put(database, BASE)
         tables.put_changes(database, leans(BASE.root))
@@ -42,7 +42,7 @@ def test_the_manifest_of_what_a_sparse_copy_leans_on_stays_as_long_as_that(tmp_p
         store._index.ask(work)
 
 
-def test_of_one_content_only_the_last_word_counts_on_what_it_leans(tmp_path: Path) -> None:
+def test_only_the_latest_delta_base_of_a_content_is_stored(tmp_path: Path) -> None:
     def work(database: sqlite3.Connection) -> None:
         tables.put_changes(database, leans(OTHER.root))
         tables.put_changes(database, leans(BASE.root))
@@ -103,9 +103,7 @@ def test_a_version_with_one_new_chunk_adds_one_row(tmp_path: Path) -> None:
         assert store._index.ask(lambda database: rows(database, second)) == 3001
 
 
-def test_manifests_of_many_small_files_take_no_more_memory_than_their_cache_has(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_small_manifests_stay_within_the_cache_size(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ringgossip.storage.manifest_cache._CACHE_BYTES", 2**18)
     with Store.open(tmp_path) as store:
         cache = store._holdings.manifests
@@ -134,7 +132,7 @@ def test_manifests_that_do_not_fit_the_cache_are_not_read_whole_for_a_chunk(tmp_
         assert not holdings.matches(root, 1024, chunks[0])
 
 
-def test_a_small_manifest_of_an_earlier_process_is_read_once_for_all_its_chunks(tmp_path) -> None:
+def test_small_stored_manifest_is_loaded_once_for_all_its_chunks(tmp_path) -> None:
     with Store.open(tmp_path) as store:
         cache = store._holdings.manifests
         store._index.ask(partial(manifests.put, manifest=BASE))
@@ -174,7 +172,7 @@ def test_runs_of_a_large_content_are_found_by_a_sample_of_its_hashes(tmp_path) -
         store._index.ask(work)
 
 
-def test_a_large_content_that_an_older_version_indexed_whole_is_found_and_goes(tmp_path, monkeypatch) -> None:
+def test_fully_indexed_large_content_is_still_found_and_dropped(tmp_path, monkeypatch) -> None:
     old = Manifest(3000 * 4096, 4096, random.Random(3).randbytes(32 * 3000))
 
     def work(database) -> None:
@@ -200,7 +198,7 @@ def test_a_manifest_with_the_same_page_twice_can_be_dropped(tmp_path) -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_chains_of_deltas_give_every_version_whatever_comes_and_goes(tmp_path, monkeypatch, seed) -> None:
+def test_delta_chains_restore_every_version_under_random_drops(tmp_path, monkeypatch, seed) -> None:
     monkeypatch.setattr(manifests, "SPARSE_FROM", 3000)
     rng = random.Random(seed)
 
@@ -231,7 +229,7 @@ def test_chains_of_deltas_give_every_version_whatever_comes_and_goes(tmp_path, m
         store._index.ask(work)
 
 
-def test_a_large_version_takes_the_room_of_its_changes_and_makes_the_format_2(tmp_path) -> None:
+def test_large_manifest_is_stored_as_a_delta_and_sets_format_2(tmp_path) -> None:
     count = manifests.SPARSE_FROM
     hashes = bytearray(random.Random(4).randbytes(32 * count))
     first = Manifest(count * 4096, 4096, hashes)
@@ -253,7 +251,7 @@ def test_a_large_version_takes_the_room_of_its_changes_and_makes_the_format_2(tm
         assert not store._index.born
 
 
-def test_who_stores_a_large_manifest_hears_that_the_disk_is_full(tmp_path) -> None:
+def test_storing_a_large_manifest_on_a_full_disk_raises_no_room(tmp_path) -> None:
     count = manifests.SPARSE_FROM
     with Store.open(tmp_path) as store:
         store._index.ask(lambda database: database.execute("PRAGMA max_page_count=100").fetchall())

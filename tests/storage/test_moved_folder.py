@@ -1,4 +1,4 @@
-"""A data folder that was copied to another disk is the same store: other inodes, the same contents."""
+"""A data folder copied to another disk is still the same store, although its inodes differ."""
 
 import os
 import shutil
@@ -18,16 +18,14 @@ from ringgossip.storage.store import ChunkChanged, Store
 
 
 def move(data: Path) -> None:
-    """As `cp -r` to another disk does: not even the times are kept."""
+    """Move `data` like `cp -r` to another disk: neither inodes nor file times are preserved."""
     copy = data.with_name("copy")
     shutil.copytree(data, copy, copy_function=shutil.copyfile)
     shutil.rmtree(data)
     copy.rename(data)
 
 
-def test_what_a_moved_folder_has_is_held_read_once_and_known_again(
-    tmp_path: Path, helper: SnapshotHelper
-) -> None:
+def test_moved_files_stay_held_and_are_verified_once(tmp_path: Path, helper: SnapshotHelper) -> None:
     data, source, users = tmp_path / "data", tmp_path / "games.db", tmp_path / "net.pth"
     create_games_db(source)
     users.write_bytes(content(MIB, 3))
@@ -50,7 +48,7 @@ def test_what_a_moved_folder_has_is_held_read_once_and_known_again(
         assert store.unsure() == (0, 0) and len(store.restored.holdings) == 3
 
 
-def test_other_bytes_in_a_moved_folder_are_found_before_they_leave(tmp_path: Path) -> None:
+def test_corruption_in_a_moved_folder_is_found_before_serving(tmp_path: Path) -> None:
     lost: list[str] = []
     with Store.open(tmp_path / "data") as store:
         record, path = receive(store, content(3 * MIB))
@@ -64,7 +62,7 @@ def test_other_bytes_in_a_moved_folder_are_found_before_they_leave(tmp_path: Pat
         assert lost == ["net.bin"] and path.exists()
 
 
-def test_chunks_of_a_moved_partial_file_are_proven_and_not_fetched_again(tmp_path: Path) -> None:
+def test_moved_partial_file_is_verified_and_not_fetched_again(tmp_path: Path) -> None:
     data = content(5 * MIB)
     manifest = manifest_of(data)
     record = record_of(manifest)
@@ -92,7 +90,7 @@ def test_inodes_of_64_bits_are_remembered(tmp_path: Path) -> None:
     assert Signature.unpack(signature.pack()) == signature
 
 
-def test_what_lies_here_is_copied_also_while_no_thread_can_be_started(
+def test_local_chunks_are_copied_when_no_thread_can_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(_: Thread) -> None:

@@ -24,7 +24,7 @@ def file(tmp_path: Path) -> Path:
     return path
 
 
-def test_writer_is_named_and_a_reader_is_none(file: Path) -> None:
+def test_open_writer_blocks_deletion_but_a_reader_does_not(file: Path) -> None:
     original = Original(file.parents[1], False)
     with file.open("ab"), pytest.raises(OperationFailed, match=f"process {os.getpid()} .* open for writing"):
         original.delete()
@@ -43,7 +43,7 @@ def test_writer_that_proc_does_not_show_is_found(file: Path, monkeypatch) -> Non
 
 
 @pytest.mark.parametrize("changed", ["weights", "new"])
-def test_change_keeps_everything(file: Path, changed: str) -> None:
+def test_changed_original_is_not_deleted(file: Path, changed: str) -> None:
     original = Original(file.parents[1], False)
     file.with_name(changed).write_bytes(b"other weights")
     with pytest.raises(OperationFailed, match="changed meanwhile"):

@@ -22,7 +22,7 @@ Files = dict[str, bytes]
 
 
 class Receiver:
-    """Drives a store as the protocol does: retries, drops superseded versions, and hears of losses."""
+    """Drives a store as the protocol does: retries, drops superseded versions and tracks lost replicas."""
 
     def __init__(self, data: Path, name: str, kind: str = "models") -> None:
         self.data, self.name, self.kind = data, name, kind
@@ -243,7 +243,7 @@ def test_a_leftover_wal_affects_neither_this_version_nor_the_next(games: Receive
     assert execute(games.receive(played(tmp_path / "author.db", 5)), "SELECT count(*) FROM games") == [(25,)]
     leave_wal_behind(games.path)
     assert games.verify()
-    if hasattr(fcntl, "F_SETLEASE"):  # Only Linux tells that nobody has it open.
+    if hasattr(fcntl, "F_SETLEASE"):  # Only Linux can detect that no process has the file open.
         assert execute(games.path, "SELECT count(*) FROM games") == [(25,)]
 
 
@@ -364,7 +364,7 @@ def test_a_published_folder_survives_rounded_file_times(tmp_path: Path, seconds:
         assert store.restored.holdings == (record,) * held
 
 
-# --- anything, in any order -------------------------------------------------------------------------
+# --- random interference --------------------------------------------------------------------------
 
 
 def meddle(rng: random.Random, one: Receiver, opened: contextlib.ExitStack, late: list[int]) -> None:

@@ -1,4 +1,4 @@
-"""What users decided about single artifacts is still known after a restart, also in an older store."""
+"""Per-artifact flags survive a restart, also in a store created before flags existed."""
 
 import sqlite3
 from pathlib import Path
@@ -10,7 +10,7 @@ KEY = ArtifactKey("games", "alice", "games.db")
 OTHER = ArtifactKey("npz", "bob", "x.npz")
 
 
-def test_marks_outlive_the_process_and_can_be_forgotten(tmp_path: Path) -> None:
+def test_flags_survive_a_restart_and_can_be_cleared(tmp_path: Path) -> None:
     with Store.open(tmp_path / "data") as store:
         store.remember(KEY, "asked", 3)
         store.remember(OTHER, "evicted", 1)
@@ -19,7 +19,7 @@ def test_marks_outlive_the_process_and_can_be_forgotten(tmp_path: Path) -> None:
         assert store.restored.flags == ((KEY, "asked", 3),)
 
 
-def test_an_index_from_before_there_were_flags_gets_their_table(tmp_path: Path) -> None:
+def test_old_index_gets_the_flags_table(tmp_path: Path) -> None:
     Store.open(tmp_path / "data").close()
     database = sqlite3.connect(tmp_path / "data" / "index.db")
     database.execute("DROP TABLE marks")

@@ -1,4 +1,4 @@
-"""A snapshot is written into the file of an older one: it is the same as a fresh one, and nobody notices."""
+"""A snapshot that reuses an older snapshot's file equals a fresh one and disturbs no reader."""
 
 import os
 import random
@@ -27,7 +27,7 @@ def _a_disk_that_allows_it(tmp_path, monkeypatch):
 
 
 class Helper(SnapshotHelper):
-    """Counts what is recycled; with `large` nothing is checked, as of a large database."""
+    """Counts recycled files. With `large`, skips the integrity check, as for a large database."""
 
     def __init__(self, large=False):
         super().__init__()
@@ -39,7 +39,7 @@ class Helper(SnapshotHelper):
 
 
 class Author:
-    """Publishes version after version, and drops the one before as the protocol does."""
+    """Publishes successive versions and drops each predecessor, as the protocol does."""
 
     def __init__(self, store, source):
         self.store, self.source, self.newest = store, source, None
@@ -88,7 +88,7 @@ def author(tmp_path):
 
 
 @pytest.mark.parametrize("who", ["nobody", "a reader", "a hard link", "a writer", "a puller"])
-def test_only_a_file_that_nobody_uses_is_written_again(author, tmp_path, who):
+def test_only_an_unused_file_is_recycled(author, tmp_path, who):
     first = author.publish()
     content = first.read_bytes()
     author.commit_and_publish(1)
@@ -104,7 +104,7 @@ def test_only_a_file_that_nobody_uses_is_written_again(author, tmp_path, who):
     assert third.read_bytes()[100:] == author.source.read_bytes()[100:]
 
 
-def test_what_the_disk_spoiled_is_neither_sent_nor_inherited_for_ever(author):
+def test_disk_corruption_is_neither_served_nor_inherited_forever(author):
     flip(author.publish(), 900_000)
     author.commit_and_publish(1)
     author.commit_and_publish(2)
@@ -118,7 +118,7 @@ def test_damage_is_found_in_a_recycled_snapshot_too(author):
     author.publish()
     good = author.commit_and_publish(1).read_bytes()
     with author.source.open("r+b") as file:
-        file.seek(4096 * 5)  # where a game's body says which page follows
+        file.seek(4096 * 5)  # the next-page pointer of an overflow page
         file.write(b"\xff" * 4)
     with pytest.raises(ArtifactRefused, match="damaged"):
         author.publish()

@@ -1,4 +1,4 @@
-"""A restart looks at every file and reads none."""
+"""A restart calls `stat` on every file and reads none."""
 
 from pathlib import Path
 
@@ -20,7 +20,7 @@ def test_a_restart_with_20_000_unchanged_files_hashes_none_of_them(tmp_path: Pat
         for place in range(FILES):
             path = folder / f"{place}.bin"
             path.touch()
-            # The index says another content than the file has: who hashed it would notice.
+            # The indexed content differs from the file's, so hashing the file would change the root.
             manifest = manifest_of(b"%d" % place)
             signature = Signature.of(path.stat())
             record = record_of(manifest, path.name, store=number)

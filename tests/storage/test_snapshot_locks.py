@@ -1,4 +1,4 @@
-"""A host program keeps its locks while we copy its database, and no helper outlives its peer."""
+"""The host program keeps its SQLite locks during a snapshot, and the helper exits with its peer."""
 
 import os
 import random
@@ -62,7 +62,7 @@ def test_a_host_in_the_middle_of_a_transaction_keeps_its_lock_and_can_commit(
 
 
 def test_opening_the_file_in_the_hosts_own_process_would_have_lost_the_lock(tmp_path: Path) -> None:
-    """The trap itself: were this to fail, the helper process would not be needed."""
+    """Closing any descriptor drops the process's POSIX locks. This is why the helper process exists."""
     path = tmp_path / "games.db"
     host = create_games_db(path, "delete")
     host.execute("BEGIN IMMEDIATE")
@@ -72,7 +72,7 @@ def test_opening_the_file_in_the_hosts_own_process_would_have_lost_the_lock(tmp_
     host.close()
 
 
-def test_a_host_that_closes_its_database_later_finds_it_whole(tmp_path: Path) -> None:
+def test_host_can_close_its_database_cleanly_after_a_snapshot(tmp_path: Path) -> None:
     path = tmp_path / "games.db"
     host = create_games_db(path, "wal")
     add_games(host, 3, random.Random(1))
@@ -96,7 +96,7 @@ def stopped_meanwhile(helper: SnapshotHelper):
         os.kill(pid, signal.SIGCONT)
 
 
-def test_who_closes_a_database_while_it_is_copied_has_every_game_in_its_file_at_once(
+def test_closing_a_database_during_a_copy_still_checkpoints_it(
     helper: SnapshotHelper, tmp_path: Path
 ) -> None:
     path, target, moved = tmp_path / "games.db", tmp_path / "copy", tmp_path / "finished.db"
@@ -113,7 +113,7 @@ def test_who_closes_a_database_while_it_is_copied_has_every_game_in_its_file_at_
             assert not taking.done()
         host.close()
         assert not path.with_name("games.db-wal").exists()
-        with stopped_meanwhile(helper):  # a snapshot whose database is gone at its end is refused
+        with stopped_meanwhile(helper):  # a snapshot is refused if its database is missing at the end
             path.rename(moved)
             moved.rename(path)
         assert verify_game_count(path, 2)
@@ -149,7 +149,7 @@ def test_a_database_that_is_opened_for_every_game_is_copied_whole(
             stopped.set()
         games = sum(worker.result() for worker in playing)
     with closing(sqlite3.connect(path)) as database:
-        # One row is there from the beginning.
+        # The table starts with one row.
         assert database.execute("SELECT count(*) FROM schema_metadata").fetchone() == (games + 1,)
 
 
@@ -189,9 +189,7 @@ def test_the_helper_ends_when_its_peer_is_killed_even_amid_a_copy(tmp_path: Path
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_what_a_service_manager_or_ctrl_c_sends_to_the_whole_group_is_not_for_the_helper(
-    tmp_path: Path, number: signal.Signals
-) -> None:
+def test_helper_ignores_sigterm_and_sigint(tmp_path: Path, number: signal.Signals) -> None:
     path = tmp_path / "games.db"
     create_games_db(path).close()
     with SnapshotHelper() as helper:
@@ -204,7 +202,7 @@ def test_what_a_service_manager_or_ctrl_c_sends_to_the_whole_group_is_not_for_th
 
 def running(pid: int) -> bool:
     try:
-        # Nobody may have collected it yet: a zombie has ended.
+        # A zombie has exited but has not been reaped yet.
         return ") Z " not in Path(f"/proc/{pid}/stat").read_text()
     except FileNotFoundError:
         return False

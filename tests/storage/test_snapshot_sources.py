@@ -1,4 +1,4 @@
-"""Sources nobody tidied up: writers killed at work, lost sidecars, locks, damage. None is ever changed."""
+"""Snapshots of unclean sources: killed writers, missing sidecars, locks, damage. No source is modified."""
 
 import hashlib
 import os
@@ -25,7 +25,7 @@ from ringgossip.storage.snapshots.source import page_checksum
 CHUNK = 65536
 PROJECT = Path(__file__).parents[3]
 
-# Commits 20 games, then stays in the middle of a transaction that is already partly in the files.
+# Commits 20 games, then hangs in a transaction that has already spilled to disk.
 HANGING_WRITER = """
     import random, sys, time
     from pathlib import Path
@@ -43,7 +43,7 @@ State = dict[str, tuple[int, int, int, str]]
 
 
 def state(folder: Path) -> State:
-    """Everything a reader could change: names, sizes, times, inodes and bytes."""
+    """Return everything a reader could change: names, sizes, times, inodes and bytes."""
     return {
         entry.name: (
             entry.stat().st_size,
@@ -76,7 +76,7 @@ def start_hanging_writer(
 
 
 def snapshot(helper: SnapshotHelper, source: Path, name: str = "copy", **options: float) -> SnapshotTaken:
-    """Take one, and prove that it is whole and that its source did not notice."""
+    """Take a snapshot; assert that it is intact and that the source is unchanged."""
     before = state(source.parent)
     target = source.parents[1] / name
     target.unlink(missing_ok=True)
@@ -88,7 +88,7 @@ def snapshot(helper: SnapshotHelper, source: Path, name: str = "copy", **options
     return taken
 
 
-def test_a_writer_amid_a_wal_transaction_is_not_noticed(helper: SnapshotHelper, source: Path) -> None:
+def test_uncommitted_wal_transaction_is_excluded(helper: SnapshotHelper, source: Path) -> None:
     writer = start_hanging_writer(source, "wal")
     try:
         assert snapshot(helper, source).games_total == 20
@@ -97,7 +97,7 @@ def test_a_writer_amid_a_wal_transaction_is_not_noticed(helper: SnapshotHelper, 
 
 
 @pytest.mark.parametrize("journal_mode", ["wal", "delete", "persist", "truncate"])
-def test_a_database_whose_writer_was_killed_at_work_gives_its_last_commit(
+def test_snapshot_after_a_killed_writer_has_its_last_commit(
     helper: SnapshotHelper, source: Path, journal_mode: str
 ) -> None:
     stop(start_hanging_writer(source, journal_mode))
@@ -139,7 +139,7 @@ def test_sidecars_that_a_reader_left_behind_stay(helper: SnapshotHelper, source:
     assert snapshot(helper, source).games_total == 5
 
 
-def test_strange_names_are_no_options(helper: SnapshotHelper, source: Path) -> None:
+def test_special_characters_in_names_are_not_uri_options(helper: SnapshotHelper, source: Path) -> None:
     odd = source.with_name("100% games?mode=rwc#é\udcff.db")
     with sqlite3.connect(os.fsencode(odd)) as database:
         database.execute("CREATE TABLE games (id)")
@@ -150,12 +150,12 @@ def test_strange_names_are_no_options(helper: SnapshotHelper, source: Path) -> N
 @pytest.mark.parametrize(
     ("journal_mode", "program"),
     [
-        # Beside a WAL, BEGIN EXCLUSIVE locks no reader out.
+        # In WAL mode, BEGIN EXCLUSIVE does not block readers.
         ("delete", "BEGIN EXCLUSIVE"),
         ("delete", "PRAGMA locking_mode=EXCLUSIVE"),
     ],
 )
-def test_a_database_that_is_locked_is_postponed_and_said_to_be_locked(
+def test_snapshot_of_a_locked_database_is_postponed(
     helper: SnapshotHelper, source: Path, journal_mode: str, program: str
 ) -> None:
     create_games_db(source, journal_mode).close()
@@ -179,9 +179,7 @@ def test_a_database_that_is_locked_is_postponed_and_said_to_be_locked(
         stop(writer)
 
 
-def test_a_wal_writer_with_the_database_for_itself_is_copied_all_the_same(
-    helper: SnapshotHelper, source: Path
-) -> None:
+def test_wal_database_in_exclusive_locking_mode_is_copied(helper: SnapshotHelper, source: Path) -> None:
     with closing(sqlite3.connect(source, isolation_level=None)) as writer:
         writer.execute("PRAGMA locking_mode=EXCLUSIVE")
         writer.execute("PRAGMA journal_mode=WAL")
@@ -191,9 +189,7 @@ def test_a_wal_writer_with_the_database_for_itself_is_copied_all_the_same(
         assert helper.snapshot(source, source.parents[1] / "copy", chunk_size=CHUNK).games_total == 1
 
 
-def test_a_rollback_writer_that_never_rests_is_held_up_for_a_moment_or_not_at_all(
-    helper: SnapshotHelper, source: Path
-) -> None:
+def test_busy_rollback_writer_is_stalled_briefly_or_not_at_all(helper: SnapshotHelper, source: Path) -> None:
     with closing(sqlite3.connect(source)) as database:
         database.execute("PRAGMA synchronous=OFF")
         database.execute("CREATE TABLE games (b BLOB)")
@@ -235,17 +231,17 @@ def test_a_link_to_a_database_in_use_gives_what_was_committed(helper: SnapshotHe
         stop(writer)
 
 
-def test_pages_with_checksums_keep_true_ones(helper: SnapshotHelper, source: Path) -> None:
+def test_page_checksums_stay_valid(helper: SnapshotHelper, source: Path) -> None:
     with closing(sqlite3.connect(source)) as database:
         database.execute("PRAGMA journal_mode=WAL")
         database.execute("PRAGMA user_version=1")
-    # As SQLite's checksum VFS keeps them: in 8 bytes that each page reserves.
+    # SQLite's checksum VFS stores the checksum in 8 reserved bytes of each page.
     page = bytearray(source.read_bytes())
     page[20], page[105:107] = 8, (4096 - 8).to_bytes(2, "big")
     page[-8:] = page_checksum(page)
     source.write_bytes(page)
     with closing(sqlite3.connect(source)) as database:
-        # In a WAL pages have none: they get them when they are brought in.
+        # Pages in the WAL have no checksum; they get one at the checkpoint.
         database.execute("CREATE TABLE games (id)")
         helper.snapshot(source, source.parents[1] / "copy", chunk_size=CHUNK)
     copy = (source.parents[1] / "copy").read_bytes()
@@ -254,9 +250,7 @@ def test_pages_with_checksums_keep_true_ones(helper: SnapshotHelper, source: Pat
         assert page[-8:] == page_checksum(page)
 
 
-def test_a_file_that_is_longer_than_its_pages_is_cut_for_peers_that_refuse_it(
-    helper: SnapshotHelper, source: Path
-) -> None:
+def test_bytes_after_the_last_page_are_truncated(helper: SnapshotHelper, source: Path) -> None:
     create_games_db(source).close()
     size = source.stat().st_size
     with source.open("ab") as file:
@@ -281,10 +275,8 @@ def test_databases_in_use_are_copied_with_any_page_size_and_journal(
     assert check_arrival(source.parents[1] / "copy") is None
 
 
-def test_a_database_of_old_versions_that_do_not_count_its_pages_is_taken(
-    helper: SnapshotHelper, source: Path
-) -> None:
-    """SQLite before 3.7.0."""
+def test_database_without_a_page_count_in_its_header_is_copied(helper: SnapshotHelper, source: Path) -> None:
+    """SQLite before 3.7.0 does not store the page count in the header."""
     create_games_db(source, "delete").close()
     content = bytearray(source.read_bytes())
     content[28:32] = content[92:96] = bytes(4)
@@ -292,7 +284,7 @@ def test_a_database_of_old_versions_that_do_not_count_its_pages_is_taken(
     assert snapshot(helper, source).games_total == 0
 
 
-def test_damage_is_refused_with_what_is_damaged(helper: SnapshotHelper, source: Path) -> None:
+def test_damaged_database_is_refused_with_the_reason(helper: SnapshotHelper, source: Path) -> None:
     database = create_games_db(source, "delete")
     add_games(database, 50, random.Random(1))
     database.close()
@@ -312,7 +304,7 @@ def test_damage_is_refused_with_what_is_damaged(helper: SnapshotHelper, source: 
         helper.fingerprint(source.with_name("missing.db"))
 
 
-def test_a_row_that_breaks_a_rule_of_its_table_is_no_damage(helper: SnapshotHelper, source: Path) -> None:
+def test_constraint_violation_is_only_a_warning(helper: SnapshotHelper, source: Path) -> None:
     with sqlite3.connect(source) as database:
         database.execute("CREATE TABLE games (id, moves)")
         database.execute("INSERT INTO games VALUES (1, NULL)")
@@ -349,8 +341,8 @@ def test_an_existing_file_is_never_overwritten(helper: SnapshotHelper, source: P
 @pytest.mark.skipif(
     shutil.which("setpriv") is None or os.geteuid() != 0, reason="needs root to become nobody"
 )
-def test_what_we_may_not_read_is_refused_and_a_folder_we_may_not_write_is_enough(tmp_path: Path) -> None:
-    # pytest's folder is private; only what is under /tmp directly can be reached by nobody.
+def test_snapshot_needs_read_permission_but_no_write_permission(tmp_path: Path) -> None:
+    # pytest's folder is private; the user `nobody` needs a folder directly under /tmp.
     folder = Path(f"/tmp/ringgossip-test-{os.getpid()}")
     python = Path(sys.executable)
     program = f'#!/bin/sh\nexec setpriv --reuid=65534 --clear-groups {python} "$@"\n'
@@ -382,12 +374,12 @@ def test_what_we_may_not_read_is_refused_and_a_folder_we_may_not_write_is_enough
 
 
 @pytest.mark.parametrize("suffix", ["", "-wal", "-shm", "-journal"])
-def test_a_pipe_in_the_place_of_a_file_is_refused_and_holds_nobody_up(source: Path, suffix: str) -> None:
+def test_fifo_is_refused_without_blocking(source: Path, suffix: str) -> None:
     create_games_db(source, "delete").close()
     pipe = Path(f"{source}{suffix}")
     pipe.unlink(missing_ok=True)
     os.mkfifo(pipe)
-    # Should it wait for ever, then with the helper, and not with this test.
+    # If opening the pipe blocks, only the helper hangs, not this test.
     with SnapshotHelper() as one, ThreadPoolExecutor(1) as caller:
         refused = caller.submit(one.fingerprint, source)
         try:

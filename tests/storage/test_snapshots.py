@@ -1,4 +1,4 @@
-"""Snapshots of databases that real writer processes fill meanwhile, in both journal modes."""
+"""Snapshots of databases while real writer processes fill them, in both journal modes."""
 
 import os
 import random
@@ -32,7 +32,7 @@ def changed_chunks(old: SnapshotTaken, new: SnapshotTaken) -> int:
 
 
 @pytest.mark.parametrize("journal_mode", ["wal", "delete"])
-def test_every_snapshot_beside_a_writer_is_whole_and_holds_a_state_that_was_committed(
+def test_snapshot_beside_a_writer_is_an_intact_committed_state(
     helper: SnapshotHelper, tmp_path: Path, journal_mode: str
 ) -> None:
     source, log = tmp_path / "live" / "games.db", tmp_path / "log"
@@ -51,7 +51,7 @@ def test_every_snapshot_beside_a_writer_is_whole_and_holds_a_state_that_was_comm
         stop(writer)
     with sqlite3.connect(source) as database:
         assert database.execute("PRAGMA journal_mode").fetchone() == (journal_mode,)
-        # A commit that the kill let through, but not the writer's note of it.
+        # The kill may come after a commit but before the writer logs it.
         row = database.execute("SELECT count(*), sum(game_status <> 'active') FROM games").fetchone()
     database.close()
     committed = {*read_committed(log), row}
@@ -68,7 +68,7 @@ def test_every_snapshot_beside_a_writer_is_whole_and_holds_a_state_that_was_comm
     assert taken[0].games_total != taken[-1].games_total
 
 
-def test_no_checkpoint_under_a_copy_by_the_kernel_tears_it(helper: SnapshotHelper, tmp_path: Path) -> None:
+def test_checkpoint_during_a_kernel_copy_does_not_tear_it(helper: SnapshotHelper, tmp_path: Path) -> None:
     source = tmp_path / "games.db"
     rng = random.Random(1)
     stopped = threading.Event()
@@ -84,7 +84,7 @@ def test_no_checkpoint_under_a_copy_by_the_kernel_tears_it(helper: SnapshotHelpe
             writer.execute(f"PRAGMA {pragma}")
         while not stopped.is_set():
             writer.execute("BEGIN")
-            # Pages all over the file: in a torn copy the balances would not agree.
+            # Touch pages all over the file: in a torn copy the balances would not sum to zero.
             for amount in (1, -1) * 50:
                 writer.execute(
                     "UPDATE games SET balance = balance + ?, body = randomblob(3000) WHERE id = ?",
@@ -111,7 +111,9 @@ def test_no_checkpoint_under_a_copy_by_the_kernel_tears_it(helper: SnapshotHelpe
     assert len({one.hashes for one in taken}) > 10
 
 
-def test_a_snapshot_says_what_it_found_and_where(helper: SnapshotHelper, tmp_path: Path) -> None:
+def test_snapshot_reports_journal_mode_counts_and_check_result(
+    helper: SnapshotHelper, tmp_path: Path
+) -> None:
     log = tmp_path / "log"
     writer = start_writer(tmp_path / "games.db", log, "wal")
     stop(writer)
@@ -146,7 +148,7 @@ def test_unchanged_databases_give_the_same_bytes_and_changed_ones_few_new_chunks
     assert first.hashes == again.hashes
     assert first.source_signature == again.source_signature
     assert len(first.hashes) // 32 > 60
-    # The page, and the first one with its change counter.
+    # The updated page, and the first page with its change counter.
     assert 1 <= changed_chunks(first, changed) <= 3
     assert changed.source_signature != first.source_signature
 
@@ -169,7 +171,7 @@ def test_a_fingerprint_changes_with_every_commit_however_quick_and_small(
     database.close()
 
 
-def test_the_helper_is_small_starts_at_the_first_question_and_serves_many_threads(tmp_path: Path) -> None:
+def test_helper_is_small_starts_lazily_and_serves_many_threads(tmp_path: Path) -> None:
     with SnapshotHelper() as helper:
         assert helper.pid is None
         sources = [tmp_path / f"{n}.db" for n in range(8)]
@@ -201,7 +203,7 @@ def test_a_helper_that_dies_is_started_again(tmp_path: Path) -> None:
         assert helper.pid not in (None, first)
 
 
-def test_a_helper_whose_peer_was_killed_in_the_middle_of_work_ends_without_a_word() -> None:
+def test_helper_exits_silently_when_its_peer_dies_mid_request() -> None:
     helper = subprocess.Popen(
         [sys.executable, "-m", "ringgossip.storage.snapshots.process"],
         stdin=subprocess.PIPE,
@@ -217,10 +219,10 @@ def test_a_helper_whose_peer_was_killed_in_the_middle_of_work_ends_without_a_wor
         assert helper.stderr.read() == b""
 
 
-def test_what_others_installed_does_not_hide_the_standard_library(
+def test_installed_backports_do_not_shadow_the_standard_library(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # As the backports of these modules on PyPI, which break today's Python.
+    # Like the PyPI backports of these modules, which break current Python versions.
     for name in ("pathlib.py", "typing.py", "json.py"):
         (tmp_path / name).write_text("raise SystemExit('the wrong one')")
     (tmp_path / "ringgossip").symlink_to(Path(ringgossip.__file__).parent)
@@ -243,7 +245,7 @@ def test_a_helper_that_cannot_start_is_a_clear_error(tmp_path: Path) -> None:
 
 
 @pytest.mark.linux
-def test_a_source_that_does_not_answer_is_given_up_and_others_go_on(tmp_path: Path) -> None:
+def test_hung_source_times_out_and_the_helper_restarts(tmp_path: Path) -> None:
     source = tmp_path / "games.db"
     with closing(sqlite3.connect(source)) as database:
         database.execute("CREATE TABLE games (id)")
@@ -251,7 +253,7 @@ def test_a_source_that_does_not_answer_is_given_up_and_others_go_on(tmp_path: Pa
         before = helper.fingerprint(source)
         hung = helper.pid
         assert hung is not None
-        os.kill(hung, signal.SIGSTOP)  # as a file server that went away would leave it
+        os.kill(hung, signal.SIGSTOP)  # simulates a hung file server
         with pytest.raises(StoreError, match=r"games.db could not be read in .* does not answer"):
             helper.snapshot(source, tmp_path / "copy", chunk_size=CHUNK)
         assert not Path(f"/proc/{hung}").exists()
@@ -259,11 +261,11 @@ def test_a_source_that_does_not_answer_is_given_up_and_others_go_on(tmp_path: Pa
 
 
 @pytest.mark.linux
-def test_a_source_that_does_not_answer_any_more_is_given_up_in_the_middle_of_a_copy(tmp_path: Path) -> None:
+def test_source_that_hangs_mid_copy_times_out(tmp_path: Path) -> None:
     source, hanging = tmp_path / "games.db", tmp_path / "hanging"
     with closing(sqlite3.connect(source)) as database:
         database.execute("CREATE TABLE games (id)")
-    # What was copied is brought to the disk all the while: that is no sign of the source.
+    # The helper keeps syncing the copy, which must not count as progress in reading the source.
     hanging.write_text(
         f"""#!{sys.executable}
 import time
@@ -282,7 +284,7 @@ snapshot_process.main()
     assert not (tmp_path / "copy").exists()
 
 
-def test_a_helper_that_hangs_keeps_no_peer_from_ending(tmp_path: Path) -> None:
+def test_hung_helper_does_not_block_close(tmp_path: Path) -> None:
     source = tmp_path / "games.db"
     with closing(sqlite3.connect(source)) as database:
         database.execute("CREATE TABLE games (id)")
@@ -304,7 +306,7 @@ def test_a_helper_that_hangs_keeps_no_peer_from_ending(tmp_path: Path) -> None:
     assert not thread.is_alive() and len(failures) == 1
 
 
-def test_closing_ends_a_copy_under_way_and_leaves_nothing(tmp_path: Path) -> None:
+def test_close_aborts_a_running_copy_and_removes_it(tmp_path: Path) -> None:
     source = tmp_path / "games.db"
     with sqlite3.connect(source) as database:
         database.execute("CREATE TABLE games (b BLOB)")
@@ -354,13 +356,13 @@ def rests_after(lengths) -> list[float]:
 
 
 @pytest.mark.parametrize("lengths", [[1.0, 30.0, 0.2, 5.0], [0.5] * 1000, [3.0] * 100, [0.01] * 100])
-def test_snapshots_take_at_most_a_tenth_of_the_time_but_for_a_minute_of_rest(lengths) -> None:
+def test_snapshots_take_a_tenth_of_the_time_with_a_minute_of_slack(lengths) -> None:
     rests = rests_after(lengths)
     for count in range(1, len(lengths) + 1):
         assert -1e-6 <= 9 * sum(lengths[:count]) - sum(rests[:count]) <= 60 + 1e-6
 
 
-def test_the_rest_after_a_slow_snapshot_is_spread_over_the_next_ones() -> None:
+def test_cooldown_after_a_slow_snapshot_is_spread_over_later_ones() -> None:
     lengths = [0.2, 2.0, *[0.2] * 30]
     rests = rests_after(lengths)
     assert max(rests) < 3.0
@@ -368,14 +370,12 @@ def test_the_rest_after_a_slow_snapshot_is_spread_over_the_next_ones() -> None:
 
 
 def wal_of(salts: bytes, frames: int) -> bytes:
-    """A WAL of pages of 512 bytes."""
+    """Return a WAL with 512-byte pages."""
     frame = (1).to_bytes(4, "big") + bytes(4) + salts + bytes(8 + 512)
     return bytes(8) + (512).to_bytes(4, "big") + bytes(4) + salts + bytes(8) + frames * frame
 
 
-def test_a_wal_that_is_begun_anew_under_the_copy_is_copied_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_wal_reset_during_the_copy_is_copied_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     wal, copy = tmp_path / "g.db-wal", tmp_path / "copy-wal"
     wal.write_bytes(wal_of(b"one salt", 7))
     restarts = 1

@@ -1,4 +1,4 @@
-"""A new version is written into the file of an older one, and nobody who reads that notices."""
+"""A new version reuses an older version's file (a spare) without disturbing any reader."""
 
 import ctypes
 import errno
@@ -21,7 +21,7 @@ FIRST = content(SIZE)
 
 
 def changed(data: bytes, *places: int) -> bytes:
-    """The same with some bytes changed."""
+    """Return `data` with the bytes at the given offsets inverted."""
     new = bytearray(data)
     for place in places:
         new[place] ^= 0xFF
@@ -33,7 +33,7 @@ THIRD = changed(SECOND, 6 * MIB)
 
 
 class Receiver:
-    """A store that receives version after version, and drops those before as the protocol does."""
+    """Receives successive versions and drops their predecessors, as the protocol does."""
 
     def __init__(self, store: Store) -> None:
         self.store = store
@@ -55,7 +55,7 @@ class Receiver:
 
 @pytest.fixture(autouse=True)
 def _no_clones(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever file system the tests run on."""
+    """Disable reflinks, so that the tests behave the same on every file system."""
     monkeypatch.setattr("ringgossip.storage.spares.clone", lambda *_: False)
 
 
@@ -69,7 +69,7 @@ def receiver(tmp_path: Path) -> Iterator[Receiver]:
 
 @pytest.fixture
 def written(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Hears how many bytes are written with `os.pwrite` at a time."""
+    """Record the length of each `os.pwrite` call."""
     lengths: list[int] = []
     pwrite = os.pwrite
 
@@ -112,7 +112,7 @@ def begin_third(receiver: Receiver) -> Record:
 
 @linux
 @pytest.mark.parametrize("rotten", ["spare", "replica"])
-def test_a_patch_is_opened_with_the_spare_or_else_with_the_replica(receiver: Receiver, rotten: str) -> None:
+def test_delta_is_decoded_against_the_spare_or_else_the_replica(receiver: Receiver, rotten: str) -> None:
     store, replica = receiver.store, receiver.receive(SECOND)
     record, index = begin_third(receiver), 6 * MIB // CHUNK
     list(store.copy_local(record.root))
@@ -124,7 +124,7 @@ def test_a_patch_is_opened_with_the_spare_or_else_with_the_replica(receiver: Rec
 
 
 @linux
-def test_a_rotten_chunk_of_the_replica_is_not_taken_into_the_spare(receiver: Receiver) -> None:
+def test_corrupt_replica_chunk_is_not_copied_into_the_spare(receiver: Receiver) -> None:
     flip(receiver.receive(SECOND), 3 * MIB + 9)
     copied, failed = zip(*receiver.store.copy_local(begin_third(receiver).root), strict=True)
     assert (sum(copied), sum(failed)) == (1, 1 << 3 * MIB // CHUNK)
@@ -142,7 +142,7 @@ def opened(path: Path) -> tuple[Callable[[], bytes], Callable[[], None]]:
 
 
 def mapped(path: Path) -> tuple[Callable[[], bytes], Callable[[], None]]:
-    # Not with `mmap`: that keeps the descriptor too.
+    # Use libc directly: Python's `mmap` keeps a descriptor open too.
     libc = ctypes.CDLL(None, use_errno=True)
     libc.mmap.restype = ctypes.c_void_p
     with path.open("rb") as file:
@@ -151,7 +151,7 @@ def mapped(path: Path) -> tuple[Callable[[], bytes], Callable[[], None]]:
 
 
 @pytest.mark.parametrize("reading", [opened, mapped])
-def test_who_reads_a_version_goes_on_reading_it(
+def test_reader_keeps_seeing_the_version_it_opened(
     receiver: Receiver, reading: Callable[[Path], tuple[Callable[[], bytes], Callable[[], None]]]
 ) -> None:
     read, close = reading(receiver.store.path_of(receiver.held[0]))  # type: ignore[arg-type]
@@ -162,7 +162,7 @@ def test_who_reads_a_version_goes_on_reading_it(
     close()
 
 
-def test_a_users_hard_link_is_his_copy(receiver: Receiver, tmp_path: Path) -> None:
+def test_hard_linked_replica_is_not_recycled(receiver: Receiver, tmp_path: Path) -> None:
     os.link(receiver.store.path_of(receiver.held[0]), tmp_path / "mine")  # type: ignore[arg-type]
     receiver.receive(SECOND)
     assert receiver.spares == []
@@ -181,7 +181,7 @@ def test_writes_to_a_replica_do_not_reach_the_version_that_recycles_it(receiver:
 
 
 @pytest.mark.parametrize("how", ["shared", "unknown file system", "no leases"])
-def test_where_it_cannot_be_told_who_reads_a_new_file_is_written(
+def test_versions_are_received_when_readers_cannot_be_detected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
     if how == "unknown file system":
@@ -223,7 +223,9 @@ def test_an_evicted_artifact_leaves_no_spare(receiver: Receiver) -> None:
     assert receiver.spares == []
 
 
-def test_spares_go_when_the_disk_fills_up(receiver: Receiver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_spares_are_deleted_when_the_disk_fills_up(
+    receiver: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
     receiver.receive(SECOND)
     assert receiver.store._spares.length == SIZE
     monkeypatch.setattr("ringgossip.storage.layout._MIN_FREE_FRACTION", 1.0)
@@ -233,7 +235,9 @@ def test_spares_go_when_the_disk_fills_up(receiver: Receiver, monkeypatch: pytes
     assert receiver.spares == []
 
 
-def test_a_spare_makes_room_for_what_is_fetched(receiver: Receiver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_spare_is_deleted_to_make_space_for_a_download(
+    receiver: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
     receiver.receive(SECOND)
     assert receiver.spares
     monkeypatch.setattr(
@@ -260,7 +264,7 @@ def test_a_rename_that_fails_costs_a_spare_and_nothing_else(
     receiver.receive(FIRST)
 
 
-def test_where_files_share_blocks_a_clone_is_brought_up_to_date_and_no_spare_kept(
+def test_with_reflinks_a_clone_is_updated_and_no_spare_is_kept(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, written: list[int]
 ) -> None:
     def clone(source: int, target: int) -> bool:

@@ -34,7 +34,7 @@ def store(tmp_path: Path, told: list[str]) -> Iterator[Store]:
 # --- the store itself ----------------------------------------------------------------------
 
 
-def test_other_accounts_reach_replicas_as_the_umask_allows_and_nothing_else(tmp_path: Path) -> None:
+def test_other_users_can_read_only_replicas_as_the_umask_allows(tmp_path: Path) -> None:
     umask = os.umask(0o027)
     try:
         with Store.open(tmp_path / "data") as store:
@@ -42,13 +42,13 @@ def test_other_accounts_reach_replicas_as_the_umask_allows_and_nothing_else(tmp_
             fill(store, record_of(manifest_of(b"x"), "half.bin"), manifest_of(b"x"), b"x")
             open_to_group = {path for path in store.data.rglob("*") if path.stat().st_mode & 0o077}
             assert store.data.stat().st_mode & 0o777 == 0o750
-            part = next((store.data / "partial").iterdir())  # in a folder that is closed
+            part = next((store.data / "partial").iterdir())  # its folder is private
             assert open_to_group - {part} == {replica, *list(replica.parents)[:3]}
     finally:
         os.umask(umask)
 
 
-def test_a_store_is_born_with_an_id_of_its_own(tmp_path: Path) -> None:
+def test_new_store_gets_a_unique_persistent_id(tmp_path: Path) -> None:
     with Store.open(tmp_path / "a" / "deep") as one, Store.open(tmp_path / "b") as other:
         assert len(one.restored.store) == 8 and one.restored.store != other.restored.store
         assert one.restored.fresh
@@ -57,7 +57,7 @@ def test_a_store_is_born_with_an_id_of_its_own(tmp_path: Path) -> None:
         assert again.restored.store == number
 
 
-def test_a_second_process_is_told_who_has_the_store(store: Store) -> None:
+def test_second_process_gets_the_pid_of_the_lock_holder(store: Store) -> None:
     code = (
         "import sys, pathlib; from ringgossip.storage.store import Store; "
         "Store.open(pathlib.Path(sys.argv[1]))"
@@ -70,7 +70,7 @@ def test_a_second_process_is_told_who_has_the_store(store: Store) -> None:
         Store.open(store.data)
 
 
-def test_boots_only_go_up_even_when_the_clock_goes_back(tmp_path: Path) -> None:
+def test_boot_number_increases_even_if_the_clock_goes_back(tmp_path: Path) -> None:
     with Store.open(tmp_path) as first:
         assert first.next_boot(1_000_000) == 1_000_000
     with Store.open(tmp_path) as second:
@@ -78,7 +78,7 @@ def test_boots_only_go_up_even_when_the_clock_goes_back(tmp_path: Path) -> None:
         assert second.next_boot(2_000_000) == 2_000_000
 
 
-def test_records_and_certificates_come_back(tmp_path: Path) -> None:
+def test_records_and_certificates_survive_a_restart(tmp_path: Path) -> None:
     records = [record_of(manifest_of(b"x"), f"n{number}") for number in range(5)]
     with Store.open(tmp_path) as first:
         first.persist(records[0])
@@ -93,8 +93,8 @@ def test_records_and_certificates_come_back(tmp_path: Path) -> None:
         assert second.restored.holdings == ()
 
 
-def test_who_signs_thousands_of_records_for_one_sequence_fills_no_index(tmp_path: Path) -> None:
-    # Each with a smaller hash than the one before, so that the catalog takes them all, one after the other.
+def test_index_keeps_only_two_conflicting_records_per_sequence(tmp_path: Path) -> None:
+    # In descending hash order, so that the catalog would accept each record in turn.
     records = [record_of(manifest_of(content(10, seed)), sequence=3) for seed in range(50)]
     records.sort(key=lambda record: record.hash, reverse=True)
     with Store.open(tmp_path / "data") as store:
@@ -105,8 +105,8 @@ def test_who_signs_thousands_of_records_for_one_sequence_fills_no_index(tmp_path
         assert sorted(store.restored.records, key=lambda record: record.hash) == records[:-3:-1]
 
 
-def test_what_is_opened_while_it_goes_does_not_stay_open(tmp_path: Path, monkeypatch) -> None:
-    # A file that is deleted and open keeps its room on the disk.
+def test_file_dropped_while_being_opened_is_closed(tmp_path: Path, monkeypatch) -> None:
+    # A deleted file keeps its disk space while it is open.
     with Store.open(tmp_path / "data") as store:
         record, _ = receive(store, content(MIB))
         opened = Place.open
@@ -123,9 +123,7 @@ def test_what_is_opened_while_it_goes_does_not_stay_open(tmp_path: Path, monkeyp
         assert len(list(Path("/proc/self/fd").iterdir())) == before
 
 
-def test_a_damaged_index_is_moved_aside_and_replicas_are_proven_again_without_fetching(
-    tmp_path: Path, told: list[str]
-) -> None:
+def test_damaged_index_is_moved_aside_and_replicas_are_reverified(tmp_path: Path, told: list[str]) -> None:
     data = content(3 * MIB + 5)
     with Store.open(tmp_path) as first:
         record, path = receive(first, data)
@@ -167,9 +165,7 @@ def test_snapshots_that_a_lost_index_named_are_moved_aside_and_not_deleted(tmp_p
         assert [left.read_bytes() for left in (second.data / "damaged").iterdir()] == [copy]
 
 
-def test_a_file_of_the_same_length_where_a_replica_belongs_is_moved_aside_still(
-    store: Store, told: list[str]
-) -> None:
+def test_unknown_file_of_the_same_size_is_moved_aside(store: Store, told: list[str]) -> None:
     data = content(2 * MIB + 5)
     _, path = receive(store, data, "a.bin")
     other = path.with_name("b.bin")
@@ -179,7 +175,7 @@ def test_a_file_of_the_same_length_where_a_replica_belongs_is_moved_aside_still(
     assert len(told) == 1 and "was unknown to the index: moved to" in told[0]
 
 
-def test_rubbish_instead_of_an_index_is_moved_aside_too(tmp_path: Path, told: list[str]) -> None:
+def test_index_that_is_not_a_database_is_moved_aside(tmp_path: Path, told: list[str]) -> None:
     Store.open(tmp_path).close()
     (tmp_path / "index.db").write_bytes(b"no database" * 1000)
     with Store.open(tmp_path, on_trouble=told.append):
@@ -191,14 +187,14 @@ def test_rubbish_instead_of_an_index_is_moved_aside_too(tmp_path: Path, told: li
 # --- publishing ------------------------------------------------------------------------------
 
 
-def test_a_users_file_is_served_where_it_lies_and_never_touched(store: Store, tmp_path: Path) -> None:
+def test_source_file_is_served_in_place_and_never_modified(store: Store, tmp_path: Path) -> None:
     path = tmp_path / "net.bin"
     path.write_bytes(content(2 * MIB + 17))
     before = path.stat()
     record = publish(store, path)
     assert read_all(store, record) == content(2 * MIB + 17)
     assert store.path_of(record) == path
-    # All but the time of the last reading.
+    # Everything but the access time is unchanged.
     assert path.stat()[:7] == before[:7] and path.stat().st_ctime_ns == before.st_ctime_ns
     store.drop(record)
     assert path.exists()
@@ -246,7 +242,7 @@ def test_a_file_that_is_renamed_over_is_served_to_the_end(store: Store, tmp_path
         store.read_chunk(record.root, 0)
 
 
-def test_a_file_changed_in_place_is_withdrawn_before_a_wrong_byte_leaves(tmp_path: Path) -> None:
+def test_file_changed_in_place_is_withdrawn_before_serving_bad_data(tmp_path: Path) -> None:
     path, lost = tmp_path / "net.bin", []
     trouble: list[str] = []
     path.write_bytes(content(2 * MIB))
@@ -269,7 +265,7 @@ def test_a_file_changed_in_place_is_withdrawn_before_a_wrong_byte_leaves(tmp_pat
         assert path.stat().st_size == 2 * MIB
 
 
-def test_what_is_no_whole_file_is_refused(store: Store, tmp_path: Path) -> None:
+def test_incomplete_missing_or_special_file_is_refused(store: Store, tmp_path: Path) -> None:
     for name, data in (("empty.pth", b""), ("torn.pth", b"PK\x03\x04" + bytes(1000))):
         (tmp_path / name).write_bytes(data)
         with pytest.raises(ArtifactRefused):
@@ -304,7 +300,7 @@ def test_a_file_that_changes_while_it_is_hashed_is_refused(store: Store, tmp_pat
     assert store.prepare("models", path, "net.bin").read
 
 
-def test_a_users_file_that_changed_while_we_were_away_is_found_out(tmp_path: Path) -> None:
+def test_source_changed_while_the_store_was_closed_is_detected(tmp_path: Path) -> None:
     path = tmp_path / "net.bin"
     path.write_bytes(content(MIB))
     with Store.open(tmp_path / "data") as first:
@@ -353,7 +349,7 @@ def test_a_version_is_visible_only_when_it_is_whole(store: Store) -> None:
 
 
 def test_a_chunk_that_comes_twice_is_written_once(store: Store) -> None:
-    # The second may come while the version is made visible: its times are noted, and looked at by a restart.
+    # A duplicate may arrive during finalise. It must not change the mtime, which a restart checks.
     data = content(2 * MIB)
     manifest = manifest_of(data)
     record = record_of(manifest)
@@ -380,7 +376,7 @@ def test_a_wrong_chunk_is_never_stored(store: Store) -> None:
         store.read_chunk(record.root, 0)
 
 
-def test_an_interrupted_transfer_goes_on_where_it_was(tmp_path: Path) -> None:
+def test_interrupted_transfer_resumes(tmp_path: Path) -> None:
     data = content(5 * MIB)
     manifest = manifest_of(data)
     record = record_of(manifest)
@@ -396,7 +392,7 @@ def test_an_interrupted_transfer_goes_on_where_it_was(tmp_path: Path) -> None:
         assert second.begin_partial(record, manifest) == (0, 0)
 
 
-def test_chunks_that_lie_anywhere_in_the_store_are_not_fetched(store: Store) -> None:
+def test_chunks_stored_in_any_artifact_are_not_fetched(store: Store) -> None:
     old = content(8 * MIB + 100)
     receive(store, old)
     moved = old[4 * MIB : 6 * MIB] + content(MIB, seed=2) + old[3 * MIB :]
@@ -406,7 +402,7 @@ def test_chunks_that_lie_anywhere_in_the_store_are_not_fetched(store: Store) -> 
     assert store.finalise(record).read_bytes() == moved
 
 
-def test_a_chunk_is_found_by_its_hash_also_in_a_file_on_its_way(store: Store) -> None:
+def test_chunk_is_found_by_hash_also_in_a_partial_file(store: Store) -> None:
     whole, half = content(3 * MIB, seed=1), content(2 * MIB + 5, seed=2)
     receive(store, whole)
     manifest = manifest_of(half)
@@ -417,7 +413,7 @@ def test_a_chunk_is_found_by_its_hash_also_in_a_file_on_its_way(store: Store) ->
     assert store.find_chunk(bytes(32)) is None
 
 
-def test_of_a_new_version_only_changed_chunks_and_pages_are_missing(store: Store) -> None:
+def test_new_version_needs_only_changed_chunks_and_pages(store: Store) -> None:
     size = 1500 * 4096
     old = bytearray(content(size))
     receive(store, bytes(old), kind="models", chunk_size=4096)
@@ -433,7 +429,7 @@ def test_of_a_new_version_only_changed_chunks_and_pages_are_missing(store: Store
         store.pages(record.root, [(0, 2)])
 
 
-def test_a_damaged_source_of_copies_gives_no_wrong_chunk(tmp_path: Path) -> None:
+def test_corrupt_local_chunk_is_fetched_instead_of_copied(tmp_path: Path) -> None:
     data = content(4 * MIB)
     with Store.open(tmp_path) as first:
         _, path = receive(first, data)
@@ -445,7 +441,7 @@ def test_a_damaged_source_of_copies_gives_no_wrong_chunk(tmp_path: Path) -> None
         assert second.finalise(record).read_bytes() == data
 
 
-def test_what_was_visible_stays_readable_until_it_is_dropped(store: Store) -> None:
+def test_superseded_version_stays_readable_until_dropped(store: Store) -> None:
     old, _ = receive(store, content(MIB))
     new, path = receive(store, content(MIB, seed=1), sequence=2)
     assert path.read_bytes() == content(MIB, seed=1)
@@ -455,7 +451,7 @@ def test_what_was_visible_stays_readable_until_it_is_dropped(store: Store) -> No
     assert read_all(store, new) == content(MIB, seed=1)
 
 
-def test_a_pinned_predecessor_is_never_dropped_also_not_by_a_restart(tmp_path: Path) -> None:
+def test_pinned_predecessor_survives_drop_and_restart(tmp_path: Path) -> None:
     with Store.open(tmp_path) as first:
         old, _ = receive(first, content(MIB))
         receive(first, content(MIB, seed=1), sequence=2, keep_predecessor=True)
@@ -468,7 +464,7 @@ def test_a_pinned_predecessor_is_never_dropped_also_not_by_a_restart(tmp_path: P
         assert read_all(second, third) == content(MIB, seed=2)
 
 
-def test_keep_lets_a_pinned_predecessor_go_for_good(tmp_path: Path) -> None:
+def test_eviction_deletes_a_pinned_predecessor(tmp_path: Path) -> None:
     with Store.open(tmp_path) as first:
         old, _ = receive(first, content(MIB))
         new, path = receive(first, content(MIB, seed=1), sequence=2, keep_predecessor=True)
@@ -479,8 +475,8 @@ def test_keep_lets_a_pinned_predecessor_go_for_good(tmp_path: Path) -> None:
         assert read_all(second, new) == content(MIB, seed=1)
 
 
-def test_a_content_that_was_kept_and_is_the_newest_again_has_the_visible_name(tmp_path: Path) -> None:
-    # A database that was lost, and is published again as it was.
+def test_pinned_content_published_again_gets_the_visible_name(tmp_path: Path) -> None:
+    # For example, a database that was lost and is then published again with its old content.
     whole, fewer = content(2 * MIB, seed=1), content(MIB, seed=2)
     with Store.open(tmp_path / "data") as store:
         _, path = receive(store, whole)
@@ -503,7 +499,7 @@ def test_an_older_version_that_took_longer_does_not_replace_a_newer_one(store: S
     assert kept == path.with_name("net.bin@1") and read_all(store, old) == content(MIB, seed=1)
 
 
-def test_what_is_not_what_its_kind_demands_stays_invisible(store: Store) -> None:
+def test_content_invalid_for_its_kind_stays_invisible(store: Store) -> None:
     with pytest.raises(ArtifactRefused, match="SQLite"):
         receive(store, content(65536), "games.db", kind="games", chunk_size=65536)
     assert not (store.data / "replicas/games/alice/games.db").exists()
@@ -518,7 +514,7 @@ def test_an_empty_npz_is_rejected_and_an_empty_transfer_has_no_chunks(store: Sto
         store.finalise(record)
 
 
-def test_something_unknown_in_the_way_is_moved_aside_not_overwritten(store: Store, told: list[str]) -> None:
+def test_unknown_file_at_the_replica_path_is_moved_aside(store: Store, told: list[str]) -> None:
     path = store.data / "replicas/models/alice/net.bin"
     path.parent.mkdir(parents=True)
     path.write_bytes(b"somebody put this here")
@@ -531,7 +527,7 @@ def test_something_unknown_in_the_way_is_moved_aside_not_overwritten(store: Stor
 # --- space ------------------------------------------------------------------------------------------
 
 
-def test_promised_space_is_not_promised_twice(tmp_path: Path) -> None:
+def test_space_is_not_reserved_twice(tmp_path: Path) -> None:
     free = os.statvfs(tmp_path).f_bavail * os.statvfs(tmp_path).f_frsize
     with Store.open(tmp_path / "data", min_free_bytes=free - 900 * MIB) as store:
         first = record_of(manifest_of(content(MIB)), "a", size=400 * MIB)
@@ -543,7 +539,7 @@ def test_promised_space_is_not_promised_twice(tmp_path: Path) -> None:
         store.reserve(second)
 
 
-def test_the_floor_of_free_space_is_kept(tmp_path: Path) -> None:
+def test_min_free_bytes_is_enforced(tmp_path: Path) -> None:
     with Store.open(tmp_path, min_free_bytes=2**60) as store, pytest.raises(NoRoom):
         store.reserve(record_of(manifest_of(b"x")))
 
@@ -569,7 +565,7 @@ def test_a_damaged_replica_is_found_when_it_is_read_and_repaired_from_its_good_c
         assert len(list((tmp_path / "damaged").iterdir())) == 1
 
 
-def test_a_damaged_manifest_is_told_and_takes_no_good_file_for_a_damaged_one(tmp_path: Path) -> None:
+def test_damaged_manifest_is_reported_without_blaming_the_file(tmp_path: Path) -> None:
     with Store.open(tmp_path) as first:
         record, path = receive(first, content(3 * MIB))
         first._index.ask(lambda database: database.execute("UPDATE pages SET data = zeroblob(length(data))"))
@@ -580,7 +576,7 @@ def test_a_damaged_manifest_is_told_and_takes_no_good_file_for_a_damaged_one(tmp
         assert path.read_bytes() == content(3 * MIB) and not list((tmp_path / "damaged").iterdir())
 
 
-def test_a_round_of_scrubbing_passes_over_what_went_meanwhile(store: Store) -> None:
+def test_scrub_skips_replicas_dropped_during_the_round(store: Store) -> None:
     records = [receive(store, content(2 * MIB, seed=seed), f"{seed}.bin")[0] for seed in range(4)]
     store.scrub_next(MIB)
     for record in records[:3]:
@@ -591,7 +587,7 @@ def test_a_round_of_scrubbing_passes_over_what_went_meanwhile(store: Store) -> N
     assert read + scrubbed.length <= 2 * MIB
 
 
-def test_a_slow_scrub_finds_what_nobody_reads(store: Store) -> None:
+def test_scrub_finds_damage_in_unread_replicas(store: Store) -> None:
     _, good = receive(store, content(3 * MIB))
     _, bad = receive(store, content(3 * MIB, seed=1), "bad.bin")
     flip(bad, 2 * MIB + 9)
@@ -614,7 +610,7 @@ def test_a_replica_that_vanished_is_no_longer_held(tmp_path: Path) -> None:
         assert second.restored.holdings == () and len(second.restored.records) == 1
 
 
-def test_the_scrubber_says_of_a_replica_removed_by_hand_that_it_is_gone(store: Store) -> None:
+def test_scrubber_reports_a_deleted_replica(store: Store) -> None:
     _, path = receive(store, content(MIB))
     store._holdings.files.close()
     path.unlink()
@@ -662,7 +658,7 @@ def test_a_path_that_the_index_cannot_keep_is_refused_in_one_printable_line(
     assert str(refused.value).isprintable()
 
 
-def test_the_disk_is_given_chunks_before_a_sync_is_due(store, monkeypatch) -> None:
+def test_writeback_starts_before_a_sync_is_due(store, monkeypatch) -> None:
     begun = Event()
     monkeypatch.setattr(partial, "begin_to_write", lambda fd: begun.set())
     monkeypatch.setattr(partial.Partial, "due", lambda self, now: False)

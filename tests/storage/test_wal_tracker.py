@@ -1,4 +1,4 @@
-"""Of a database that is written in every way SQLite has, no changed page is missed."""
+"""The WAL tracker misses no changed page, however SQLite writes the database."""
 
 import random
 import sqlite3
@@ -9,7 +9,7 @@ from ringgossip.storage.snapshots.changes import WalTracker
 
 
 class Writer:
-    """A program that writes a database, and now and then does what few programs do."""
+    """Writes a database, with occasional rare operations such as VACUUM or a journal mode change."""
 
     def __init__(self, path: Path, rng: random.Random, page_size: int) -> None:
         self.path, self.rng = path, rng
@@ -52,7 +52,7 @@ class Writer:
                     f"PRAGMA wal_checkpoint({self.rng.choice(('FULL', 'RESTART', 'TRUNCATE'))})"
                 )
             case 2:
-                # Also one that ends with a frame.
+                # The last limit falls exactly on a frame boundary.
                 page_size = self.database.execute("PRAGMA page_size").fetchone()[0]
                 limit = self.rng.choice((-1, 0, 10_000, 32 + 9 * (24 + page_size)))
                 self.database.execute(f"PRAGMA journal_size_limit={limit}")
@@ -81,7 +81,8 @@ class Writer:
 
     def pages(self, page_size: int) -> list[bytes]:
         image = self.database.serialize()
-        # Bytes that SQLite counts up at a checkpoint: a snapshot always takes the first page anew.
+        # Ignore the first page: SQLite updates counters in it at a checkpoint, and a snapshot always rereads
+        # it.
         return [
             bytes(page_size),
             *(image[at : at + page_size] for at in range(page_size, len(image), page_size)),
@@ -89,7 +90,7 @@ class Writer:
 
 
 def follow(path: Path, seed: int) -> int:
-    """Return how often it was known what had changed."""
+    """Run a random writer; return in how many rounds the tracker knew which pages changed."""
     rng = random.Random(seed)
     page_size = rng.choice((512, 1024, 4096))
     writer = Writer(path, rng, page_size)
