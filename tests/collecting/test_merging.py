@@ -1,4 +1,4 @@
-"""Many databases become one: each finished game once and whole, whatever its schema, after any crash."""
+"""Merging databases: each finished game appears once and complete, for any schema, after any crash."""
 
 import json
 import shutil
@@ -27,7 +27,7 @@ def source(selfplay: Selfplay, origin: str = "node-1", version: int | None = Non
 
 
 def collect(folder: Path, *sources: Source, compare: bool = False) -> None:
-    """Do what is due, as after a start."""
+    """Run all merges that are due, as after a start."""
     with Merger(folder, batch=3) as merger:
         merger.look_after_files()
         for each, following in zip_longest(sources, sources[1:]):
@@ -44,7 +44,7 @@ def ask(folder: Path, query: str, *given: Any, name: str = "hex8_2p") -> list[An
 
 
 def games(folder: Path, name: str = "hex8_2p") -> dict[str, list[Any]]:
-    """Return the moves of each collected game, as far as they say which game it is."""
+    """Return each collected game's moves, without the fields that do not identify the game."""
     found: dict[str, list[Any]] = {}
     rows = ask(
         folder,
@@ -57,7 +57,7 @@ def games(folder: Path, name: str = "hex8_2p") -> dict[str, list[Any]]:
     return found
 
 
-def test_finished_games_of_two_nodes_come_together(tmp_path: Path) -> None:
+def test_finished_games_of_two_nodes_are_merged(tmp_path: Path) -> None:
     one, two = Selfplay(tmp_path / "1.db", version=4), Selfplay(tmp_path / "2.db")
     for number in range(10):
         one.play(f"a{number}", number)
@@ -97,7 +97,7 @@ def test_every_column_and_child_table_of_any_schema_is_carried(tmp_path: Path, n
     )
 
 
-def test_what_is_not_whole_is_left_out_with_its_reason_until_it_is(tmp_path: Path) -> None:
+def test_incomplete_games_are_skipped_with_a_reason_until_complete(tmp_path: Path) -> None:
     node = Selfplay(tmp_path / "1.db")
     node.play("whole", 1)
     node.play("being played", 2, game_status="active", total_moves=0)
@@ -139,7 +139,7 @@ def test_one_file_with_several_boards_is_split_and_aliases_are_one_board(tmp_pat
     assert boards == [("hexagonal",)]
 
 
-def test_one_game_under_two_ids_is_stored_once_and_two_games_under_one_id_are_both_kept(
+def test_duplicates_are_merged_and_id_collisions_are_renamed(
     tmp_path: Path,
 ) -> None:
     one, two = Selfplay(tmp_path / "1.db"), Selfplay(tmp_path / "2.db")
@@ -213,7 +213,7 @@ def test_a_richer_copy_fills_in_and_the_first_node_stays_the_owner(tmp_path: Pat
     ]
 
 
-def test_a_source_that_was_to_follow_and_is_gone_holds_nothing_up(tmp_path: Path) -> None:
+def test_deleted_prefetched_source_does_not_block_others(tmp_path: Path) -> None:
     nodes = [Selfplay(tmp_path / f"{number}.db") for number in range(3)]
     for number, node in enumerate(nodes):
         node.play(f"g{number}", number)
@@ -225,7 +225,7 @@ def test_a_source_that_was_to_follow_and_is_gone_holds_nothing_up(tmp_path: Path
         with pytest.raises(OSError, match=r"1\.db"):
             list(merger.merge(gone, last))
         assert sum(merger.merge(last, first)) == 1
-        # Another version came before it was its turn.
+        # A newer version arrived before the prefetched one was merged.
         nodes[0].play("later", 9)
         assert sum(merger.merge(source(nodes[0], "node-0"))) == 1
         merger.let_go()
@@ -237,7 +237,7 @@ def is_open(path: Path) -> bool:
 
 
 def version_of(node: Selfplay, number: int) -> Source:
-    """Each version in a file of its own, as snapshots are."""
+    """Copy the database to a new file for this version, like a snapshot."""
     return Source("node-1", "selfplay.db", number, shutil.copy(node.path, node.path.with_stem(f"v{number}")))
 
 
@@ -295,7 +295,7 @@ def test_a_database_that_was_deleted_is_built_again(tmp_path: Path) -> None:
         assert merger.is_due(known)
         list(merger.merge(known))
     assert set(games(folder)) == {"a"}
-    # Whoever read up to the first number misses nothing.
+    # Sequences continue, so a reader whose cursor is at 1 misses nothing.
     assert ask(folder, "SELECT sequence FROM collected_games") == [(2,)]
     shutil.copy(folder / "hex8_2p.db", tmp_path / "backup.db")
     node.play("b", 2)
@@ -309,7 +309,7 @@ def test_a_database_that_was_deleted_is_built_again(tmp_path: Path) -> None:
     assert (folder / "hex8_2p.db.damaged").exists()
 
 
-def test_rowids_that_are_used_again_hide_no_game(tmp_path: Path) -> None:
+def test_reused_rowids_hide_no_game(tmp_path: Path) -> None:
     node = Selfplay(tmp_path / "1.db")
     for number in range(8):
         node.play(f"g{number}", number)
@@ -322,8 +322,8 @@ def test_rowids_that_are_used_again_hide_no_game(tmp_path: Path) -> None:
     assert set(games(folder)) == {*(f"g{number}" for number in range(8)), "h6", "h7"}
 
 
-def test_two_games_that_their_origin_makes_one_are_one(tmp_path: Path) -> None:
-    """A copy of the corrected game came here before the correction itself did."""
+def test_game_corrected_into_a_duplicate_is_merged(tmp_path: Path) -> None:
+    """A copy of the corrected game arrives from another node before the origin's correction."""
     author, importer = Selfplay(tmp_path / "1.db"), Selfplay(tmp_path / "2.db")
     author.play("game", 1)
     importer.play("game", 2)
@@ -347,7 +347,7 @@ def test_two_games_that_their_origin_makes_one_are_one(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_what_holds_no_games_is_named(tmp_path: Path, made: str, reason: str) -> None:
+def test_database_without_games_is_refused_with_a_reason(tmp_path: Path, made: str, reason: str) -> None:
     with closing(sqlite3.connect(tmp_path / "1.db")) as database:
         database.execute(made)
     with Merger(tmp_path / "collected") as merger:
@@ -357,15 +357,15 @@ def test_what_holds_no_games_is_named(tmp_path: Path, made: str, reason: str) ->
     assert reason in found
 
 
-# --- whatever happens ------------------------------------------------------------------------
+# --- crashes and random histories -----------------------------------------------------------------
 
 
 class Crash(Exception):
-    """The process ends here."""
+    """Simulates the death of the process."""
 
 
 def crashing(monkeypatch: pytest.MonkeyPatch, after: int) -> None:
-    """End the process at the `after`th step between two transactions."""
+    """Raise `Crash` after `after` steps, between two transactions."""
     left = iter(range(after))
 
     def dies(method: Callable[..., Any]) -> Callable[..., Any]:
@@ -400,7 +400,7 @@ steps = st.one_of(
     schemas=st.lists(st.integers(1, NEWEST), min_size=NODES, max_size=NODES),
     happens=st.integers(1, 25).flatmap(lambda size: st.lists(steps, min_size=size, max_size=size)),
 )
-def test_whatever_happens_each_finished_game_is_there_once_and_whole(
+def test_random_history_collects_each_finished_game_once(
     tmp_path_factory: pytest.TempPathFactory, schemas: list[int], happens: list[tuple[Any, ...]]
 ) -> None:
     folder = tmp_path_factory.mktemp("games")
@@ -421,7 +421,7 @@ def test_whatever_happens_each_finished_game_is_there_once_and_whole(
             continue
         node = nodes[how[0]]
         if what in ("play", "begin"):
-            # A node never gives an id twice.
+            # A node never reuses an id.
             if (how[0], f"g{how[1]}") not in played:
                 played.add((how[0], f"g{how[1]}"))
                 unfinished = {"game_status": "active", "total_moves": 0} if what == "begin" else {}
@@ -455,7 +455,7 @@ def test_whatever_happens_each_finished_game_is_there_once_and_whole(
     for game, origin in (
         ask(folder / "collected", "SELECT game_id, origin FROM collected_games") if found else ()
     ):
-        # What its origin says of it, also lately, is what stands here.
+        # The collected row matches the origin's latest values.
         [(theirs,)] = ask(folder / "collected", "SELECT winner FROM games WHERE game_id = ?", game)
         seen = "SELECT source_id FROM collected_copies JOIN collected_origins USING(source) "
         ids = ask(folder / "collected", f"{seen} WHERE game_id = ? AND origin = ?", game, origin)
@@ -473,7 +473,7 @@ changes = st.one_of(
 
 
 @given(happens=st.integers(1, 16).flatmap(lambda size: st.lists(changes, min_size=size, max_size=size)))
-def test_games_that_their_nodes_change_stay_each_once_and_as_their_node_has_them(
+def test_changed_games_stay_unique_and_match_their_origin(
     tmp_path_factory: pytest.TempPathFactory, happens: list[tuple[Any, ...]]
 ) -> None:
     folder = tmp_path_factory.mktemp("games")
@@ -484,7 +484,7 @@ def test_games_that_their_nodes_change_stay_each_once_and_as_their_node_has_them
 
     for what, *how in happens:
         if what == "play":
-            nodes[how[0]].play(f"g{how[1]}", how[2])  # Perhaps in place of what it had under this id.
+            nodes[how[0]].play(f"g{how[1]}", how[2])  # May replace an earlier game with this id.
             continue
         with pytest.MonkeyPatch.context() as patched:
             crashing(patched, how[0])
@@ -542,7 +542,7 @@ def test_other_tables_are_collected_from_their_root(tmp_path: Path) -> None:
         "GROUP BY 1 ORDER BY 1",
         name="episodes_cart",
     )
-    # The second episode of both is the same one; the first is not.
+    # Episode 2 is identical in both sources; episode 1 is not.
     assert rows == [(1, "left,end"), (2, "up,end"), ("1~node-1", "right,end")]
     tables = {row[0] for row in ask(folder, "SELECT name FROM sqlite_master", name="episodes_cart")}
     assert "runs" not in tables
@@ -589,7 +589,7 @@ def play_nested(path: Path, episodes: dict[int, str], frame: str = "") -> None:
             database.execute("INSERT INTO episodes VALUES(?, 'cart', ?)", (episode, last))
 
 
-def test_rows_below_other_rows_come_along_and_are_replaced_with_their_root(tmp_path: Path) -> None:
+def test_nested_child_rows_are_collected_and_replaced_with_their_root(tmp_path: Path) -> None:
     folder, one, two = tmp_path / "collected", tmp_path / "1.db", tmp_path / "2.db"
     play_nested(one, {1: "ab", 2: "c"})
     play_nested(two, {7: "xyz", 2: "c", 1: "de"})
@@ -619,7 +619,7 @@ def test_rows_below_other_rows_come_along_and_are_replaced_with_their_root(tmp_p
     assert ask(folder, "SELECT name FROM sqlite_master WHERE name = 'words'", name="episodes_cart") == []
 
 
-def test_tables_below_the_moves_of_games_come_along(tmp_path: Path) -> None:
+def test_child_tables_of_game_moves_are_collected(tmp_path: Path) -> None:
     node = Selfplay(tmp_path / "1.db")
     node.ask(
         "CREATE TABLE move_notes(id INTEGER PRIMARY KEY, game TEXT, at INTEGER, note TEXT, "
@@ -640,7 +640,7 @@ def test_tables_below_the_moves_of_games_come_along(tmp_path: Path) -> None:
 
 
 def test_rows_are_found_without_a_scan_for_each_batch(tmp_path: Path) -> None:
-    """People seldom index the columns that refer to other tables."""
+    """Users seldom index their foreign key columns."""
     play_nested(tmp_path / "1.db", {1: "ab"})
     with closing(sqlite3.connect(tmp_path / "1.db")) as database:
         shape = read_shape(database, "episodes")
@@ -650,5 +650,5 @@ def test_rows_are_found_without_a_scan_for_each_batch(tmp_path: Path) -> None:
         for table in shape.tables():
             steps = database.execute(f"EXPLAIN QUERY PLAN SELECT * FROM {shape.rows(table, 'main')}")
             first, *others = [step[3] for step in steps]
-            assert "SCAN" in first and others  # of the games that are wanted
+            assert "SCAN" in first and others  # only the wanted games are scanned
             assert all("SEARCH" in step and "AUTOMATIC" not in step for step in others), others

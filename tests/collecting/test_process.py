@@ -13,7 +13,7 @@ from ringgossip.collecting.target import Source
 from ringgossip.processes import command
 
 
-def test_it_ends_in_silence_when_its_peer_was_killed(tmp_path):
+def test_process_exits_silently_when_its_peer_is_killed(tmp_path):
     pipe = subprocess.PIPE
     arguments = command("ringgossip.collecting.process")
     with subprocess.Popen(arguments, stdin=pipe, stdout=pipe, stderr=pipe, cwd="/") as process:
@@ -25,7 +25,7 @@ def test_it_ends_in_silence_when_its_peer_was_killed(tmp_path):
         assert process.stderr.read() == b""
 
 
-def test_it_leaves_a_version_when_it_is_told_of_a_newer_one(tmp_path, monkeypatch):
+def test_process_switches_to_a_newer_version(tmp_path, monkeypatch):
     node = Selfplay(tmp_path / "games.db")
     for number in range(6):
         node.play(f"g{number}", number)
@@ -33,7 +33,7 @@ def test_it_leaves_a_version_when_it_is_told_of_a_newer_one(tmp_path, monkeypatc
     orders = _Orders(sources={old.key: old})
     settings = {"min_free_bytes": 0, "games_at_once": 2, "tables": []}
     collecting = Collecting(tmp_path / "collected", settings, orders)
-    # It reports after each batch; by then the newer version has come.
+    # The newer version arrives during the report that follows the first batch.
     monkeypatch.setattr(collecting, "_tell", lambda behind: orders.sources.update({new.key: new}))
     with collecting._mergers[0] as merger:
         collecting._merge_all()
@@ -42,7 +42,7 @@ def test_it_leaves_a_version_when_it_is_told_of_a_newer_one(tmp_path, monkeypatc
         assert not merger.is_due(new)
 
 
-def test_beside_a_clone_that_is_named_like_the_package_the_package_is_found(tmp_path):
+def test_package_is_found_beside_a_folder_with_the_same_name(tmp_path):
     (tmp_path / "ringgossip").mkdir()
     program = "from ringgossip.processes import command; print(command('json')[4])"
     told = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True)

@@ -1,4 +1,4 @@
-"""What programs read collected databases with: from the first moment on, and while they grow."""
+"""The reader API for collected databases, before they exist and while they grow."""
 
 from pathlib import Path
 
@@ -12,7 +12,7 @@ from ringgossip.embedded import requests
 from ringgossip.errors import OperationFailed, UsageError
 
 
-def test_a_database_that_is_still_to_come_is_empty(tmp_path: Path) -> None:
+def test_missing_database_reads_as_empty(tmp_path: Path) -> None:
     collected = pick({"enabled": True, "folder": str(tmp_path)}, "hex", 2)
     assert collected.path == tmp_path / "hexagonal_2p.db"
     assert (collected.games, collected.sequence, dict(collected.origins)) == (0, 0, {})
@@ -40,7 +40,7 @@ def test_since_follows_a_growing_database_in_order(tmp_path: Path) -> None:
     assert collected.sequence == done
 
 
-def test_who_asks_in_vain_is_told_what_to_do(tmp_path: Path) -> None:
+def test_errors_say_what_to_do(tmp_path: Path) -> None:
     for told in (None, {"enabled": False}):
         with pytest.raises(OperationFailed, match="collect: true"):
             pick(told, "hex8", 2)
@@ -51,7 +51,7 @@ def test_who_asks_in_vain_is_told_what_to_do(tmp_path: Path) -> None:
         Collected(tmp_path / "hex8_2p.db").games  # noqa: B018
 
 
-def test_an_embedded_peer_gives_the_same(tmp_path: Path) -> None:
+def test_embedded_peer_returns_the_same_paths(tmp_path: Path) -> None:
     status = {"collected": {"enabled": True, "folder": str(tmp_path)}}
     found = requests.collected("hex8", num_players=3).read(status, [])
     assert found.path == tmp_path / "hex8_3p.db"

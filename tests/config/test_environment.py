@@ -1,4 +1,4 @@
-"""How little must a container be told, and does the manual list all that it may be?"""
+"""Configuration from environment variables alone, and the manual's list of those variables."""
 
 import shutil
 from pathlib import Path
@@ -28,7 +28,7 @@ def test_credentials_and_seeds_are_enough(nodes: Any) -> None:
     ]
 
 
-def test_the_usual_folder_of_credentials_need_not_be_named(
+def test_default_credentials_folder_is_used(
     nodes: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr("ringgossip.config.loading.USUAL_CREDENTIALS", nodes.bob)
@@ -37,7 +37,7 @@ def test_the_usual_folder_of_credentials_need_not_be_named(
     assert config.origin("credentials") == "default"
 
 
-def test_a_node_yaml_beside_the_usual_credentials_is_asked_for(
+def test_node_yaml_beside_default_credentials_requires_config_flag(
     monkeypatch: pytest.MonkeyPatch, nodes: Any, tmp_path: Path
 ) -> None:
     shutil.copytree(nodes.bob, tmp_path / "etc")
@@ -47,17 +47,17 @@ def test_a_node_yaml_beside_the_usual_credentials_is_asked_for(
         load_config(None, {})
 
 
-def test_what_is_said_wins_over_what_the_certificate_says(nodes: Any) -> None:
+def test_explicit_node_name_overrides_the_certificate(nodes: Any) -> None:
     config = load_config(None, {"RINGGOSSIP_CREDENTIALS": str(nodes.alice), "RINGGOSSIP_NODE": "carol"})
     assert (config.node, config.origin("node")) == ("carol", "environment RINGGOSSIP_NODE")
 
 
-def test_without_credentials_everything_is_asked_for(tmp_path: Path) -> None:
+def test_without_credentials_all_required_variables_are_named(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="set RINGGOSSIP_CLUSTER, RINGGOSSIP_NODE, RINGGOSSIP_DATA"):
         load_config(None, {"RINGGOSSIP_CREDENTIALS": str(tmp_path)})
 
 
-def test_a_rented_container_tells_others_its_mapped_address(nodes: Any) -> None:
+def test_rented_container_advertises_its_mapped_address(nodes: Any) -> None:
     said = {"RINGGOSSIP_CREDENTIALS": str(nodes.alice), **VAST}
     config = load_config(None, said)
     assert config.advertise == (Address("203.0.113.7", 40123),)

@@ -1,4 +1,4 @@
-"""Does every mistake in a file give one line that says where it is and what to do?"""
+"""Each mistake in a configuration file gives one line with its position and what to do."""
 
 from pathlib import Path
 
@@ -14,7 +14,7 @@ GOOD = "cluster: ringrift\nnode: gpu-1\ndata: /d\ncredentials: /c\n"
 
 
 def complaints(tmp_path: Path, text: str | bytes, **environment: str) -> list[str]:
-    """Return the lines of the refusal, each without the folder in front."""
+    """Return the lines of the `ConfigError`, without the folder prefix."""
     path = tmp_path / "node.yaml"
     path.write_bytes(text.encode() if isinstance(text, str) else text)
     with pytest.raises(ConfigError) as refusal:
@@ -144,7 +144,7 @@ def test_a_mistake_is_named_with_its_line_and_column(tmp_path: Path, text: str, 
     assert complaints(tmp_path, GOOD + text) == [f"node.yaml:{complaint}"]
 
 
-def test_a_number_where_a_word_belongs_is_no_word(tmp_path: Path) -> None:
+def test_number_is_refused_where_text_is_required(tmp_path: Path) -> None:
     text = GOOD.replace("gpu-1", "12345")
     assert complaints(tmp_path, text) == ["node.yaml:2:7: node: must be text, not 12345; put it in quotes"]
 
@@ -154,7 +154,7 @@ def test_a_name_that_would_leave_the_store_is_refused(tmp_path: Path) -> None:
     assert line.startswith("node.yaml:2:7: node: '../gpu' is not a node name")
 
 
-def test_every_mistake_is_told_at_once_in_the_order_of_the_file(tmp_path: Path) -> None:
+def test_all_mistakes_are_reported_in_file_order(tmp_path: Path) -> None:
     lines = complaints(tmp_path, "nod: a\nrole: x\nrole: y\nwant: [z]\n", RINGGOSSIP_COPIES="many")
     assert [line.split(": ")[1] for line in lines] == [
         "cluster",
@@ -192,7 +192,7 @@ def test_every_mistake_is_told_at_once_in_the_order_of_the_file(tmp_path: Path) 
         ("a: &a [*a]", "node.yaml:1:4: is nested too deeply"),
     ],
 )
-def test_what_is_no_configuration_is_one_line(tmp_path: Path, text: str | bytes, complaint: str) -> None:
+def test_unparsable_file_gives_one_line(tmp_path: Path, text: str | bytes, complaint: str) -> None:
     [line] = complaints(tmp_path, text)
     assert line.startswith(complaint)
 
@@ -223,7 +223,7 @@ def test_what_is_no_configuration_is_one_line(tmp_path: Path, text: str | bytes,
         ),
     ],
 )
-def test_broken_yaml_is_told_with_what_to_do(tmp_path: Path, text: str, place: str, advice: str) -> None:
+def test_yaml_syntax_error_says_what_to_do(tmp_path: Path, text: str, place: str, advice: str) -> None:
     assert complaints(tmp_path, GOOD + text) == [f"node.yaml:{place}: is not valid YAML: {advice}"]
 
 
@@ -249,9 +249,7 @@ def test_yaml_does_not_guess_dates_octals_or_base_sixty(
 @example("cluster: !!binary xx")
 @example('data: "\\0"\ncredentials: ~nobody-here/x')
 @example("seeds: [[a]]\nwant: [[games]]\nmemory: {in_flight_bytes: .inf}\npatience: 99999999999999999999999")
-def test_no_text_whatever_gets_anything_but_a_clear_refusal(
-    tmp_path_factory: pytest.TempPathFactory, text: str
-) -> None:
+def test_arbitrary_text_raises_only_config_error(tmp_path_factory: pytest.TempPathFactory, text: str) -> None:
     path = tmp_path_factory.mktemp("any") / "node.yaml"
     path.write_text(text, encoding="utf-8", errors="replace")
     with pytest.raises(ConfigError) as refusal:

@@ -1,4 +1,4 @@
-"""Is the users' cluster file read as it is: every key, with its line, and nothing guessed?"""
+"""Reading an existing cluster file (`distributed_hosts.yaml`): every key, with its line number."""
 
 from pathlib import Path
 
@@ -19,7 +19,7 @@ from ringgossip.identity import Address
 from ringgossip.kinds import KINDS
 from ringgossip.strategies import strategy_words
 
-# The example of the reference, word for word.
+# A typical cluster file.
 REFERENCE = """\
 auto_sync:
   enabled: true
@@ -48,7 +48,7 @@ def notices(rules: ClusterRules) -> list[str]:
     return [str(notice) for notice in rules.notices]
 
 
-def test_the_example_of_the_reference_is_read(tmp_path: Path) -> None:
+def test_example_file_is_read(tmp_path: Path) -> None:
     rules = read(tmp_path, REFERENCE)
     assert (rules.interval_seconds, rules.gossip_interval_seconds) == (60, 15)
     assert rules.bandwidth_overrides == (("runpod-*", 100e6), ("nebius-*", 100e6))
@@ -68,7 +68,7 @@ def test_capital_letters_do_not_matter(tmp_path: Path) -> None:
     assert (rules.strategy, host.role, host.state, notices(rules)) == ("auto", "training", "ready", [])
 
 
-def test_what_an_empty_section_leaves_open_is_the_default_of_the_notes(tmp_path: Path) -> None:
+def test_omitted_keys_get_their_defaults(tmp_path: Path) -> None:
     rules = read(tmp_path, "hosts:\n")
     assert (rules.enabled, rules.strategy, rules.max_concurrent_syncs) == (True, "auto", 12)
     assert (rules.interval_seconds, rules.gossip_interval_seconds, rules.bandwidth_limit) == (60, 15, 100e6)
@@ -107,12 +107,12 @@ def test_every_key_that_is_in_use_is_known() -> None:
         ("proxy", "proxy"),
     ],
 )
-def test_roles_are_ours_afterwards(tmp_path: Path, word: str, role: str) -> None:
+def test_host_roles_map_to_node_roles(tmp_path: Path, word: str, role: str) -> None:
     rules = read(tmp_path, f"hosts:\n  a: {{role: {word}}}\n")
     assert (rules.hosts["a"].role, rules.notices) == (role, ())
 
 
-def test_a_host_says_where_it_is_and_how_it_can_be_used(tmp_path: Path) -> None:
+def test_host_entry_gives_addresses_and_capabilities(tmp_path: Path) -> None:
     text = (
         "hosts:\n"
         "  gpu-1: {tailscale_ip: 100.64.0.1, ssh_host: root@box.example, bandwidth_mbps: 25, "
@@ -145,7 +145,7 @@ def test_a_host_may_have_a_proxy_into_its_private_network(tmp_path: Path, keys: 
     assert read(tmp_path, f"hosts: {{a: {{{keys}}}}}").hosts["a"].proxy_port == port
 
 
-def test_an_excluded_host_takes_only_what_its_entry_lets_through(tmp_path: Path) -> None:
+def test_excluded_host_receives_only_the_allowed_kinds(tmp_path: Path) -> None:
     text = (
         "auto_sync: {exclude_hosts: [c]}\n"
         "sync_routing:\n"
@@ -158,7 +158,7 @@ def test_an_excluded_host_takes_only_what_its_entry_lets_through(tmp_path: Path)
     assert read(tmp_path, text).excluded == {
         "a": tuple(KINDS),
         "b": tuple(kind for kind in KINDS if kind != "models"),
-        "c": tuple(KINDS),  # "never" wins
+        "c": tuple(KINDS),  # `exclude_hosts` takes precedence
     }
 
 
@@ -189,7 +189,7 @@ def test_hosts_share_a_disk_if_provider_type_and_paths_say_so(tmp_path: Path) ->
     assert groups["lambda-4"] is None
 
 
-def test_no_disk_is_shared_where_the_file_does_not_skip_shared_disks(tmp_path: Path) -> None:
+def test_skip_nfs_sync_false_disables_storage_groups(tmp_path: Path) -> None:
     rules = read(tmp_path, NFS + "auto_sync: {skip_nfs_sync: false}\n")
     assert rules.storage_group("lambda-1") is None
 
@@ -234,11 +234,11 @@ def test_no_disk_is_shared_where_the_file_does_not_skip_shared_disks(tmp_path: P
         ),
     ],
 )
-def test_what_means_nothing_here_is_a_notice_and_no_error(tmp_path: Path, text: str, notice: str) -> None:
+def test_unknown_key_or_value_is_a_notice_not_an_error(tmp_path: Path, text: str, notice: str) -> None:
     assert notice in notices(read(tmp_path, f"# users' file\n{text}\n"))
 
 
-def test_a_host_whose_name_no_node_can_have_is_left_out(tmp_path: Path) -> None:
+def test_host_with_an_invalid_node_name_is_skipped(tmp_path: Path) -> None:
     rules = read(tmp_path, "auto_sync: {exclude_hosts: ['../a']}\nhosts: {'../a': {}, b: {}}\n")
     assert (list(rules.hosts), rules.excluded) == (["b"], {})
     assert any("left out: '../a' is not a node name" in notice for notice in notices(rules))
@@ -267,15 +267,13 @@ def test_a_host_whose_name_no_node_can_have_is_left_out(tmp_path: Path) -> None:
          "1:15: sync_routing: resumes at 60 % but stops above 50 %: nothing could resume"),
     ],
 )  # fmt: skip
-def test_a_value_that_makes_no_sense_is_named_with_its_place(
-    tmp_path: Path, text: str, complaint: str
-) -> None:
+def test_invalid_value_is_reported_with_its_position(tmp_path: Path, text: str, complaint: str) -> None:
     with pytest.raises(ConfigError) as refusal:
         read(tmp_path, text)
     assert str(refusal.value) == f"{tmp_path}/hosts.yaml:{complaint}"
 
 
-def test_all_that_makes_no_sense_is_told_at_once(tmp_path: Path) -> None:
+def test_all_invalid_values_are_reported_at_once(tmp_path: Path) -> None:
     with pytest.raises(ConfigError) as refusal:
         read(tmp_path, "auto_sync: {enabled: 1, strategy: x}\nhosts: {a: {role: 7}}\n")
     assert len(str(refusal.value).splitlines()) == 3
@@ -287,5 +285,5 @@ def test_all_that_makes_no_sense_is_told_at_once(tmp_path: Path) -> None:
      ({"cluster": "c", "consolidation": {}}, False),
      (None, False), ([], False)],
 )  # fmt: skip
-def test_a_cluster_file_is_told_from_a_node_yaml(value: object, is_one: bool) -> None:
+def test_cluster_file_is_distinguished_from_node_yaml(value: object, is_one: bool) -> None:
     assert is_hosts_file(value) is is_one

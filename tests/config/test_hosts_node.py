@@ -1,4 +1,4 @@
-"""Does one host of the users' file become the node.yaml that it means, and does running from either agree?"""
+"""Converting a host of a cluster file to a node.yaml; both files give the same configuration."""
 
 from pathlib import Path
 from typing import Any
@@ -50,7 +50,7 @@ NODES = ["runpod-h100", "vast-thin-1", "mac-1", "mac-2", "lambda-1", "lambda-2",
 def run_from(
     tmp_path: Path, node: str, text: str = CLUSTER, environment: dict[str, str] | None = None
 ) -> PeerConfig:
-    """Load the users' file unchanged, as `peer --config distributed_hosts.yaml --node NODE` does."""
+    """Load the cluster file directly, as `peer --config distributed_hosts.yaml --node NODE` does."""
     path = tmp_path / "distributed_hosts.yaml"
     path.write_text(text)
     around = {"RINGGOSSIP_CLUSTER": "ringrift"} | (environment or {})
@@ -64,7 +64,7 @@ def imported(tmp_path: Path, node: str, text: str = CLUSTER) -> str:
 
 
 @pytest.mark.parametrize("node", NODES)
-def test_what_is_printed_is_what_runs(tmp_path: Path, node: str) -> None:
+def test_imported_node_yaml_equals_the_cluster_file_config(tmp_path: Path, node: str) -> None:
     printed = tmp_path / "node.yaml"
     printed.write_text(imported(tmp_path, node))
     assert load_config(printed, {}) == run_from(tmp_path, node)
@@ -89,7 +89,7 @@ def test_a_host_is_what_the_file_says(tmp_path: Path, node: str, facts: dict[str
     assert {key: getattr(config, key) for key in facts} == facts
 
 
-def test_the_rules_for_everybody_stand_in_every_node(tmp_path: Path) -> None:
+def test_cluster_wide_rules_apply_to_every_node(tmp_path: Path) -> None:
     without_models = tuple(kind for kind in KINDS if kind != "models")
     for node in NODES:
         config = run_from(tmp_path, node)
@@ -114,7 +114,7 @@ def test_seeds_are_the_ready_hosts_that_can_be_reached_tailscale_first(tmp_path:
     ]
 
 
-def test_a_host_tells_others_the_addresses_of_the_file(tmp_path: Path) -> None:
+def test_host_advertises_its_addresses_from_the_file(tmp_path: Path) -> None:
     assert run_from(tmp_path, "runpod-h100").advertise == (
         Address("100.64.0.1", 7946),
         Address("203.0.113.5", 7946),
@@ -124,13 +124,13 @@ def test_a_host_tells_others_the_addresses_of_the_file(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("node", "rate", "origin"),
     [
-        ("runpod-h100", 200e6, "distributed_hosts.yaml:20"),  # its own
+        ("runpod-h100", 200e6, "distributed_hosts.yaml:20"),  # the host's own limit
         ("vast-thin-1", 5e6, "distributed_hosts.yaml:6"),  # the first glob
         ("hetzner-1", 25e6, "it is the limit of its provider"),
         ("lambda-1", 80e6, "distributed_hosts.yaml:5"),
     ],
 )
-def test_a_node_is_limited_in_total_as_others_are_with_it(
+def test_total_bandwidth_limit_equals_the_per_peer_limit_for_this_host(
     tmp_path: Path, node: str, rate: float, origin: str
 ) -> None:
     config = run_from(tmp_path, node)
@@ -162,12 +162,12 @@ def test_the_file_wins_over_the_environment_and_that_over_the_files_defaults(tmp
     assert config.origin("sync_timeout_seconds") == "environment RINGRIFT_SYNC_TIMEOUT"
 
 
-def test_a_switched_off_auto_sync_leaves_only_what_is_asked_for(tmp_path: Path) -> None:
+def test_disabled_auto_sync_leaves_only_explicit_requests(tmp_path: Path) -> None:
     config = run_from(tmp_path, "a", "auto_sync: {enabled: false}\nhosts: {a: {role: training}}\n")
     assert (config.want, config.copies) == ((), 0)
 
 
-def test_an_exclusion_is_told_to_win_over_external_storage(tmp_path: Path) -> None:
+def test_notice_says_that_exclusion_overrides_external_storage(tmp_path: Path) -> None:
     text = (
         "auto_sync: {exclude_hosts: [m]}\n"
         "sync_routing: {allowed_external_storage: [{host: m, receive_games: true}]}\n"
@@ -176,7 +176,7 @@ def test_an_exclusion_is_told_to_win_over_external_storage(tmp_path: Path) -> No
     assert "m is excluded from games all the same" in imported(tmp_path, "m", text)
 
 
-def test_a_disk_that_is_not_to_be_used_receives_nothing(tmp_path: Path) -> None:
+def test_disabled_external_storage_is_ignored(tmp_path: Path) -> None:
     text = (
         "sync_routing: {allowed_external_storage: [{host: m, receive_games: true}]}\n"
         "hosts: {m: {is_coordinator: true, use_external_storage: false}}\n"
@@ -184,7 +184,7 @@ def test_a_disk_that_is_not_to_be_used_receives_nothing(tmp_path: Path) -> None:
     assert run_from(tmp_path, "m", text).receive is None
 
 
-def test_keys_without_a_meaning_are_named_in_the_text_and_in_the_settings(tmp_path: Path) -> None:
+def test_ignored_keys_are_listed_in_the_yaml_and_in_notices(tmp_path: Path) -> None:
     text = "hosts:\n  a: {data_server_port: 8770}\nvoters: [a]\n"
     assert imported(tmp_path, "a", text).splitlines()[-2:] == [
         "# notice: line 2: hosts.a.data_server_port: means nothing here: `chunks:` in node.yaml serves "
@@ -195,7 +195,7 @@ def test_keys_without_a_meaning_are_named_in_the_text_and_in_the_settings(tmp_pa
     assert config.notices[1] == "distributed_hosts.yaml: line 3: voters: means nothing here"
 
 
-def test_how_to_log_in_at_the_other_hosts_is_taken_over(tmp_path: Path) -> None:
+def test_ssh_logins_of_other_hosts_are_imported(tmp_path: Path) -> None:
     text = (
         "hosts:\n"
         "  a: {ssh_host: a.example}\n"
@@ -208,7 +208,7 @@ def test_how_to_log_in_at_the_other_hosts_is_taken_over(tmp_path: Path) -> None:
     c = SshHost(node="c", host="c.example", user="ubuntu")
     config = run_from(tmp_path, "a", text)
     assert config.ssh == (b, c)
-    # Nobody else can be reached in another way, so they are looked for by ssh.
+    # No other host is directly reachable, so the ssh hosts become the seeds.
     assert [seed.host for seed in config.seeds] == ["ssh5.example", "c.example"]
     assert [seed.host for seed in run_from(tmp_path, "c", text).seeds] == ["a.example"]
 
@@ -229,7 +229,9 @@ def test_a_host_that_is_not_there_is_one_clear_line(tmp_path: Path) -> None:
         ({"node": "lambda-1", "data": "/d"}, "--credentials DIR (or set RINGGOSSIP_CREDENTIALS)"),
     ],
 )
-def test_what_the_file_cannot_say_is_asked_for(tmp_path: Path, given: dict[str, str], missing: str) -> None:
+def test_missing_node_data_or_credentials_option_is_named(
+    tmp_path: Path, given: dict[str, str], missing: str
+) -> None:
     path = tmp_path / "distributed_hosts.yaml"
     path.write_text(CLUSTER)
     with pytest.raises(ConfigError) as refusal:

@@ -1,4 +1,4 @@
-"""Which limit holds for the exchange with one node?"""
+"""Which bandwidth limit applies to one peer."""
 
 import pytest
 
@@ -16,16 +16,18 @@ LIMITS = Bandwidth(
 @pytest.mark.parametrize(
     ("name", "provider", "rate"),
     [
-        ("runpod-h100", "runpod", 5 * MB),  # its own value
-        ("runpod-h200", "runpod", 60 * MB),  # the first glob, not the best
+        ("runpod-h100", "runpod", 5 * MB),  # per-host limit
+        ("runpod-h200", "runpod", 60 * MB),  # the first matching glob wins
         ("runpod-a40", "runpod", 100 * MB),
         ("vast-1", "vast", 1 * MB),
-        ("vast-12345", "vast", 50 * MB),  # its provider
-        ("box-1", "hetzner", 25 * MB),  # whatever the case
-        ("lambda-1", "lambda", 90 * MB),  # everybody
+        ("vast-12345", "vast", 50 * MB),  # provider limit
+        ("box-1", "hetzner", 25 * MB),  # providers are case-insensitive
+        ("lambda-1", "lambda", 90 * MB),  # default limit
     ],
 )
-def test_host_then_first_glob_then_provider_then_everybody(name: str, provider: str, rate: float) -> None:
+def test_precedence_is_host_then_first_glob_then_provider_then_default(
+    name: str, provider: str, rate: float
+) -> None:
     assert peer_limit(name, provider, LIMITS).rate == rate
 
 
@@ -34,7 +36,7 @@ def test_the_order_of_the_file_decides_between_globs() -> None:
     assert peer_limit("runpod-h200", "runpod", turned).rate == 100 * MB
 
 
-def test_globs_know_upper_and_lower_case() -> None:
+def test_globs_are_case_sensitive() -> None:
     assert peer_limit("RUNPOD-a40", "x", LIMITS).rate == 90 * MB
 
 

@@ -1,4 +1,4 @@
-"""Does a file, completed by the environment and the defaults, become the right settings?"""
+"""Loading the configuration from a file, the environment and the defaults."""
 
 import pickle
 import subprocess
@@ -15,7 +15,7 @@ from ringgossip.errors import ConfigError
 from ringgossip.identity import Address
 from ringgossip.kinds import KINDS
 
-# The example of design section 9, word for word.
+# A typical node.yaml.
 EXAMPLE = """\
 cluster: ringrift
 node: vast-12345
@@ -46,7 +46,7 @@ def load(tmp_path: Path, text: str, environment: Mapping[str, str] | None = None
     return load_config(path, environment or {})
 
 
-def test_the_example_of_the_design_is_accepted_word_for_word(tmp_path: Path) -> None:
+def test_example_file_is_accepted(tmp_path: Path) -> None:
     config = load(tmp_path, EXAMPLE)
     assert (config.cluster, config.node, config.role, config.ephemeral) == (
         "ringrift",
@@ -65,7 +65,7 @@ def test_the_example_of_the_design_is_accepted_word_for_word(tmp_path: Path) -> 
     assert (share.kind, share.folder, share.match) == ("models", Path("/srv/models"), "*.pth")
 
 
-def test_what_nobody_said_is_the_default_and_says_so(tmp_path: Path) -> None:
+def test_omitted_keys_use_defaults_and_report_that_origin(tmp_path: Path) -> None:
     config = load(tmp_path, SMALL)
     assert config.memory.in_flight_bytes == 64 * 1024 * 1024
     assert config.origin("memory.in_flight_bytes") == "default"
@@ -88,13 +88,13 @@ def test_yaml_wins_over_the_environment_and_that_over_the_default(tmp_path: Path
     assert (config.interval_seconds, config.origin("interval_seconds")) == (30, "node.yaml:5")
 
 
-def test_our_prefix_wins_over_the_one_of_the_reference(tmp_path: Path) -> None:
+def test_ringgossip_prefix_overrides_ringrift_prefix(tmp_path: Path) -> None:
     environment = {"RINGRIFT_NODE_ID": "theirs", "RINGGOSSIP_NODE_ID": "ours"}
     config = load(tmp_path, "cluster: c\ndata: /d\n", environment)
     assert (config.node, config.origin("node")) == ("ours", "environment RINGGOSSIP_NODE_ID")
 
 
-def test_a_container_is_told_its_addresses_by_the_environment(tmp_path: Path) -> None:
+def test_advertised_addresses_can_come_from_the_environment(tmp_path: Path) -> None:
     environment = {
         "RINGGOSSIP_ADVERTISE": "203.0.113.7:40123, [2001:db8::1]:7",
         "RINGGOSSIP_EPHEMERAL": "yes",
@@ -116,7 +116,7 @@ def test_a_misspelt_variable_is_named_and_is_no_error(tmp_path: Path, variable: 
 
 
 @pytest.mark.parametrize("variable", ["RINGRIFT_AI_MODEL", "RINGGOSSIP_CONFIG", "RINGGOSSIP_NODE_ID", "SEED"])
-def test_a_variable_that_others_read_is_not_named(tmp_path: Path, variable: str) -> None:
+def test_unrelated_or_known_variable_gives_no_notice(tmp_path: Path, variable: str) -> None:
     assert load(tmp_path, SMALL, {variable: "1"}).notices == ()
 
 
@@ -129,7 +129,7 @@ ALONE = {
 
 
 @pytest.mark.parametrize("variable", ["RINGGOSSIP_PROXY", "ALL_PROXY", "all_proxy"])
-def test_the_proxy_may_stand_in_the_file_or_in_the_environment(tmp_path: Path, variable: str) -> None:
+def test_proxy_comes_from_the_file_or_the_environment(tmp_path: Path, variable: str) -> None:
     around = {variable: "socks5h://anna:p%40ss@127.0.0.1:1055"}
     config = load(tmp_path, SMALL, around)
     assert config.proxy == Proxy(Address("127.0.0.1", 1055), "anna", "p@ss")
@@ -139,7 +139,7 @@ def test_the_proxy_may_stand_in_the_file_or_in_the_environment(tmp_path: Path, v
     assert load(tmp_path, SMALL + "proxy: null\n", around).proxy is None
 
 
-def test_a_proxy_of_another_kind_that_all_programs_are_told_of_is_left_alone(tmp_path: Path) -> None:
+def test_all_proxy_that_is_not_socks5_is_ignored(tmp_path: Path) -> None:
     config = load(tmp_path, SMALL, {"ALL_PROXY": "http://anna:secret@127.0.0.1:3128"})
     assert config.proxy is None
     assert config.notices == ("environment ALL_PROXY: is not a SOCKS5 proxy, and is ignored",)
@@ -148,7 +148,7 @@ def test_a_proxy_of_another_kind_that_all_programs_are_told_of_is_left_alone(tmp
 @pytest.mark.parametrize(
     "text", ["127.0.0.1:1055", "http://127.0.0.1:1055", "socks5://", "socks5://a:99999", "socks5://a:1/x"]
 )
-def test_what_is_no_proxy_is_one_line_with_an_example(tmp_path: Path, text: str) -> None:
+def test_invalid_proxy_gives_one_line_with_an_example(tmp_path: Path, text: str) -> None:
     with pytest.raises(ConfigError) as caught:
         load(tmp_path, SMALL + f"proxy: {text}\n")
     [line] = str(caught.value).splitlines()
@@ -169,9 +169,7 @@ def test_without_a_file_every_missing_variable_is_named() -> None:
         load_config(None, {"RINGGOSSIP_CLUSTER": "c"}, data="/d")
 
 
-def test_a_variable_can_hold_a_block_as_it_stands_in_the_file(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_variable_can_hold_a_yaml_block(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     share = "[{kind: models, folder: out, match: '*.pth', metadata: {folder: out}}]"
     blocks = {"RINGGOSSIP_SHARE": share, "RINGGOSSIP_DISK": "{stop_percent: 90}"}
@@ -195,14 +193,14 @@ def test_a_mistake_in_a_variable_names_the_variable(text: str, said: str) -> Non
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-32", "utf-16-be"])
-def test_a_file_may_have_any_encoding_that_its_byte_order_mark_tells(tmp_path: Path, encoding: str) -> None:
+def test_encoding_is_detected_from_the_byte_order_mark(tmp_path: Path, encoding: str) -> None:
     text = SMALL + "provider: Zoë\r\n"
     path = tmp_path / "node.yaml"
     path.write_bytes(("\ufeff" * (encoding == "utf-16-be") + text).encode(encoding))
     assert load_config(path, {}).provider == "Zoë"
 
 
-def test_a_number_in_quotes_is_a_number_where_no_text_may_stand(tmp_path: Path) -> None:
+def test_quoted_number_is_converted_unless_the_field_is_text(tmp_path: Path) -> None:
     text = """copies: '3'
 interval_seconds: "1e2"
 ephemeral: 'yes'
@@ -221,7 +219,7 @@ share: [{kind: models, folder: /s, metadata: {num_players: '2', quality: '0.5', 
     assert config.share[0].metadata == {"num_players": 2, "quality": 0.5, "board_type": "8"}
 
 
-def test_a_path_may_begin_at_home_or_at_a_variable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_paths_expand_tilde_and_variables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     config = load(tmp_path, "cluster: c\nnode: a\ndata: $HOME/d\n", {"RINGGOSSIP_CREDENTIALS": "~/c"})
     assert (config.data, config.credentials) == (tmp_path / "home/d", tmp_path / "home/c")
@@ -238,7 +236,7 @@ def test_a_null_in_the_file_switches_off_what_the_environment_switched_on(tmp_pa
     assert (config.status, config.origin("status")) == (None, "node.yaml:5")
 
 
-def test_capital_letters_do_not_matter_in_our_own_words(tmp_path: Path) -> None:
+def test_enum_values_are_case_insensitive(tmp_path: Path) -> None:
     config = load(tmp_path, SMALL + "role: Training\nstate: READY\nstrategy: Auto\nwant: [Models]\n")
     assert (config.role, config.state, config.strategy, config.want) == (
         "training",
@@ -277,7 +275,7 @@ def test_a_relative_path_of_the_environment_is_relative_to_the_process(
     assert config.data == elsewhere / "store"
 
 
-def test_words_in_use_for_kinds_become_the_plural(tmp_path: Path) -> None:
+def test_kind_aliases_are_normalised(tmp_path: Path) -> None:
     config = load(tmp_path, SMALL + "want: [game, checkpoint, model]\nreceive: all\n")
     assert config.want == ("games", "models")
     assert config.receive == tuple(KINDS)
@@ -292,7 +290,7 @@ def test_sizes_are_bytes_and_may_carry_a_unit(tmp_path: Path) -> None:
     assert config.origin("bandwidth.receive_bytes_per_second") == "default"
 
 
-def test_any_free_port_may_be_asked_for_where_we_listen(tmp_path: Path) -> None:
+def test_listen_accepts_port_zero(tmp_path: Path) -> None:
     assert load(tmp_path, SMALL + "listen: 127.0.0.1:0\n").listen == Address("127.0.0.1", 0)
 
 
@@ -319,12 +317,12 @@ termination: {file: going.down, every_seconds: 1}
 """
 
 
-def test_a_provider_is_enough_to_be_told_of_termination(tmp_path: Path) -> None:
+def test_termination_needs_only_a_provider(tmp_path: Path) -> None:
     told = load(tmp_path, SMALL + "termination: {provider: aws}\n").termination
     assert (told.provider, told.endpoint, told.every_seconds) == ("aws", None, 5)
 
 
-def test_the_rules_of_who_gets_what_are_read_from_the_file(tmp_path: Path) -> None:
+def test_placement_rules_are_read_from_the_file(tmp_path: Path) -> None:
     config = load(tmp_path, SMALL + RULES)
     assert config.state == "setup"
     assert (config.copies_of("models"), config.copies_of("games")) == (5, 3)
@@ -334,7 +332,7 @@ def test_the_rules_of_who_gets_what_are_read_from_the_file(tmp_path: Path) -> No
     assert config.disk.min_free_bytes == 20 * 10**9
     [keep] = config.keep
     assert (keep.kind, keep.newest, keep.bytes, keep.seconds) == ("models", 4, 2 * 2**30, None)
-    assert config.bandwidth.globs == (("vast-1*", 5e6), ("vast-*", 50e6))  # the order of the file
+    assert config.bandwidth.globs == (("vast-1*", 5e6), ("vast-*", 50e6))  # in file order
     assert config.bandwidth.providers == (("hetzner", 25e6),)
     assert config.budget.send_bytes_per_day == 10**9
     assert config.termination.file == tmp_path / "going.down"
@@ -357,7 +355,7 @@ def test_the_rules_of_who_gets_what_are_read_from_the_file(tmp_path: Path) -> No
         ("NODE_ID", "gpu-2", "node", "gpu-2"),
     ],
 )
-def test_every_variable_of_the_reference_is_read_under_both_prefixes(
+def test_sync_variables_are_read_under_both_prefixes(
     tmp_path: Path, prefix: str, variable: str, text: str, key: str, value: object
 ) -> None:
     without = "\n".join(line for line in SMALL.splitlines() if not line.startswith(key))
@@ -366,7 +364,7 @@ def test_every_variable_of_the_reference_is_read_under_both_prefixes(
     assert config.origin(key) == f"environment {prefix}{variable}"
 
 
-def test_settings_travel_to_a_helper_process(tmp_path: Path) -> None:
+def test_config_can_be_pickled(tmp_path: Path) -> None:
     config = load(tmp_path, EXAMPLE)
     assert pickle.loads(pickle.dumps(config)) == config
 
@@ -388,9 +386,7 @@ def test_a_program_can_make_the_settings_without_a_file() -> None:
         ({"want": ("game",)}, "'game' is not a kind"),
     ],
 )
-def test_a_program_is_told_at_once_what_no_peer_could_run_with(
-    changes: dict[str, object], complaint: str
-) -> None:
+def test_invalid_peer_config_raises_at_construction(changes: dict[str, object], complaint: str) -> None:
     good: dict[str, object] = {"cluster": "c", "node": "a", "data": Path("/d"), "credentials": Path("/c")}
     with pytest.raises(ValueError, match=complaint):
         PeerConfig(**{**good, **changes})  # type: ignore[arg-type]
@@ -417,13 +413,15 @@ bandwidth: {send_bytes_per_second: 5000000}
 """
 
 
-def test_a_child_reads_what_we_would_read(tmp_path: Path) -> None:
+def test_loading_in_a_subprocess_gives_the_same_config(tmp_path: Path) -> None:
     path = tmp_path / "node.yaml"
     path.write_text(GOOD)
     assert load_config_apart(path, node="vast-2") == load_config(path, node="vast-2")
 
 
-def test_what_is_wrong_is_said_as_ever(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_loading_in_a_subprocess_gives_the_same_error(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     path = tmp_path / "node.yaml"
     path.write_text(GOOD + "rolle: training\n")
     with pytest.raises(ConfigError) as apart:
@@ -434,7 +432,7 @@ def test_what_is_wrong_is_said_as_ever(tmp_path: Path, capfd: pytest.CaptureFixt
     assert capfd.readouterr() == ("", "")
 
 
-def test_what_reads_it_is_not_loaded_here(tmp_path: Path) -> None:
+def test_loading_in_a_subprocess_imports_no_parser_here(tmp_path: Path) -> None:
     path = tmp_path / "node.yaml"
     path.write_text(GOOD)
     program = (
@@ -473,16 +471,14 @@ def test_collect_is_a_switch_or_a_block(tmp_path: Path, said: str, enabled: bool
         ("role: training\nconsolidation: {enabled: true, max_game: 9}", True, "means nothing here"),
     ],
 )
-def test_the_users_consolidation_block_means_the_same_in_a_node_yaml(
-    tmp_path: Path, text: str, collects: bool, told: str
-) -> None:
+def test_consolidation_block_works_in_node_yaml(tmp_path: Path, text: str, collects: bool, told: str) -> None:
     config = load(tmp_path, f"{SMALL}{text}\n")
     assert config.collect.enabled is collects
     assert len(config.notices) == bool(told)
     assert all(told in notice and notice.startswith("node.yaml: line ") for notice in config.notices)
 
 
-def test_each_key_of_a_consolidation_block_counts_unless_collect_says_another(tmp_path: Path) -> None:
+def test_collect_keys_override_consolidation_keys(tmp_path: Path) -> None:
     text = f"""{SMALL}role: training
 consolidation:
   enabled: true
@@ -495,7 +491,7 @@ consolidation:
     config = load(tmp_path, f"{text}collect: {{games_at_once: 7}}\n")
     assert (config.collect.min_free_bytes, config.collect.games_at_once) == (50 * 10**9, 7)
     assert config.origin("collect.games_at_once") == "node.yaml:10"
-    # The role, and the node's name, may stand in the environment.
+    # The role and the node name may come from the environment.
     text = text.replace("node: gpu-1\n", "").replace("role: training\n", "")
     around = {"RINGGOSSIP_NODE": "gpu-1", "RINGGOSSIP_ROLE": "training"}
     assert load(tmp_path, text, around).collect.enabled

@@ -1,4 +1,4 @@
-"""Do all catalogs that were offered the same hold the same, whatever the order?"""
+"""Catalogs that are offered the same items converge, in any order."""
 
 import random
 from collections.abc import Callable
@@ -21,21 +21,21 @@ _PAIRS = ((1, 1), (1, 2), (1, 3), (2, 1), (3, 1), (3, 2))
 
 @pytest.fixture
 def catalog(alice: Any) -> Catalog:
-    """A catalog that knows alice."""
+    """A catalog with alice's certificate."""
     catalog = Catalog(CLUSTER)
     catalog.add_certificate(alice)
     return catalog
 
 
 class Member:
-    """A catalog behind the door of the protocol, where records wait for their certificates."""
+    """A catalog behind `Admission`, which holds records back until their certificates arrive."""
 
     def __init__(self, limits: CatalogLimits) -> None:
         self.catalog = Catalog(CLUSTER, limits)
         self.door = Admission(self.catalog)
 
     def offer(self, item: Any) -> None:
-        """Offer a record or a certificate; workers check at once what may be checked."""
+        """Offer a record or a certificate, and run the resulting verifications synchronously."""
         if isinstance(item, Record):
             effects = self.door.offer((item.packed,), PeerId(bytes(16))).effects
         else:
@@ -53,7 +53,7 @@ class Member:
         return verify_record(record, CLUSTER, certificate)
 
     def contents(self, keys: list[ArtifactKey]) -> Any:
-        """Everything that can be asked, in no particular order of arrival."""
+        """Return all observable catalog state, in a form that does not depend on arrival order."""
         catalog = self.catalog
         return (
             catalog.root,
@@ -72,7 +72,7 @@ class Member:
 
 @pytest.fixture(scope="session")
 def history(author: Callable[..., Any]) -> tuple[list[Any], list[ArtifactKey]]:
-    """Certificates, records and orders of an eventful cluster: forgery, conflict, new generations."""
+    """Certificates, records and retirement orders, including forgeries, conflicts and new generations."""
     alice, bob, carol, alice2 = author("alice"), author("bob"), author("carol"), author("alice", generation=2)
     stranger = author("alice", cluster="other")
     items: list[Any] = [alice, bob, carol, alice2]
@@ -86,17 +86,17 @@ def history(author: Callable[..., Any]) -> tuple[list[Any], list[ArtifactKey]]:
     items += [carol.record("stolen.pth", origin="bob"), stranger.record("foreign.pth")]
     items += [one.record("games.db", kind="games") for one in (alice, bob, carol)]
     items += [carol.record(f"model-{number}.pth") for number in range(8)]
-    # Withdrawn, published again and withdrawn again; withdrawn and not, with one sequence; retired names.
+    # Repeated withdrawal; a record and a withdrawal with the same sequence; retired names.
     items += [carol.record("gone.pth", sequence=n, stamp=n, withdrawn=n % 2 == 0) for n in range(1, 5)]
     items += [carol.record("both.pth", sequence=2, withdrawn=flag) for flag in (True, False)]
     items += [author("alice", retires=True), author("bob", retires=True), author("dora", retires=True)]
     items += [author("bob", generation=3, retires=True), author("alice", retires=True).record("order.pth")]
-    # One that joined by a token, also under the name of one that was enrolled.
+    # Token nodes, one of them with the name of an enrolled node.
     joined = [author("vast-x", token="token"), author("alice", generation=4, token="token")]
     items += [*joined, *(one.record("best.pth", sequence=n, stamp=n) for one in joined for n in (1, 4))]
     limited = author("gpu", may=("npz",))
     items += [limited, limited.record("best.pth", stamp=9), limited.record("a.npz", kind="npz")]
-    # The last sequence, by two generations and with several stamps.
+    # The maximum sequence, from two generations and with several stamps.
     for one in (alice, alice2):
         items += [
             one.record("full.pth", sequence=MAX_SEQUENCE, stamp=n, store=bytes([m] * 8)) for n, m in _PAIRS
@@ -107,7 +107,7 @@ def history(author: Callable[..., Any]) -> tuple[list[Any], list[ArtifactKey]]:
 
 @given(st.integers(0, 2**62), st.sampled_from([3, 6, 200_000]))
 @settings(max_examples=80, deadline=None)
-def test_catalogs_offered_the_same_in_any_order_are_the_same(
+def test_catalogs_converge_in_any_delivery_order(
     history: tuple[list[Any], list[ArtifactKey]], seed: int, limit: int
 ) -> None:
     items, keys = history
@@ -121,13 +121,13 @@ def test_catalogs_offered_the_same_in_any_order_are_the_same(
     other = Member(limits)
     for item in shuffled:
         other.offer(item)
-    # A record of an unknown cluster's certificate waits for ever, in whatever order.
+    # The record signed in another cluster waits forever for its certificate, in any order.
     assert other.contents(keys) == expected.contents(keys)
     assert other.door.waiting() == 1
 
 
 @pytest.mark.parametrize("limit", [4, 200_000])
-def test_catalogs_that_exchange_what_they_kept_become_the_same(
+def test_catalogs_converge_by_exchanging_their_contents(
     history: tuple[list[Any], list[ArtifactKey]], limit: int
 ) -> None:
     items, keys = history
@@ -146,7 +146,7 @@ def test_catalogs_that_exchange_what_they_kept_become_the_same(
             assert len({one.catalog.get(key) for one in members}) == 1
 
 
-def test_what_is_withdrawn_is_listed_no_more_until_published_again(catalog: Catalog, alice: Any) -> None:
+def test_withdrawn_artifact_is_unlisted_until_published_again(catalog: Catalog, alice: Any) -> None:
     catalog.admit(alice.record(stamp=1))
     withdrawn = alice.record(sequence=2, stamp=2, withdrawn=True)
     assert catalog.admit(withdrawn).outcome is Outcome.NEWER
@@ -182,7 +182,7 @@ def test_a_retired_name_lists_nothing_until_a_later_generation_publishes(
     assert list(catalog.listed()) == [theirs]
 
 
-def test_credentials_end_with_a_newer_certificate_of_their_name_or_an_order(
+def test_newer_certificate_or_retirement_ends_credentials(
     catalog: Catalog, alice: Any, author: Callable[..., Any]
 ) -> None:
     second, third = author("alice", generation=2), author("alice", generation=3)
@@ -199,7 +199,7 @@ def test_credentials_end_with_a_newer_certificate_of_their_name_or_an_order(
     assert not list(catalog.listed())
 
 
-def test_all_that_joined_by_a_token_end_with_it(
+def test_retiring_a_token_retires_all_its_nodes(
     catalog: Catalog, alice: Any, author: Callable[..., Any]
 ) -> None:
     joined = [author(f"vast-{name}", generation=1_700_000_000, token="token-a") for name in "xy"]
@@ -213,7 +213,7 @@ def test_all_that_joined_by_a_token_end_with_it(
     assert [record.origin for record in catalog.listed()] == ["vast-z"]
 
 
-def test_what_its_author_may_not_publish_is_admitted_and_not_listed(
+def test_record_without_permission_is_admitted_but_unlisted(
     catalog: Catalog, alice: Any, author: Callable[..., Any]
 ) -> None:
     limited = author("gpu", may=("games", "models:draft-*"))
@@ -231,7 +231,7 @@ def test_what_its_author_may_not_publish_is_admitted_and_not_listed(
     assert catalog.unlisted(limited.record("best.pth", sequence=2, withdrawn=True)) == "not_permitted"
 
 
-def test_it_is_told_whose_publication_of_a_name_counts(
+def test_newer_author_names_the_origin_that_supersedes_a_record(
     catalog: Catalog, alice: Any, author: Callable[..., Any]
 ) -> None:
     bob = author("bob")
@@ -245,7 +245,7 @@ def test_it_is_told_whose_publication_of_a_name_counts(
     assert [catalog.newer_author(record) for record in (older, newer, *games)] == ["bob", "", "", ""]
 
 
-def test_the_last_sequence_blocks_a_name_for_no_later_generation(
+def test_max_sequence_does_not_block_a_later_generation(
     catalog: Catalog, alice: Any, author: Callable[..., Any]
 ) -> None:
     thief = alice.record(sequence=MAX_SEQUENCE, stamp=MAX_STAMP)
@@ -266,13 +266,13 @@ def test_the_last_sequence_blocks_a_name_for_no_later_generation(
         assert catalog.latest("models", thief.name) == ours
 
 
-def test_nothing_is_published_with_an_order(catalog: Catalog, author: Callable[..., Any]) -> None:
+def test_retirement_order_cannot_sign_records(catalog: Catalog, author: Callable[..., Any]) -> None:
     order = author("alice", retires=True)
     catalog.add_certificate(order)
     assert catalog.admit(order.record()).outcome is Outcome.REFUSED
 
 
-def test_each_outcome_says_what_happened(catalog: Catalog, alice: Any, author: Callable[..., Any]) -> None:
+def test_admit_reports_each_outcome(catalog: Catalog, alice: Any, author: Callable[..., Any]) -> None:
     first, third = alice.record(), alice.record(sequence=3)
     assert catalog.admit(first).outcome is Outcome.NEW
     assert catalog.admit(first).outcome is Outcome.KNOWN
@@ -290,9 +290,7 @@ def test_each_outcome_says_what_happened(catalog: Catalog, alice: Any, author: C
     assert len(catalog) == 1
 
 
-def test_of_two_records_with_one_sequence_the_smaller_hash_is_kept_and_the_other_proves_it(
-    alice: Any, catalog: Catalog
-) -> None:
+def test_equivocation_keeps_the_smaller_hash_and_a_proof(alice: Any, catalog: Catalog) -> None:
     small, middle, large = sorted(
         (alice.record(content=bytes([number])) for number in range(3)), key=lambda record: record.hash
     )
@@ -386,7 +384,7 @@ def test_what_digests_list_can_be_fetched_by_key_hash(catalog: Catalog, alice: A
     assert list(catalog.records("npz")) == []
 
 
-def test_what_joined_nodes_say_is_no_part_of_the_root_that_every_version_compares(
+def test_token_nodes_are_excluded_from_the_common_root(
     catalog: Catalog, alice: Any, author: Callable[..., Any]
 ) -> None:
     catalog.add_certificate(alice)
@@ -403,7 +401,7 @@ def test_what_joined_nodes_say_is_no_part_of_the_root_that_every_version_compare
     assert catalog.by_hash(JOINED["models"], record.key.hash) == record
 
 
-def test_folders_stand_in_sets_of_their_own_whoever_published_them(
+def test_folders_have_separate_digests_for_all_origins(
     catalog: Catalog, alice: Any, author: Callable[..., Any]
 ) -> None:
     joined = author("vast-x", token="token")

@@ -1,4 +1,4 @@
-"""Do the chunks of a file cover it, and are their hashes those of its bytes?"""
+"""Splitting a file into chunks and hashing them."""
 
 import io
 import tracemalloc
@@ -20,7 +20,7 @@ from ringgossip.errors import ArtifactRefused, UsageError
 
 
 def test_a_hash_is_blake3_and_a_tag_changes_it() -> None:
-    # The published test vector of the empty input.
+    # The BLAKE3 test vector for the empty input.
     assert hash_bytes(b"").hex() == "af1349b9f5f9a1a6a0404dea36dcc9499bcb25c9adc112b7cc9a93cae41f3262"
     assert len({hash_bytes(b"x"), hash_tagged("a", b"x"), hash_tagged("b", b"x")}) == 3
     assert hash_tagged("a", b"x", b"y") == hash_tagged("a", b"xy")
@@ -53,7 +53,7 @@ def test_a_stream_hashes_to_the_hashes_of_its_chunks(size: int) -> None:
     assert hash_stream(io.BytesIO(data), size, 4096) == expected
 
 
-def test_short_reads_do_not_move_the_cuts() -> None:
+def test_short_reads_do_not_move_chunk_boundaries() -> None:
     data = bytes(range(256)) * 100
     file = io.BytesIO(data)
 
@@ -63,7 +63,7 @@ def test_short_reads_do_not_move_the_cuts() -> None:
     assert hash_stream(read_a_little, len(data), 4096) == hash_stream(io.BytesIO(data), len(data), 4096)
 
 
-def test_a_file_cut_while_it_is_read_is_refused() -> None:
+def test_file_truncated_while_read_is_refused() -> None:
     with pytest.raises(ArtifactRefused, match="1000 bytes early"):
         hash_stream(io.BytesIO(bytes(9000)), 10000, 4096)
 

@@ -1,4 +1,4 @@
-"""Does a chunk come back from its frame, and does a false frame cost no more than a wrong chunk?"""
+"""Chunk compression: round trips, deltas, and bounded cost for malformed frames."""
 
 import platform
 import random
@@ -21,7 +21,7 @@ KIB = 1024
 
 
 def words(length: int, seed: int = 0) -> bytes:
-    """Text like that of a database: it shrinks, but not to nothing."""
+    """Return moderately compressible text, like that in a database."""
     draw = random.Random(seed)
     return b" ".join(b"%d" % draw.getrandbits(40) for _ in range(length // 8))[:length]
 
@@ -40,7 +40,7 @@ def changed(chunk: bytes, places: int, seed: int = 1) -> bytes:
     st.integers(0, 300_000),
     st.integers(0, 200),
 )
-def test_a_chunk_comes_back_whatever_the_receiver_has(
+def test_chunk_round_trips_with_any_delta_base(
     draw: random.Random, length: int, base_length: int, places: int
 ) -> None:
     before = words(max(length, base_length) + 8, draw.getrandbits(16))
@@ -53,7 +53,7 @@ def test_a_chunk_comes_back_whatever_the_receiver_has(
 
 
 @pytest.mark.parametrize("length", [64 * KIB, 1024 * KIB])
-def test_a_patch_costs_little_more_than_what_is_new(length: int) -> None:
+def test_delta_is_little_larger_than_the_changed_bytes(length: int) -> None:
     before = random.Random(3).randbytes(length)
     new = changed(before, 100)
     assert compress(memoryview(new)) is None
@@ -62,7 +62,7 @@ def test_a_patch_costs_little_more_than_what_is_new(length: int) -> None:
     assert 800 < len(frame) < 3000
 
 
-def test_a_frame_that_is_no_patch_opens_with_an_older_chunk_too() -> None:
+def test_plain_frame_also_decompresses_with_a_delta_base() -> None:
     chunk = words(64 * KIB)
     frame = compress(memoryview(chunk))
     assert frame is not None
@@ -79,7 +79,7 @@ def test_weights_are_compressed_only_if_a_small_gain_will_do(length: int) -> Non
     assert compress(memoryview(words(length)), least_gain=1 / 3) is not None
 
 
-def test_samples_spare_the_work_on_weights_that_will_not_shrink_enough(monkeypatch) -> None:
+def test_sampling_skips_weights_that_compress_poorly(monkeypatch) -> None:
     fp32 = memoryview(numpy.random.default_rng(0).normal(0, 0.02, 256 * KIB).astype("<f4").tobytes())
     assert compress(fp32) is not None
     monkeypatch.setattr(chunks, "_prefix", lambda _: pytest.fail("all of the chunk is compressed"))
@@ -116,7 +116,7 @@ GOOD = zstd.compress(words(64 * KIB))
         (random.Random(0).randbytes(100), "cannot be decompressed"),
     ],
 )
-def test_a_false_frame_is_refused(frame: bytes, complaint: str) -> None:
+def test_malformed_frame_is_refused(frame: bytes, complaint: str) -> None:
     with pytest.raises(PeerMisbehaved, match=complaint):
         decompress(memoryview(frame), 64 * KIB)
 
@@ -149,7 +149,7 @@ def test_without_zstd_chunks_stay_as_they_are(monkeypatch: pytest.MonkeyPatch) -
         decompress(memoryview(GOOD), 64 * KIB)
 
 
-def test_large_noise_is_not_compressed_at_all_and_what_is_partly_empty_is(monkeypatch):
+def test_random_data_is_skipped_and_partly_empty_data_is_compressed(monkeypatch):
     from random import Random
 
     from ringgossip.content import chunks
@@ -173,7 +173,7 @@ print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - faults)
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="about the allocator of glibc")
-def test_patches_of_large_chunks_do_not_take_fresh_memory_each(tmp_path) -> None:
+def test_decoding_large_deltas_reuses_memory(tmp_path) -> None:
     before = random.Random(3).randbytes(1024 * KIB)
     (tmp_path / "before").write_bytes(before)
     (tmp_path / "frame").write_bytes(compress(memoryview(changed(before, 100)), memoryview(before)))

@@ -1,4 +1,4 @@
-"""Is a digest a function of the set alone, whatever happened before?"""
+"""A digest depends only on its set of entries, not on the history of changes."""
 
 import random
 import tracemalloc
@@ -25,7 +25,7 @@ def entries_of(digest: Digest) -> Iterator[tuple[bytes, bytes]]:
 
 
 def close_key(number: int) -> bytes:
-    """A key whose first 60 bits are those of all others: as deep a tree as there is."""
+    """Return a key that shares a long prefix with all others, to force the deepest tree."""
     return bytes(7) + number.to_bytes(2) + bytes(23)
 
 
@@ -106,7 +106,7 @@ def test_a_hash_at_a_prefix_depends_on_the_entries_below_it_only(
 
 @given(st.integers(0, 2000), st.integers(0, 2**30))
 @settings(max_examples=20, deadline=None)
-def test_the_whole_is_told_apart_by_its_parts(count: int, seed: int) -> None:
+def test_prefixes_partition_the_entries(count: int, seed: int) -> None:
     rng = random.Random(seed)
     digest = make_digest({rng.randbytes(32): rng.randbytes(32) for _ in range(count)})
     for bits in (2, 4, 6, 8):

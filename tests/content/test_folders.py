@@ -1,4 +1,4 @@
-"""A listing says where each byte of a folder stands, and nothing that would leave the folder."""
+"""A listing maps each byte of a folder artifact to a file and allows no path outside the folder."""
 
 import msgpack
 import pytest
@@ -19,7 +19,7 @@ CHUNK = 4096
 
 
 def listed(*rows: object) -> bytes:
-    """What a stranger may send."""
+    """Pack arbitrary rows as an untrusted peer might."""
     packed: bytes = msgpack.packb(rows)
     return packed + len(packed).to_bytes(8) + b"RGfolder"
 
@@ -29,7 +29,7 @@ def listed(*rows: object) -> bytes:
     st.integers(0, 200_000),
     st.integers(0, 20_000),
 )
-def test_every_byte_stands_once_and_whole_chunks_at_borders(
+def test_every_byte_is_mapped_once_and_whole_chunks_are_aligned(
     sizes: list[int], offset: int, length: int
 ) -> None:
     listing = Listing([Entry(f"f{number}", size) for number, size in enumerate(sizes)], CHUNK)
@@ -106,12 +106,12 @@ def test_large_checkpoints_are_within_the_limits() -> None:
         ([], "no file in it"),
     ],
 )
-def test_a_listing_that_would_leave_its_folder_is_refused(rows: list[object], reason: str) -> None:
+def test_unsafe_or_invalid_listing_is_refused(rows: list[object], reason: str) -> None:
     with pytest.raises(ArtifactRefused, match=reason):
         read_listing(listed(*rows), 100, CHUNK)
 
 
-def test_an_end_that_is_none_is_refused() -> None:
+def test_invalid_trailer_or_too_many_files_is_refused() -> None:
     for trailer, size in ((b"x" * TRAILER_BYTES, 100), (b"", 0), ((101).to_bytes(8) + b"RGfolder", 100)):
         with pytest.raises(ArtifactRefused):
             listing_start(trailer, size)

@@ -1,4 +1,4 @@
-"""Does a manifest prove every chunk, and can nobody slip a false page into it?"""
+"""A manifest authenticates every chunk, and its builder accepts no forged page."""
 
 import random
 
@@ -39,7 +39,7 @@ def fetch(builder: ManifestBuilder, source: Manifest) -> list[PageId]:
 
 
 @pytest.mark.parametrize("chunks", [0, 1, 2, 1023, 1024, 1025, 2048, 5000])
-def test_a_manifest_travels_page_by_page(chunks: int) -> None:
+def test_manifest_is_rebuilt_page_by_page(chunks: int) -> None:
     manifest = make_manifest(chunks)
     builder = ManifestBuilder(manifest.root, manifest.size, CHUNK)
     fetch(builder, manifest)
@@ -48,7 +48,7 @@ def test_a_manifest_travels_page_by_page(chunks: int) -> None:
     assert builder.build().root == manifest.root
 
 
-def test_three_levels_travel_too() -> None:
+def test_three_level_manifest_is_rebuilt() -> None:
     manifest = make_manifest(HASHES_PER_PAGE**2 + 1)
     assert manifest.level_count == 3
     builder = ManifestBuilder(manifest.root, manifest.size, CHUNK)
@@ -76,7 +76,7 @@ def test_a_manifest_needs_exactly_its_hashes() -> None:
 
 
 @given(st.data())
-def test_a_changed_page_is_never_taken(data: st.DataObject) -> None:
+def test_modified_page_is_rejected(data: st.DataObject) -> None:
     manifest = make_manifest(3000)
     builder = ManifestBuilder(manifest.root, manifest.size, CHUNK)
     if data.draw(st.booleans()):
@@ -110,13 +110,13 @@ def test_a_root_over_a_page_of_the_wrong_length_never_completes() -> None:
     assert not builder.add(0, 0, signed_so)
 
 
-def test_a_page_below_one_that_is_not_yet_proven_is_not_taken() -> None:
+def test_page_is_rejected_until_its_parent_is_verified() -> None:
     manifest = make_manifest(3000)
     builder = ManifestBuilder(manifest.root, manifest.size, CHUNK)
     assert not builder.add(0, 0, manifest.page(0, 0))
 
 
-def test_pages_already_asked_for_are_left_out() -> None:
+def test_wanted_omits_pages_already_requested() -> None:
     manifest = make_manifest(3000)
     builder = ManifestBuilder(manifest.root, manifest.size, CHUNK)
     builder.add(1, 0, manifest.page(1, 0))
@@ -135,7 +135,7 @@ def test_only_pages_that_differ_from_an_older_version_are_fetched() -> None:
     assert builder.build() == newer
 
 
-def test_a_page_is_reused_wherever_it_lies() -> None:
+def test_page_is_reused_at_a_different_index() -> None:
     older = make_manifest(2 * HASHES_PER_PAGE)
     moved = Manifest(older.size + PAGE_BYTES // HASH_BYTES * CHUNK, CHUNK, bytes(PAGE_BYTES) + older.hashes)
     builder = ManifestBuilder(moved.root, moved.size, CHUNK)
@@ -158,11 +158,11 @@ def test_the_manifest_of_fifty_gigabytes_is_fetched_page_by_page() -> None:
     assert builder.build().root == manifest.root
 
 
-# --- pages of which somebody has an older one ----------------------------------------------
+# --- page deltas ----------------------------------------------------------------------------------
 
 
 @given(st.integers(0, 2**32), st.integers(0, 1024), st.integers(0, 1024), st.integers(0, 50))
-def test_changes_make_the_new_page_of_the_old_one(seed: int, before: int, after: int, changed: int) -> None:
+def test_page_delta_round_trips(seed: int, before: int, after: int, changed: int) -> None:
     draw = random.Random(seed)
     old = draw.randbytes(before * HASH_BYTES)
     new = bytearray((old + draw.randbytes(1024 * HASH_BYTES))[: after * HASH_BYTES])
@@ -175,13 +175,13 @@ def test_changes_make_the_new_page_of_the_old_one(seed: int, before: int, after:
 
 
 @given(st.binary(max_size=600), st.integers(0, 20))
-def test_made_up_changes_give_a_page_or_nothing(changes: bytes, hashes: int) -> None:
+def test_arbitrary_page_delta_gives_a_valid_page_or_none(changes: bytes, hashes: int) -> None:
     page = changed_page(bytes(hashes * HASH_BYTES), changes)
     assert page is None or (len(page) <= PAGE_BYTES and len(page) % HASH_BYTES == 0)
 
 
 @pytest.mark.parametrize("chunks", [1, 1024, 1025, 5000])
-def test_every_page_has_the_identity_by_which_it_is_wanted(chunks: int) -> None:
+def test_page_identity_matches_the_requested_hash(chunks: int) -> None:
     manifest = make_manifest(chunks)
     builder = ManifestBuilder(manifest.root, manifest.size, CHUNK)
     for page in fetch(builder, manifest):

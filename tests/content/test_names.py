@@ -1,4 +1,4 @@
-"""Does every name that may be published stay inside its folder, on every file system?"""
+"""Every allowed artifact name stays inside its folder, on every file system."""
 
 import posixpath
 import unicodedata
@@ -71,7 +71,7 @@ def test_names_that_people_use_are_allowed(name: str) -> None:
         ("a/" * 8 + "b", "8 components"),
     ],
 )
-def test_names_that_would_leave_the_store_or_change_on_the_way_are_refused(name: str, reason: str) -> None:
+def test_unsafe_or_unportable_names_are_refused(name: str, reason: str) -> None:
     problem = check_artifact_name(name)
     assert problem is not None
     assert reason in problem
@@ -83,7 +83,7 @@ def test_names_that_would_leave_the_store_or_change_on_the_way_are_refused(name:
 @given(st.text(max_size=40) | st.text("./\\@0a ", max_size=12))
 def test_whatever_is_allowed_is_a_plain_path_below_its_folder(name: str) -> None:
     if check_artifact_name(name) is None:
-        joined = posixpath.join("/store", name.removesuffix("/"))  # of a folder
+        joined = posixpath.join("/store", name.removesuffix("/"))  # folder names end in "/"
         assert posixpath.normpath(joined) == joined
         assert joined.startswith("/store/")
         assert all(unicodedata.category(character) not in ("Cc", "Cs") for character in name)

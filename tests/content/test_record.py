@@ -1,4 +1,4 @@
-"""Does a record arrive exactly as it was signed, and is everything else refused?"""
+"""A record round-trips exactly as signed, and invalid records are refused."""
 
 from collections.abc import Callable
 from typing import Any
@@ -34,7 +34,7 @@ FIELDS = [
 
 
 def repack(record: Record, body: bytes | None = None, **changes: Any) -> bytes:
-    """The record as a wrongdoer would send it, with some fields replaced."""
+    """Return the packed record with some fields replaced and the original signature."""
     fields = list(msgpack.unpackb(record.body))
     for label, value in changes.items():
         fields[FIELDS.index(label)] = value
@@ -42,7 +42,7 @@ def repack(record: Record, body: bytes | None = None, **changes: Any) -> bytes:
     return packed
 
 
-def test_a_record_travels_and_is_verified(alice: Any) -> None:
+def test_record_round_trips_and_verifies(alice: Any) -> None:
     record = alice.record(metadata={"quality": 0.8, "board_type": "hex8", "best": True, "note": None})
     assert unpack_record(record.packed) == record
     assert unpack_record(record.packed).packed == record.packed
@@ -51,14 +51,14 @@ def test_a_record_travels_and_is_verified(alice: Any) -> None:
     assert verify_record(record, "ringrift", alice) is None
 
 
-def test_a_withdrawal_travels_and_says_again_what_it_ends(alice: Any) -> None:
+def test_withdrawal_round_trips_and_repeats_the_content_fields(alice: Any) -> None:
     record, ended = alice.record(), alice.record(sequence=2, withdrawn=True)
     assert unpack_record(ended.packed) == ended
     assert (record.withdrawn, ended.withdrawn) == (False, True)
     assert (ended.root, ended.size, ended.metadata) == (record.root, record.size, record.metadata)
     assert verify_record(ended, "ringrift", alice) is None
     fields = msgpack.unpackb(record.body)
-    # A field of a later version is no withdrawal, and no reason to refuse: others would admit it.
+    # A field added by a later release is no withdrawal. It must be accepted, as other peers accept it.
     for more in ([False], [1], ["withdrawn"], [None, True], [{}]):
         assert not unpack_record(repack(record, msgpack.packb([*fields, *more]))).withdrawn
 
@@ -95,7 +95,7 @@ def test_unknown_fields_at_the_end_are_kept_under_the_signature(alice: Any) -> N
     assert record.hash != alice.record().hash
 
 
-def test_a_record_of_a_kind_that_others_know_can_be_read(alice: Any) -> None:
+def test_record_of_an_unknown_kind_can_be_unpacked(alice: Any) -> None:
     assert unpack_record(repack(alice.record(), kind="movies")).kind == "movies"
 
 
@@ -161,7 +161,7 @@ def test_a_record_that_breaks_a_rule_is_refused(alice: Any, changes: dict[str, A
         bytes(MAX_RECORD_BYTES + 1),
     ],
 )
-def test_what_is_no_record_is_refused(packed: bytes) -> None:
+def test_malformed_record_is_refused(packed: bytes) -> None:
     with pytest.raises(PeerMisbehaved):
         unpack_record(packed)
 
@@ -214,14 +214,12 @@ def test_bytes_after_a_record_are_refused(alice: Any) -> None:
         },
     ],
 )
-def test_an_author_hears_of_a_broken_rule_before_anything_is_signed(
-    alice: Any, changes: dict[str, Any]
-) -> None:
+def test_invalid_record_is_refused_before_signing(alice: Any, changes: dict[str, Any]) -> None:
     with pytest.raises(UsageError):
         alice.record(**changes)
 
 
-def test_keys_are_parsed_as_people_write_them() -> None:
+def test_keys_are_parsed_from_text() -> None:
     key = ArtifactKey.parse("models/node-1/hex8/best.pth")
     assert key == ArtifactKey("models", "node-1", "hex8/best.pth")
     assert ArtifactKey.parse(key.text) == key
@@ -235,7 +233,7 @@ def test_an_empty_file_has_a_record(alice: Any) -> None:
     assert unpack_record(alice.record(size=0).packed).size == 0
 
 
-# A record with an arbitrary signature: unpacking does not look at it.
+# A record with an arbitrary signature; unpacking does not verify it.
 _GOOD = msgpack.packb(
     [
         msgpack.packb(

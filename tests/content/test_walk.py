@@ -1,4 +1,4 @@
-"""Do two sides of a walk find exactly what differs, at the promised price?"""
+"""A Merkle tree walk finds exactly the differing entries, within its byte and round-trip bounds."""
 
 import random
 from collections.abc import Iterator
@@ -26,7 +26,7 @@ from ringgossip.errors import PeerMisbehaved
 
 
 class Talk:
-    """Two digests and one walk between them, through msgpack; counts what crosses the wire."""
+    """Runs one walk between two digests through msgpack, and counts bytes and messages."""
 
     def __init__(self, here: Digest, there: Digest, salt: int = 7) -> None:
         self.theirs_here: list[Entry] = []
@@ -96,7 +96,7 @@ def test_a_walk_finds_exactly_the_differences(
     assert_exact(Talk(make_digest(here), make_digest(there), salt), here, there)
 
 
-def test_keys_that_share_a_long_prefix_are_told_apart() -> None:
+def test_differences_are_found_among_keys_with_a_long_common_prefix() -> None:
     rng = random.Random(3)
     here = {bytes(9) + number.to_bytes(2) + rng.randbytes(21): rng.randbytes(32) for number in range(60)}
     there = {key: rng.randbytes(32) if key[10] == 5 else value for key, value in here.items()}
@@ -161,7 +161,7 @@ def test_an_answer_is_bounded_whatever_is_asked() -> None:
     assert len(answer(digest, no_node_like_yours, max_replies=1).replies) == 1
 
 
-def test_an_entry_is_searched_only_where_few_are() -> None:
+def test_wanted_entry_is_searched_only_in_small_subtrees() -> None:
     rng = random.Random(12)
     entries = random_entries(400, rng)
     one = make_digest(dict([next(iter(entries.items()))]))
@@ -170,7 +170,7 @@ def test_an_entry_is_searched_only_where_few_are() -> None:
     assert answer(make_digest(entries), ids._replace(stage=WANTS)).ours == []
 
 
-def test_wishes_for_the_entries_of_many_nodes_cost_no_more_than_one_payload_can_be_about() -> None:
+def test_request_for_many_subtrees_scans_a_bounded_number_of_entries() -> None:
     here = make_digest(random_entries(40_000, random.Random(4)))
     looked: list[int] = []
 
@@ -204,7 +204,7 @@ def test_where_the_peer_has_nothing_whole_entries_are_sent_at_once() -> None:
     assert (reply.stage, reply.body) == (ENTRIES, b"".join(key + entries[key] for key in sorted(entries)))
 
 
-def test_entries_that_we_have_meanwhile_are_no_news() -> None:
+def test_entries_we_already_have_are_not_reported() -> None:
     digest = make_digest({bytes(32): bytes(32)})
     news = Payload(ENTRIES, 0, 0, 0, b"", b"", bytes(64) + b"\x01" * 64)
     assert answer(digest, news).theirs == [(b"\x01" * 32, b"\x01" * 32)]
@@ -231,7 +231,7 @@ def test_the_set_may_change_between_two_messages() -> None:
     assert found >= set(news.items())
 
 
-def test_a_short_hash_that_agrees_falsely_is_seen_by_the_next_walk() -> None:
+def test_short_hash_collision_is_resolved_by_another_salt() -> None:
     key = bytes(32)
     here, there = Digest(), Digest()
     here.insert(key, bytes(16) + b"same" + bytes(12))
@@ -295,7 +295,7 @@ def test_a_payload_that_breaks_a_rule_is_misbehaviour(payload: Any) -> None:
     st.data(),
 )
 @settings(deadline=None)
-def test_garbage_of_the_right_form_never_breaks_anything(
+def test_well_formed_random_payloads_never_crash(
     stage: int, salt: int, bits: int, width: int, count: int, data: st.DataObject
 ) -> None:
     rng = random.Random(data.draw(st.integers(0, 2**30)))

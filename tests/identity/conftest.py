@@ -1,4 +1,4 @@
-"""Shared by the tests of identity: one cluster with two nodes, made once, never changed."""
+"""A read-only cluster with two nodes, shared by the identity tests."""
 
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Making a cluster and enrolling nodes: what lies on disk afterwards, and what is never overwritten."""
+"""Creating a cluster and enrolling nodes: which files are written, and which are never overwritten."""
 
 import json
 import stat
@@ -25,7 +25,7 @@ def mode(path: Path) -> int:
     return stat.S_IMODE(path.stat().st_mode)
 
 
-def test_a_cluster_folder_and_its_key_belong_to_their_owner_alone(tmp_path: Path) -> None:
+def test_cluster_folder_and_keys_are_private(tmp_path: Path) -> None:
     folder = tmp_path / "deep" / "cluster"
     create_cluster(folder, "ringrift")
     assert mode(folder) == 0o700
@@ -33,7 +33,7 @@ def test_a_cluster_folder_and_its_key_belong_to_their_owner_alone(tmp_path: Path
     assert mode(folder / "gossip.keys") == 0o600
 
 
-def test_an_empty_folder_that_others_could_enter_is_closed(tmp_path: Path) -> None:
+def test_existing_empty_folder_is_made_private(tmp_path: Path) -> None:
     folder = tmp_path / "cluster"
     folder.mkdir()
     folder.chmod(0o755)
@@ -41,7 +41,7 @@ def test_an_empty_folder_that_others_could_enter_is_closed(tmp_path: Path) -> No
     assert mode(folder) == 0o700
 
 
-def test_a_folder_that_holds_anything_is_no_place_for_a_new_cluster(tmp_path: Path) -> None:
+def test_new_cluster_refuses_a_non_empty_folder(tmp_path: Path) -> None:
     folder = tmp_path / "cluster"
     create_cluster(folder, "ringrift")
     before = contents(folder)
@@ -57,7 +57,7 @@ def test_a_bad_cluster_name_makes_no_folder(tmp_path: Path, name: str) -> None:
     assert not (tmp_path / "cluster").exists()
 
 
-def test_enroll_writes_into_the_cluster_folder_or_where_it_is_told(tmp_path: Path) -> None:
+def test_enroll_writes_to_the_default_or_the_given_folder(tmp_path: Path) -> None:
     create_cluster(tmp_path / "c", "ringrift")
     assert enroll(tmp_path / "c", "alice") == tmp_path / "c" / "nodes" / "alice"
     there = enroll(tmp_path / "c", "bob", tmp_path / "not" / "yet" / "there")
@@ -142,14 +142,14 @@ def test_a_changed_ledger_is_noticed(tmp_path: Path) -> None:
         enroll(tmp_path / "c", "alice")
 
 
-def test_a_lost_ledger_is_not_begun_anew(tmp_path: Path) -> None:
+def test_missing_ledger_is_not_recreated(tmp_path: Path) -> None:
     create_cluster(tmp_path / "c", "ringrift")
     (tmp_path / "c" / "ledger.json").unlink()
     with pytest.raises(CredentialsError, match="old generation"):
         enroll(tmp_path / "c", "alice")
 
 
-def test_an_order_retires_a_name_as_far_as_it_was_given_out_and_admits_nobody(tmp_path: Path) -> None:
+def test_retirement_order_covers_issued_generations_and_is_no_credential(tmp_path: Path) -> None:
     folder = tmp_path / "cluster"
     authority = create_cluster(folder, "ringrift")
     enroll(folder, "gpu-1", tmp_path / "gpu-1")
@@ -167,7 +167,7 @@ def test_an_order_retires_a_name_as_far_as_it_was_given_out_and_admits_nobody(tm
         Credentials.load(tmp_path / "gpu-1")
 
 
-def test_only_what_was_replaced_may_end_and_a_joined_name_ends_for_good(tmp_path: Path) -> None:
+def test_retire_generation_for_replaced_credentials_and_token_nodes(tmp_path: Path) -> None:
     folder = tmp_path / "cluster"
     create_cluster(folder, "ringrift")
     enroll(folder, "gpu-1")
@@ -178,7 +178,7 @@ def test_only_what_was_replaced_may_end_and_a_joined_name_ends_for_good(tmp_path
     assert retire(folder, "vast-abcdefgh2345")[1] == MAX_GENERATION
 
 
-def test_a_name_that_was_never_given_out_cannot_be_retired(tmp_path: Path) -> None:
+def test_name_that_was_never_enrolled_cannot_be_retired(tmp_path: Path) -> None:
     create_cluster(tmp_path / "cluster", "ringrift")
     enroll(tmp_path / "cluster", "gpu-1")
     with pytest.raises(CredentialsError, match="did you mean 'gpu-1'"):

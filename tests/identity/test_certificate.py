@@ -1,4 +1,4 @@
-"""Certificates: what is accepted, what is refused, and that bytes from strangers only ever do that."""
+"""Certificate parsing and verification; malformed input raises only `PeerMisbehaved`."""
 
 import datetime as dt
 import time
@@ -36,7 +36,7 @@ def home_made(
     name: str = "mallory",
     generation: str = "1",
 ) -> bytes:
-    """Return the certificate of `mallory`, signed by `key` in the name of `issuer`."""
+    """Return a certificate signed by `key` that claims to come from `issuer`."""
     subject = [(NameOID.ORGANIZATION_NAME, cluster), (NameOID.COMMON_NAME, name)]
     subject.append((NameOID.SERIAL_NUMBER, generation))
     return (
@@ -104,7 +104,7 @@ def test_the_authority_is_no_node_and_a_node_is_no_authority(cluster) -> None:
 
 
 @pytest.mark.parametrize("generation", ["0", "01", "-1", "4294967296", "1e3", "one"])
-def test_a_generation_has_one_spelling_and_a_limit(generation: str, cluster) -> None:
+def test_generation_must_be_canonical_and_in_range(generation: str, cluster) -> None:
     key = Ed25519PrivateKey.generate()
     issuer = x509.load_der_x509_certificate(cluster.authority.der).subject
     with pytest.raises(PeerMisbehaved, match="generation"):
@@ -179,7 +179,7 @@ def test_no_byte_of_a_certificate_can_be_changed(cluster, place: int, change: in
     assert cluster.authority.verify(parsed) is not None
 
 
-def test_what_no_signature_covers_has_one_spelling(cluster) -> None:
+def test_unsigned_parts_must_be_canonical_der(cluster) -> None:
     der = certificate_in(cluster.alice).der
     algorithm = bytes.fromhex("300506032b6570")
     body, signature = der[3 : der.rindex(algorithm)], der[der.rindex(algorithm) + len(algorithm) :]

@@ -1,4 +1,4 @@
-"""Loading credentials: one clear line for everything that can be wrong. And TLS with real sockets."""
+"""Loading credentials, with one clear line for each fault, and TLS handshakes on real sockets."""
 
 import shutil
 import socket
@@ -25,11 +25,11 @@ from ringgossip.identity.files import private_pem
 
 @pytest.fixture
 def folder(cluster, tmp_path: Path) -> Path:
-    """A copy of alice's credentials, to be spoilt."""
+    """A copy of alice's credentials that the test may damage."""
     return Path(shutil.copytree(cluster.alice, tmp_path / "alice"))
 
 
-def test_credentials_know_who_we_are_and_sign_for_us(cluster) -> None:
+def test_credentials_give_our_identity_and_sign(cluster) -> None:
     alice = Credentials.load(cluster.alice)
     assert (alice.cluster, alice.name, alice.peer_id) == ("ringrift", "alice", alice.certificate.peer_id)
     signature = alice.sign(b"a record")
@@ -51,9 +51,7 @@ def test_secrets_do_not_show_when_credentials_are_printed(cluster) -> None:
     assert "PrivateKey" not in repr(alice)
 
 
-def test_a_folder_that_this_user_may_not_look_into_is_said_so(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unreadable_folder_gives_a_permission_hint(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(_: Path) -> bool:
         raise PermissionError(13, "Permission denied")
 
@@ -79,13 +77,13 @@ def test_a_damaged_file_is_named_together_with_what_to_run(folder: Path, name: s
     assert "\n" not in str(caught.value)
 
 
-def test_no_folder_at_all_is_said_so(tmp_path: Path) -> None:
+def test_missing_folder_says_how_to_enroll(tmp_path: Path) -> None:
     with pytest.raises(CredentialsError, match=r"no credentials in .*ringgossip enroll"):
         Credentials.load(tmp_path / "nowhere")
 
 
 @pytest.mark.parametrize("name", ["node.key", "gossip.keys"])
-def test_a_secret_that_everybody_can_read_is_refused(folder: Path, name: str) -> None:
+def test_world_readable_secret_is_refused(folder: Path, name: str) -> None:
     (folder / name).chmod(0o644)
     with pytest.raises(CredentialsError, match=rf"run `chmod 600 .*{name}`"):
         Credentials.load(folder)
@@ -128,7 +126,7 @@ def shake_hands(
     client: Callable[[socket.socket], object],
     look: Callable[[ssl.SSLSocket], object] = lambda tls: None,
 ) -> tuple[object, object]:
-    """Let `client` talk to a TLS server; return what each side saw: a result or an exception."""
+    """Run `client` against a TLS server; return each side's result or exception."""
     left, right = socket.socketpair()
     left.settimeout(TIMEOUT)
     right.settimeout(TIMEOUT)
@@ -159,7 +157,7 @@ def shake_hands(
 def dial(context: ssl.SSLContext, look: Callable[[ssl.SSLSocket], object] = lambda tls: None):
     def client(sock: socket.socket) -> object:
         with context.wrap_socket(sock) as tls:
-            # In TLS 1.3 a client hears at its first read that it was refused.
+            # In TLS 1.3 a client learns of a rejection only at its first read.
             if tls.recv(7) != b"welcome":
                 raise ConnectionError("closed")
             return look(tls)
@@ -176,7 +174,7 @@ def anonymous() -> ssl.SSLContext:
 
 
 def with_credentials(folder: Path) -> ssl.SSLContext:
-    """A client that shows whatever certificate lies in `folder`, and believes everything."""
+    """Return a client context that presents the certificate in `folder` and verifies nothing."""
     context = anonymous()
     context.load_cert_chain(folder / "node.crt", folder / "node.key")
     return context
@@ -195,7 +193,7 @@ def test_two_members_know_each_other_by_certificate(cluster) -> None:
     assert dialled == (alice.certificate, "TLSv1.3", "ringgossip/1")
 
 
-def test_a_server_of_another_cluster_is_not_talked_to(cluster, tmp_path: Path) -> None:
+def test_server_of_another_cluster_is_rejected(cluster, tmp_path: Path) -> None:
     create_cluster(tmp_path / "other", "ringrift")
     stranger = Credentials.load(enroll(tmp_path / "other", "alice"))
     bob = Credentials.load(cluster.bob)
@@ -205,7 +203,7 @@ def test_a_server_of_another_cluster_is_not_talked_to(cluster, tmp_path: Path) -
     assert "not of this cluster" in why_refused(dialled)
 
 
-def test_a_client_of_another_cluster_is_not_let_in(cluster, tmp_path: Path) -> None:
+def test_client_of_another_cluster_is_rejected(cluster, tmp_path: Path) -> None:
     create_cluster(tmp_path / "other", "elsewhere")
     stranger = enroll(tmp_path / "other", "mallory")
     alice = Credentials.load(cluster.alice)
@@ -216,7 +214,7 @@ def test_a_client_of_another_cluster_is_not_let_in(cluster, tmp_path: Path) -> N
     assert "another cluster" in why_refused(dialled)
 
 
-def test_a_client_with_an_expired_certificate_is_not_let_in(cluster, tmp_path: Path) -> None:
+def test_client_with_an_expired_certificate_is_rejected(cluster, tmp_path: Path) -> None:
     old = enroll(cluster.folder, "veteran", tmp_path / "veteran", validity=-60)
     alice = Credentials.load(cluster.alice)
     served, dialled = shake_hands(alice.ssl_context(server=True), dial(with_credentials(old)))
@@ -225,7 +223,7 @@ def test_a_client_with_an_expired_certificate_is_not_let_in(cluster, tmp_path: P
     assert isinstance(dialled, OSError)
 
 
-def test_a_client_without_a_certificate_is_not_let_in(cluster) -> None:
+def test_client_without_a_certificate_is_rejected(cluster) -> None:
     alice = Credentials.load(cluster.alice)
     served, dialled = shake_hands(alice.ssl_context(server=True), dial(anonymous()))
     assert isinstance(served, ssl.SSLError)
@@ -233,7 +231,7 @@ def test_a_client_without_a_certificate_is_not_let_in(cluster) -> None:
     assert isinstance(dialled, OSError)
 
 
-def test_a_member_cannot_vouch_for_somebody_else(cluster, tmp_path: Path) -> None:
+def test_certificate_signed_by_a_member_is_rejected(cluster, tmp_path: Path) -> None:
     # Mallory holds bob's key, and signs a certificate with it in bob's name.
     bob = x509.load_pem_x509_certificate((cluster.bob / "node.crt").read_bytes())
     bobs_key = load_pem_private_key((cluster.bob / "node.key").read_bytes(), None)
@@ -259,7 +257,7 @@ def test_a_member_cannot_vouch_for_somebody_else(cluster, tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("greeting", [b"GET / HTTP/1.1\r\nHost: a\r\n\r\n", b"\x00\x00\x00\x05hello"])
-def test_a_plain_text_client_is_told_apart(cluster, greeting: bytes) -> None:
+def test_plain_text_client_is_reported_as_not_tls(cluster, greeting: bytes) -> None:
     alice = Credentials.load(cluster.alice)
 
     def shout(sock: socket.socket) -> object:
@@ -285,7 +283,7 @@ def test_an_alert_is_understood_whatever_openssl_calls_it(reason: str | None, te
     assert why_refused(error) == "it says that our certificate has expired (is a clock wrong?)"
 
 
-def test_older_tls_is_not_spoken(cluster) -> None:
+def test_tls_1_2_is_rejected(cluster) -> None:
     alice = Credentials.load(cluster.alice)
     context = with_credentials(cluster.bob)
     context.maximum_version = ssl.TLSVersion.TLSv1_2
@@ -303,7 +301,7 @@ def test_a_member_that_speaks_another_protocol_is_refused(cluster) -> None:
     assert "ringgossip/1" in str(served)
 
 
-def test_a_link_is_refused_at_the_moment_its_certificate_ends(cluster) -> None:
+def test_link_is_refused_once_its_certificate_expires(cluster) -> None:
     alice, bob = Credentials.load(cluster.alice), Credentials.load(cluster.bob)
     later: NodeCertificate = bob.certificate
 

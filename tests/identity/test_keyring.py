@@ -1,4 +1,4 @@
-"""Gossip keys: several open, one seals, and none is shown."""
+"""The gossip key ring: several keys decrypt, one encrypts, and no key is ever printed."""
 
 import pytest
 
@@ -19,7 +19,7 @@ def test_a_key_is_changed_by_add_use_remove() -> None:
     assert ring.get(key_id(OLD)) is None
 
 
-def test_an_ended_key_opens_no_packet_and_still_makes_a_link() -> None:
+def test_retired_key_decrypts_no_packet_but_is_kept_for_links() -> None:
     ring = KeyRing([OLD])
     ring.use(ring.add(NEW))
     assert ring.opens(key_id(OLD))
@@ -28,19 +28,19 @@ def test_an_ended_key_opens_no_packet_and_still_makes_a_link() -> None:
     for one in (ring, again):
         assert (one.used, one.get(key_id(OLD))) == (key_id(NEW), OLD)
         assert [one.opens(name) for name in one.ids()] == [one.get(name) == NEW for name in one.ids()]
-    # There is room for the next one as long as something has ended.
+    # Retired keys are evicted to make room for new ones.
     for number in range(3, 20):
         ring.make_room(bytes([number] * 32))
         ring.use(ring.add(bytes([number] * 32)))
         ring.end_others()
     assert len(ring.ids()) == MAX_KEYS
-    # What it has forgotten opens no packet again because the credentials still hold it.
+    # An evicted key must not become valid again just because the credentials still contain it.
     credentials = KeyRing([OLD])
     credentials.take_over(ring)
     assert credentials.text() == ring.text()
 
 
-def test_a_new_key_finds_room_although_nothing_has_ended() -> None:
+def test_full_ring_makes_room_even_without_retired_keys() -> None:
     ring = KeyRing([bytes([number] * 32) for number in range(MAX_KEYS)])
     ring.make_room(b"n" * 32)
     ring.add(b"n" * 32)
@@ -49,7 +49,7 @@ def test_a_new_key_finds_room_although_nothing_has_ended() -> None:
     ]
 
 
-def test_the_key_in_use_stays() -> None:
+def test_key_in_use_cannot_be_removed() -> None:
     ring = KeyRing([OLD, NEW])
     with pytest.raises(UsageError, match="is in use"):
         ring.remove(key_id(OLD))
@@ -82,7 +82,7 @@ def test_a_bad_line_is_refused_without_being_shown(text: str) -> None:
     assert text not in str(caught.value)
 
 
-def test_two_keys_of_one_id_are_not_taken() -> None:
+def test_keys_with_colliding_ids_are_refused() -> None:
     seen: dict[bytes, bytes] = {}
     number = 0
     while True:

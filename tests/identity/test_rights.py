@@ -1,4 +1,4 @@
-"""What does a certificate allow its node to publish?"""
+"""Publishing rights in node certificates."""
 
 from pathlib import Path
 
@@ -39,13 +39,13 @@ from ringgossip.identity.files import single_pem
         ("models:last", "models", "first/", False),
     ],
 )
-def test_a_right_is_a_kind_or_names_of_it(text: str, kind: str, name: str, allowed: bool) -> None:
+def test_right_matches_a_kind_or_a_name_pattern(text: str, kind: str, name: str, allowed: bool) -> None:
     rights = read_rights([text])
     assert rights is not None
     assert allows(unpack_rights(pack_rights(rights)), kind, name) is allowed
 
 
-def test_many_asterisks_cost_no_time() -> None:
+def test_many_wildcards_cause_no_backtracking() -> None:
     rights = read_rights(["models:" + "a*" * 40 + "b"])
     assert not allows(rights, "models", "a" * 255)
 
@@ -67,12 +67,12 @@ def test_without_rights_everything_is_allowed_and_unknown_ones_allow_nothing() -
         (",".join(f"models:{n}" for n in range(17)), "at most 16"),
     ],
 )
-def test_a_mistake_is_told(text: str, message: str) -> None:
+def test_invalid_right_is_reported(text: str, message: str) -> None:
     with pytest.raises(UsageError, match=message):
         read_rights([text])
 
 
-def test_rights_stand_in_the_certificate_which_stays_small(tmp_path: Path) -> None:
+def test_rights_are_stored_in_a_small_certificate(tmp_path: Path) -> None:
     create_cluster(tmp_path / "authority", "ringrift")
 
     def certificate(node: str, *may: str) -> NodeCertificate:

@@ -1,4 +1,4 @@
-"""Does whoever is a member by any way show that it knows the cluster, and nobody else?"""
+"""The TLS server name (SNI) proves cluster membership, for enrolled nodes and token nodes alike."""
 
 import itertools
 import time
@@ -13,11 +13,11 @@ NOW = time.time()
 
 
 def knows(one: Credentials, other: Credentials, wall: float = NOW) -> bool:
-    """Tell whether `one`, at this time of its clock, is let in by `other`."""
+    """Return whether `other` accepts the server name that `one` computes at time `wall`."""
     return is_known(server_name(one.name_key, wall), other.name_key, NOW)
 
 
-def test_members_by_enrolment_and_by_any_token_know_each_other_and_no_other_cluster(tmp_path: Path) -> None:
+def test_server_name_is_accepted_only_within_the_cluster(tmp_path: Path) -> None:
     create_cluster(tmp_path / "authority", "ringrift")
     create_cluster(tmp_path / "elsewhere", "ringrift")
     for name in ("one", "two"):
@@ -40,6 +40,6 @@ def test_a_clock_that_begins_in_1970_breaks_no_handshake() -> None:
     assert not is_known(server_name(key, NOW), key, 0.0)
 
 
-def test_a_name_is_one_that_dns_allows() -> None:
+def test_server_name_is_a_valid_dns_label() -> None:
     name = server_name(bytes(32), NOW)
     assert len(name) <= 63 and name.isalnum()

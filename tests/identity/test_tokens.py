@@ -1,4 +1,4 @@
-"""Tokens: what is whole is read, everything else is one line; and what somebody can do who has one."""
+"""Join tokens: parsing, one-line errors, joining, and the limits of what a token holder can do."""
 
 import base64
 import itertools
@@ -38,7 +38,7 @@ def refusal(text: str) -> str:
     return str(caught.value)
 
 
-# --- the line -------------------------------------------------------------------------------
+# --- token text -----------------------------------------------------------------------------------
 
 
 @given(
@@ -46,7 +46,7 @@ def refusal(text: str) -> str:
     st.lists(st.sampled_from(["a.example:1", "10.0.0.1:7946", "[::1]:65535"]), min_size=1, max_size=5),
     st.booleans(),
 )
-def test_what_is_written_is_read(cluster, prefix: str, seeds: list[str], ephemeral: bool) -> None:
+def test_token_text_round_trips(cluster, prefix: str, seeds: list[str], ephemeral: bool) -> None:
     made = make_token(cluster.folder, f"{prefix}*", seeds=tuple(seeds), ephemeral=ephemeral)
     read = read_token(f" {made.text()}\n")
     assert (read.grant, read.seeds, read.ephemeral) == (made.grant, tuple(seeds), ephemeral)
@@ -60,13 +60,13 @@ def join_in_memory(token: Token, key: Ed25519PrivateKey | None = None) -> NodeCe
     return NodeCertificate.parse(tokens._certificate(token, key, int(time.time())))
 
 
-def test_it_is_one_line_that_shells_and_files_leave_alone(text: str) -> None:
+def test_token_is_one_shell_safe_line(text: str) -> None:
     assert set(text) <= set(CHARACTERS)
     assert len(text) < 600
 
 
 @given(st.data())
-def test_one_wrong_character_is_found_and_nothing_of_it_is_shown(text: str, data: st.DataObject) -> None:
+def test_wrong_character_is_detected_without_leaking_the_token(text: str, data: st.DataObject) -> None:
     place = data.draw(st.integers(0, len(text) - 1))
     wrong = data.draw(st.sampled_from([one for one in CHARACTERS + "!é" if one != text[place]]))
     said = refusal(text[:place] + wrong + text[place + 1 :])
@@ -82,13 +82,13 @@ def test_a_wrong_last_character_is_found_also_where_base64_has_bits_to_spare(clu
 
 
 @given(st.data())
-def test_a_token_that_was_cut_says_so(text: str, data: st.DataObject) -> None:
+def test_truncated_token_is_reported(text: str, data: st.DataObject) -> None:
     left = data.draw(st.integers(len("ringgossip1_"), len(text) - 1))
     assert "the end of this token is missing" in refusal(text[:left])
 
 
 @given(st.text(CHARACTERS, min_size=1, max_size=9))
-def test_what_is_appended_is_found(text: str, more: str) -> None:
+def test_appended_text_is_reported(text: str, more: str) -> None:
     assert "appended" in refusal(text + more)
 
 
@@ -100,7 +100,7 @@ def test_what_is_appended_is_found(text: str, more: str) -> None:
         ("ringgossip2_abcd", "later version of ringgossip"),
     ],
 )
-def test_what_is_no_token_is_told_apart(said: str, cause: str) -> None:
+def test_text_that_is_not_a_token_is_reported(said: str, cause: str) -> None:
     assert cause in refusal(said)
 
 
@@ -131,7 +131,7 @@ def test_a_token_holds_none_of_the_gossip_keys(cluster, token: Token) -> None:
         ({"seeds": ("nowhere",)}, "host:port"),
     ],
 )
-def test_what_cannot_be_granted_is_refused(cluster, wrong: dict[str, object], cause: str) -> None:
+def test_invalid_token_options_are_refused(cluster, wrong: dict[str, object], cause: str) -> None:
     with pytest.raises(RinggossipError, match="(?s).*" + cause.replace("*", r"\*")):
         make_token(cluster.folder, **({"names": "vast-*", "seeds": SEEDS} | wrong))
 
@@ -159,14 +159,14 @@ def test_the_same_folder_is_the_same_node_also_with_a_new_token(
     later = time.time() + 5
     monkeypatch.setattr(time, "time", lambda: later)
     newer = make_token(cluster.folder, "vast-*", seeds=SEEDS)
-    # The clock may have been put back meanwhile.
+    # The clock may have been set back in the meantime.
     second = join(newer, tmp_path, wall=time.time() - 3 * DAY)
     assert second.name == first.name
     assert second.generation > first.generation
     assert join(token, tmp_path) == second, "a token of an old image undid a newer one"
 
 
-def test_the_longest_names_fit_where_certificates_travel(tmp_path: Path) -> None:
+def test_longest_names_fit_the_certificate_size_limit(tmp_path: Path) -> None:
     create_cluster(tmp_path / "authority", "c" * 64)
     longest = make_token(tmp_path / "authority", "n" * 52 + "*", seeds=SEEDS)
     certificate = join(longest, tmp_path / "node")
@@ -193,7 +193,7 @@ def test_a_token_says_what_its_nodes_may_publish(tmp_path: Path) -> None:
         (-8 * DAY, "was made on .* set the clock"),
     ],
 )
-def test_a_token_at_another_time_names_both_dates(
+def test_expired_or_future_token_names_both_dates(
     token: Token, tmp_path: Path, later: float, cause: str
 ) -> None:
     with pytest.raises(CredentialsError, match=cause) as caught:
@@ -202,7 +202,7 @@ def test_a_token_at_another_time_names_both_dates(
     assert not list(tmp_path.iterdir())
 
 
-def test_the_folder_of_somebody_else_is_left_alone(cluster, token: Token, tmp_path: Path) -> None:
+def test_join_leaves_foreign_credentials_untouched(cluster, token: Token, tmp_path: Path) -> None:
     create_cluster(tmp_path / "other", "elsewhere")
     foreign = make_token(tmp_path / "other", "vast-*", seeds=SEEDS)
     others = make_token(cluster.folder, "gpu-*", seeds=SEEDS)
@@ -231,7 +231,7 @@ def test_a_damaged_certificate_is_made_again_for_the_same_name(token: Token, tmp
 
 
 class Others:
-    """The key of somebody else: what is public of it, and signatures of our own."""
+    """Presents the victim's public key but signs with a different private key."""
 
     def __init__(self, victim: Ed25519PrivateKey) -> None:
         self._victim = victim
@@ -243,14 +243,14 @@ class Others:
         return Ed25519PrivateKey.generate().sign(data)
 
 
-def test_nobody_replaces_a_node_without_its_key(cluster, token: Token) -> None:
+def test_token_holder_cannot_impersonate_another_node(cluster, token: Token) -> None:
     victim = Ed25519PrivateKey.generate()
     assert cluster.authority.verify(join_in_memory(token, victim)) is None
     forged = join_in_memory(token, Others(victim))  # type: ignore[arg-type]
     assert "lacks the named node's own signature" in str(cluster.authority.verify(forged))
 
 
-def test_nobody_takes_another_name_or_more_time(
+def test_token_holder_cannot_choose_a_name_or_extend_validity(
     cluster, token: Token, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Grant, "name_of", lambda self, key: "alice")
@@ -264,12 +264,12 @@ def test_nobody_takes_another_name_or_more_time(
     assert "validity period differs from its token" in str(cluster.authority.verify(join_in_memory(token)))
 
 
-def test_a_grant_passes_for_no_certificate_of_a_node_in_any_version(token: Token) -> None:
+def test_grant_does_not_parse_as_a_node_certificate(token: Token) -> None:
     with pytest.raises(PeerMisbehaved, match="0 names instead of one"):
         NodeCertificate.parse(token.grant.der)
 
 
-def test_a_node_certificate_passes_for_no_grant(cluster, token: Token, tmp_path: Path) -> None:
+def test_node_certificate_does_not_parse_as_a_grant(cluster, token: Token, tmp_path: Path) -> None:
     for folder in (cluster.alice, tmp_path):
         if folder is tmp_path:
             join(token, tmp_path)
@@ -280,7 +280,7 @@ def test_a_node_certificate_passes_for_no_grant(cluster, token: Token, tmp_path:
 # --- links -----------------------------------------------------------------------------------
 
 
-def test_all_who_may_talk_share_a_key_whatever_becomes_of_the_gossip_key(
+def test_every_pair_of_members_shares_a_key_across_key_rotation(
     cluster, token: Token, tmp_path: Path
 ) -> None:
     other = make_token(cluster.folder, "gpu-*", seeds=SEEDS)
