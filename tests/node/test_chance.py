@@ -1,4 +1,4 @@
-"""The random numbers of a real peer cover their range, and none is handed out twice."""
+"""`BufferedRandom` covers its range and never reuses random bytes."""
 
 from ringgossip.node.engine import BufferedRandom
 

@@ -1,4 +1,4 @@
-"""Does a node collect the games that it publishes itself, without ever opening the user's database?"""
+"""A node collects the games that it publishes from its snapshots, never from the user's database."""
 
 from collections.abc import Callable
 from functools import partial
@@ -20,12 +20,12 @@ from ringgossip.storage.store import Store
 
 pytestmark = pytest.mark.trio
 
-GAMES = 2000  # so many that one more changes less than half of the chunks
+GAMES = 2000  # enough that one more game changes less than half of the chunks
 
 
 @pytest.fixture
 def config(nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., PeerConfig]:
-    """Of a peer that takes every database for a large one."""
+    """Configure a peer that treats every database as large, and so stores deltas."""
     monkeypatch.setattr("ringgossip.node.opening.Store.open", partial(Store.open, changes_from=0))
     return lambda collects: PeerConfig(
         cluster="ringrift",
@@ -38,7 +38,7 @@ def config(nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[.
 
 
 async def publish_twice_and_rotate(peer: Peer, path: Path) -> None:
-    """Publish GAMES + 1 games; another database, which nobody publishes, then takes that path."""
+    """Publish GAMES + 1 games in two versions, then replace the file with an unpublished database."""
     worker = Selfplay(path)
     database = worker.open()
     database.execute("BEGIN")
@@ -54,7 +54,7 @@ async def publish_twice_and_rotate(peer: Peer, path: Path) -> None:
 
 
 async def collected(peer: Peer) -> set[str]:
-    """Wait for a game of the second version; return the ids of all."""
+    """Wait for a game of the second version; return all collected ids."""
     with trio.fail_after(TIMEOUT):
         while True:
             ids = {game.game_id for game in peer.collected("hex8", 2).since(0)}
@@ -66,14 +66,14 @@ async def collected(peer: Peer) -> set[str]:
 PUBLISHED = {"last", *(f"g{number}" for number in range(GAMES))}
 
 
-async def test_the_published_version_is_collected_whatever_becomes_of_its_file(config, tmp_path) -> None:
+async def test_published_version_is_collected_after_its_file_is_replaced(config, tmp_path) -> None:
     async with open_runtime_peer(config(collects=True), embedded=False) as peer:
         await publish_twice_and_rotate(peer, tmp_path / "games.db")
         assert peer.artifacts("games")[0].path is not None
         assert await collected(peer) == PUBLISHED
 
 
-async def test_so_is_one_that_was_kept_as_changes_before_the_node_collected(config, tmp_path) -> None:
+async def test_delta_stored_before_collecting_was_enabled_is_collected(config, tmp_path) -> None:
     async with open_runtime_peer(config(collects=False), embedded=False) as peer:
         await publish_twice_and_rotate(peer, tmp_path / "games.db")
         assert peer.artifacts("games")[0].path is None
@@ -81,7 +81,7 @@ async def test_so_is_one_that_was_kept_as_changes_before_the_node_collected(conf
         assert await collected(peer) == PUBLISHED
 
 
-async def test_without_room_for_that_it_says_so_and_tries_again(config, tmp_path, monkeypatch) -> None:
+async def test_no_space_to_expand_a_delta_is_reported_and_retried(config, tmp_path, monkeypatch) -> None:
     def no_room(*_: object) -> None:
         raise NoRoom("no room")
 

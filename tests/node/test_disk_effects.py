@@ -1,4 +1,4 @@
-"""What is written together, and what becomes of it when the disk refuses? Jobs are run by hand here."""
+"""Batching of index writes, and what happens when they fail. The tests run the jobs manually."""
 
 from collections.abc import Callable
 from types import SimpleNamespace
@@ -16,7 +16,7 @@ ORIGIN = Origin()
 
 
 class Disk:
-    """A store, its index's thread and the host above in one: what was written, what was told."""
+    """Stands in for the store, index thread, core and engine; records writes and notifications."""
 
     def __init__(self) -> None:
         self.restored = SimpleNamespace(store=b"ours....")
@@ -57,7 +57,7 @@ class Disk:
         self.told += [effect.event.reason for effect in effects if isinstance(effect, Tell)]
 
     def run(self) -> None:
-        """Do the jobs that are there by now."""
+        """Run the jobs that are queued now."""
         jobs, self.jobs = self.jobs, []
         for work, done, failed in jobs:
             try:
@@ -84,9 +84,7 @@ def record(name: str) -> Record:
     return ORIGIN.record(manifest_of(1), name)
 
 
-def test_the_verdict_on_few_records_is_the_next_input_and_none_in_the_middle_of_this_one(
-    disk: Disk, effects: DiskEffects
-) -> None:
+def test_inline_verification_result_is_deferred_to_the_next_input(disk: Disk, effects: DiskEffects) -> None:
     effects.verify(VerifyRecords(7, ((record("a.db"), b"no certificate"),)))
     assert not disk.told and len(disk.jobs) == 1
     disk.run()
@@ -94,7 +92,7 @@ def test_the_verdict_on_few_records_is_the_next_input_and_none_in_the_middle_of_
     assert verdict.startswith("7: ('certificate is damaged")
 
 
-def test_what_comes_while_one_is_written_shares_the_next_write(disk: Disk, effects: DiskEffects) -> None:
+def test_writes_queued_during_a_write_are_batched(disk: Disk, effects: DiskEffects) -> None:
     ders = [bytes([number % 256, number // 256]) for number in range(300)]
     for der in ders[:299]:
         effects.persist_certificate(PersistCertificate(der))
@@ -112,17 +110,15 @@ def test_what_comes_while_one_is_written_shares_the_next_write(disk: Disk, effec
     assert disk.told == ["a.db is on disk"]
 
 
-def test_what_a_full_disk_refused_is_told_and_certificates_go_with_the_next_write(
-    disk: Disk, effects: DiskEffects
-) -> None:
+def test_failed_write_is_reported_and_certificates_are_retried(disk: Disk, effects: DiskEffects) -> None:
     effects.persist(Persist(record("a.db")))
     effects.persist_certificate(PersistCertificate(b"bob"))
     effects.persist(Persist(record("b.db")))
     disk.full = True
     disk.run()
-    assert len(disk.jobs) == 1  # b.db, which waited
+    assert len(disk.jobs) == 1  # b.db, which was queued
     disk.run()
-    assert disk.jobs == []  # nobody tries it again and again
+    assert disk.jobs == []  # no retry loop
     assert disk.told == [
         "1 records and 0 certificates are not on disk: the disk is full",
         "a.db: the disk is full",

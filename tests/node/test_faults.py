@@ -1,4 +1,4 @@
-"""A bug in one link, publication, folder or page ends that one thing; only a broken core ends the peer."""
+"""A bug in one link, publication or background task ends only that; a bug in the core ends the peer."""
 
 import os
 
@@ -31,7 +31,7 @@ def config(tmp_path, node, *seeds, **more) -> PeerConfig:
 
 
 def failing_once(monkeypatch, owner, name):
-    """Let a method raise a KeyError at its first call; later calls work."""
+    """Patch a method to raise `KeyError` on its first call only."""
     works, failed = getattr(owner, name), []
 
     def fail(*told, **more):
@@ -69,7 +69,7 @@ async def test_a_bug_in_one_publication_leaves_the_other_files_of_its_folder(tmp
         assert alice.status()["faults"]["last"].startswith(f"the publication of {folder}")
 
 
-async def test_a_chore_that_fails_begins_again(tmp_path, monkeypatch) -> None:
+async def test_peer_keeps_working_after_a_background_task_fails(tmp_path, monkeypatch) -> None:
     make_cluster(tmp_path, "alice")
     failing_once(monkeypatch, Housekeeping, "run")
     async with open_runtime_peer(config(tmp_path, "alice")) as alice:

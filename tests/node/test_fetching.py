@@ -1,4 +1,4 @@
-"""Do files come by rsync from a machine without a peer, whole, and proven from then on?"""
+"""Fetching files by rsync from a machine without a peer, and publishing only complete ones."""
 
 import os
 import shutil
@@ -70,7 +70,7 @@ async def test_files_of_a_machine_without_a_peer_reach_others_under_our_name(
         assert newer.path is not None and Path(newer.path).read_bytes() == b"newer"
         assert {artifact.name for artifact in alice.artifacts()} == set(data)
         assert alice.skipped.files() == {}
-        # What went wrong is told, and nothing is lost.
+        # A failed fetch is reported, and the local files stay.
         shutil.rmtree(there)
         await until_async(alice.skipped.files)
         [(what, why)] = alice.skipped.files().items()
@@ -80,7 +80,7 @@ async def test_files_of_a_machine_without_a_peer_reach_others_under_our_name(
 
 
 @pytest.mark.trio
-async def test_a_file_that_is_still_written_over_there_is_not_published(
+async def test_remote_file_still_being_written_is_not_published(
     sshd: Sshd, nodes: Any, tmp_path: Path
 ) -> None:
     there, here = tmp_path / "there", tmp_path / "here"
@@ -93,7 +93,7 @@ async def test_a_file_that_is_still_written_over_there_is_not_published(
         with (there / "a.pth").open("wb", buffering=0) as file:
 
             def looked_again(inode: int) -> bool:
-                # Its time changes faster than it is looked at.
+                # Keep writing, so that the mtime differs at every poll.
                 file.write(b"more")
                 return aside.exists() and aside.stat().st_ino != inode
 
@@ -107,7 +107,7 @@ async def test_a_file_that_is_still_written_over_there_is_not_published(
         assert got.sequence == 1
 
 
-def test_databases_are_for_peers_and_a_place_has_a_host(tmp_path: Path) -> None:
+def test_fetch_refuses_databases_and_malformed_sources(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="run a peer on box instead"):
         ShareFolder(kind="games", folder=tmp_path, fetch="box:/srv/games")
     for wrong in ("box", "box:", ":/srv", "-oProxyCommand=x:/srv"):

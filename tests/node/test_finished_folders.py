@@ -1,4 +1,4 @@
-"""Whole folders below a shared one are published when their writer is done, and not before."""
+"""Subfolders of a shared folder are published when their writer has finished, and not before."""
 
 import os
 import time
@@ -20,7 +20,7 @@ INDEX = "model.safetensors.index.json"
 
 
 class Watched:
-    """A shared folder, looked at by hand."""
+    """A shared folder that the test scans manually."""
 
     def __init__(self, top: Path, match: str = "*") -> None:
         share = ShareFolder(kind="models", folder=top, match=match, folders=True, settle_seconds=5)
@@ -32,7 +32,7 @@ class Watched:
         return self.folder.finished(found, now)
 
 
-def test_a_folder_is_finished_when_it_lay_still(tmp_path: Path) -> None:
+def test_folder_is_finished_after_the_settle_time(tmp_path: Path) -> None:
     watched = Watched(tmp_path)
     write(tmp_path / "one", {"a.pth": b"1"})
     (tmp_path / "empty").mkdir()
@@ -44,7 +44,7 @@ def test_a_folder_is_finished_when_it_lay_still(tmp_path: Path) -> None:
     assert watched.skipped == {}
 
 
-def test_a_folder_renamed_into_place_is_finished_at_the_second_look(tmp_path: Path) -> None:
+def test_folder_renamed_into_place_is_finished_at_the_second_scan(tmp_path: Path) -> None:
     watched = Watched(tmp_path, "run*")
     write(tmp_path / "tmp", {"a.pth": b"1", "deep/b.pth": b"2"})
     write(tmp_path / "run0", {"a.pth": b"1"})
@@ -84,7 +84,7 @@ def test_possibly_incomplete_checkpoint_waits_for_the_settle_time(tmp_path: Path
     assert watched.ready(5) == ["checkpoint-1/"]
 
 
-def test_folders_are_found_where_they_match_and_told_where_they_cannot_be_published(tmp_path: Path) -> None:
+def test_matching_folders_are_found_and_invalid_ones_reported(tmp_path: Path) -> None:
     for name in ("runs/a/checkpoint-1", "runs/b/checkpoint-2", "runs/other"):
         write(tmp_path / name, {"a.pth": b"1"})
     (tmp_path / "runs/b/checkpoint-2/out").symlink_to("/etc")

@@ -1,4 +1,4 @@
-"""Does a peer look after its copies, its disk and its certificate? Whole peers on loopback."""
+"""Background checks of replicas, the disk and the certificate, with real peers on loopback."""
 
 import os
 import time
@@ -52,9 +52,7 @@ async def gather(peer: Peer, heard: list[Event], task_status=trio.TASK_STATUS_IG
             heard.append(event)
 
 
-async def test_a_copy_that_rotted_is_found_moved_aside_and_pulled_again(
-    config, tmp_path, monkeypatch
-) -> None:
+async def test_corrupt_replica_is_found_and_downloaded_again(config, tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(housekeeping, "SCRUB_INTERVAL", 0.1)
     scrub = Scrub(rest_seconds=0.1)
     path = tmp_path / "best.pth"
@@ -82,7 +80,7 @@ async def test_a_copy_that_rotted_is_found_moved_aside_and_pulled_again(
     assert len(list((tmp_path / "data" / "bob" / "damaged").iterdir())) == 1
 
 
-async def test_copies_are_never_read_again_if_that_is_what_the_owner_wants(config, monkeypatch) -> None:
+async def test_scrub_rate_of_zero_disables_scrubbing(config, monkeypatch) -> None:
     monkeypatch.setattr(housekeeping, "SCRUB_INTERVAL", 0.01)
     async with (
         open_runtime_peer(config("alice", scrub=Scrub(bytes_per_second=0))) as alice,
@@ -92,7 +90,7 @@ async def test_copies_are_never_read_again_if_that_is_what_the_owner_wants(confi
         assert "scrub_rounds" not in alice.counters
 
 
-async def test_a_certificate_that_ends_is_told_before_and_ends_the_links(
+async def test_certificate_expiry_warns_ahead_and_closes_links(
     config, nodes, tmp_path, monkeypatch, set_date_ahead
 ) -> None:
     monkeypatch.setattr(housekeeping, "CERTIFICATE_INTERVAL", 0.2)
@@ -124,7 +122,7 @@ async def test_a_certificate_that_ends_is_told_before_and_ends_the_links(
             pass
 
 
-async def test_a_membership_by_a_token_ends_with_the_token(
+async def test_token_node_membership_expires_with_the_token(
     nodes, config, tmp_path, monkeypatch, set_date_ahead
 ) -> None:
     monkeypatch.setattr(housekeeping, "CERTIFICATE_INTERVAL", 0.2)
@@ -151,14 +149,14 @@ async def test_a_membership_by_a_token_ends_with_the_token(
         Credentials.load(folder, time.time)
 
 
-async def test_days_are_said_as_people_say_them(nodes) -> None:
+async def test_expiry_message_counts_days(nodes) -> None:
     certificate = Credentials.load(nodes.alice).certificate
     left = certificate.not_after - time.time()
     assert "expires in 730 days; run" in housekeeping.expiry(certificate, left, Path("/x"))
     assert "expires in a day;" in housekeeping.expiry(certificate, 86500.0, Path("/x"))
 
 
-async def test_a_data_folder_that_was_removed_under_the_peer_is_told(config, monkeypatch) -> None:
+async def test_removed_data_folder_is_reported(config, monkeypatch) -> None:
     monkeypatch.setattr(housekeeping, "FOLDER_INTERVAL", 0.05)
     heard: list[Event] = []
     async with open_runtime_peer(config("alice")) as alice, trio.open_nursery() as nursery:
@@ -171,14 +169,14 @@ async def test_a_data_folder_that_was_removed_under_the_peer_is_told(config, mon
         data.mkdir()
         (data / "lock").touch()
         await trio.sleep(0.2)
-        heard.clear()  # what was seen before the lock was there
+        heard.clear()  # drop the events from before the lock file existed
         await until_async(
             lambda: any("removed or replaced" in getattr(event, "reason", "") for event in heard)
         )
         nursery.cancel_scope.cancel()
 
 
-async def test_a_disk_that_fills_up_while_the_peer_runs_stops_what_it_takes(config, monkeypatch) -> None:
+async def test_peer_stops_receiving_when_its_disk_fills_up(config, monkeypatch) -> None:
     rules = DiskRules(stop_percent=50, resume_percent=40, min_free_bytes=10**9)
     use = [DiskUse(10**9, 9 * 10**9)]
     monkeypatch.setattr("ringgossip.storage.store.disk_use", lambda _: use[0])

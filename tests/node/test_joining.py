@@ -1,4 +1,4 @@
-"""What does a machine that joins take from its token, from the environment and from a file?"""
+"""How a joining machine combines its token, the environment and node.yaml."""
 
 import json
 import os
@@ -64,7 +64,7 @@ def test_the_configuration_of_an_enrolled_node_is_not_overruled(token: str, tmp_
     assert not (tmp_path / "there").exists()
 
 
-def test_a_machine_that_joined_needs_the_token_no_more(
+def test_joined_node_restarts_without_the_token(
     token: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with pytest.raises(ConfigError, match="there is no file node"):
@@ -73,7 +73,7 @@ def test_a_machine_that_joined_needs_the_token_no_more(
     again = Joining("", None, "here").load(load_config)
     assert (again.node, again.seeds, again.ephemeral) == (first.node, first.seeds, True)
     assert (again.cluster, again.credentials) == ("ringrift", tmp_path / "here" / "credentials")
-    # With a file that names no node too; its mistakes are told as ever.
+    # This also works with a node.yaml that names no node, and errors in that file are still reported.
     (tmp_path / "node.yaml").write_text("data: here\nrole: training\n")
     assert Joining("").load(load_config).node == first.node
     (tmp_path / "node.yaml").write_text("data: here\nrole: trainer\n")
@@ -82,7 +82,7 @@ def test_a_machine_that_joined_needs_the_token_no_more(
     assert token not in "".join(path.read_text() for path in (tmp_path / "here/credentials").iterdir())
 
 
-def test_looking_at_the_settings_tries_no_port(
+def test_showing_the_config_binds_no_port(
     token: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("RINGGOSSIP_LISTEN")

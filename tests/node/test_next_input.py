@@ -1,4 +1,4 @@
-"""Is what follows from an effect the next input, after all effects of the present one?"""
+"""An input queued by an effect runs only after all effects of the current input."""
 
 from collections import deque
 from typing import Any
@@ -6,7 +6,7 @@ from typing import Any
 from ringgossip.node.engine import Engine
 
 
-def test_an_input_that_an_effect_asks_for_comes_after_the_effects_beside_it() -> None:
+def test_queued_input_runs_after_the_current_effects() -> None:
     engine: Any = object.__new__(Engine)
     engine._next, engine._performing, engine._batching = deque(), False, True
     done: list[str] = []

@@ -1,4 +1,4 @@
-"""May a peer that has only a part of something hand on what it has, its manifest first?"""
+"""A peer with a partial download serves the manifest and the chunks that it has."""
 
 import os
 
@@ -35,9 +35,7 @@ def config(nodes, tmp_path):
     return make
 
 
-async def test_pages_and_chunks_come_from_a_peer_that_is_still_pulling_when_the_origin_is_gone(
-    config, tmp_path
-) -> None:
+async def test_partial_holder_serves_pages_and_chunks_after_the_origin_leaves(config, tmp_path) -> None:
     path = tmp_path / "best.pth"
     path.write_bytes(os.urandom(8 * MB))
     slow = Bandwidth(receive_bytes_per_second=10_000)

@@ -84,7 +84,7 @@ def model(folder: Path, size: int = 3_000_000, name: str = "canonical_hex8_2p.pt
     return path
 
 
-async def test_a_model_that_is_published_is_held_by_the_other_byte_for_byte(config, tmp_path) -> None:
+async def test_published_model_is_replicated_byte_for_byte(config, tmp_path) -> None:
     async with two_peers(config) as (alice, bob):
         path = model(tmp_path)
         receipt = await alice.publish(
@@ -152,7 +152,7 @@ async def test_a_live_database_arrives_as_a_whole_snapshot(config, tmp_path) -> 
         writer.close()
 
 
-async def test_a_receipt_says_who_lacks_it(config, tmp_path) -> None:
+async def test_receipt_is_unfulfilled_with_too_few_copies(config, tmp_path) -> None:
     async with two_peers(config) as (alice, _):
         path = model(tmp_path)
         await alice.publish("models", path, copies=1, timeout=TIMEOUT)
@@ -218,13 +218,13 @@ async def test_a_name_belongs_to_one_source_unless_replaced(config, tmp_path) ->
             await alice.publish("models", one, name="../outside.pth")
 
 
-async def test_waiting_for_what_nobody_has_ends_with_what_is_known(config) -> None:
+async def test_wait_for_an_unpublished_name_times_out_with_the_reason(config) -> None:
     async with open_runtime_peer(config("alice")) as alice:
         with pytest.raises(TimedOut, match="nobody has published it"):
             await alice.wait_for("models", "none.pth", timeout=0.05)
 
 
-async def test_events_are_told_in_order_and_listening_ends_with_the_peer(config, tmp_path) -> None:
+async def test_events_are_delivered_and_listening_ends_with_the_peer(config, tmp_path) -> None:
     async with open_runtime_peer(config("alice"), embedded=False) as alice:
         async with open_runtime_peer(config("bob", alice.address), embedded=False) as bob:
             await know_each_other(alice, bob)
@@ -239,7 +239,7 @@ async def test_events_are_told_in_order_and_listening_ends_with_the_peer(config,
     assert PeerJoined not in told
 
 
-async def test_a_slow_listener_loses_the_oldest_and_is_told_how_many() -> None:
+async def test_slow_listener_drops_the_oldest_events_and_gets_their_count() -> None:
     listener = Listener(most=2)
     for number in range(5):
         listener.put(PeerJoined(str(number), ""))
@@ -251,7 +251,7 @@ async def test_a_slow_listener_loses_the_oldest_and_is_told_how_many() -> None:
     ]
 
 
-async def test_who_opens_a_peer_hears_also_what_came_before_he_listened() -> None:
+async def test_opening_listener_also_gets_events_from_startup() -> None:
     audience = Audience()
     audience.tell(PeerJoined("bob", ""))
     late, whole = audience.add(), audience.add(opening=True)
@@ -275,7 +275,7 @@ async def test_after_a_restart_nothing_is_fetched_again(config, tmp_path) -> Non
             assert bob.status()["counters"]["chunk_bytes_received"] == 0
 
 
-async def test_a_late_comer_learns_of_everything_and_pulls_it(config, tmp_path) -> None:
+async def test_late_joiner_downloads_everything(config, tmp_path) -> None:
     async with two_peers(config) as (alice, _):
         for number in range(30):
             await alice.publish("models", model(tmp_path, 5000, f"{number}.pth"), timeout=TIMEOUT)
@@ -283,7 +283,7 @@ async def test_a_late_comer_learns_of_everything_and_pulls_it(config, tmp_path) 
             await until_async(lambda: sum(artifact.complete for artifact in carol.artifacts()) >= 30)
 
 
-async def test_one_store_has_one_peer(config) -> None:
+async def test_second_peer_on_the_same_store_is_refused(config) -> None:
     async with open_runtime_peer(config("alice")):
         with pytest.raises(StoreError):
             async with open_runtime_peer(config("alice")):
@@ -300,7 +300,7 @@ async def test_credentials_of_another_node_are_refused_in_one_line(config, nodes
             pass
 
 
-async def test_the_users_own_exception_comes_out_as_it_is(config) -> None:
+async def test_user_exception_propagates_unwrapped(config) -> None:
     with pytest.raises(ZeroDivisionError):
         async with open_runtime_peer(config("alice")):
             _ = 1 // 0
@@ -318,7 +318,7 @@ async def test_a_bug_in_the_core_ends_the_peer_with_one_clear_error(config) -> N
             await trio.sleep(TIMEOUT)
 
 
-async def test_a_closed_peer_says_so(config, tmp_path) -> None:
+async def test_closed_peer_raises_peer_gone(config, tmp_path) -> None:
     async with open_runtime_peer(config("alice")) as alice:
         await alice.close()
         with pytest.raises(PeerGone):
@@ -326,7 +326,7 @@ async def test_a_closed_peer_says_so(config, tmp_path) -> None:
         assert not alice.health_check().healthy
 
 
-async def test_a_member_whose_certificate_ends_is_none_any_more_and_its_files_stay(
+async def test_member_with_an_expired_certificate_leaves_and_its_files_stay(
     config, tmp_path, monkeypatch, set_date_ahead
 ):
     monkeypatch.setattr("ringgossip.node.engine._CALENDAR_INTERVAL", 0.1)
@@ -349,7 +349,7 @@ async def test_a_member_whose_certificate_ends_is_none_any_more_and_its_files_st
             async with alice.listen() as events:
                 set_date_ahead(601.0)
                 await until_async(lambda: {state(peer, "carol") for peer in (alice, bob)} == {"left"})
-                # Carol goes on to probe: each packet is refused and counted, one line tells of it.
+                # Carol keeps probing. Each packet is refused and counted, but the reports are rate-limited.
                 before = alice.counters.get("strangers_refused", 0)
                 await until_async(lambda: alice.counters.get("strangers_refused", 0) >= before + 3)
                 reasons = []
@@ -357,14 +357,14 @@ async def test_a_member_whose_certificate_ends_is_none_any_more_and_its_files_st
                     async for event in events:
                         reasons += [event.reason] if isinstance(event, StrangerRefused) else []
             assert sum("is a clock wrong?): enroll it again" in reason for reason in reasons) >= 1
-            # Told of by whoever dials and by whoever is dialled, however often and from however many ports.
+            # At most one report as dialler and one as acceptor, however many attempts and ports there were.
             assert max(Counter(reasons).values()) <= 2, reasons
             assert state(alice, "bob") == state(bob, "alice") == "alive"
             [artifact] = alice.artifacts("models")
             assert (artifact.origin, artifact.complete) == ("carol", True)
 
 
-async def test_strangers_at_many_addresses_cost_two_lines_and_are_counted(config, monkeypatch, clock) -> None:
+async def test_refusals_of_many_unauthenticated_peers_are_aggregated(config, monkeypatch, clock) -> None:
     monkeypatch.setattr("ringgossip.protocol.rate_limits.STRANGERS_INTERVAL", 3600.0)
     async with open_runtime_peer(config("alice"), embedded=False) as alice, alice.listen() as events:
         for number in range(300):
@@ -389,9 +389,7 @@ async def test_strangers_at_many_addresses_cost_two_lines_and_are_counted(config
     assert "it spoke plain HTTP, not TLS" in told[-1].reason
 
 
-async def test_strangers_learn_no_name_once_all_members_know_how_to_show_themselves(
-    config, monkeypatch
-) -> None:
+async def test_certificate_is_hidden_once_all_members_send_the_server_name(config, monkeypatch) -> None:
     monkeypatch.setattr("ringgossip.node.engine._CALENDAR_INTERVAL", 0.1)
 
     def shown(address: Address) -> bytes:
@@ -405,7 +403,7 @@ async def test_strangers_learn_no_name_once_all_members_know_how_to_show_themsel
                 return b""
 
     async with open_runtime_peer(config("alice"), embedded=False) as alice:
-        # Nobody knows yet which version comes first.
+        # A new peer cannot know yet whether an older release will connect, so it shows its certificate.
         assert b"alice" in await trio.to_thread.run_sync(shown, alice.address)
         for _ in range(2):
             async with open_runtime_peer(config("bob", alice.address), embedded=False) as bob:
@@ -443,8 +441,8 @@ async def test_a_receipt_counts_holders_with_which_no_link_is_possible(config, t
         assert {link.peer for link in bob._engine.links.all()} == {alice._engine.core.me}
 
 
-async def test_a_version_is_a_whole_file_only_where_others_read_it(config, tmp_path, monkeypatch) -> None:
-    """In a storage group members open what we published; elsewhere changes are enough."""
+async def test_full_snapshot_is_kept_only_in_a_storage_group(config, tmp_path, monkeypatch) -> None:
+    """Members of a storage group open our snapshot file directly; elsewhere a delta is enough."""
     monkeypatch.setattr("ringgossip.node.opening.Store.open", partial(Store.open, changes_from=0))
     source = large_games(tmp_path / "g.db", 20)
     for group in (None, "nfs"):

@@ -1,4 +1,4 @@
-"""Files that are published together fail alone, and publications of one name take turns."""
+"""Files in a batch fail independently, and publications of one name are serialised."""
 
 import threading
 from contextlib import asynccontextmanager
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.trio
 
 @asynccontextmanager
 async def publishing(folder):
-    """Give a peer, and a function that publishes a batch there."""
+    """Yield a peer and a function that publishes a batch on it."""
     make_cluster(folder, "alice")
     places = {"data": folder / "data", "credentials": folder / "alice", "listen": Address("127.0.0.1", 0)}
     async with open_runtime_peer(PeerConfig(cluster=CLUSTER, node="alice", **places)) as peer:
@@ -48,12 +48,12 @@ async def test_each_file_of_a_batch_has_its_own_outcome(tmp_path):
         expected = ["cannot name", "alice/run/a", "is empty", *["beside run/a"] * 2, "512", "alice/run/b"]
         assert [(words, text) for words, text in zip(expected, said, strict=True) if words not in text] == []
         assert {one.name: one.size for one in peer.artifacts()} == {"run/a": 2, "run/b": 6}
-        # The name of one that failed is free again.
+        # The name of a failed publication is free again.
         [(published, _)] = await publish(model(tmp_path, "Empty", b"7777777"))
         assert published.record.sequence == 1
 
 
-async def test_who_gives_up_waiting_lets_nobody_overtake(tmp_path):
+async def test_cancelled_waiter_does_not_reorder_publications(tmp_path):
     go_on = threading.Event()
     async with publishing(tmp_path) as (peer, publish):
         async with trio.open_nursery() as nursery:

@@ -1,8 +1,7 @@
-"""Do the same inputs give the same history, whichever world they come from?
+"""The core is deterministic: the same inputs give the same outputs in the runtime and the simulator.
 
-A cluster of real peers (sockets, threads, disks, SQLite, TLS) writes down what
-each core is given and what it answers; then cores that are made as the made
-world makes them are given the same. And the other way round.
+The tests record every input and output of each core, once with real peers (sockets, threads, disks, SQLite,
+TLS) and once in the simulator, and replay the inputs on fresh cores.
 """
 
 import sqlite3
@@ -34,9 +33,7 @@ def assert_replays(cores: list[RecordedCore]) -> None:
 
 
 @pytest.mark.trio
-async def test_what_real_peers_were_given_gives_fresh_cores_the_same_history(
-    nodes, tmp_path, monkeypatch
-) -> None:
+async def test_inputs_recorded_from_real_peers_replay_identically(nodes, tmp_path, monkeypatch) -> None:
     cores: list[RecordedCore] = []
     monkeypatch.setattr("ringgossip.node.engine.PeerCore", recorder(cores))
 
@@ -85,7 +82,7 @@ async def test_what_real_peers_were_given_gives_fresh_cores_the_same_history(
     assert_replays(cores)
 
 
-def test_what_simulated_peers_were_given_gives_fresh_cores_the_same_history(monkeypatch) -> None:
+def test_inputs_recorded_from_simulated_peers_replay_identically(monkeypatch) -> None:
     cores: list[RecordedCore] = []
     monkeypatch.setattr("ringgossip.simulation.world.PeerCore", recorder(cores))
     world = World(5, seed=3, wire="real")

@@ -53,7 +53,7 @@ async def met(one: Peer, two: Peer) -> None:
     )
 
 
-async def test_sync_moves_what_is_missing_and_says_so(config: Make, tmp_path: Path) -> None:
+async def test_sync_transfers_what_is_missing_and_reports_it(config: Make, tmp_path: Path) -> None:
     model = tmp_path / "net.safetensors"
     model.write_bytes(bytes(300_000))
     async with (
@@ -116,7 +116,7 @@ async def test_a_signal_about_another_node_reaches_it(config: Make) -> None:
             await until_async(lambda: next(m for m in alice.members() if m.name == "bob").facts.training)
 
 
-async def test_a_notice_of_the_provider_starts_a_drain(config: Make, tmp_path: Path) -> None:
+async def test_termination_notice_starts_a_drain(config: Make, tmp_path: Path) -> None:
     model, notice = tmp_path / "net.safetensors", tmp_path / "notice"
     model.write_bytes(bytes(1000))
     going = Termination(file=notice, every_seconds=0.1)

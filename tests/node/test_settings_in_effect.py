@@ -1,7 +1,4 @@
-"""Does every setting do what it says, wherever it comes from? Each is given as the variable users export.
-
-Source: reference, "Environment Variables" and "Troubleshooting"; field notes, section 4.
-"""
+"""Each setting has its documented effect when given as an environment variable."""
 
 import os
 from collections.abc import Mapping
@@ -34,7 +31,7 @@ SMALL = "cluster: ringrift\nnode: gpu-1\ndata: /d\ncredentials: /c\n"
 
 
 def configured(tmp_path: Path, yaml: str = "", **environment: str) -> PeerConfig:
-    """Read what a node with this file and these variables is told."""
+    """Load the configuration of a node with this YAML and these variables."""
     path = tmp_path / "node.yaml"
     path.write_text(SMALL + yaml)
     return load_config(path, environment)
@@ -54,7 +51,7 @@ def pulling(config: PeerConfig, artifacts: int, chunks: int = 40) -> Puller:
 
 
 @pytest.mark.parametrize("prefix", ["RINGRIFT_", "RINGGOSSIP_"])
-def test_so_many_artifacts_are_pulled_at_a_time(tmp_path: Path, prefix: str) -> None:
+def test_max_concurrent_syncs_limits_active_downloads(tmp_path: Path, prefix: str) -> None:
     few = configured(tmp_path, **{f"{prefix}AUTO_SYNC_MAX_CONCURRENT": "3"})
     assert len(pulling(few, 20).transfer.pulls()) == 3
     said = configured(tmp_path, "max_concurrent_syncs: 5\n", **{f"{prefix}AUTO_SYNC_MAX_CONCURRENT": "3"})
@@ -62,7 +59,7 @@ def test_so_many_artifacts_are_pulled_at_a_time(tmp_path: Path, prefix: str) -> 
     assert len(pulling(configured(tmp_path), 20).transfer.pulls()) == 12
 
 
-def test_places_are_for_all_kinds_together_but_what_nobody_serves_takes_none(tmp_path: Path) -> None:
+def test_slots_are_shared_by_all_kinds_and_unserved_downloads_take_none(tmp_path: Path) -> None:
     puller = pulling(configured(tmp_path, RINGRIFT_AUTO_SYNC_MAX_CONCURRENT="2"), 5)
     for number in range(5):
         puller.want(puller.origin.record(manifest_of(40, f"games {number}"), f"{number}.db"), A)
@@ -73,13 +70,13 @@ def test_places_are_for_all_kinds_together_but_what_nobody_serves_takes_none(tmp
     assert (puller.transfer.pulls(), len(puller.transfer.unserved)) == ([], 10), "they wait without a slot"
 
 
-def test_a_request_names_so_many_chunks(tmp_path: Path) -> None:
+def test_batch_size_limits_chunks_per_request(tmp_path: Path) -> None:
     puller = pulling(configured(tmp_path, RINGRIFT_SYNC_BATCH_SIZE="5"), 1)
     named = [len(send.message.indices) for send in puller.sent(GetChunks)]  # type: ignore[union-attr]
     assert named and max(named) == 5
 
 
-def test_so_many_holders_are_asked_to_link_for_one_pull(tmp_path: Path) -> None:
+def test_parallel_limits_new_links_per_download(tmp_path: Path) -> None:
     for parallel in (1, 3):
         puller = pulling(configured(tmp_path, RINGGOSSIP_SYNC_PARALLEL=str(parallel)), 0)
         manifest = manifest_of(40, "wanted")
@@ -98,7 +95,7 @@ def test_so_many_holders_are_asked_to_link_for_one_pull(tmp_path: Path) -> None:
         ({"RINGRIFT_FAST_SYNC_INTERVAL": "10"}, False, 60.0),
     ],
 )
-def test_copies_are_looked_after_once_in_each_cycle(
+def test_copies_are_checked_once_per_interval(
     tmp_path: Path, variables: Mapping[str, str], ephemeral: bool, cycle: float
 ) -> None:
     rules = rules_of(configured(tmp_path, "copies: 1\n", **variables))
@@ -111,7 +108,7 @@ def test_copies_are_looked_after_once_in_each_cycle(
     assert 2 * cycle <= told <= 3.2 * cycle + 10.0, "after two cycles with too few copies"
 
 
-def test_catalogs_are_compared_at_least_so_often(tmp_path: Path) -> None:
+def test_gossip_interval_sets_the_anti_entropy_rate(tmp_path: Path) -> None:
     asked = {}
     for seconds in ("2", "30"):
         config = configured(tmp_path, RINGGOSSIP_GOSSIP_INTERVAL_SECONDS=seconds)
@@ -143,7 +140,7 @@ def test_a_database_with_fewer_games_is_not_pushed(tmp_path: Path) -> None:
 
 
 @pytest.mark.trio
-async def test_a_shared_file_that_changes_all_the_time_is_published_once_in_so_many_seconds(
+async def test_min_interval_limits_republishing_of_a_shared_file(
     tmp_path: Path,
 ) -> None:
     config = configured(tmp_path, RINGRIFT_MIN_SYNC_INTERVAL="20")
@@ -167,7 +164,7 @@ async def test_a_shared_file_that_changes_all_the_time_is_published_once_in_so_m
 
 
 @pytest.mark.trio
-async def test_a_sync_gives_up_after_its_timeout_and_the_node_is_called_what_the_variable_says(
+async def test_sync_timeout_and_node_id_variables_take_effect(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     make_cluster(tmp_path, "alice", "bob")

@@ -1,4 +1,4 @@
-"""What another node put on a disk we share: is it proven before it is shown, and never believed?"""
+"""A file that another node put on a shared disk is verified before it is used."""
 
 import os
 from pathlib import Path
@@ -22,7 +22,7 @@ def record() -> Record:
 
 @pytest.fixture
 def disk(tmp_path: Path) -> SharedDisk:
-    """A disk with one good file; `outside` lies beside it."""
+    """A shared disk with one valid file; the file `outside` is next to it, off the disk."""
     (tmp_path / "mnt" / "node-1" / "replicas").mkdir(parents=True)
     (tmp_path / "mnt" / PLACE).write_bytes(DATA)
     (tmp_path / "outside").write_bytes(DATA)
@@ -35,9 +35,7 @@ def why_not(disk: SharedDisk, record: Record, place: str = PLACE) -> str:
     return str(caught.value)
 
 
-def test_a_whole_file_is_found_where_the_disk_is_mounted_here(
-    disk: SharedDisk, record: Record, tmp_path: Path
-) -> None:
+def test_intact_file_is_found_under_the_local_mount(disk: SharedDisk, record: Record, tmp_path: Path) -> None:
     path = tmp_path / "mnt" / PLACE
     assert disk.look(record, PLACE) == path
     assert disk.place_of(path) == PLACE
@@ -57,7 +55,7 @@ def test_a_file_with_one_wrong_byte_or_another_size_is_refused(
     assert "cannot be read" in why_not(disk, record)
 
 
-def test_a_whole_folder_is_proven_too(disk: SharedDisk, tmp_path: Path) -> None:
+def test_folder_is_verified_too(disk: SharedDisk, tmp_path: Path) -> None:
     files = {"a/b.bin": DATA, "c": b"small"}
     folder = write(tmp_path / "mnt" / "node-1" / "ckpt", files)
     record = record_of(manifest_of(folder_content(files, MIB)), "ckpt/")
@@ -69,18 +67,20 @@ def test_a_whole_folder_is_proven_too(disk: SharedDisk, tmp_path: Path) -> None:
     assert "cannot be read" in why_not(disk, record, "node-1/none")
 
 
-def test_a_place_never_leaves_the_shared_disk(disk: SharedDisk, record: Record, tmp_path: Path) -> None:
+def test_location_cannot_escape_the_shared_disk(disk: SharedDisk, record: Record, tmp_path: Path) -> None:
     for place in ("../outside", str(tmp_path / "outside"), "node-1/../../outside", "a\0b"):
         assert "leaves the shared disk" in why_not(disk, record, place)
 
 
-def test_what_is_no_file_holds_nobody_up(disk: SharedDisk, record: Record, tmp_path: Path) -> None:
+def test_fifo_or_directory_is_refused_without_blocking(
+    disk: SharedDisk, record: Record, tmp_path: Path
+) -> None:
     os.mkfifo(tmp_path / "mnt" / "pipe")
     for place in ("pipe", "node-1"):
         assert "its size or file type differs" in why_not(disk, record, place)
 
 
-def test_a_file_that_was_proven_is_not_read_again(
+def test_verified_file_is_not_hashed_again(
     disk: SharedDisk, record: Record, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk.look(record, PLACE)
@@ -88,5 +88,5 @@ def test_a_file_that_was_proven_is_not_read_again(
     assert disk.look(record, PLACE) == tmp_path / "mnt" / PLACE
 
 
-def test_without_a_folder_it_is_the_mount_that_the_data_lies_on(tmp_path: Path) -> None:
+def test_mount_of_returns_the_enclosing_mount_point(tmp_path: Path) -> None:
     assert mount_of(tmp_path).is_mount() and mount_of(Path("/proc/self")) == Path("/proc")

@@ -1,4 +1,4 @@
-"""Shared folders: is every finished file published once, and is it said what is not published?"""
+"""Shared folders: each finished file is published once, and skipped files are reported."""
 
 import logging
 import os
@@ -46,7 +46,7 @@ def watcher(kind: str = "models") -> SharedFolder:
     return SharedFolder(ShareFolder(kind=kind, folder=Path("/shared")), None, None, None)
 
 
-def test_a_file_that_lies_still_is_published_after_the_settle_time() -> None:
+def test_unchanged_file_is_published_after_the_settle_time() -> None:
     folder = watcher()
     growing, still = {"a.pth": (10, 5, 5, 1)}, {"a.pth": (20, 6, 6, 1)}
     assert folder.finished(growing, 0.0) == []
@@ -55,7 +55,7 @@ def test_a_file_that_lies_still_is_published_after_the_settle_time() -> None:
     assert folder.finished(still, 9.0) == ["a.pth"]
 
 
-def test_a_file_renamed_into_place_is_published_at_the_second_look_and_after_a_chmod_it_is_not(
+def test_rename_into_place_skips_the_settle_time_but_chmod_does_not(
     tmp_path: Path,
 ) -> None:
     folder = SharedFolder(ShareFolder(kind="models", folder=tmp_path, match="*.pth"), None, None, None)
@@ -75,7 +75,7 @@ def test_a_file_renamed_into_place_is_published_at_the_second_look_and_after_a_c
     assert look(1.0) == ["whole.pth"]
 
 
-def test_what_is_done_is_published_again_only_when_it_changes() -> None:
+def test_published_file_is_published_again_only_when_it_changes() -> None:
     folder = watcher()
     first, second = {"a.pth": (10, 5, 6, 1)}, {"a.pth": (10, 5, 7, 2)}
     folder.finished(first, 0.0)
@@ -106,7 +106,7 @@ def test_a_commit_to_a_database_behind_a_link_is_seen(tmp_path: Path) -> None:
 
 
 @pytest.mark.trio
-async def test_waiting_for_a_database_is_no_time_that_its_snapshots_cost(autojump_clock) -> None:
+async def test_waiting_for_a_database_does_not_count_as_snapshot_time(autojump_clock) -> None:
     results = [
         (None, SimpleNamespace(warnings=(), snapshot_seconds=0.25)),
         SnapshotPostponed("locked"),
@@ -189,7 +189,7 @@ async def test_a_file_renamed_into_a_shared_folder_arrives_at_the_other_peer(con
 
 
 @pytest.mark.trio
-async def test_what_a_folder_skips_is_in_the_status_until_it_is_mended(configs, tmp_path) -> None:
+async def test_skipped_files_are_in_the_status_until_fixed(configs, tmp_path) -> None:
     shared = tmp_path / "shared"
     shared.mkdir()
     for name in ("Best.pth", "best.pth", "con.pth"):
@@ -212,7 +212,7 @@ async def test_what_a_folder_skips_is_in_the_status_until_it_is_mended(configs, 
 
 
 @pytest.mark.trio
-async def test_a_folder_whose_link_leads_in_a_circle_is_told_and_ends_nothing(configs, tmp_path) -> None:
+async def test_symlink_loop_is_reported_and_the_peer_keeps_running(configs, tmp_path) -> None:
     circle = tmp_path / "circle"
     circle.symlink_to(circle)
     share = ShareFolder(kind="models", folder=circle)
@@ -229,8 +229,8 @@ async def test_a_folder_whose_link_leads_in_a_circle_is_told_and_ends_nothing(co
 
 
 @pytest.mark.trio
-async def test_what_our_disk_refused_is_published_when_it_takes_it(configs, tmp_path, monkeypatch) -> None:
-    # The file does not change any more: whoever gives up at the first attempt never publishes it.
+async def test_publication_is_retried_after_a_disk_error(configs, tmp_path, monkeypatch) -> None:
+    # The file never changes again, so without a retry it would never be published.
     monkeypatch.setattr(shared_folders, "_RETRY_SECONDS", 0.1)
     shared = tmp_path / "shared"
     shared.mkdir()
@@ -250,9 +250,7 @@ async def test_what_our_disk_refused_is_published_when_it_takes_it(configs, tmp_
 
 @pytest.mark.trio
 @pytest.mark.parametrize("hung", ["look_through", "prepare"])
-async def test_a_folder_whose_file_server_does_not_answer_holds_up_no_other(
-    configs, tmp_path, monkeypatch, hung
-) -> None:
+async def test_hung_file_server_blocks_no_other_folder(configs, tmp_path, monkeypatch, hung) -> None:
     away, shared = tmp_path / "away", tmp_path / "shared"
     for folder in (away, shared):
         folder.mkdir()
@@ -319,7 +317,7 @@ async def test_a_restart_opens_only_what_changed_in_a_folder(configs, tmp_path, 
 
 
 @pytest.mark.trio
-async def test_an_index_that_does_not_answer_ends_no_folder(configs, tmp_path, monkeypatch) -> None:
+async def test_index_read_error_does_not_stop_a_shared_folder(configs, tmp_path, monkeypatch) -> None:
     (tmp_path / "a.pth").write_bytes(b"weights")
     monkeypatch.setattr(Store, "published_sources", lambda *_: _refuse("the disk reports an I/O error"))
     share = ShareFolder(kind="models", folder=tmp_path, match="*.pth", settle_seconds=0.1)
@@ -332,8 +330,8 @@ def _refuse(reason: str) -> None:
 
 
 @pytest.mark.trio
-async def test_a_publication_that_is_taken_back_leaves_no_copy_behind(configs, tmp_path, monkeypatch) -> None:
-    # Of a database of 50 GB a snapshot is as large: a few of them fill the disk.
+async def test_cancelled_publication_leaves_no_snapshot(configs, tmp_path, monkeypatch) -> None:
+    # A snapshot is as large as its database: a few leaked 50 GB snapshots fill the disk.
     create_games_db(tmp_path / "games.db")
     prepare, go, made = Store.prepare, threading.Event(), threading.Event()
 
@@ -375,7 +373,7 @@ def test_a_program_without_trio_has_a_peer_in_a_thread(configs, tmp_path) -> Non
         assert alice.status()["healthy"]
 
 
-def test_what_opening_raises_comes_out_of_the_thread(configs, tmp_path) -> None:
+def test_startup_error_propagates_from_the_thread(configs, tmp_path) -> None:
     config = PeerConfig(cluster="ringrift", node="alice", data=tmp_path, credentials=tmp_path / "none")
     with pytest.raises(CredentialsError), run_in_thread(config):
         pass
@@ -394,13 +392,13 @@ def test_what_opening_raises_comes_out_of_the_thread(configs, tmp_path) -> None:
         ("a/b", "a", True),
         ("ab", "a", False),
         ("a/b", "a/c", False),
-        ("a/", "a", True),  # a folder as one version, and a file
+        ("a/", "a", True),  # a folder artifact and a file
         ("a/", "A/b", True),
         ("a/b", "a/", True),
         ("a/", "a/", False),
     ],
 )
-def test_names_that_meet_where_case_is_ignored_collide(name: str, other: str, collide: bool) -> None:
+def test_names_collide_case_insensitively(name: str, other: str, collide: bool) -> None:
     names = OwnNames()
     for published in ("unrelated", other):
         names.add("models", published)
@@ -462,7 +460,7 @@ async def names(
 
 
 @pytest.mark.trio
-async def test_what_lies_as_it_was_published_is_published_and_whatever_differs_is_not() -> None:
+async def test_first_scan_counts_only_unchanged_files_as_published() -> None:
     assert await names() == ["a.pth"]
     assert await names(look=Signature(1, 2, 9, 4)) == []
     assert await names(root=manifest_of(1, "other").root) == []
@@ -476,7 +474,7 @@ async def test_what_lies_as_it_was_published_is_published_and_whatever_differs_i
 # --- skipped -------------------------------------------------------------------------------
 
 
-def test_a_file_is_told_once_and_again_when_it_was_mended_or_the_reason_changes(
+def test_skipped_file_is_logged_once_per_reason_and_occurrence(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     skipped = Skipped()
@@ -487,7 +485,7 @@ def test_a_file_is_told_once_and_again_when_it_was_mended_or_the_reason_changes(
     assert skipped.shape() == {"skipped": 1, "files": [{"path": "a", "reason": "x"}]}
 
 
-def test_a_folder_full_of_them_does_not_fill_the_log(caplog: pytest.LogCaptureFixture) -> None:
+def test_many_skipped_files_do_not_flood_the_log(caplog: pytest.LogCaptureFixture) -> None:
     skipped = Skipped()
     with caplog.at_level(logging.WARNING):
         for count in (5 * MOST_LISTED, 6 * MOST_LISTED):
@@ -500,7 +498,7 @@ def test_a_folder_full_of_them_does_not_fill_the_log(caplog: pytest.LogCaptureFi
 # --- unshared ------------------------------------------------------------------------------
 
 
-def test_what_lies_still_and_matches_no_rule_of_its_folder_is_told_once_and_again_when_it_doubled(
+def test_unmatched_files_are_reported_once_and_again_when_doubled(
     tmp_path: Path,
 ) -> None:
     rules = [ShareFolder(kind=kind, folder=tmp_path, match=match)

@@ -1,4 +1,4 @@
-"""Notices of termination, asked from metadata services on loopback that answer as the providers document."""
+"""Termination notices, polled from mock metadata services on loopback that follow the providers' docs."""
 
 import json
 from collections.abc import Iterator
@@ -17,7 +17,7 @@ from ringgossip.node.termination import provider_notice, url_notice, watch_termi
 
 
 class Metadata(ThreadingHTTPServer):
-    """The metadata services of three providers; `said` is what they say, by path."""
+    """A mock of three providers' metadata services; `said` maps each path to its response."""
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
@@ -75,7 +75,7 @@ def metadata() -> Iterator[Metadata]:
     server.server_close()
 
 
-def test_aws_announces_an_interruption_to_who_shows_a_session_token(metadata: Metadata) -> None:
+def test_aws_interruption_is_read_with_a_session_token(metadata: Metadata) -> None:
     assert provider_notice("aws", metadata.url) is None
     metadata.said["/latest/meta-data/spot/instance-action"] = {
         "action": "terminate", "time": "2026-09-18T08:22:00Z"
@@ -102,7 +102,7 @@ def azure_event(kind: str, *machines: str) -> dict[str, object]:
     }  # fmt: skip
 
 
-def test_azure_tells_the_events_of_all_machines_and_only_those_that_end_ours_count(
+def test_azure_counts_only_events_that_terminate_this_machine(
     metadata: Metadata,
 ) -> None:
     events: list[dict[str, object]] = []
@@ -127,7 +127,7 @@ def test_azure_tells_the_events_of_all_machines_and_only_those_that_end_ours_cou
         ("azure", {"/metadata/scheduledevents": {"Events": ["x"]}}, "does not answer as azure documents it"),
     ],
 )
-def test_an_answer_that_no_provider_documents_is_no_notice_and_is_named(
+def test_undocumented_response_is_an_error_not_a_notice(
     metadata: Metadata, provider: str, said: dict[str, object], reason: str
 ) -> None:
     metadata.said = said
@@ -135,7 +135,7 @@ def test_an_answer_that_no_provider_documents_is_no_notice_and_is_named(
         provider_notice(provider, metadata.url)
 
 
-def test_an_address_of_ones_own_gives_notice_by_answering_200(metadata: Metadata) -> None:
+def test_custom_url_gives_notice_with_status_200(metadata: Metadata) -> None:
     assert url_notice(f"{metadata.url}/notice") is None
     metadata.said["/notice"] = ""
     assert url_notice(f"{metadata.url}/notice") == (f"{metadata.url}/notice", None)
@@ -159,7 +159,7 @@ async def test_an_address_that_answers_rubbish_or_not_at_all_gives_no_notice() -
 
 
 @pytest.mark.trio
-async def test_every_new_notice_is_told_once_and_a_silent_provider_once(metadata: Metadata) -> None:
+async def test_each_notice_and_an_unavailable_provider_are_reported_once(metadata: Metadata) -> None:
     instance = "/computeMetadata/v1/instance"
     told: list[str | Event] = []
 
@@ -186,6 +186,6 @@ async def test_every_new_notice_is_told_once_and_a_silent_provider_once(metadata
 
 
 @pytest.mark.trio
-async def test_who_names_no_place_is_asked_for_nothing() -> None:
+async def test_watcher_returns_at_once_when_nothing_is_configured() -> None:
     with trio.fail_after(TIMEOUT):
         await watch_termination(Termination(), None, None)  # type: ignore[arg-type]
