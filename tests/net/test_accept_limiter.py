@@ -1,4 +1,4 @@
-"""Who may knock, and how often? Time is what the test says it is."""
+"""Rate limits on incoming handshakes, on a virtual clock."""
 
 import pytest
 import trio
@@ -15,7 +15,7 @@ def limiter() -> AcceptLimiter:
 
 
 def knock_in_silence(limiter: AcceptLimiter, host: str, now: float) -> int:
-    """Knock as often as there is room; return how often we were let in."""
+    """Try to start the maximum number of handshakes from `host`; return how many were admitted."""
     return sum(limiter.enter(host, now) for _ in range(MOST_HANDSHAKES))
 
 
@@ -25,21 +25,21 @@ def test_fifty_members_behind_one_address_join_at_once(limiter: AcceptLimiter) -
         limiter.leave(MEMBERS, True, now=number * 0.01 + 0.005)
 
 
-def test_a_source_that_says_nothing_gets_few_places_for_a_minute(limiter: AcceptLimiter) -> None:
+def test_silent_source_gets_few_slots_for_a_minute(limiter: AcceptLimiter) -> None:
     for _ in range(knock_in_silence(limiter, EVIL, now=0.0)):
         limiter.leave(EVIL, False, now=10.0)
-    # By then its failures are forgiven, not its silence.
+    # By then its failures have expired, but the penalty for a silent handshake has not.
     assert knock_in_silence(limiter, EVIL, now=30.0) == SUSPECT_HANDSHAKES
     assert all(limiter.enter(MEMBERS, now=30.0) for _ in range(MOST_HANDSHAKES - SUSPECT_HANDSHAKES))
 
 
-def test_a_source_is_forgiven_its_silence_in_the_end(limiter: AcceptLimiter) -> None:
+def test_penalty_for_a_silent_source_expires(limiter: AcceptLimiter) -> None:
     assert limiter.enter(EVIL, now=0.0)
     limiter.leave(EVIL, False, now=10.0)
     assert knock_in_silence(limiter, EVIL, now=71.0) > SUSPECT_HANDSHAKES
 
 
-def test_quick_refusals_are_forgiven_quickly(limiter: AcceptLimiter) -> None:
+def test_penalty_for_quick_failures_expires_quickly(limiter: AcceptLimiter) -> None:
     for _ in range(10):
         limiter.enter(MEMBERS, now=0.0)
         limiter.leave(MEMBERS, False, now=0.01)
@@ -55,7 +55,7 @@ def test_many_addresses_of_one_ipv6_network_are_one_source(limiter: AcceptLimite
 
 
 @pytest.mark.trio
-async def test_while_others_wait_whoever_took_long_gives_up_his_place(
+async def test_slowest_handshake_is_cancelled_when_others_wait(
     limiter: AcceptLimiter, autojump_clock: trio.testing.MockClock
 ) -> None:
     cut_off: list[int] = []
@@ -76,7 +76,7 @@ async def test_while_others_wait_whoever_took_long_gives_up_his_place(
         await limiter.wait_for_room()
         assert trio.current_time() - before <= LONG_ENOUGH
         assert cut_off == [0]
-        # Nobody is cut off while nobody waits.
+        # No handshake is cancelled while no other connection waits.
         await trio.sleep(2)
         assert cut_off == [0]
         nursery.cancel_scope.cancel()

@@ -1,4 +1,4 @@
-"""The second connection of a fast link: sealed, proven, and no way in for strangers."""
+"""Bulk connections beside a link: encrypted, authenticated, and closed to unauthenticated peers."""
 
 import contextlib
 import os
@@ -57,7 +57,7 @@ def test_a_segment_outside_its_body_is_refused(head: Head) -> None:
 
 @pytest.mark.parametrize("cipher", CIPHERS.values())
 @pytest.mark.parametrize("length", [1, 65536, 2**20 + 7, 16 * 2**20])
-def test_a_body_is_opened_as_it_was(length: int, cipher: Cipher) -> None:
+def test_encrypted_body_round_trips(length: int, cipher: Cipher) -> None:
     data = os.urandom(length)
     opener = BodyOpener(KEY, cipher)
     head, body = sealed(BodySealer(KEY, cipher), data)
@@ -68,7 +68,7 @@ def test_a_body_is_opened_as_it_was(length: int, cipher: Cipher) -> None:
 
 
 @pytest.mark.parametrize("cipher", CIPHERS.values())
-def test_one_changed_bit_and_swapped_bodies_are_seen(cipher: Cipher) -> None:
+def test_flipped_bit_and_swapped_bodies_are_detected(cipher: Cipher) -> None:
     sealer, opener = BodySealer(KEY, cipher), BodyOpener(KEY, cipher)
     first, body = sealed(sealer, bytes(1000))
     _, other = sealed(sealer, bytes(1000))
@@ -78,7 +78,7 @@ def test_one_changed_bit_and_swapped_bodies_are_seen(cipher: Cipher) -> None:
     assert opened(opener, told, body) is None
 
 
-def test_a_head_is_heard_once_and_only_with_the_right_key() -> None:
+def test_replayed_head_or_wrong_key_is_rejected() -> None:
     sealer, opener = BodySealer(KEY, AESGCM), BodyOpener(KEY, AESGCM)
     first, _ = sealed(sealer, b"one")
     opener.read_head(first)
@@ -119,7 +119,7 @@ async def test_a_lagging_peer_does_not_wait_for_the_network_during_a_turn(nodes,
         read, borrow = alice.chunks.read_chunk, bob.links._inbox.borrow
         monkeypatch.setattr(alice.chunks, "read_chunk", lambda *a: in_turn.append(turn.locked()) or read(*a))
         monkeypatch.setattr(bob.links._inbox, "borrow", lambda *a: go_on.wait(2 * TIMEOUT) and borrow(*a))
-        body = os.urandom(16 * MEGABYTE)  # more than the kernel takes
+        body = os.urandom(16 * MEGABYTE)  # larger than the socket buffers
         alice.perform([alice.give(bob, 2, 1000, body)])
         await until_async(lambda: in_turn and not turn.locked())
         go_on.set()
@@ -127,7 +127,7 @@ async def test_a_lagging_peer_does_not_wait_for_the_network_during_a_turn(nodes,
         assert in_turn == [True] and bob.chunks.written[1000] == body
 
 
-def test_waiting_for_a_whole_body_takes_nothing_and_leaves_the_socket_as_it_was() -> None:
+def test_wait_for_bytes_consumes_nothing_and_restores_the_socket() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         far, near = socket.create_connection(server.getsockname()), server.accept()[0]
     with far, near:
@@ -141,7 +141,7 @@ def test_waiting_for_a_whole_body_takes_nothing_and_leaves_the_socket_as_it_was(
         rest.join()
 
 
-def test_turns_follow_each_other_but_nobody_waits_for_one_that_hangs() -> None:
+def test_turn_lock_serialises_but_times_out_on_a_hung_holder() -> None:
     def work(lock):
         with lock.turn():
             done.set()
@@ -201,11 +201,12 @@ async def test_the_thread_that_receives_a_body_verifies_and_writes_it(nodes, mon
             bob.chunks.hashes[index] = bob.core.wanted[8, index]
             bob.perform([Send(alice.peer_id, GetChunks(8, chunk.root, (index,)), LINK)])
             if index == 4001:
-                alice.chunks.chunks[index] = os.urandom(100_000)  # its disk lies
+                alice.chunks.chunks[index] = os.urandom(100_000)  # corrupt on the sender's disk
             if index == 4002:
-                del bob.core.wanted[8, index]  # others brought it meanwhile
+                del bob.core.wanted[8, index]  # received from another peer meanwhile
             alice.perform([chunk])
-        await bob.core.until("chunk_stored", stored + 2)  # in order: the others are settled by then
+        # bodies are handled in order, so the others are done
+        await bob.core.until("chunk_stored", stored + 2)
         bob.chunks.full = True
         alice.perform([alice.give(bob, 8, 4004, bytes(100_000))])
         assert await bob.core.until("chunk_unstored") == [(8, 4004, "the disk is full")]
@@ -219,9 +220,7 @@ async def test_the_thread_that_receives_a_body_verifies_and_writes_it(nodes, mon
 
 @pytest.mark.trio
 @pytest.mark.parametrize("cipher", CIPHERS)
-async def test_a_bulk_connection_has_the_cipher_that_is_quickest_where_it_was_dialled(
-    nodes, monkeypatch, cipher: bytes
-) -> None:
+async def test_bulk_connection_uses_the_diallers_fastest_cipher(nodes, monkeypatch, cipher: bytes) -> None:
     monkeypatch.setattr(streams_module, "quickest_cipher", lambda: cipher)
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         await link_with_bulk(alice, bob)
@@ -247,7 +246,7 @@ def test_a_cipher_that_does_not_work_as_expected_is_not_used(monkeypatch) -> Non
     quickest_cipher.cache_clear()
 
 
-def test_of_the_ciphers_the_quicker_is_chosen(monkeypatch) -> None:
+def test_faster_cipher_is_chosen(monkeypatch) -> None:
     for slow, quick in ((AESGCM, b"o"), (AESOCB3, b"g")):
         monkeypatch.setattr(
             "ringgossip.net.body_cipher._seconds", lambda cipher, slow=slow: float(cipher is slow)
@@ -267,7 +266,7 @@ async def test_unreadable_dropped_and_unwanted_bodies_do_not_stop_the_others(nod
         alice.perform([unwanted, unreadable, alice.give(bob, 6, 2002, b"last")])
         await alice.core.until("chunk_unreadable")
         with trio.fail_after(TIMEOUT):
-            # It is written in a thread; its buffer is given back here, a moment later.
+            # A thread writes the body; the trio thread releases its buffer a moment later.
             await until_async(
                 lambda: 2002 in bob.chunks.written and not bob.receiving.used and not alice.sending.used
             )
@@ -282,7 +281,7 @@ async def test_with_an_older_release_a_broken_bulk_connection_ends_its_link(node
         bulk_of(alice).socket.shutdown(socket.SHUT_RDWR)
         await bob.core.until("link_broken")
         await alice.core.until("link_broken")
-        # Each side knows that only the bulk connection failed, and opens none to this peer for a while.
+        # At least one side records a bulk connection failure, which delays its next attempt.
         assert [len(node.core.told("bulk_failed")) for node in (alice, bob)] in ([1, 1], [1, 0], [0, 1])
 
 
@@ -298,9 +297,7 @@ async def test_a_bulk_connection_is_not_blamed_where_the_whole_link_ends(nodes, 
 
 @pytest.mark.trio
 @pytest.mark.parametrize("right", [True, False])
-async def test_a_body_that_was_written_as_its_link_ended_is_told_all_the_same(
-    nodes, monkeypatch, right
-) -> None:
+async def test_body_written_as_its_link_ends_is_still_reported(nodes, monkeypatch, right) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         await link_with_bulk(alice, bob)
         write = bob.chunks.verify_and_write
@@ -320,7 +317,7 @@ async def test_a_body_that_was_written_as_its_link_ended_is_told_all_the_same(
         if right:
             await bob.core.until("chunk_stored", before + 1)
             assert bob.core.told("chunk_stored")[-1][:2] == (8, 5000)
-        else:  # of a wrong chunk nobody says that it is here
+        else:  # a bad chunk is never reported as stored
             await until_async(lambda: link.end_reason is not None)
             await trio.testing.wait_all_tasks_blocked(0.1)
             assert len(bob.core.told("chunk_stored")) == before
@@ -340,9 +337,7 @@ async def test_a_bulk_connection_that_was_not_announced_is_refused(nodes, monkey
 
 
 @pytest.mark.trio
-async def test_a_body_that_was_damaged_on_its_way_comes_again_and_nobody_is_blamed(
-    nodes, monkeypatch
-) -> None:
+async def test_body_damaged_in_transit_is_resent_without_blame(nodes, monkeypatch) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         await link_with_bulk(alice, bob)
         seal = BodySealer.seal
@@ -361,7 +356,7 @@ async def test_a_body_that_was_damaged_on_its_way_comes_again_and_nobody_is_blam
 
 
 @pytest.mark.trio
-async def test_where_no_more_threads_may_be_started_bodies_stay_on_the_link(nodes, monkeypatch) -> None:
+async def test_bodies_use_the_link_when_no_thread_can_start(nodes, monkeypatch) -> None:
     start = threading.Thread.start
 
     def refuse_bulk(thread: threading.Thread) -> None:
@@ -381,7 +376,7 @@ async def test_where_no_more_threads_may_be_started_bodies_stay_on_the_link(node
 
 @pytest.mark.trio
 async def test_a_body_that_trickles_does_not_hold_a_buffer_for_ever(nodes, monkeypatch) -> None:
-    # All bulk connections share a few buffers: one member could keep everybody from receiving.
+    # All bulk connections share a few buffers, so one slow member could block all downloads.
     monkeypatch.setattr(links_module, "_WATCH_INTERVAL", 0.05)
     monkeypatch.setattr(streams_module, "STALL_TIMEOUT", 0.5)
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
@@ -409,7 +404,7 @@ async def test_a_bulk_connection_that_ends_after_its_peer_starts_nothing(nodes) 
 
 
 @pytest.mark.trio
-async def test_an_idle_peer_does_not_keep_all_that_it_ever_asked_for(nodes) -> None:
+async def test_idle_peer_forgets_old_requests(nodes) -> None:
     async with open_node(nodes.alice) as node:
         inbox = node.links._inbox
         for request in range(500):

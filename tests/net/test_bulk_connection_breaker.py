@@ -1,4 +1,4 @@
-"""A way for bodies that never opens, on real sockets: is it left alone, and do bodies come all the same?"""
+"""Failing bulk connections open a circuit breaker, and chunks fall back to the TLS link."""
 
 import os
 from pathlib import Path
@@ -24,12 +24,12 @@ def failed(peer: Peer) -> int:
     return int(peer.status()["counters"].get("lanes_not_opened", 0))
 
 
-async def test_a_bulk_connection_that_failed_five_times_in_a_row_is_not_tried_a_sixth_time(
+async def test_breaker_opens_after_five_consecutive_failures(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(link_module, "BULK_AFTER", 1)
 
-    # As behind a firewall that lets nothing but TLS pass: bulk connections are refused.
+    # Refuse bulk connections, like a firewall that passes only TLS.
     async def no_bulk(links: Links, sock: object) -> bool:
         return False
 
@@ -53,7 +53,7 @@ async def test_a_bulk_connection_that_failed_five_times_in_a_row_is_not_tried_a_
     ):
 
         async def round_of(number: int, breaks: bool = True) -> None:
-            """Move a file, wait until the bulk connection has failed, and let the quicker one dial again."""
+            """Transfer a file; with `breaks`, wait for the bulk connection to fail and force a reconnect."""
             before = sum(map(failed, (alice, bob)))
             file = tmp_path / f"{number}.pth"
             file.write_bytes(os.urandom(300_000))
@@ -66,7 +66,7 @@ async def test_a_bulk_connection_that_failed_five_times_in_a_row_is_not_tried_a_
                 await until_async(lambda: bob._engine.links.all() and alice._engine.links.all())
 
         with trio.fail_after(TIMEOUT):
-            for number in range(9):  # one of two fails five times in at most nine
+            for number in range(9):  # within nine rounds, one of the two peers fails five times
                 await round_of(number)
                 seen = [*alice.breakers(), *bob.breakers()]
                 if opened := [breaker for breaker in seen if breaker.state == "open"]:
@@ -75,7 +75,8 @@ async def test_a_bulk_connection_that_failed_five_times_in_a_row_is_not_tried_a_
             assert (breaker.route, breaker.failures) == ("lane", 5)
             blocked = next(peer for peer in (alice, bob) if peer.name != breaker.peer)
             assert failed(blocked) == 5
-            # Let that one dial, which is left to chance, and bodies come without another try.
+            # Reconnect until the blocked peer happens to be the dialler; it must not try a bulk connection
+            # again.
             while True:
                 number += 1
                 for link in blocked._engine.links.all():
@@ -89,11 +90,11 @@ async def test_a_bulk_connection_that_failed_five_times_in_a_row_is_not_tried_a_
         assert failed(blocked) == 5
 
 
-async def test_where_sealing_fails_in_use_bodies_go_over_tls_and_everybody_is_told(
+async def test_encryption_failure_falls_back_to_tls_and_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(link_module, "BULK_AFTER", 1)
-    quickest_cipher()  # The trial still works.
+    quickest_cipher()  # Cache the cipher self-test while it still passes.
 
     def refuse(*_: object) -> None:
         raise ValueError("buffers must not overlap")
@@ -116,7 +117,7 @@ async def test_where_sealing_fails_in_use_bodies_go_over_tls_and_everybody_is_to
         open_runtime_peer(config("bob", alice.address)) as bob,
         alice.listen() as heard,
     ):
-        # Long enough for the bulk connection to open in the middle of it.
+        # Large enough for the bulk connection to open during the transfer.
         file = tmp_path / "model.pth"
         file.write_bytes(os.urandom(30 * 2**20))
         receipt = await alice.publish("models", file, copies=1, timeout=TIMEOUT)

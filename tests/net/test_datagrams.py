@@ -1,4 +1,4 @@
-"""Datagrams: who is heard, what is refused, and that nothing makes the lane fail."""
+"""Datagrams: delivery, rejection of invalid packets, and robustness of the UDP socket."""
 
 import socket
 import time
@@ -15,7 +15,7 @@ from ringgossip.wire.messages import DialMe, News
 pytestmark = pytest.mark.trio
 
 
-async def test_a_message_arrives_with_who_sent_it_and_from_where(nodes) -> None:
+async def test_message_arrives_with_its_sender_and_address(nodes) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         alice.perform([Send(bob.address, DialMe(), DATAGRAM)])
         assert await bob.core.until("receive") == [(DialMe(), alice.peer_id, alice.address)]
@@ -32,14 +32,14 @@ async def test_a_name_is_resolved_once_and_the_message_is_not_lost(nodes) -> Non
         assert asked == ["bob.example"]
 
 
-async def test_a_packet_of_another_cluster_is_refused_and_not_heard(nodes) -> None:
+async def test_packet_of_another_cluster_is_refused(nodes) -> None:
     async with open_node(nodes.mallory) as mallory, open_node(nodes.bob) as bob:
         mallory.perform([Send(bob.address, DialMe(), DATAGRAM)])
         assert await bob.core.until("packet_refused") == [("datagram is sealed with an unknown gossip key",)]
         assert not bob.core.told("receive")
 
 
-async def test_a_packet_that_is_heard_twice_is_refused_the_second_time(nodes) -> None:
+async def test_replayed_packet_is_refused(nodes) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         packet = alice.datagrams._sealer.seal(b"\x91\x02")
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as stranger:
@@ -65,7 +65,7 @@ async def test_a_machine_that_is_restored_from_a_snapshot_repeats_no_nonce(nodes
         snapshot = dict(vars(sealer))
         await say(10)
         vars(sealer).update(snapshot)
-        # Not even randomness is new; only the clock goes on, once it is set right.
+        # The random state is restored too; only the clock advances, once it is corrected.
         monkeypatch.setattr("secrets.token_bytes", bytes)
         there, now = time.time, time.time_ns
         monkeypatch.setattr("time.time", lambda: there() + 60)
@@ -74,11 +74,11 @@ async def test_a_machine_that_is_restored_from_a_snapshot_repeats_no_nonce(nodes
         monkeypatch.setattr("time.time", lambda: there() + 120)
         monkeypatch.setattr("time.time_ns", lambda: now() + 60 * 10**9)
         await say(10)
-    # Version, key, sender, boot nonce and counter: with these a packet is sealed.
+    # The header (version, key, sender, boot nonce, counter) determines a packet's key and nonce.
     assert len(set(heads)) == len(heads) == 40
 
 
-async def test_a_member_that_speaks_nonsense_is_told_as_such(nodes) -> None:
+async def test_undecodable_message_is_reported_as_misbehaviour(nodes) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         packet = alice.datagrams._sealer.seal(b"nonsense")
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
@@ -87,8 +87,9 @@ async def test_a_member_that_speaks_nonsense_is_told_as_such(nodes) -> None:
         assert sender == alice.peer_id
 
 
-async def test_what_a_socket_would_look_up_itself_is_asked_in_a_thread(nodes) -> None:
-    # A member's card may name any printable host: a lookup in trio's thread would stop the peer for seconds.
+async def test_hosts_that_need_dns_are_resolved_in_a_thread(nodes) -> None:
+    # Node metadata may name any printable host. A DNS lookup in trio's thread would block the peer for
+    # seconds.
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         asked = []
         alice.resolver._ask = lambda host: asked.append(host) or "127.0.0.1"
@@ -111,7 +112,7 @@ NO_HOST = "127.0.0.1%" + "\u00fc" * 70
         Address(NO_HOST, 9),
     ],
 )
-async def test_what_cannot_be_sent_is_lost_and_nothing_else(nodes, unreachable: Address) -> None:
+async def test_unsendable_datagram_does_not_affect_others(nodes, unreachable: Address) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         alice.perform([Send(unreachable, DialMe(), DATAGRAM)])
         alice.perform([Send(bob.address, DialMe(), DATAGRAM)] * 2)
@@ -124,7 +125,7 @@ async def test_a_message_too_long_for_a_packet_is_counted_and_not_sent(nodes) ->
         assert alice.counters == {"datagrams_too_long": 1}
 
 
-async def test_a_flood_does_not_keep_other_tasks_from_their_turn(nodes) -> None:
+async def test_flood_does_not_starve_other_tasks(nodes) -> None:
     async with open_node(nodes.bob) as bob:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as stranger, trio.fail_after(TIMEOUT):
             for _ in range(2000):

@@ -1,4 +1,4 @@
-"""A child that our program forks must not keep what ends with the peer."""
+"""A forked child must not keep the peer's ports or store lock."""
 
 import os
 from collections.abc import Iterator
@@ -12,7 +12,7 @@ from ringgossip.storage.layout import Layout
 
 @contextmanager
 def forked_child() -> Iterator[None]:
-    """A child that runs when the block begins, and lives until it ends."""
+    """Fork a child that is running when the block begins and exits when it ends."""
     waits, ends = os.pipe()
     hears, tells = os.pipe()
     child = os.fork()
@@ -32,7 +32,7 @@ def forked_child() -> Iterator[None]:
         os.waitpid(child, 0)
 
 
-def test_a_workers_copies_hold_neither_the_ports_nor_the_store(tmp_path: Path) -> None:
+def test_forked_child_holds_neither_the_ports_nor_the_store_lock(tmp_path: Path) -> None:
     ports, lock = open_ports(Address("127.0.0.1", 0)), Layout(tmp_path / "data").lock()
     with forked_child():
         ports.close()

@@ -1,4 +1,4 @@
-"""Do peers find each other at the HTTPS port where nothing else is let through?"""
+"""Peers link through the HTTPS port when the peer port is unreachable."""
 
 import os
 from pathlib import Path
@@ -18,10 +18,10 @@ from ringgossip.protocol.membership.node_metadata import https_port, our_abiliti
 pytestmark = pytest.mark.trio
 
 ANY = Address("127.0.0.1", 0)
-ALONE = Forward(enabled=False)  # else she connects the two herself
+ALONE = Forward(enabled=False)  # otherwise carol would relay between the two
 
 
-async def test_a_card_tells_the_number_of_the_port() -> None:
+async def test_node_metadata_carries_the_https_port() -> None:
     assert https_port(our_abilities(https=8770)) == 8770
     assert https_port(our_abilities()) is None
     assert [https_port([f"https:{said}"]) for said in ("", "0", "65536", "-1", "x", "٣")] == [None] * 6
@@ -60,8 +60,8 @@ async def test_a_seed_may_be_an_https_port_and_data_flows_through_it(config, tmp
         assert bob.status()["counters"]["strangers_refused"] == 0
 
 
-async def test_the_https_port_is_the_next_way_when_the_peer_port_is_closed(config) -> None:
-    # Nobody listens at their peer ports; carol tells them of each other.
+async def test_https_port_is_the_next_route_when_the_peer_port_is_closed(config) -> None:
+    # Their advertised peer ports are closed; they learn of each other through carol.
     closed = (Address("127.0.0.1", 9),)
     async with (
         open_runtime_peer(config("carol", forward=ALONE)) as carol,
@@ -74,7 +74,7 @@ async def test_the_https_port_is_the_next_way_when_the_peer_port_is_closed(confi
         assert bob.status()["counters"]["strangers_refused"] == 0
 
 
-async def test_where_somebody_else_has_the_peer_port_the_next_way_is_tried(config, nodes) -> None:
+async def test_next_route_is_tried_when_another_cluster_has_the_peer_port(config, nodes) -> None:
     async with open_node(nodes.mallory) as other:
         there = (other.address,)
         async with (

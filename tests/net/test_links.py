@@ -1,4 +1,4 @@
-"""Links: who is let in, what goes first, what a misbehaving side costs."""
+"""Links: authentication, message priority, and the handling of misbehaving peers."""
 
 import errno
 import os
@@ -36,7 +36,7 @@ async def test_two_peers_are_linked_and_know_each_others_names(nodes) -> None:
         assert isinstance(heard[0], Hello)
 
 
-async def test_both_sides_may_ask_whoever_dialled(nodes) -> None:
+async def test_both_sides_can_send_on_one_link(nodes) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         await alice.link(bob)
         bob.perform([Send(alice.peer_id, CatalogRoot(b"from bob"), LINK)])
@@ -45,7 +45,7 @@ async def test_both_sides_may_ask_whoever_dialled(nodes) -> None:
         assert (await bob.core.until("receive", 2))[1][0] == CatalogRoot(b"from ali")
 
 
-async def test_what_the_kernel_does_not_take_at_once_follows_in_order(nodes, monkeypatch) -> None:
+async def test_partial_send_is_completed_in_order(nodes, monkeypatch) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         await alice.link(bob)
         await bob.core.until("receive")
@@ -53,7 +53,7 @@ async def test_what_the_kernel_does_not_take_at_once_follows_in_order(nodes, mon
         link = alice.links.all()[0]
         said = [CatalogRoot(bytes([number] * 8)) for number in range(3)]
         alice.perform([Send(bob.peer_id, said[0], LINK)])
-        assert not link.has_control  # sent right here: no task had to wake up for it
+        assert not link.has_control  # sent inline, without waking a task
         monkeypatch.setattr(TlsStream, "send_some", lambda stream, data: stream.socket.send(data[:3]))
         alice.perform([Send(bob.peer_id, message, LINK) for message in said[1:]])
         assert link.has_control
@@ -61,7 +61,7 @@ async def test_what_the_kernel_does_not_take_at_once_follows_in_order(nodes, mon
         assert [message for message, *_ in heard[1:]] == said
 
 
-async def test_a_flood_of_short_messages_leaves_everybody_else_their_turn(nodes) -> None:
+async def test_flood_of_short_messages_does_not_starve_other_tasks(nodes) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         await alice.link(bob)
         turns = 0
@@ -72,7 +72,7 @@ async def test_a_flood_of_short_messages_leaves_everybody_else_their_turn(nodes)
                 await trio.lowlevel.checkpoint()
                 turns += 1
 
-        # As the real core does, this one takes a while for each; all of them come in one go.
+        # Each message takes some time, as in the real core, and all arrive in one burst.
         bob.core.on_input = lambda told: time.sleep(0.0005) or []
         alice.links.all()[0].send(pack_frame(encode(CatalogRoot(bytes(8)))) * 2000)
         await bob.core.until("receive", 2)
@@ -86,7 +86,7 @@ async def test_a_flood_of_short_messages_leaves_everybody_else_their_turn(nodes)
 
 
 class Starved:
-    """A listening socket of a process that has no descriptors left for a while."""
+    """A listening socket whose first accepts fail with EMFILE."""
 
     def __init__(self, sock: socket.socket, refusals: int) -> None:
         self.sock, self.refusals = sock, refusals
@@ -101,7 +101,7 @@ class Starved:
         return self.sock.accept()
 
 
-async def test_who_has_no_descriptors_left_says_so_once_and_accepts_as_soon_as_it_has(nodes) -> None:
+async def test_descriptor_exhaustion_is_reported_once_and_accept_recovers(nodes) -> None:
     async with open_node(nodes.bob) as bob, trio.open_nursery() as nursery:
         listening = socket.create_server(("127.0.0.1", 0))
         listening.setblocking(False)
@@ -142,7 +142,7 @@ async def test_a_good_certificate_with_another_gossip_key_is_refused_and_both_si
         assert not bob.core.told("link_opened")
 
 
-async def test_every_step_of_a_change_of_gossip_keys_lets_members_link(nodes) -> None:
+async def test_members_can_link_at_every_step_of_a_key_rotation(nodes) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         rings = [node.credentials.gossip_keys for node in (alice, bob)]
         old, new = rings[0].used, rings[0].add(b"n" * 32)
@@ -160,9 +160,7 @@ async def test_every_step_of_a_change_of_gossip_keys_lets_members_link(nodes) ->
         assert not alice.core.told("packet_refused") + bob.core.told("dial_failed")
 
 
-async def test_whoever_says_nothing_after_tls_is_given_up_and_reaches_no_core(
-    nodes, monkeypatch, clock
-) -> None:
+async def test_peer_silent_after_tls_times_out_before_reaching_the_core(nodes, monkeypatch, clock) -> None:
     monkeypatch.setattr("ringgossip.net.tls.HANDSHAKE_TIMEOUT", 3600.0)
     async with open_node(nodes.alice) as alice:
         context = Credentials.load(nodes.bob).ssl_context(server=False)
@@ -177,10 +175,10 @@ async def test_whoever_says_nothing_after_tls_is_given_up_and_reaches_no_core(
         await trio.aclose_forcefully(tls)
 
 
-async def test_whoever_skips_the_proof_of_its_key_is_refused(nodes) -> None:
+async def test_peer_that_skips_the_gossip_key_proof_is_refused(nodes) -> None:
     async with open_node(nodes.alice) as alice:
         context = Credentials.load(nodes.bob).ssl_context(server=False)
-        # Another message, no message at all, one too long, one that nobody knows.
+        # A wrong message type, invalid msgpack, an oversized frame, an unknown message type.
         for words in (encode(CatalogRoot(b"8 octets")), b"\xc1", bytes(2000), b"\x91\x7f"):
             before = len(alice.core.told("packet_refused"))
             stream = await trio.open_tcp_stream("127.0.0.1", alice.address.port)
@@ -201,7 +199,7 @@ async def test_plain_text_is_refused_with_one_clear_reason(nodes) -> None:
         await stream.aclose()
 
 
-async def test_a_dial_to_nobody_fails_with_a_reason(nodes) -> None:
+async def test_dial_to_a_closed_port_fails_with_a_reason(nodes) -> None:
     with socket.socket() as sock:
         sock.bind(("127.0.0.1", 0))
         nobody = Address("127.0.0.1", sock.getsockname()[1])
@@ -217,7 +215,7 @@ async def test_a_dial_to_an_unknown_name_fails_with_a_reason(nodes) -> None:
         assert reason
 
 
-async def test_another_peer_than_expected_is_told_as_a_failed_dial(nodes) -> None:
+async def test_unexpected_peer_is_reported_as_a_failed_dial(nodes) -> None:
     async with (
         open_node(nodes.alice) as alice,
         open_node(nodes.bob) as bob,
@@ -228,7 +226,7 @@ async def test_another_peer_than_expected_is_told_as_a_failed_dial(nodes) -> Non
         assert (await alice.core.until("link_opened"))[0][2] == "bob"
 
 
-async def test_silent_strangers_are_cut_off_and_members_still_get_in(nodes, monkeypatch) -> None:
+async def test_silent_connections_are_closed_and_members_still_get_in(nodes, monkeypatch) -> None:
     monkeypatch.setattr("ringgossip.net.links.FORGIVEN", 50.0)
     monkeypatch.setattr("ringgossip.net.tls.HANDSHAKE_TIMEOUT", 0.2)
     monkeypatch.setattr("ringgossip.net.links.HANDSHAKE_TIMEOUT", 0.2)
@@ -241,7 +239,7 @@ async def test_silent_strangers_are_cut_off_and_members_still_get_in(nodes, monk
             )
         )
         assert alice.counters["connections_turned_away"] > 0
-        # Who is turned away hears it at once, also the last of them.
+        # A rejected connection is closed at once, even the last one.
         with trio.fail_after(TIMEOUT):
             while await strangers[-1].receive_some():
                 pass
@@ -252,7 +250,7 @@ async def test_silent_strangers_are_cut_off_and_members_still_get_in(nodes, monk
             await stranger.aclose()
 
 
-async def test_a_chunk_travels_whole_and_is_told_on_both_sides(nodes) -> None:
+async def test_chunk_arrives_intact_and_is_reported_on_both_sides(nodes) -> None:
     body = os.urandom(3 * MEGABYTE + 17)
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         await alice.link(bob)
@@ -289,7 +287,7 @@ async def test_control_messages_overtake_bodies(nodes) -> None:
         assert order.index("receive") <= 1
 
 
-async def test_bytes_with_another_hash_are_told_and_not_stored(nodes) -> None:
+async def test_chunk_with_a_wrong_hash_is_reported_and_not_stored(nodes) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         await alice.link(bob)
         grant = alice.give(bob, 1, 0, b"what was promised")
@@ -299,7 +297,7 @@ async def test_bytes_with_another_hash_are_told_and_not_stored(nodes) -> None:
         assert bob.chunks.written == {}
 
 
-async def test_a_full_disk_is_told_as_ours(nodes) -> None:
+async def test_full_disk_is_reported_as_local_error(nodes) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         await alice.link(bob)
         bob.chunks.full = True
@@ -308,7 +306,7 @@ async def test_a_full_disk_is_told_as_ours(nodes) -> None:
         assert bob.receiving.used == 0
 
 
-async def test_a_chunk_that_cannot_be_read_is_told_and_the_next_goes_out(nodes) -> None:
+async def test_unreadable_chunk_is_reported_and_the_next_is_sent(nodes) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         await alice.link(bob)
         alice.perform([SendChunk(bob.peer_id, 1, b"r" * 32, 5, 10), alice.give(bob, 1, 6, b"body")])
@@ -316,7 +314,7 @@ async def test_a_chunk_that_cannot_be_read_is_told_and_the_next_goes_out(nodes) 
         await bob.core.until("chunk_stored")
 
 
-async def test_a_body_that_was_not_asked_for_is_read_away(nodes) -> None:
+async def test_unrequested_body_is_discarded(nodes) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         await alice.link(bob)
         grant = alice.give(bob, 1, 0, os.urandom(200_000))
@@ -326,7 +324,7 @@ async def test_a_body_that_was_not_asked_for_is_read_away(nodes) -> None:
         assert bob.core.told("discarded") == [(1, 0)]
 
 
-async def test_a_closed_link_says_its_last_words_and_is_not_told_to_its_closer(nodes) -> None:
+async def test_closed_link_flushes_and_notifies_only_the_other_side(nodes) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         await alice.link(bob)
         alice.perform([Send(bob.peer_id, CatalogRoot(b"farewell"), LINK), CloseLink(LinkId(1), "done")])
@@ -348,7 +346,7 @@ async def test_closing_the_newer_link_falls_back_to_the_older(nodes) -> None:
 
 
 async def raw_words(alice: Node, bob: Node, words: bytes) -> str:
-    """Have alice say raw bytes on a link; return why bob ended it."""
+    """Send raw bytes from alice on a link; return why bob closed it."""
     await alice.link(bob)
     [link] = alice.links.all()
     link.send(words)
@@ -362,7 +360,7 @@ async def test_a_frame_that_is_no_message_ends_the_link(nodes) -> None:
         assert bob.core.told("misbehaved") == [(alice.peer_id, reason)]
 
 
-async def test_a_piece_out_of_place_ends_the_link_and_frees_the_buffer(nodes) -> None:
+async def test_out_of_order_piece_ends_the_link_and_frees_the_buffer(nodes) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         bob.core.wanted[1, 0] = hash_bytes(b"")
         first = pack_frame(encode(ChunkPiece(1, 0, 100_000, 0, 10))) + bytes(10)
@@ -387,9 +385,9 @@ async def test_a_peer_that_reads_nothing_is_cut_off(nodes, monkeypatch) -> None:
     monkeypatch.setattr("ringgossip.net.links._WATCH_INTERVAL", 0.05)
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         await alice.link(bob)
-        # Bob has as little patience, and could be the first to give up.
+        # Bob has the same short timeout and could otherwise close the link first.
         monkeypatch.setattr(bob.links.all()[0], "watch", lambda now: True)
-        # Bob's buffers are all lent out, so he stops reading the body that arrives.
+        # Take all of bob's buffers, so that bob stops reading the incoming body.
         hoard = await bob.receiving.take(8 << 20)
         alice.perform([alice.give(bob, 1, index, bytes(4 * MEGABYTE)) for index in range(8)])
         assert await alice.core.until("link_broken") == [(1, "it does not read what we send")]
@@ -397,7 +395,7 @@ async def test_a_peer_that_reads_nothing_is_cut_off(nodes, monkeypatch) -> None:
 
 
 def handshake(at: Address, server_name: str | None) -> bytes | None:
-    """Begin TLS as a stranger; return the certificate that was shown."""
+    """Start TLS without credentials; return the server's certificate, if it shows one."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     with socket.create_connection(tuple(at), timeout=TIMEOUT) as plain:
@@ -409,14 +407,14 @@ def handshake(at: Address, server_name: str | None) -> bytes | None:
             return None
 
 
-async def test_a_stranger_sees_no_certificate_and_members_do(nodes) -> None:
+async def test_certificate_is_shown_only_to_members_in_strict_mode(nodes) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         key, now = alice.credentials.name_key, time.time()
         month = 30 * 86400
         foreign = Credentials.load(nodes.mallory).name_key
         names = [None, "alice", "example.org", server_name(foreign, now), server_name(key, now - 3 * month)]
         for name in names:
-            # Until all members can show that they know the cluster, nobody has to.
+            # The server name is not required until all members support it.
             alice.core.strict = False
             assert b"alice" in await trio.to_thread.run_sync(handshake, alice.address, name)
             alice.core.strict = True
@@ -429,7 +427,7 @@ async def test_a_stranger_sees_no_certificate_and_members_do(nodes) -> None:
         await bob.link(alice)
 
 
-async def test_a_node_of_another_cluster_hears_so_and_no_names(nodes) -> None:
+async def test_node_of_another_cluster_learns_the_reason_but_no_names(nodes) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.mallory) as mallory:
         alice.core.strict = True
         mallory.perform([Dial(alice.address, None)])

@@ -1,4 +1,4 @@
-"""Path MTU black holes: told from outages by the kernel's counters, and worked around with a small MSS."""
+"""Path MTU black holes: distinguished from outages by TCP_INFO, and worked around with a small MSS."""
 
 import socket
 import sys
@@ -24,7 +24,9 @@ NEVER = 1e9
     [(10.0, NEVER, True), (NEVER, NEVER, False), (10.0, 12.7, False)],
     ids=["keepalives pass", "the peer is gone", "an outage has ended"],
 )
-async def test_a_black_hole_is_told_from_an_outage(monkeypatch, autojump_clock, heard_at, moves_at, verdict):
+async def test_black_hole_is_distinguished_from_an_outage(
+    monkeypatch, autojump_clock, heard_at, moves_at, verdict
+):
     def info(sock: object) -> TcpInfo:
         now = trio.current_time()
         timeouts = sum(at <= now for at in RETRANSMISSIONS) if now < min(30.0, moves_at) else 0

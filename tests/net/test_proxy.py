@@ -1,4 +1,4 @@
-"""Links through a SOCKS5 proxy, and what one that is of no use costs."""
+"""Links through a SOCKS5 proxy, and fallback when the proxy is unusable."""
 
 import os
 import re
@@ -30,7 +30,7 @@ pytestmark = pytest.mark.trio
 
 
 def use_proxy(node: Node, where: str, alone: bool = False) -> None:
-    """Give a node the ways of one whose configuration names a proxy; `alone`: nothing may leave loopback."""
+    """Give a node a proxy route. With `alone`, omit the direct route so that no traffic leaves loopback."""
     routes: list[Route] = [] if alone else [DirectRoute(node.resolver)]
     node.links._ranking = Ranking([*routes, ProxyRoute(Proxy.parse(where), node.resolver)])
 
@@ -48,9 +48,7 @@ def use_proxy(node: Node, where: str, alone: bool = False) -> None:
         ("gpu-1.example", False),
     ],
 )
-async def test_addresses_of_tailscale_are_known_and_the_proxy_goes_first_there(
-    host: str, private: bool
-) -> None:
+async def test_proxy_is_tried_first_for_tailscale_addresses(host: str, private: bool) -> None:
     assert is_private_network(host) == private
     resolver = Resolver(None)  # type: ignore[arg-type]
     ways = Ranking([DirectRoute(resolver), ProxyRoute(Proxy.parse("socks5://127.0.0.1:1"), resolver)])
@@ -100,12 +98,12 @@ async def test_a_proxy_that_cannot_reach_a_peer_says_why(nodes) -> None:
 
 
 @pytest.mark.parametrize("answer", [None, b"", b"HTTP/1.1 400 Bad Request\r\n\r\n"])
-async def test_a_proxy_of_no_use_costs_one_line_and_the_next_way_is_taken(
+async def test_unusable_proxy_is_reported_once_and_the_next_route_is_used(
     nodes, monkeypatch, answer: bytes | None
 ) -> None:
-    """One that hangs, one that hangs up, and one that is none."""
+    """The proxy hangs, closes the connection, or does not speak SOCKS5."""
     monkeypatch.setattr(proxy_module, "CONNECT_TIMEOUT", 0.2)
-    monkeypatch.setattr(ProxyRoute, "rank", lambda route, dial: 0)  # as if everybody were in Tailscale
+    monkeypatch.setattr(ProxyRoute, "rank", lambda route, dial: 0)  # as if every peer had a Tailscale address
 
     tried = []
 
@@ -133,7 +131,7 @@ async def test_a_proxy_of_no_use_costs_one_line_and_the_next_way_is_taken(
         nursery.cancel_scope.cancel()
 
 
-async def test_peers_meet_through_a_proxy_say_so_and_go_back_to_the_direct_way(
+async def test_peers_link_through_a_proxy_and_return_to_the_direct_route(
     tmp_path: Path, nodes, monkeypatch
 ) -> None:
     monkeypatch.setattr("ringgossip.net.routes.FIRST_PAUSE", 0.5)
@@ -150,7 +148,7 @@ async def test_peers_meet_through_a_proxy_say_so_and_go_back_to_the_direct_way(
         )
 
     async with open_runtime_peer(config("bob")) as bob:
-        # Nobody listens at this address of loopback, but the proxy knows better.
+        # Nothing listens at this loopback address; the proxy maps it to bob.
         place = Address("127.77.0.1", bob.address.port)
         with SocksProxy({place.host: "127.0.0.1"}) as proxy:
             way = Proxy(Address("127.0.0.1", proxy.port))

@@ -1,4 +1,4 @@
-"""Do two peers whose ports nobody reaches get a link through a third one, and data that it does not hold?"""
+"""Two unreachable peers link through a relay, which stores none of their data."""
 
 import os
 from dataclasses import replace
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.trio
 
 
 async def ask(alice: Node, bob: Node, for_: Node) -> bool:
-    """Have alice ask bob for a connection; tell whether there was one."""
+    """Have alice ask bob to relay to `for_`; return whether a connection was made."""
     link = alice.links.current(bob.peer_id)
     assert link is not None
     try:
@@ -33,7 +33,7 @@ async def ask(alice: Node, bob: Node, for_: Node) -> bool:
     return True
 
 
-async def test_a_member_that_cannot_or_may_not_connect_two_says_so_at_once(nodes, monkeypatch) -> None:
+async def test_member_that_cannot_relay_refuses_at_once(nodes, monkeypatch) -> None:
     monkeypatch.setattr(bridges, "_PATIENCE", 3600.0)  # so that only an answer ends the request
     async with (
         open_node(nodes.alice) as alice,
@@ -43,7 +43,7 @@ async def test_a_member_that_cannot_or_may_not_connect_two_says_so_at_once(nodes
         await alice.link(bob)
         with trio.fail_after(TIMEOUT):
             assert not await ask(alice, bob, carol), "there is no link to her"
-            # Bob dials her and is dialled by alice: both ways to open a leg.
+            # Bob dials carol and is dialled by alice, which covers both ways to open a relay leg.
             await bob.link(carol)
             assert await ask(alice, bob, carol)
             with monkeypatch.context() as patch:
@@ -54,7 +54,7 @@ async def test_a_member_that_cannot_or_may_not_connect_two_says_so_at_once(nodes
         assert not bob.core.told("packet_refused")
 
 
-async def test_who_opts_out_connects_nobody_and_is_not_asked(nodes, tmp_path: Path) -> None:
+async def test_member_with_relaying_disabled_is_not_asked(nodes, tmp_path: Path) -> None:
     def config(name: str, *seeds: Address, **more: object) -> PeerConfig:
         here = {
             "data": tmp_path / name,
@@ -89,7 +89,7 @@ async def test_who_opts_out_connects_nobody_and_is_not_asked(nodes, tmp_path: Pa
                 "bytes_per_day": 10**12,
                 "bytes_per_second": None,
             }
-            # Read again, the file lets her.
+            # Reloading the configuration enables relaying.
             changed, waiting = carol.reload(replace(settings, forward=Forward()))
             assert (changed, waiting) == (("forward",), ())
             await until_async(lambda: "bob" in {link["peer"] for link in alice.status()["links"]})
@@ -98,9 +98,7 @@ async def test_who_opts_out_connects_nobody_and_is_not_asked(nodes, tmp_path: Pa
         assert carol.status()["forwarding"]["bytes_today"] > 0
 
 
-async def test_peers_without_open_ports_exchange_through_a_third_that_takes_nothing(
-    nodes, tmp_path: Path
-) -> None:
+async def test_unreachable_peers_transfer_through_a_relay(nodes, tmp_path: Path) -> None:
     def config(name: str, *seeds: Address, **more: object) -> PeerConfig:
         return PeerConfig(
             cluster=CLUSTER,
@@ -112,7 +110,7 @@ async def test_peers_without_open_ports_exchange_through_a_third_that_takes_noth
             **more,  # type: ignore[arg-type]
         )
 
-    # Where these two say that they are nobody listens.
+    # Nothing listens at the addresses that these two advertise.
     closed = {"alice": (Address("127.77.0.1", 9),), "bob": (Address("127.77.0.2", 9),)}
     async with (
         open_runtime_peer(config("carol", receive=(), want=())) as carol,
@@ -130,7 +128,7 @@ async def test_peers_without_open_ports_exchange_through_a_third_that_takes_noth
         counted = carol.status()["counters"]
         assert counted["bridges_built"] >= 1 and counted["bytes_forwarded"] > 5 << 20
         assert not carol.artifacts()[0].complete
-        # Each sees the copy of the other.
+        # Each peer sees the other's copy.
         await until_async(
             lambda: all(peer.artifacts()[0].holders == ("alice", "bob") for peer in (alice, bob))
         )

@@ -1,4 +1,4 @@
-"""Ways to a peer: which is tried first, and what one that fails costs."""
+"""Routes to a peer: ranking, backoff and fallback."""
 
 import socket
 from functools import partial
@@ -17,7 +17,7 @@ HERE, THERE = Dial(Address("127.0.0.1", 1), None), Dial(Address("127.0.0.1", 2),
 
 
 class Detour:
-    """A way that leads wherever it was told, or fails with a reason."""
+    """A route that connects to the address `to`, or fails with `to` as the reason if it is a string."""
 
     def __init__(self, name: str, rank: int | None, to: Address | str = "closed") -> None:
         self.name, self.to, self.opened = name, to, 0
@@ -46,32 +46,32 @@ def names(ranks: Ranking, dial: Dial, now: float) -> list[str]:
     return [route.name for route in ranks.order(dial, now)]
 
 
-def test_the_cheapest_way_goes_first_and_one_that_cannot_lead_there_is_left_out() -> None:
+def test_cheapest_route_is_first_and_inapplicable_ones_are_omitted() -> None:
     ranks = Ranking([Detour("dear", 3), Detour("cheap", 1), Detour("elsewhere", None)])
     assert names(ranks, HERE, 0.0) == ["cheap", "dear"]
 
 
-def test_a_way_that_failed_lets_others_go_first_for_a_while_longer_each_time() -> None:
+def test_failed_route_is_demoted_with_exponential_backoff() -> None:
     cheap, dear = Detour("cheap", 1), Detour("dear", 2)
     ranks = Ranking([cheap, dear])
     now = 0.0
     for pause in (60.0, 120.0, 240.0, 480.0, 900.0, 900.0):
         assert names(ranks, HERE, now) == ["cheap", "dear"]
         assert ranks.failed(cheap, HERE, "closed", now) == (now == 0.0)
-        ranks.failed(cheap, HERE, "closed", now + 1)  # a second dial that was under way counts no more
+        ranks.failed(cheap, HERE, "closed", now + 1)  # a concurrent dial's failure does not count twice
         assert names(ranks, HERE, now + pause - 0.1) == ["dear", "cheap"]
         assert names(ranks, THERE, now) == ["cheap", "dear"]
         now += pause
     ranks.failed(cheap, HERE, "closed", now)
     ranks.failed(dear, HERE, "closed", now)
-    assert names(ranks, HERE, now) == ["cheap", "dear"]  # nothing is left out because all failed
+    assert names(ranks, HERE, now) == ["cheap", "dear"]  # when all routes have failed, all are still tried
     ranks.worked(dear, HERE)
     assert names(ranks, HERE, now) == ["dear", "cheap"]
     ranks.worked(cheap, HERE)
     assert names(ranks, HERE, now) == ["cheap", "dear"]
 
 
-def test_a_way_that_is_down_itself_goes_last_to_everybody() -> None:
+def test_route_that_is_down_is_last_for_every_peer() -> None:
     cheap, dear = Detour("cheap", 1), Detour("dear", 2)
     ranks = Ranking([cheap, dear])
     assert ranks.failed(cheap, HERE, "closed", 0.0, itself=True)
@@ -80,7 +80,7 @@ def test_a_way_that_is_down_itself_goes_last_to_everybody() -> None:
     assert names(ranks, HERE, 1.0) == ["cheap", "dear"]
 
 
-def test_what_is_remembered_of_ways_is_bounded(monkeypatch) -> None:
+def test_route_failure_state_is_bounded(monkeypatch) -> None:
     monkeypatch.setattr(routes, "_MOST", 10)
     cheap = Detour("cheap", 1)
     ranks = Ranking([cheap, Detour("dear", 2)])
@@ -89,20 +89,20 @@ def test_what_is_remembered_of_ways_is_bounded(monkeypatch) -> None:
     assert len(ranks._breakers) == 10
 
 
-def test_a_detour_ends_when_a_cheaper_way_is_due_again() -> None:
+def test_cheaper_route_is_offered_again_after_its_backoff() -> None:
     cheap, middle, dear = Detour("cheap", 1), Detour("middle", 2), Detour("dear", 3)
     ranks = Ranking([cheap, middle, dear])
     ranks.failed(cheap, HERE, "closed", 0.0)
     assert [way.name for way in ranks.cheaper(dear, HERE, 1.0)] == ["middle"]
     assert ranks.cheaper(middle, HERE, 1.0) == []
     assert [way.name for way in ranks.cheaper(middle, HERE, 61.0)] == ["cheap"]
-    # A link stays on its way, also if another dial has failed there since.
+    # A link keeps its route even if another dial has since failed on it.
     ranks.failed(middle, HERE, "closed", 1.0)
     assert ranks.cheaper(middle, HERE, 2.0) == []
 
 
 @pytest.mark.trio
-async def test_a_link_goes_back_way_by_way_also_if_its_dial_tried_none_of_them(nodes, monkeypatch) -> None:
+async def test_link_moves_back_to_cheaper_routes_that_its_dial_skipped(nodes, monkeypatch) -> None:
     monkeypatch.setattr("ringgossip.net.links._SHORTEN_INTERVAL", 0.02)
     async with open_node(nodes.bob) as bob, trio.open_nursery() as nursery:
         cheap, middle, dear = Detour("cheap", 1), Detour("middle", 2), Detour("dear", 3, bob.address)
@@ -125,7 +125,7 @@ async def test_a_link_goes_back_way_by_way_also_if_its_dial_tried_none_of_them(n
 
 
 @pytest.mark.trio
-async def test_when_one_way_fails_the_next_opens_the_link_and_goes_first_from_then_on(nodes) -> None:
+async def test_next_route_opens_the_link_and_is_tried_first_afterwards(nodes) -> None:
     async with open_node(nodes.bob) as bob:
         closed, open_ = Detour("closed", 1, "it is closed"), Detour("open", 2, bob.address)
         async with open_node(nodes.alice, routes=[closed, open_]) as alice:
@@ -140,7 +140,7 @@ async def test_when_one_way_fails_the_next_opens_the_link_and_goes_first_from_th
 
 
 @pytest.mark.trio
-async def test_somebody_who_answers_and_is_no_peer_does_not_end_the_search(nodes) -> None:
+async def test_next_route_is_tried_when_a_non_peer_answers(nodes) -> None:
     async def hang_up(stream: trio.SocketStream) -> None:
         await stream.aclose()
 
@@ -154,7 +154,7 @@ async def test_somebody_who_answers_and_is_no_peer_does_not_end_the_search(nodes
 
 
 @pytest.mark.trio
-async def test_when_another_member_answers_the_next_way_is_tried(nodes) -> None:
+async def test_next_route_is_tried_when_another_member_answers(nodes) -> None:
     async with open_node(nodes.bob) as bob, open_node(nodes.carol) as carol:
         ways = [Detour("one", 1, carol.address), Detour("two", 2, bob.address)]
         async with open_node(nodes.alice, routes=ways) as alice:
@@ -168,14 +168,14 @@ async def test_when_another_member_answers_the_next_way_is_tried(nodes) -> None:
 
 
 @pytest.mark.trio
-async def test_when_all_ways_fail_each_says_why(nodes) -> None:
+async def test_failed_dial_gives_the_reason_for_each_route(nodes) -> None:
     async with open_node(nodes.alice, routes=[Detour("one", 1, "shut"), Detour("two", 2, "gone")]) as alice:
         alice.perform([Dial(HERE.address, None)])
         assert await alice.core.until("dial_failed") == [(HERE.address, "one: shut; two: gone")]
 
 
 @pytest.mark.trio
-async def test_a_stranger_is_told_and_the_next_way_is_tried(nodes) -> None:
+async def test_foreign_certificate_is_reported_and_the_next_route_is_tried(nodes) -> None:
     async with open_node(nodes.bob) as bob, open_node(nodes.mallory) as mallory:
         first, other = Detour("one", 1, mallory.address), Detour("two", 2, bob.address)
         async with open_node(nodes.alice, routes=[first, other]) as alice:

@@ -45,7 +45,7 @@ def route_of(host: SshHost, nursery: trio.Nursery, linked: tuple[str, ...] = ())
     return SshRoute([host], Path("/no/data"), lambda peer: "bob", linked.__contains__, nursery)
 
 
-def test_the_command_is_the_users_own_ssh_and_asks_nothing() -> None:
+def test_command_runs_the_users_ssh_in_batch_mode() -> None:
     host = SshHost(node="gpu-7", host="ssh5.example", port=31022, user="root", key=Path("/k"))
     command = command_of(host, Path("/data/our own"))
     assert command[0] == "ssh" and "BatchMode=yes" in command
@@ -59,7 +59,7 @@ def test_the_command_is_the_users_own_ssh_and_asks_nothing() -> None:
 
 
 @pytest.mark.trio
-async def test_ssh_comes_last_and_only_where_it_is_known_how_to_log_in() -> None:
+async def test_ssh_is_the_last_resort_and_needs_a_configured_login() -> None:
     host = SshHost(node="bob", host="box.example")
     async with trio.open_nursery() as nursery:
         route = route_of(host, nursery)
@@ -68,7 +68,7 @@ async def test_ssh_comes_last_and_only_where_it_is_known_how_to_log_in() -> None
         assert route.rank(Dial(NOWHERE, None)) is None
         assert route.rank(Dial(Address("box.example", 7946), None)) == 30
         assert route_of(host, nursery, ("bob",)).rank(Dial(Address("box.example", 7946), None)) is None
-        # Whoever fails to log in again and again may be shut out.
+        # Back off after a failed login: repeated failures can get us banned.
         ranks = Ranking([route, route])
         dial = Dial(NOWHERE, BOB, last_resort=True)
         ranks.failed(route, dial, "Permission denied", 0.0)
@@ -104,7 +104,7 @@ async def test_a_login_that_fails_is_one_line_and_leaves_nothing(sshd: Sshd, tmp
 
 
 @pytest.mark.trio
-async def test_where_there_is_no_ssh_nobody_is_reached_by_it(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_missing_ssh_binary_marks_the_route_down(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "/nowhere")
     async with trio.open_nursery() as nursery:
         with pytest.raises(RouteDown, match="cannot start ssh: No such file"):
@@ -112,7 +112,7 @@ async def test_where_there_is_no_ssh_nobody_is_reached_by_it(monkeypatch: pytest
 
 
 @pytest.mark.trio
-async def test_peers_exchange_by_ssh_where_no_other_way_leads(sshd: Sshd, nodes, tmp_path: Path) -> None:
+async def test_peers_transfer_over_ssh_when_no_other_route_works(sshd: Sshd, nodes, tmp_path: Path) -> None:
     def config(name: str, **more: object) -> PeerConfig:
         return PeerConfig(
             cluster=CLUSTER,
@@ -123,7 +123,7 @@ async def test_peers_exchange_by_ssh_where_no_other_way_leads(sshd: Sshd, nodes,
             **more,  # type: ignore[arg-type]
         )
 
-    # At this address of loopback nobody listens, and it is what ssh calls the machine.
+    # Nothing listens at the seed's port, and its host matches the ssh host.
     async with open_peer(config("bob")) as bob:
         login = host_of(sshd, data=tmp_path / "bob")
         seed = Address("127.0.0.1", 9)
@@ -136,7 +136,8 @@ async def test_peers_exchange_by_ssh_where_no_other_way_leads(sshd: Sshd, nodes,
             [link] = [link for link in alice.status()["links"] if link["dialled"]]
             assert (link["peer"], link["route"]) == ("bob", "ssh")
             assert link["failed"] == {"direct": "nobody listens there"}
-            # No second login beside this link; beside one through a third member it would be the shorter way.
+            # This link prevents a second login. A relayed link does not, because ssh would be the shorter
+            # route.
             assert alice._engine._is_linked("bob")
             for each in alice._engine.links.all():
                 each.bridged = True

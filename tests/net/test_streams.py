@@ -1,4 +1,4 @@
-"""Several bulk connections beside one link, on real sockets that are told that they are far apart."""
+"""Several bulk connections beside one link, on real sockets with a faked long round-trip time."""
 
 import os
 import socket
@@ -30,7 +30,7 @@ def connections(node: Node) -> tuple[BulkConnection, ...]:
 
 @asynccontextmanager
 async def far_pair(nodes, monkeypatch) -> AsyncIterator[tuple[Node, Node]]:
-    """Yield the dialler and the acceptor; each believes that much is requested of it."""
+    """Yield the dialler and the acceptor, each with a faked large upload queue."""
     monkeypatch.setattr(RoundTripTime, "begin_probe", lambda *_: False)
     monkeypatch.setattr("ringgossip.protocol.upload.stream_count._MIN_STARTUP_SAMPLE", 1e9)
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
@@ -74,7 +74,7 @@ async def test_bodies_are_striped_over_several_connections_by_two_threads(nodes,
 
 
 @pytest.mark.parametrize("broken", [1, FIRST])
-async def test_what_broken_connections_swallowed_is_sent_again_and_charged(nodes, monkeypatch, broken):
+async def test_segments_lost_on_broken_connections_are_resent_and_charged(nodes, monkeypatch, broken):
     async with far_pair(nodes, monkeypatch) as (alice, bob):
         await warm_up(alice, bob)
         victims, push = connections(alice)[:broken], BulkConnection.push

@@ -1,4 +1,4 @@
-"""Threads, buffers, the accept limiter, names: what the sockets lean on."""
+"""Support code for the sockets: worker threads, buffer pools, the accept limiter and name resolution."""
 
 import socket
 import sys
@@ -29,7 +29,7 @@ async def mailbox(nursery) -> Mailbox:
 
 
 @pytest.mark.trio
-async def test_what_nobody_waits_for_any_more_is_handed_over_to_be_undone(mailbox) -> None:
+async def test_result_of_a_cancelled_call_is_passed_to_undo(mailbox) -> None:
     workers, go, undone, heard = Workers("test", 1, mailbox), threading.Event(), [], trio.Event()
 
     def undo(result: str) -> None:
@@ -59,7 +59,7 @@ async def test_where_no_thread_may_be_started_a_job_fails_and_the_peer_goes_on(m
     monkeypatch.setattr(threading.Thread, "start", start)
     assert await workers.call(lambda: "done") == "done"
     monkeypatch.setattr(threading.Thread, "start", refuse)
-    # With one thread they wait in line.
+    # With only one thread, the jobs queue.
     both: list[str] = []
     async with trio.open_nursery() as nursery:
         for _ in range(2):
@@ -92,9 +92,7 @@ async def test_results_come_back_in_trios_thread_and_in_order(mailbox) -> None:
 
 
 @pytest.mark.trio
-async def test_what_comes_in_numbers_waits_for_more_of_its_kind_but_for_nothing_urgent(
-    mailbox, mock_clock
-) -> None:
+async def test_deferred_posts_are_batched_until_an_urgent_one(mailbox, mock_clock) -> None:
     made = []
     mailbox.post_later(lambda: made.append("first"))
     await trio.testing.wait_all_tasks_blocked()
@@ -113,7 +111,7 @@ async def test_what_comes_in_numbers_waits_for_more_of_its_kind_but_for_nothing_
 
 
 @pytest.mark.trio
-async def test_a_thread_waits_in_line_for_a_buffer_or_until_it_is_no_longer_wanted() -> None:
+async def test_thread_waits_for_a_buffer_until_cancelled() -> None:
     pool = BufferPool(256 * 1024 + SPARE_BYTES)
     first = pool.try_take(200_000)
     closed = threading.Event()
@@ -135,7 +133,7 @@ async def test_a_thread_waits_in_line_for_a_buffer_or_until_it_is_no_longer_want
 
 
 @pytest.mark.trio
-async def test_an_error_of_a_job_is_an_answer_and_the_thread_goes_on(mailbox) -> None:
+async def test_job_error_is_raised_to_the_caller_and_the_thread_survives(mailbox) -> None:
     workers = Workers("test", 1, mailbox)
     with pytest.raises(ZeroDivisionError):
         await workers.call(lambda: 1 // 0)
@@ -144,7 +142,7 @@ async def test_an_error_of_a_job_is_an_answer_and_the_thread_goes_on(mailbox) ->
 
 
 @pytest.mark.trio
-async def test_a_pool_never_lends_more_than_its_limit_and_serves_in_line() -> None:
+async def test_pool_respects_its_limit_and_serves_in_fifo_order() -> None:
     pool = BufferPool(256 * 1024 + SPARE_BYTES)
     first = await pool.take(200_000)
     assert len(first) == 256 * 1024 + SPARE_BYTES
@@ -166,7 +164,7 @@ async def test_a_pool_never_lends_more_than_its_limit_and_serves_in_line() -> No
     assert pool.used == 0
 
 
-def test_a_pool_lends_the_same_memory_again_until_nobody_needs_it() -> None:
+def test_pool_reuses_buffers_until_idle() -> None:
     pool = BufferPool(2**20)
     first = pool.try_take(100_000)
     pool.give(first)
@@ -217,18 +215,18 @@ def test_pieces_are_ten_milliseconds_within_their_limits() -> None:
     assert Meter().piece() == 64 * 1024
 
 
-def test_pieces_are_large_where_the_line_is_fast_and_only_processors_are_short() -> None:
+def test_pieces_are_large_on_a_fast_link_when_cpu_bound() -> None:
     meter = Meter()
     meter.begin(0.0)
     meter.moved(10_000, 1.0)
-    meter.line = 1e5  # as the kernel says: the line is slow too
+    meter.line = 1e5  # the kernel reports a slow link too
     assert meter.piece() == SMALLEST_PIECE
     meter.line = 1e9
     assert meter.piece() == 256 * 1024
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere the kernel does not say")
-def test_the_kernel_tells_how_fast_a_line_is() -> None:
+def test_tcp_info_reports_the_delivery_rate() -> None:
     with (
         socket.create_server(("127.0.0.1", 0)) as server,
         socket.create_connection(server.getsockname()) as one,
@@ -252,7 +250,7 @@ def test_idle_time_is_not_slowness() -> None:
 
 
 @pytest.mark.trio
-async def test_only_so_many_wait_for_one_name(mailbox) -> None:
+async def test_waiters_for_one_name_are_bounded(mailbox) -> None:
     workers = Workers("test", 1, mailbox)
     stuck = threading.Event()
     resolver = Resolver(workers, lambda host: "127.0.0.1" if stuck.wait(TIMEOUT) else "")
@@ -267,8 +265,8 @@ async def test_only_so_many_wait_for_one_name(mailbox) -> None:
 
 
 @pytest.mark.trio
-async def test_a_name_that_took_long_to_fail_is_not_asked_for_again_soon(mailbox, mock_clock) -> None:
-    # A member's card may name hosts whose name server never answers: seeds must still be looked up.
+async def test_slow_dns_failure_is_cached_longer(mailbox, mock_clock) -> None:
+    # Node metadata may name hosts whose DNS server never answers; they must not block seed lookups.
     def ask(host: str) -> str:
         mock_clock.jump(5.0)
         raise OSError("nobody answers")
@@ -281,12 +279,12 @@ async def test_a_name_that_took_long_to_fail_is_not_asked_for_again_soon(mailbox
 
 
 @pytest.mark.parametrize("host", ["a..b", "\u00fc" * 70])
-def test_what_is_no_host_name_is_told_in_one_line(host: str) -> None:
+def test_invalid_host_name_is_reported(host: str) -> None:
     with pytest.raises(OperationFailed, match="is not a host name"):
         open_ports(Address(host, 0))
 
 
-def test_one_free_port_is_found_for_both_and_a_taken_one_is_one_clear_error() -> None:
+def test_tcp_and_udp_share_a_port_and_a_taken_port_is_reported() -> None:
     ports = open_ports(Address("127.0.0.1", 0))
     assert ports.tcp.getsockname()[1] == ports.udp.getsockname()[1] == ports.address.port
     with pytest.raises(OperationFailed, match="is another peer running there"):
@@ -295,7 +293,7 @@ def test_one_free_port_is_found_for_both_and_a_taken_one_is_one_clear_error() ->
 
 
 @pytest.mark.trio
-async def test_what_comes_while_a_batch_is_under_way_is_the_next_and_each_gets_its_own_result(
+async def test_jobs_queued_during_a_batch_form_the_next_batch(
     mailbox,
 ) -> None:
     workers, go, sizes, results = Workers("test", 2, mailbox), threading.Event(), [], []
