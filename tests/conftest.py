@@ -1,4 +1,4 @@
-"""What do all tests share? The helpers' folder on the path, and how hypothesis runs."""
+"""Shared fixtures, the import path for `helpers/`, and the Hypothesis profile."""
 
 import gc
 import os
@@ -17,11 +17,11 @@ from ringgossip.identity.authority import create_cluster, enroll
 
 sys.path.insert(0, str(Path(__file__).parent / "helpers"))
 
-# Where compiled modules go elsewhere than into the tree, peers may keep them: a start costs a third then.
+# If bytecode is cached outside the tree, let peers write it: they then start three times faster.
 if os.environ.get("PYTHONPYCACHEPREFIX"):
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
-# A script that starts `pytest &` has it ignore Ctrl-C. Commands that tests interrupt would inherit that.
+# `pytest &` in a script ignores SIGINT, and commands that tests interrupt would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
@@ -42,9 +42,9 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Skip what only Linux can do elsewhere, and where `tests/portable` has taken that away.
+    """Skip Linux-only tests on other systems, including the one that `tests/portable` emulates.
 
-    Among workers of pytest-xdist, long files come first: else one worker ends alone, late.
+    Under pytest-xdist, run slow files first so that the workers finish together.
     """
     if not hasattr(os, "posix_fadvise"):
         for item in items:
@@ -56,7 +56,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_collection_finish() -> None:
-    """What was collected stays to the end: who looks for garbage of made worlds need not pass there."""
+    """Freeze collected objects, so that garbage collections in simulator tests skip them."""
     gc.collect()
     gc.freeze()
 

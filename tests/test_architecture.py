@@ -1,8 +1,8 @@
-"""Imports point down, no module imports itself by a detour, and the protocol does no I/O.
+"""Architecture rules: imports follow the layers, there are no cycles, and the protocol does no I/O.
 
-Packages on one floor do not import each other, and the pure ones know no clock, socket,
-disk, task, thread or global randomness. Every import counts, also in functions and those
-under `TYPE_CHECKING`: modules that name each other's types can only be understood together.
+Packages in the same layer (`FLOORS`) do not import each other. Pure packages use no clock, socket, disk,
+task, thread or global randomness. Every import counts, including those in functions and under
+`TYPE_CHECKING`: modules that name each other's types can only be understood together.
 """
 
 import ast
@@ -17,7 +17,7 @@ import ringgossip
 
 PACKAGE = Path(ringgossip.__file__).parent
 
-# From the ground up. Within the words, errors speak of nothing, and config of identities.
+# The layers, lowest first.
 FLOORS = (
     ("errors", "frozen", "processes", "text"),
     ("events", "log", "strategies"),
@@ -41,7 +41,7 @@ FLOOR_OF = {room: height for height, rooms in enumerate(FLOORS) for room in room
 
 IMPURE = frozenset({"trio", "socket", "time", "os", "pathlib", "threading", "random"})
 PURE_ROOMS = ("protocol", "wire", "content")
-# The checks of kinds read the user's files.
+# Validators of artifact kinds read the user's files.
 ALLOWED = {"ringgossip.content.kinds": frozenset({"os", "pathlib"})}
 
 STOPWATCHES = frozenset({"time.monotonic", "time.perf_counter", "time.process_time", "time.thread_time"})
@@ -58,7 +58,7 @@ class Module:
 
     @property
     def room(self) -> str:
-        """The first step below the package; the package itself is the door above all floors."""
+        """The top-level subpackage or module; empty for `ringgossip` itself, which is above all layers."""
         return [*self.name.split("."), ""][1]
 
     @cached_property
@@ -80,7 +80,7 @@ MODULES = read_package(PACKAGE)
 
 
 def imports(module: Module) -> Iterator[tuple[int, str]]:
-    """Yield line and dotted name of everything `module` imports, wherever it does."""
+    """Yield the line and dotted name of every import in `module`, at any nesting level."""
     for node in ast.walk(module.tree):
         if isinstance(node, ast.Import):
             for alias in node.names:
@@ -99,7 +99,7 @@ def floor_violations(module: Module) -> list[str]:
     found = []
     for line, target in imports(module):
         steps = target.split(".")
-        # From the package itself come only its version and submodules; a submodule is judged as such.
+        # Only the version and submodules come from the root package; submodules are checked by layer.
         if steps[0] != "ringgossip" or len(steps) < 2 or steps[1] not in FLOOR_OF:
             continue
         if module.room and module.room not in FLOOR_OF:
@@ -160,7 +160,7 @@ def speed_dependence(module: Module) -> list[str]:
 
 
 def cycles(modules: list[Module]) -> list[str]:
-    """Return each way that leads from a module back to itself, as `a -> b -> a`."""
+    """Return each import cycle as `a -> b -> a`."""
     names = {module.name for module in modules}
     graph: dict[str, list[str]] = {}
     for module in modules:
@@ -168,7 +168,7 @@ def cycles(modules: list[Module]) -> list[str]:
         for _, target in imports(module):
             while target and target not in names:
                 target = target.rpartition(".")[0]
-            # Nothing is taken from the door but its version.
+            # Ignore the root package: modules import only its version.
             if target and target not in (module.name, "ringgossip"):
                 targets.append(target)
         graph[module.name] = targets
@@ -188,14 +188,14 @@ def cycles(modules: list[Module]) -> list[str]:
     return found
 
 
-# --- the house as it is ----------------------------------------------------------
+# --- the package ----------------------------------------------------------------------------------
 
 
 def test_the_package_was_found() -> None:
     assert {"ringgossip", "ringgossip.errors", "ringgossip.cli.app"} <= {module.name for module in MODULES}
 
 
-def test_every_room_stands_on_a_floor() -> None:
+def test_every_subpackage_has_a_layer() -> None:
     assert {module.room for module in MODULES} - {""} <= set(FLOOR_OF)
 
 
@@ -203,7 +203,7 @@ def test_imports_point_down_and_never_sideways() -> None:
     assert [line for module in MODULES for line in floor_violations(module)] == []
 
 
-def test_pure_rooms_know_no_clock_socket_disk_task_thread_or_global_randomness() -> None:
+def test_pure_packages_import_no_io_clock_or_randomness() -> None:
     assert [line for module in MODULES for line in impure_imports(module)] == []
 
 
@@ -211,11 +211,11 @@ def test_every_module_has_a_docstring_and_no_print() -> None:
     assert [line for module in MODULES for line in style_violations(module)] == []
 
 
-def test_no_module_imports_itself_by_a_detour() -> None:
+def test_there_are_no_import_cycles() -> None:
     assert cycles(MODULES) == []
 
 
-def test_no_test_reads_a_stopwatch_or_has_its_own_until() -> None:
+def test_no_test_measures_real_time_or_defines_its_own_poller() -> None:
     tests = Path(__file__).parent
     paths = sorted(set(tests.rglob("*.py")) - {tests / "helpers" / "waiting.py"})
     modules = [
@@ -224,7 +224,7 @@ def test_no_test_reads_a_stopwatch_or_has_its_own_until() -> None:
     assert [line for module in modules for line in speed_dependence(module)] == []
 
 
-# --- the checks, on houses that are broken ------------------------------------------
+# --- the checks themselves, on broken examples ----------------------------------------------------
 
 
 def module(name: str, text: str, is_package: bool = False) -> Module:
@@ -248,7 +248,7 @@ def module(name: str, text: str, is_package: bool = False) -> Module:
         ),
     ],
 )
-def test_a_wrong_way_is_seen(name: str, text: str, complaint: str) -> None:
+def test_layer_violation_is_detected(name: str, text: str, complaint: str) -> None:
     [line] = floor_violations(module(name, text))
     assert complaint in line
 
@@ -264,11 +264,11 @@ def test_a_wrong_way_is_seen(name: str, text: str, complaint: str) -> None:
         ("ringgossip.config.schema", "from ringgossip.identity import Address"),
     ],
 )
-def test_a_right_way_is_let_through(name: str, text: str) -> None:
+def test_downward_import_is_allowed(name: str, text: str) -> None:
     assert floor_violations(module(name, text)) == []
 
 
-def test_relative_imports_are_judged_from_where_they_stand() -> None:
+def test_relative_imports_are_resolved() -> None:
     inside = module("ringgossip.wire", "from . import codec", is_package=True)
     assert list(imports(inside)) == [(1, "ringgossip.wire.codec")]
     beside = module("ringgossip.wire.codec", "from .codec import pack")
@@ -277,7 +277,7 @@ def test_relative_imports_are_judged_from_where_they_stand() -> None:
 
 @pytest.mark.parametrize("name", sorted(IMPURE))
 @pytest.mark.parametrize("way", ["import {}", "def f():\n    from {} import x", "import {}.path as p"])
-def test_the_world_is_seen_in_a_pure_room(name: str, way: str) -> None:
+def test_impure_import_in_pure_package_is_detected(name: str, way: str) -> None:
     assert impure_imports(module("ringgossip.protocol.rate_limits", way.format(name)))
     assert not impure_imports(module("ringgossip.node.peer", way.format(name)))
 
@@ -295,7 +295,7 @@ def test_kinds_may_open_files_and_nothing_more() -> None:
         ('"""Why?"""\nprint(1)', "prints"),
     ],
 )
-def test_a_lapse_of_style_is_seen(text: str, complaint: str) -> None:
+def test_style_violation_is_detected(text: str, complaint: str) -> None:
     [line] = style_violations(module("ringgossip.wire.codec", text))
     assert complaint in line
 
@@ -303,11 +303,11 @@ def test_a_lapse_of_style_is_seen(text: str, complaint: str) -> None:
 @pytest.mark.parametrize(
     "text", ["time.monotonic()", "from time import perf_counter_ns", "async def until(true): ..."]
 )
-def test_speed_dependence_is_seen(text: str) -> None:
+def test_speed_dependence_is_detected(text: str) -> None:
     assert len(speed_dependence(module("test_x.py", text))) == 1
 
 
-def test_a_cycle_is_seen() -> None:
+def test_import_cycle_is_detected() -> None:
     a = module("ringgossip.wire.a", "from ringgossip.wire.b import x")
     b = module("ringgossip.wire.b", "def f():\n    from .c import y")
     c = module("ringgossip.wire.c", "if TYPE_CHECKING:\n    from ringgossip.wire import a")

@@ -1,4 +1,4 @@
-"""Can a program talk to its peer from threads, forks and other processes, before and after restarts?"""
+"""The client, used from threads, forks and other processes, and across peer restarts."""
 
 import contextlib
 import multiprocessing
@@ -32,7 +32,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def pair(folder: Path) -> Iterator[tuple[Client, Client]]:
-    """Two peers that know each other, as clients."""
+    """Clients of two connected peers."""
     alice = PeerProcess(write_config(folder, "alice", role="training"))
     try:
         alice.ready()
@@ -53,9 +53,7 @@ def model(folder: Path, name: str, size: int = 200_000) -> Path:
     return path
 
 
-def test_what_one_publishes_the_other_waits_for_and_reads(
-    pair: tuple[Client, Client], tmp_path: Path
-) -> None:
+def test_published_file_reaches_a_waiting_client(pair: tuple[Client, Client], tmp_path: Path) -> None:
     alice, bob = pair
     heard: list[tuple[str, int, int]] = []
     path = model(tmp_path, "a.pth", 3_000_000)
@@ -81,7 +79,7 @@ def test_what_one_publishes_the_other_waits_for_and_reads(
     assert bob.artifacts("npz") == []
 
 
-def test_the_other_verbs_answer_in_the_shapes_of_the_command_line(pair: tuple[Client, Client]) -> None:
+def test_query_methods_return_the_cli_json_schemas(pair: tuple[Client, Client]) -> None:
     alice, _ = pair
     members = {entry["name"]: entry for entry in alice.members()}
     assert members["alice"]["role"] == "training"
@@ -96,7 +94,7 @@ def test_the_other_verbs_answer_in_the_shapes_of_the_command_line(pair: tuple[Cl
     assert health["message"] == alice.status()["verdict"]
 
 
-def test_errors_come_with_their_class_and_one_line(pair: tuple[Client, Client], tmp_path: Path) -> None:
+def test_errors_keep_their_class_and_fit_one_line(pair: tuple[Client, Client], tmp_path: Path) -> None:
     alice, _ = pair
     for kind, call in (
         (UsageError, lambda: alice.publish("modles", model(tmp_path, "x.pth"))),
@@ -113,7 +111,7 @@ def test_errors_come_with_their_class_and_one_line(pair: tuple[Client, Client], 
     assert alice.status()["healthy"]
 
 
-def test_a_listener_hears_what_happens_and_ends_in_silence(
+def test_listener_receives_events_and_ends_on_timeout(
     pair: tuple[Client, Client], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     alice, bob = pair
@@ -158,7 +156,7 @@ def test_a_client_is_pickled_and_survives_a_fork(pair: tuple[Client, Client]) ->
     assert alice.status()["node"] == "alice"
 
 
-def test_a_forked_child_does_not_keep_its_parents_conversations(pair: tuple[Client, Client]) -> None:
+def test_forked_child_closes_inherited_connections(pair: tuple[Client, Client]) -> None:
     alice, _ = pair
     alice.status()
     [kept] = alice._idle[-1:]
@@ -173,7 +171,7 @@ def test_a_forked_child_does_not_keep_its_parents_conversations(pair: tuple[Clie
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
 
 
-def test_where_no_peer_runs_the_error_says_what_to_do(tmp_path: Path) -> None:
+def test_missing_peer_error_says_what_to_do(tmp_path: Path) -> None:
     with pytest.raises(PeerGone, match=r"there is no folder .*/none: give the `data:` folder"):
         ringgossip.connect(tmp_path / "none")
     with pytest.raises(PeerGone, match=r"no peer runs on .*: start it with `ringgossip peer --config"):
@@ -181,7 +179,7 @@ def test_where_no_peer_runs_the_error_says_what_to_do(tmp_path: Path) -> None:
 
 
 @pytest.mark.linux
-def test_a_killed_peer_is_gone_and_a_restarted_one_is_found_again(folder: Path) -> None:
+def test_client_reports_killed_peer_and_reconnects_after_restart(folder: Path) -> None:
     config = write_config(folder, "carol")
     peer = PeerProcess(config).ready()
     try:
@@ -200,7 +198,7 @@ def test_a_killed_peer_is_gone_and_a_restarted_one_is_found_again(folder: Path) 
         with pytest.raises(PeerGone, match=f"process {peer.process.pid} has .*control socket was removed"):
             ringgossip.connect(peer.data).status()
         listens.with_name("removed").rename(listens)
-        # A peer that hangs is no reason to hang.
+        # A hung peer must not hang the client.
         impatient = ringgossip.connect(peer.data, patience=0.3)
         peer.send(signal.SIGSTOP)
         with pytest.raises(TimedOut, match=r"has not answered for 0\.3 s"):
@@ -257,7 +255,7 @@ print(Client(".").status())
 @pytest.mark.linux
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can pretend to be somebody else")
 @pytest.mark.parametrize("system", ["linux", "elsewhere"])
-def test_a_program_tells_nothing_to_another_user_who_listens_in_the_place_of_its_peer(system: str) -> None:
+def test_client_refuses_socket_owned_by_another_user(system: str) -> None:
     # Not below pytest's folders, which other users cannot enter.
     with (
         tempfile.TemporaryDirectory() as folder,
@@ -278,7 +276,7 @@ def test_a_program_tells_nothing_to_another_user_who_listens_in_the_place_of_its
             for user in (0, 4242):
                 assert "belongs to user 12345, neither to us" in ask(user)
             assert "healthy" in ask(12345)
-            # Root looks after the peers of others.
+            # Root may control a peer that runs as the folder's owner.
             os.chown(folder, 12345, -1)
             assert "healthy" in ask(0)
             assert "belongs to user 12345" in ask(4242)

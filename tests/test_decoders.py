@@ -1,4 +1,4 @@
-"""Does every decoder read or refuse whatever comes, and raise nothing else?"""
+"""Every decoder either accepts its input or raises its declared error."""
 
 import contextlib
 
@@ -30,7 +30,7 @@ def damaged(sample: bytes, changes: list[tuple[int, bytes]], cut: int) -> bytes:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_what_was_written_is_read_and_damage_is_refused(table: dict[str, Decoder], name: str) -> None:
+def test_decoder_accepts_samples_and_raises_only_its_error(table: dict[str, Decoder], name: str) -> None:
     if name not in table:
         pytest.skip("this Python has no zstd")
     decoder = table[name]

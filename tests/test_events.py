@@ -1,4 +1,4 @@
-"""Are events plain data, and does every name of the reference have its record?"""
+"""Events are immutable plain data, with the names and fields of the original sync daemon."""
 
 import copy
 import dataclasses
@@ -22,7 +22,7 @@ UNION = {
 
 
 @pytest.mark.parametrize("kind", [events.DataSyncStarted, events.DataSyncCompleted, events.DataSyncFailed])
-def test_a_sync_event_has_every_field_that_programs_of_the_reference_read(
+def test_sync_events_have_all_legacy_fields(
     kind: type[events.DataSync],
 ) -> None:
     told = kind().as_dict()
@@ -50,7 +50,7 @@ def test_every_event_is_plain_data_and_one_line(kind: type[events.Event]) -> Non
 
 
 @pytest.mark.parametrize("word", ["node_id", "host", "source_node"])
-def test_a_signal_is_about_a_node_whatever_the_field_is_called(word: str) -> None:
+def test_signal_accepts_every_alias_of_node_id(word: str) -> None:
     told = signal("TRAINING_STARTED", {word: "gpu-3", "config_key": "hex8_2p", "epoch": 7})
     assert told == events.TrainingStarted("gpu-3", "hex8_2p")
 
@@ -63,12 +63,12 @@ def test_a_signal_is_about_a_node_whatever_the_field_is_called(word: str) -> Non
         ("NODE_RECOVERED", {"node_id": 7}, "NODE_RECOVERED is about a node: pass node_id"),
     ],
 )
-def test_a_signal_that_says_nothing_is_refused(name: str, fields: dict[str, object], complaint: str) -> None:
+def test_invalid_signal_is_refused(name: str, fields: dict[str, object], complaint: str) -> None:
     with pytest.raises(ValueError, match=complaint):
         signal(name, fields)
 
 
-def test_an_event_stays_as_it_was_told() -> None:
+def test_events_are_immutable_values() -> None:
     event = events.PeerJoined("gpu-3", "10.0.0.3:7000")
     with pytest.raises(dataclasses.FrozenInstanceError, match="name"):
         event.name = "another"  # type: ignore[misc]

@@ -1,4 +1,4 @@
-"""Programs of the reference call its names, from asyncio and from trio, on a running peer or their own."""
+"""The sync daemon facade, from asyncio and trio, with a running peer or one that it starts."""
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
@@ -101,9 +101,7 @@ def test_a_priority_sync_pulls_from_the_source(
 
 
 @in_both_loops
-def test_a_daemon_runs_a_peer_of_its_own_where_none_runs(
-    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_daemon_starts_a_peer_if_none_runs(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     make_cluster(tmp_path, "solo")
     monkeypatch.delenv("RINGGOSSIP_DATA", raising=False)
     monkeypatch.setenv("RINGGOSSIP_CONFIG", str(write_config(tmp_path, "solo")))
@@ -125,7 +123,7 @@ def test_a_daemon_runs_a_peer_of_its_own_where_none_runs(
     run(main)
 
 
-def test_variables_alone_are_enough_to_run_a_peer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_variables_suffice_to_run_a_peer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     make_cluster(tmp_path, "solo")
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("RINGGOSSIP_CONFIG", raising=False)
@@ -143,7 +141,7 @@ def test_variables_alone_are_enough_to_run_a_peer(tmp_path: Path, monkeypatch: p
     trio.run(main)
 
 
-def test_a_daemon_warns_that_the_peer_that_runs_has_another_strategy(
+def test_daemon_warns_if_running_peer_has_another_strategy(
     pair: tuple[PeerProcess, PeerProcess], recwarn: pytest.WarningsRecorder
 ) -> None:
     for strategy in (None, "auto", SyncStrategy.BROADCAST):
@@ -155,7 +153,9 @@ def test_a_daemon_warns_that_the_peer_that_runs_has_another_strategy(
     assert "has strategy auto, and keeps it: for broadcast write" in str(warned.message)
 
 
-def test_without_a_peer_one_line_says_what_to_set(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_peer_error_names_the_variable_to_set(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delenv("RINGGOSSIP_DATA", raising=False)
     monkeypatch.delenv("RINGGOSSIP_CONFIG", raising=False)
     monkeypatch.chdir(tmp_path)

@@ -1,4 +1,4 @@
-"""Does everything that depends on a kind come from its row?"""
+"""The registry of artifact kinds: aliases, registration and validation."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -32,11 +32,11 @@ def restored() -> Iterator[None]:
         ("npz", "npz"),
     ],
 )
-def test_the_words_people_use_mean_a_kind(word: str, kind: str) -> None:
+def test_aliases_resolve_to_a_kind(word: str, kind: str) -> None:
     assert normalise_kind(word) == kind
 
 
-def test_a_misspelt_kind_is_refused_with_the_word_that_was_meant() -> None:
+def test_misspelt_kind_is_refused_with_a_suggestion() -> None:
     known = ", ".join(KINDS)
     with pytest.raises(UsageError, match=f"use one of {known}; did you mean 'games'"):
         normalise_kind("gmaes")
@@ -44,15 +44,15 @@ def test_a_misspelt_kind_is_refused_with_the_word_that_was_meant() -> None:
         normalise_kind("zzzzzzz")
 
 
-def test_chunks_of_games_hold_whole_pages_of_every_size_and_only_games_are_live() -> None:
+def test_games_chunks_are_page_aligned_and_only_games_are_live() -> None:
     assert KINDS["games"].chunk_size == 65536
     assert [kind.name for kind in KINDS.values() if kind.live] == ["games"]
 
 
-def test_a_kind_that_is_added_is_known_by_all_its_words() -> None:
+def test_registered_kind_gets_its_aliases_rank_and_strategy() -> None:
     kind = Kind("replays", aliases=("replay",), files=("replay", "replays"), rank=0, strategy="broadcast")
     register_kind(kind)
-    register_kind(kind)  # twice is once
+    register_kind(kind)  # idempotent
     assert normalise_kind("replay") == "replays"
     assert files_text(["replays", "games", "replays"]) == "2 replays and 1 database"
     order = ["models", "replays", "npz", "games"]
@@ -71,7 +71,7 @@ def test_a_kind_that_is_added_is_known_by_all_its_words() -> None:
         (Kind("replays", strategy="braodcast"), "'braodcast' is not a strategy"),
     ],
 )
-def test_a_row_that_cannot_be_is_refused_with_its_reason(kind: Kind, why: str) -> None:
+def test_invalid_kind_is_refused_with_a_reason(kind: Kind, why: str) -> None:
     with pytest.raises(UsageError, match=why):
         register_kind(kind)
     assert kind.name not in KINDS or KINDS[kind.name] != kind
@@ -90,7 +90,7 @@ def test_a_check_that_fails_refuses_the_file_and_says_why(
         inspect_source("maps", tmp_path / "any")
 
 
-def test_there_are_no_more_kinds_than_a_card_can_name() -> None:
+def test_number_of_kinds_is_limited() -> None:
     for number in range(MOST_KINDS - len(KINDS)):
         register_kind(Kind(f"kind-{number}"))
     with pytest.raises(UsageError, match="at most 16"):

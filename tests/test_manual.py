@@ -1,6 +1,6 @@
-"""Does the manual name all that there is, and nothing else? Each table is compared with the code.
+"""Compare the manual's tables with the code: nothing is missing, and nothing is stale.
 
-`test_readme.py` runs its commands and examples.
+`test_readme.py` runs the manual's commands and examples.
 """
 
 import ast
@@ -67,13 +67,13 @@ def test_the_commands_page_names_every_command() -> None:
 
 
 def table(page: str, first: str) -> list[list[str]]:
-    """Return the head and the rows of the table whose first column is called so."""
+    """Return the header and rows of the table whose first column is named `first`."""
     [lines] = re.findall(rf"^\| {first} \|.*\n\|[-|]+\n(?:\|.*\n)+", TEXTS[page], re.MULTILINE)
     rows = [[cell.strip("` ") for cell in line.strip("|").split("|")] for line in lines.splitlines()]
     return [rows[0], *rows[2:]]
 
 
-def test_the_manual_tells_of_every_kind_and_strategy() -> None:
+def test_manual_lists_every_kind_and_strategy() -> None:
     strategies = [name for name in PLANS if name != "skip"]
     assert [row[0] for row in table("kinds.md", "kind")[1:]] == list(KINDS)
     assert [row[0] for row in table("placement.md", "strategy")[1:]] == strategies
@@ -85,7 +85,7 @@ def test_the_manual_tells_of_every_kind_and_strategy() -> None:
     ]
 
 
-def test_every_message_that_the_operation_page_explains_is_one_that_peers_print() -> None:
+def test_messages_on_the_operation_page_exist_in_the_code() -> None:
     said = " ".join(
         node.value
         for path in (REPOSITORY / "ringgossip").rglob("*.py")
@@ -130,7 +130,7 @@ def test_every_method_event_and_error_of_the_python_page_exists() -> None:
 
 
 def configured(tmp_path: Path, text: str) -> PeerConfig:
-    """Return what a node.yaml with these lines means."""
+    """Load a node.yaml that contains `text`."""
     given = yaml.safe_load(text)
     path = tmp_path / "node.yaml"
     path.write_text(yaml.safe_dump({"cluster": "c", "node": "gpu-1", "data": "d"} | given))
@@ -156,7 +156,7 @@ def test_the_configuration_page_has_every_key_with_an_example_and_its_default(tm
     for key, knob in known.items():
         example, default = told[key]
         if knob.required:
-            assert default == "required" or key == "credentials"  # these lie beside the file
+            assert default == "required" or key == "credentials"  # defaults to the folder of node.yaml
             continue
         changed = value_of(configured(tmp_path, example), key)
         usual = value_of(configured(tmp_path, "{}"), key)
@@ -170,6 +170,6 @@ def test_the_configuration_page_has_every_key_with_an_example_and_its_default(tm
             assert knob.default in (None, (), ""), f"{key}: its default is not told"
 
 
-def test_the_configuration_page_tells_what_a_reload_changes() -> None:
+def test_configuration_page_lists_the_reloadable_keys() -> None:
     told = TEXTS["configuration.md"].split("## Change a running peer")[1].split("says so:")[1]
     assert tuple(re.findall(r"`(\w+)`", told.split("\n## ")[0])) == AT_ONCE

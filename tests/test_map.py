@@ -1,4 +1,4 @@
-"""Does the map show the house as it is? Every path on it exists, and no room is missing."""
+"""The code map (`ringgossip/README.md`) lists every package and module, and only paths that exist."""
 
 import re
 from pathlib import Path
@@ -13,7 +13,7 @@ TREE = re.compile(r"```.*?```", re.DOTALL)
 
 
 def paths_of(text: str) -> set[str]:
-    """Return what stands in backticks and is the path of one file or folder."""
+    """Return the file and folder paths that appear in backticks."""
     words = re.findall(r"`([\w./-]+)`", TREE.sub("", text))
     return {word for word in words if "/" in word or word.endswith((".py", ".yaml", ".json"))}
 
@@ -40,11 +40,11 @@ def missing_rooms(text: str, package: Path) -> list[str]:
 def test_every_path_on_the_map_exists() -> None:
     text = MAP.read_text(encoding="utf-8")
     assert len(paths_of(text)) > 100
-    # A settings file of users, named where its keys are explained.
+    # node.yaml is the user's file, not part of the repository.
     assert [path for path in wrong_paths(text) if path != "node.yaml"] == []
 
 
-def test_every_room_is_on_the_map() -> None:
+def test_every_package_is_on_the_map() -> None:
     assert {"protocol/", "storage/"} <= rooms(PACKAGE)
     assert missing_rooms(MAP.read_text(encoding="utf-8"), PACKAGE) == []
 
@@ -54,14 +54,14 @@ def test_every_module_is_on_the_map() -> None:
     assert sorted(modules - paths_of(MAP.read_text(encoding="utf-8"))) == []
 
 
-def test_a_path_that_leads_nowhere_is_seen() -> None:
+def test_nonexistent_path_is_detected() -> None:
     assert wrong_paths("see `protocol/core.py`, `protocol/gone.py` and `tests/attic/`") == [
         "protocol/gone.py",
         "tests/attic/",
     ]
 
 
-def test_a_room_that_is_not_on_the_map_is_seen(tmp_path: Path) -> None:
+def test_unlisted_package_is_detected(tmp_path: Path) -> None:
     for room in ("wire", "attic/box"):
         (tmp_path / room).mkdir(parents=True)
         (tmp_path / room / "thing.py").touch()

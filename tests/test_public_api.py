@@ -1,4 +1,4 @@
-"""Do the public names resolve, at first use and not before?"""
+"""Public names resolve, and are imported lazily."""
 
 import ast
 import subprocess
@@ -27,7 +27,7 @@ def test_every_public_name_resolves(name: str) -> None:
     assert name in dir(ringgossip)
 
 
-def test_the_table_the_type_checkers_list_and_all_say_the_same() -> None:
+def test_lazy_table_typed_imports_and_dunder_all_agree() -> None:
     typed = {
         alias.asname or alias.name
         for node in ast.walk(ast.parse(SOURCE))

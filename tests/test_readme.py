@@ -1,18 +1,17 @@
-"""Every command and example of the README and the manual is run, on machines that are folders of this one.
+"""Run every command and example of the README and the manual, with folders standing in for machines.
 
-The README makes a cluster of two nodes. Each page of the manual then runs on it, and needs no other page.
-
-Invisible comments above a block say what cannot be seen in it:
+The README creates a cluster of two nodes. Each manual page then runs on it, independently of other pages.
+HTML comments above a block say how to run it:
 
     <!-- on: gpu-1 -->                      which machine runs it
-    <!-- on: gpu-1, in the background -->   a command that goes on until the end
-    <!-- file: PATH -->                     the block is this file
-    <!-- needs: selfplay.db -->             a file that a reader has, and we make
-    <!-- output -->                         lines that the block before printed, in this order
+    <!-- on: gpu-1, in the background -->   the command keeps running until the tests end
+    <!-- file: PATH -->                     write the block to this file
+    <!-- needs: selfplay.db -->             create this file first; a reader would already have it
+    <!-- output -->                         lines that the previous block printed, in this order
     <!-- checked by: FILE ... -->           run elsewhere, by these files
 
-A machine's root folder stands before its absolute paths, and free ports of
-127.0.0.1 for its addresses; `ssh` and `scp` reach the folders.
+Absolute paths get the machine's folder as a prefix, and addresses become free ports on 127.0.0.1.
+Stubs of `ssh` and `scp` operate on those folders.
 """
 
 import json
@@ -41,7 +40,7 @@ MARKS = {"on", "file", "needs", "output", "checked by"}
 
 @dataclass
 class Block:
-    """One fenced block: where it stands, its language, its text, and what the comments above it say."""
+    """A fenced code block: its location, language, text and the marks above it."""
 
     page: str
     line: int
@@ -55,7 +54,7 @@ class Block:
 
 
 def blocks_of(text: str, page: str = "") -> list[Block]:
-    """Return the fenced blocks; comments count for the block that follows them."""
+    """Return the fenced blocks; a comment applies to the block that follows it."""
     found: list[Block] = []
     marks: dict[str, str] = {}
     inside: Block | None = None
@@ -77,7 +76,7 @@ def blocks_of(text: str, page: str = "") -> list[Block]:
 
 
 def problem_of(block: Block) -> str | None:
-    """Return why nobody would run this block as it is marked, or None."""
+    """Return why this block would not be run as marked, or None."""
     if set(block.marks) - MARKS:
         return f"unknown marks: {sorted(set(block.marks) - MARKS)}"
     if block.language == "text":
@@ -98,7 +97,7 @@ PAGES = {name: blocks_of(text, name) for name, text in TEXTS.items()}
 BLOCKS = [block for blocks in PAGES.values() for block in blocks]
 
 
-def test_every_block_is_run_or_says_who_runs_it() -> None:
+def test_every_block_is_run_here_or_names_its_checker() -> None:
     assert [f"{block.place}: {problem}" for block in BLOCKS if (problem := problem_of(block))] == []
     assert len([block for block in BLOCKS if "on" in block.marks]) > 15
 
@@ -114,12 +113,12 @@ def test_every_block_is_run_or_says_who_runs_it() -> None:
         "```\ntrue\n```",
     ],
 )
-def test_a_block_that_nobody_runs_is_seen(text: str) -> None:
+def test_unchecked_block_is_detected(text: str) -> None:
     [block] = blocks_of(text)
     assert problem_of(block) is not None
 
 
-def test_what_others_check_is_really_there() -> None:
+def test_named_checkers_exist() -> None:
     for block in BLOCKS:
         for path in block.marks.get("checked by", "").split():
             assert (REPOSITORY / path).is_file(), f"{block.place}: {path} does not exist"
@@ -176,7 +175,7 @@ class Machines:
             "0.0.0.0:7948": f"127.0.0.1:{three}",
             "127.0.0.1:8790": f"127.0.0.1:{status}",
         }
-        # What a node.yaml of the README leaves to the default must stay on loopback.
+        # Override the default listen address, to keep test traffic on loopback.
         self.listen = {
             "gpu-1": f"127.0.0.1:{one}",
             "gpu-2": f"127.0.0.1:{two}",
@@ -198,7 +197,7 @@ class Machines:
         return home
 
     def translate(self, machine: str, text: str) -> str:
-        """Return `text` with this machine's folders and ports; `ssh` and `scp` name another one's."""
+        """Substitute this machine's folders and ports; `ssh` and `scp` lines use the remote machine's."""
         for theirs, ours in self.addresses.items():
             text = text.replace(theirs, ours)
         lines = []
@@ -246,7 +245,7 @@ class Machines:
         return ["bash", "-euo", "pipefail", "-c", before + translated]
 
     def begin(self, machine: str, text: str, place: str) -> None:
-        """Start a command that goes on, and wait until it says that it is ready."""
+        """Start a background command and wait until it reports that it is ready."""
         said = self.folder / f"{machine}.out"
         with said.open("wb") as out:
             process = subprocess.Popen(
@@ -278,7 +277,7 @@ def make_games(path: Path) -> None:
 
 
 def follow(machines: Machines, page: str) -> None:
-    """Do what a page says, from its first block to its last."""
+    """Run all blocks of a page in order."""
     printed = ""
     for block in PAGES[page]:
         if "output" in block.marks:
@@ -309,7 +308,7 @@ def follow(machines: Machines, page: str) -> None:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
-    """The machines of the README, after somebody followed it."""
+    """The machines after running the README."""
     made = Machines(tmp_path_factory.mktemp("machines"))
     try:
         follow(made, "README.md")
@@ -319,7 +318,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
 
 
 def test_the_readme_can_be_followed_from_its_first_command_to_its_last(cluster: Machines) -> None:
-    # Not only exit codes: what was published on one machine lies on the other.
+    # Check more than exit codes: the published file reached the other machine.
     path = "data/ringgossip/replicas/models/gpu-1/model.pth"
     published = cluster.here("gpu-1") / "model.pth"
     assert (cluster.folder / "gpu-2" / path).read_bytes() == published.read_bytes()
@@ -336,7 +335,7 @@ def test_the_commands_page_names_every_key_of_json(cluster: Machines) -> None:
     told = {row[0].strip("`"): set(re.findall(r"`([^`]+)`", row[1])) for row in table_rows("commands.md")}
 
     def keys(command: str) -> dict[str, Any]:
-        # Exit code 1 is an answer too: `drain` finds fewer nodes here than copies are wanted.
+        # Exit code 1 is valid: `drain` finds fewer nodes here than the wanted copies.
         script = cluster.script("gpu-1", f"ringgossip {command} --json || test $? = 1")
         return json.loads(cluster.run("gpu-1", script, command))
 
@@ -349,7 +348,7 @@ def test_the_commands_page_names_every_key_of_json(cluster: Machines) -> None:
 
 
 def missing_lines(wanted: str, printed: str) -> list[list[str]]:
-    """Return the first line of `wanted` that was not `printed`, in this order, and all after it; as words."""
+    """Return the lines of `wanted`, split into words, from the first that was not printed in order."""
     left = [line.split() for line in wanted.splitlines()]
     for line in printed.splitlines():
         if left and line.split() == left[0]:
@@ -357,7 +356,7 @@ def missing_lines(wanted: str, printed: str) -> list[list[str]]:
     return left
 
 
-def test_output_that_differs_in_more_than_spaces_is_seen() -> None:
+def test_output_comparison_ignores_only_spacing_and_extra_lines() -> None:
     assert missing_lines("a 1 MiB\nb gpu-2", "a  1 MiB\nnoise\nb gpu-2\n") == []
     assert missing_lines("a 1 MiB\nb gpu-2", "a 1 MiB\nb gpu-9\n") == [["b", "gpu-2"]]
     assert missing_lines("a\nb", "b\na\n") == [["b"]]

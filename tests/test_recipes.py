@@ -1,7 +1,7 @@
-"""The recipes of the map `ringgossip/README.md`: add a kind or a strategy, and see it work.
+"""The recipes in `ringgossip/README.md` for adding a kind or a strategy.
 
-Each test adds one in a few lines, as a program would. Then a simulated cluster and
-real peers use it, beside others that do not know it.
+Each test registers one as a program would, then uses it in the simulator or on real peers, some of which
+do not know it.
 """
 
 from collections.abc import Iterator
@@ -20,7 +20,7 @@ from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 from ringgossip.strategies import PLANS, Plan, register_strategy
 
-# A module of the program that adds the kind: a replay begins with a line that says so.
+# The validator module for the new kind: a replay starts with the line "REPLAY".
 REPLAYS = """
 from ringgossip.content.kinds import Inspection
 from ringgossip.errors import ArtifactRefused
@@ -54,7 +54,7 @@ def add_replays() -> None:
 
 def test_a_new_kind_is_replicated_in_the_simulator_beside_a_peer_that_lacks_it() -> None:
     add_replays()
-    rules = RuleSettings(copies=1)  # so that nobody who was away is offered what others have
+    rules = RuleSettings(copies=1)  # so that a returning peer is not offered what others already hold
     specs = [PeerSpec(name, "training", rules=rules) for name in ("a", "b", "c")]
     world = World([*specs, PeerSpec("old", "training", rules=rules, version="older")], seed=1)
     world.start()
@@ -64,7 +64,7 @@ def test_a_new_kind_is_replicated_in_the_simulator_beside_a_peer_that_lacks_it()
     # A fresh peer waits for one catalog comparison, which must succeed: its fallback takes a minute.
     assert world.publications[ticket].answered_at is not None
     assert [len(node.disk.holdings) for node in world.nodes] == [1, 1, 1, 0]
-    # A member that was away learns of it, and whatever both know still reaches the old one.
+    # A restarted member catches up, and the old peer still exchanges the kinds that it knows.
     world.crash(1)
     world.publish(0, "replays", "second.txt", size=300_000)
     world.run(60.0)
@@ -113,7 +113,7 @@ def test_a_new_kind_is_replicated_between_real_peers_beside_one_that_lacks_it(
         def start(name, **keys):
             return stack.enter_context(ringgossip.run_in_thread(write_config(tmp_path, name, **keys)))
 
-        old = start("old")  # its process knows nothing of what is registered now
+        old = start("old")  # Its process starts before the kind is registered.
         add_replays()
         seeds = [old.status()["address"]]
         want = ["models", "replays"]
@@ -129,7 +129,7 @@ def test_a_new_kind_is_replicated_between_real_peers_beside_one_that_lacks_it(
         with pytest.raises(ArtifactRefused, match="is no replay"):
             a.publish("replays", tmp_path / "torn.txt")
 
-        # All three agree about what they share, and say where they differ.
+        # Common kinds replicate to all three, and `status` reports the differing ones.
         assert len(old.publish("models", tmp_path / "any.pth", copies=2, timeout=TIMEOUT).holders) == 2
         status = old.status()
         assert status["kinds"] == {"unknown_here": {"replays": ["a", "b"]}, "unknown_at": {}}
@@ -141,7 +141,7 @@ def test_a_new_kind_is_replicated_between_real_peers_beside_one_that_lacks_it(
 
 
 def add_careful() -> None:
-    """Two copies at once, though nobody is told directly; if that fails, again every few seconds."""
+    """Register a strategy with two immediate copies, no direct announcements, and retries every 3 s."""
     register_strategy(Plan("careful", fanout=0, interval=3.0, copies=2))
 
 

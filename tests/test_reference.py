@@ -1,6 +1,6 @@
-"""Do programs of the sync daemon run with nothing changed but their imports?
+"""Programs written for the original sync daemon run with only their imports changed.
 
-One test for each piece of code in the daemon's reference, on three real peers that have the names it uses.
+There is one test per code example in that daemon's documentation, on real peers with the same node names.
 """
 
 import json
@@ -39,14 +39,14 @@ NAMES = ("node-1", "node-2", "vast-12345")
 
 
 def games_at(path: Path, count: int) -> None:
-    """Make a database of so many games, and close it."""
+    """Create and close a database of `count` games."""
     with closing(create_games_db(path, "delete")) as database:
         add_games(database, count, random.Random(1))
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, PeerProcess]]:
-    """Three peers; games lie on the rented one, and nothing moves unless somebody asks."""
+    """Peers that replicate only on request; the rented node holds the games."""
     folder = tmp_path_factory.mktemp("reference")
     make_cluster(folder, *NAMES, "boss")
     quiet = {"copies": 0, "want": []}
@@ -103,7 +103,7 @@ def test_daemon_usage_with_each_strategy(strategy: SyncStrategy | None) -> None:
     trio.run(main)
 
 
-def test_the_health_check_of_a_fresh_process_tells_of_the_peer_that_runs() -> None:
+def test_health_check_in_a_new_process_reports_the_running_peer() -> None:
     program = (
         "from ringgossip.facade import AutoSyncDaemon\n"
         "health = AutoSyncDaemon.get_instance().health_check()\n"
@@ -147,7 +147,7 @@ def test_the_status_endpoint(cluster: dict[str, PeerProcess]) -> None:
         assert json.load(page)["healthy"]
 
 
-def test_a_sync_is_told_under_the_names_of_the_reference(cluster: dict[str, PeerProcess]) -> None:
+def test_sync_emits_the_legacy_event_names(cluster: dict[str, PeerProcess]) -> None:
     with cluster["node-1"].client.listen(TIMEOUT) as heard:
         trio.run(sync, "models", ["node-2"])
         names = []
@@ -159,7 +159,7 @@ def test_a_sync_is_told_under_the_names_of_the_reference(cluster: dict[str, Peer
     assert {signal(node_id="x").event_type for signal in events.SIGNALS.values()} == set(events.SIGNALS)
 
 
-def test_the_oldest_scheduler_still_syncs_and_says_what_replaces_it() -> None:
+def test_deprecated_scheduler_syncs_and_warns() -> None:
     async def main() -> None:
         with pytest.warns(DeprecationWarning, match='await sync\\("games"'):
             assert (await SyncScheduler().schedule_sync(["node-2"])).success
@@ -167,12 +167,12 @@ def test_the_oldest_scheduler_still_syncs_and_says_what_replaces_it() -> None:
     trio.run(main)
 
 
-def test_a_hosts_file_that_switches_auto_sync_off_means_it(tmp_path: Path) -> None:
+def test_hosts_file_can_disable_auto_sync(tmp_path: Path) -> None:
     path = tmp_path / "distributed_hosts.yaml"
     path.write_text("auto_sync: {enabled: false}\nhosts: {a: {role: gpu_training}}\n")
     config = load_config(path, node="a", data=tmp_path, credentials=tmp_path, token={"cluster": "ringrift"})
     assert (config.want, config.copies) == ((), 0)
 
 
-def test_every_name_of_the_facade_is_there() -> None:
+def test_every_facade_name_resolves() -> None:
     assert all(getattr(facade, name) for name in facade.__all__)

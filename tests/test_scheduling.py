@@ -1,4 +1,4 @@
-"""A peer's process runs in long turns; threads of a program switch more often only while it loads us."""
+"""Scheduler tuning: long time slices for peers, and a temporarily shorter GIL switch interval."""
 
 import json
 import os
@@ -29,7 +29,7 @@ threading.Thread(target=tell).start()
 
 
 def thread_of_a_peer(before: str = "") -> tuple[int, int, int | None, str]:
-    """Return policy, nice and time slice in ns of a thread that a tuned process starts, and its log."""
+    """Return the policy, nice value and time slice (ns) of a new thread in a tuned process, and the log."""
     code = TUNED.format(before=before)
     done = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60
@@ -49,26 +49,26 @@ def test_threads_of_a_peer_get_long_time_slices() -> None:
 
 
 @pytest.mark.linux
-def test_a_peer_stays_as_nice_as_it_was_started() -> None:
+def test_nice_value_is_preserved() -> None:
     policy, nice, _, log = thread_of_a_peer("os.setpriority(os.PRIO_PROCESS, 0, 19)")
     assert (policy, nice, log) == (os.SCHED_BATCH, 19, "")
 
 
 @pytest.mark.linux
-def test_a_policy_that_the_operator_chose_stays() -> None:
+def test_operator_chosen_policy_is_preserved() -> None:
     policy, *_ = thread_of_a_peer("os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))")
     assert policy == os.SCHED_IDLE
 
 
 @pytest.mark.linux
-def test_a_kernel_without_the_call_costs_one_line_of_the_log() -> None:
+def test_missing_sched_setattr_logs_one_line() -> None:
     policy, _, _, log = thread_of_a_peer("scheduling._SCHED_SETATTR = {os.uname().machine: -1}")
     assert policy == os.SCHED_BATCH
     [line] = log.splitlines()
     assert "the kernel refuses long time slices" in line
 
 
-def test_the_programs_own_interval_comes_back_when_the_last_has_left() -> None:
+def test_switch_interval_is_restored_after_the_last_user() -> None:
     before = sys.getswitchinterval()
     entered, leave = threading.Event(), threading.Event()
 

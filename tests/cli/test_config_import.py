@@ -1,4 +1,4 @@
-"""`ringgossip config import`: is the users' cluster file turned into a node.yaml that runs?"""
+"""`ringgossip config import` converts distributed_hosts.yaml into a working node.yaml."""
 
 import json
 from pathlib import Path
@@ -24,9 +24,7 @@ def hosts(tmp_path: Path) -> str:
     return str(path)
 
 
-def test_what_is_printed_is_a_configuration_of_that_node(
-    tmp_path: Path, hosts: str, capsys: Captured
-) -> None:
+def test_import_prints_a_valid_node_yaml(tmp_path: Path, hosts: str, capsys: Captured) -> None:
     assert main(["config", "import", hosts, "--node", "gpu-1"]) == 0
     printed = capsys.readouterr()
     assert "hosts.gpu-1.is_container: means nothing here" in printed.out
@@ -37,7 +35,7 @@ def test_what_is_printed_is_a_configuration_of_that_node(
     assert "good, for node gpu-1 of cluster ringrift" in capsys.readouterr().out
 
 
-def test_the_cluster_is_that_of_the_credentials(tmp_path: Path, hosts: str, capsys: Captured) -> None:
+def test_cluster_name_comes_from_the_credentials(tmp_path: Path, hosts: str, capsys: Captured) -> None:
     ca, there = str(tmp_path / "ca"), str(tmp_path / "gpu-1")
     assert main(["init", ca, "--cluster", "other"]) == 0
     assert main(["enroll", ca, "--node", "gpu-1", "-o", there]) == 0

@@ -1,4 +1,4 @@
-"""Does the demo tell the truth: can its checks fail, does it pass, and does nothing stay behind?"""
+"""`ringgossip demo` passes, its checks can fail, and it leaves no processes behind."""
 
 import json
 import os
@@ -36,12 +36,12 @@ def artifact(path: Path | None, name: str = "g.db", sequence: int = 1) -> Artifa
 
 
 def views(*paths: Path | None) -> dict[str, Mapping[str, Artifact]]:
-    """Return what nodes say that hold one artifact at these paths."""
+    """Return the catalogs of nodes that hold one artifact at these paths."""
     return {f"node-{number}": {GAMES: artifact(path)} for number, path in enumerate(paths, 1)}
 
 
 def database(path: Path, games: int) -> tuple[int, int]:
-    """Write a database as replicas are: one file, no sidecars."""
+    """Write a database in the form of a replica: one file, no WAL."""
     connection = create_games_db(path, "delete")
     add_games(connection, games, random.Random(1))
     count = count_committed(connection)
@@ -49,7 +49,7 @@ def database(path: Path, games: int) -> tuple[int, int]:
     return count
 
 
-def test_records_that_differ_anywhere_are_seen(tmp_path: Path) -> None:
+def test_differing_records_are_detected(tmp_path: Path) -> None:
     same = views(tmp_path, tmp_path, tmp_path)
     assert same_records(same).passed
     older = {**same, "node-2": {GAMES: artifact(tmp_path, sequence=2)}}
@@ -58,7 +58,7 @@ def test_records_that_differ_anywhere_are_seen(tmp_path: Path) -> None:
     assert not same_records({"node-1": {}, "node-2": {}}).passed
 
 
-def test_files_that_differ_in_one_byte_or_are_missing_are_seen(tmp_path: Path) -> None:
+def test_differing_or_missing_files_are_detected(tmp_path: Path) -> None:
     one, two, odd = (tmp_path / name for name in ("one", "two", "odd"))
     for path, content in ((one, b"same"), (two, b"same"), (odd, b"sane")):
         path.write_bytes(content)
@@ -76,7 +76,7 @@ def test_files_that_differ_in_one_byte_or_are_missing_are_seen(tmp_path: Path) -
         assert bad.detail
 
 
-def test_a_count_that_was_never_committed_and_a_damaged_replica_are_seen(tmp_path: Path) -> None:
+def test_uncommitted_count_and_damaged_replica_are_detected(tmp_path: Path) -> None:
     path = tmp_path / "g.db"
     count = database(path, 200)
     nodes = views(path)
@@ -89,7 +89,7 @@ def test_a_count_that_was_never_committed_and_a_damaged_replica_are_seen(tmp_pat
     assert not whole_databases(nodes, GAMES, lambda: [count]).passed
 
 
-def test_a_collected_game_that_is_missing_or_without_moves_is_seen(tmp_path: Path) -> None:
+def test_missing_or_incomplete_collected_game_is_detected(tmp_path: Path) -> None:
     replica, collected = tmp_path / "g.db", tmp_path / "hex8_2p.db"
     database(replica, 5)
     database(collected, 5)
@@ -109,7 +109,7 @@ def test_a_collected_game_that_is_missing_or_without_moves_is_seen(tmp_path: Pat
         assert not all_games_once(collected, nodes, "node-1", {}).passed
 
 
-def test_what_the_demo_publishes_is_what_its_kinds_are(tmp_path: Path) -> None:
+def test_demo_files_are_valid_for_their_kinds(tmp_path: Path) -> None:
     write_checkpoint(tmp_path / "m.pth", 9_000_000)
     write_npz(tmp_path / "a.npz", 100)
     assert 9_000_000 <= (tmp_path / "m.pth").stat().st_size < 9_100_000
@@ -121,7 +121,7 @@ def test_what_the_demo_publishes_is_what_its_kinds_are(tmp_path: Path) -> None:
         assert set(arrays.files) == {"features", "policy", "values"}
 
 
-# --- the whole of it ----------------------------------------------------------------------
+# --- end to end -----------------------------------------------------------------------------------
 
 
 def demo(*options: str, folder: Path) -> "subprocess.Popen[str]":
@@ -148,7 +148,7 @@ def processes_of(folder: Path) -> list[int]:
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Iterator[Path]:
-    """A demo's folder; after a test that failed its peers end too."""
+    """The demo's folder. Peers that a failed test leaves behind are killed."""
     yield tmp_path / "demo"
     for process in processes_of(tmp_path / "demo"):
         os.kill(process, signal.SIGKILL)
@@ -184,9 +184,7 @@ def test_an_interrupted_demo_leaves_nothing_running(folder: Path, number: signal
     until(lambda: processes_of(folder) == [])
 
 
-def test_whoever_is_slow_to_start_is_told_with_a_log_that_will_be_there(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_startup_timeout_says_how_to_keep_the_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(demo_cluster, "_READY_SECONDS", 0.05)
     node = demo_cluster.Node("node-1", tmp_path)
     (tmp_path / "events-0.jsonl").touch()
@@ -198,13 +196,13 @@ def test_whoever_is_slow_to_start_is_told_with_a_log_that_will_be_there(
         node.kill()
 
 
-def test_the_demo_says_at_once_what_it_does_and_stays_with_its_page_open(folder: Path) -> None:
+def test_demo_prints_progress_and_stay_keeps_the_page_open(folder: Path) -> None:
     process = demo("--stay", "--seconds", "1", "--peers", "3", folder=folder)
     try:
         assert process.stderr is not None and process.stdout is not None
         assert "starting 3 peers on this machine" in process.stderr.readline()
         assert "node-1 listens at 127.0.0.1:" in process.stderr.readline()
-        # What is written later must find room in the pipe.
+        # Drain stderr, so that the demo does not block on a full pipe.
         threading.Thread(target=process.stderr.read, daemon=True).start()
         verdict = next(line for line in process.stdout if "Ctrl-C ends it" in line)
         page = verdict.split(" and ")[1].split()[0]

@@ -1,4 +1,4 @@
-"""Does `ringgossip doctor` find what is wrong, say what to do, and leave alone what is right?"""
+"""`ringgossip doctor` finds problems, says how to fix them, and raises no false alarms."""
 
 import json
 import os
@@ -29,7 +29,7 @@ Doctor = Callable[..., tuple[int, dict[str, Any]]]
 
 @pytest.fixture(autouse=True)
 def any_machine(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """What the shell of a developer has set, and where the files of tests lie, is no part of them."""
+    """Isolate the tests from the developer's environment variables and file system type."""
     for name in os.environ:
         if name.startswith(("RINGGOSSIP_", "RINGRIFT_", "VAST_", "RUNPOD_", "PUBLIC_IPADDR")):
             monkeypatch.delenv(name)
@@ -50,12 +50,12 @@ def doctor(capsys: Captured) -> Doctor:
 
 
 def lines(told: dict[str, Any], name: str) -> list[dict[str, Any]]:
-    """Return what it says of one thing."""
+    """Return the results of the check `name`."""
     return [check for check in told["checks"] if check["name"] == name]
 
 
 def said(told: dict[str, Any], name: str) -> tuple[bool | None, str, str | None]:
-    """Return the only line about one thing."""
+    """Return (ok, text, advice) of the only result of the check `name`."""
     [check] = lines(told, name)
     return check["ok"], check["text"], check["do"]
 
@@ -71,9 +71,7 @@ def pair(tmp_path: Path) -> Iterator[tuple[PeerProcess, PeerProcess]]:
     bob.kill()
 
 
-def test_nothing_is_to_be_done_where_all_is_well(
-    pair: tuple[PeerProcess, PeerProcess], doctor: Doctor
-) -> None:
+def test_healthy_peers_pass_every_check(pair: tuple[PeerProcess, PeerProcess], doctor: Doctor) -> None:
     for peer in pair:
         code, told = doctor("--config", peer.config)
         assert [check for check in told["checks"] if check["ok"] is False] == []
@@ -85,7 +83,7 @@ def test_nothing_is_to_be_done_where_all_is_well(
     assert said(told, "credentials")[1].startswith("bob of ringrift, valid until ")
 
 
-def test_a_running_peer_is_asked_also_without_its_configuration(
+def test_running_peer_is_checked_without_a_config_file(
     pair: tuple[PeerProcess, PeerProcess], doctor: Doctor
 ) -> None:
     code, told = doctor("--data", pair[0].data)
@@ -94,7 +92,7 @@ def test_a_running_peer_is_asked_also_without_its_configuration(
     assert said(told, "peer")[1].startswith("alice is healthy")
 
 
-def test_where_no_peer_runs_the_seeds_are_greeted(
+def test_seeds_are_probed_when_no_peer_runs(
     pair: tuple[PeerProcess, PeerProcess], doctor: Doctor, tmp_path: Path
 ) -> None:
     alice, bob = pair
@@ -118,7 +116,7 @@ def test_where_no_peer_runs_the_seeds_are_greeted(
     assert do is not None and "start a peer there" in do
 
 
-def test_a_port_that_another_program_has_is_named(
+def test_port_in_use_is_reported(
     pair: tuple[PeerProcess, PeerProcess], doctor: Doctor, tmp_path: Path
 ) -> None:
     taken = write_config(tmp_path, "bob", data=str(tmp_path / "elsewhere"), listen=pair[0].address)
@@ -131,7 +129,7 @@ def test_a_port_that_another_program_has_is_named(
     assert not ok and text.startswith("chunks: cannot listen on") and do is not None and "`chunks:`" in do
 
 
-def test_every_mistake_of_a_configuration_is_a_line(doctor: Doctor, tmp_path: Path) -> None:
+def test_each_config_error_gets_a_line(doctor: Doctor, tmp_path: Path) -> None:
     path = tmp_path / "node.yaml"
     path.write_text(f"cluster: ringrift\nnode: alice\ndata: {tmp_path}\nrole: boss\nsseds: []\n")
     code, told = doctor("--config", path)
@@ -149,9 +147,7 @@ def test_a_hosts_file_without_credentials_is_a_finding_and_no_crash(doctor: Doct
     assert do is not None and "ringgossip enroll" in do
 
 
-def test_secrets_that_others_may_read_are_named_with_the_command_that_closes_them(
-    doctor: Doctor, tmp_path: Path
-) -> None:
+def test_readable_secret_is_reported_with_a_chmod_command(doctor: Doctor, tmp_path: Path) -> None:
     make_cluster(tmp_path, "alice")
     config = write_config(tmp_path, "alice")
     key = tmp_path / "alice" / "node.key"
@@ -162,7 +158,7 @@ def test_secrets_that_others_may_read_are_named_with_the_command_that_closes_the
     assert said(doctor("--config", config)[1], "credentials")[0]
 
 
-def test_variables_of_the_reference_are_known_and_slips_are_named(
+def test_legacy_variables_are_recognised_and_typos_reported(
     doctor: Doctor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     make_cluster(tmp_path, "alice")
@@ -173,9 +169,7 @@ def test_variables_of_the_reference_are_known_and_slips_are_named(
     assert known["ok"] and known["text"] == "RINGRIFT_DATA_SYNC_INTERVAL sets interval_seconds"
 
 
-def test_a_person_reads_one_line_for_each_thing_and_what_to_do_below_it(
-    tmp_path: Path, capsys: Captured
-) -> None:
+def test_text_output_has_advice_below_each_failed_check(tmp_path: Path, capsys: Captured) -> None:
     make_cluster(tmp_path, "alice")
     assert main(["doctor", "--config", str(write_config(tmp_path, "alice"))]) == 1
     told = capsys.readouterr().out.splitlines()
@@ -184,7 +178,7 @@ def test_a_person_reads_one_line_for_each_thing_and_what_to_do_below_it(
     assert told[-1] == "To be done: 1."
 
 
-# --- what other members say of the way here ----------------------------------------------------
+# --- reachability, as reported by other members ---------------------------------------------------
 
 
 def row(
@@ -193,7 +187,7 @@ def row(
     return {"member": name, "addresses": {"10.0.0.1:7946": reason}, "datagram": datagram, "clock": clock}
 
 
-def test_a_port_to_which_nobody_gets_is_a_fault_only_where_it_is_advertised() -> None:
+def test_unreachable_port_fails_only_if_advertised() -> None:
     closed = [row("alice", "nobody answers"), row("bob", None)]
     [found] = look_at_reachability(closed, advertised=True)
     assert not found.ok and "10.0.0.1:7946 (alice: nobody answers)" in found.text
@@ -204,7 +198,7 @@ def test_a_port_to_which_nobody_gets_is_a_fault_only_where_it_is_advertised() ->
     assert "too old" in look_at_reachability(None, advertised=True)[0].text
 
 
-def test_a_way_that_lets_only_small_datagrams_pass_is_told() -> None:
+def test_small_path_mtu_is_reported() -> None:
     [found] = look_at_datagrams([row("alice"), row("bob", datagram=76)])
     assert not found.ok and "bob (76 bytes)" in found.text and "MTU" in found.do
     [found] = look_at_datagrams([row("alice", datagram=0)])
@@ -219,7 +213,7 @@ def test_a_clock_is_wrong_if_most_others_show_another_time() -> None:
     assert look_at_clock([row("alice", clock=1.0), row("bob", clock=500.0), row("carol", clock=-5.0)])[0].ok
 
 
-# --- what this machine is not -------------------------------------------------------------------
+# --- other file systems and providers -------------------------------------------------------------
 
 
 def config_with(tmp_path: Path, **more: Any) -> PeerConfig:
@@ -238,7 +232,7 @@ def config_with(tmp_path: Path, **more: Any) -> PeerConfig:
         ("fuse.sshfs", {}, "set `storage_group:`"),
     ],
 )
-def test_a_file_system_that_loses_or_shares_files_is_told(
+def test_volatile_or_shared_file_system_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, more: dict[str, Any], do: str
 ) -> None:
     monkeypatch.setattr("ringgossip.cli.doctor.file_system_of", lambda folder: kind)
@@ -247,7 +241,7 @@ def test_a_file_system_that_loses_or_shares_files_is_told(
     assert found.do.startswith(do)
 
 
-def test_the_file_system_is_that_of_the_last_mount_on_a_place(
+def test_last_mount_on_a_path_determines_the_file_system(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mounted = tmp_path / "my disk"

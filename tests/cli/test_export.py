@@ -1,4 +1,4 @@
-"""Are the files of `ringgossip export` right? Their own linters say so where they are installed."""
+"""The files from `ringgossip export`, also checked by each format's linter if it is installed."""
 
 import configparser
 import json
@@ -33,7 +33,7 @@ def exported(capsys: Captured, target: str, *options: str) -> str:
 
 
 def lint(text: str, path: Path, *command: str) -> None:
-    """Let a linter look at the file, if there is one on this machine."""
+    """Run a linter on the file, if it is installed."""
     path.write_text(text)
     linter = shutil.which(command[0], path=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
     if linter is not None:
@@ -42,9 +42,7 @@ def lint(text: str, path: Path, *command: str) -> None:
 
 
 @pytest.mark.parametrize("target", list(TARGETS))
-def test_a_file_is_written_or_printed_and_no_word_is_left_to_fill_in(
-    target: str, capsys: Captured, tmp_path: Path
-) -> None:
+def test_export_writes_or_prints_without_placeholders(target: str, capsys: Captured, tmp_path: Path) -> None:
     text = exported(capsys, target)
     assert not re.search("@[A-Z]+@", text)
     assert main(["export", target, "-o", str(tmp_path)]) == 0
@@ -54,7 +52,7 @@ def test_a_file_is_written_or_printed_and_no_word_is_left_to_fill_in(
     assert said["text"].rstrip("\n") == text.rstrip("\n")
 
 
-def test_a_word_that_would_break_a_file_is_refused(capsys: Captured) -> None:
+def test_value_that_would_break_the_file_is_refused(capsys: Captured) -> None:
     assert main(["export", "compose", "--image", "a b\nc: d"]) == 2
     assert "--image" in capsys.readouterr().err
 
@@ -105,12 +103,12 @@ def test_containers_have_the_time_to_drain(capsys: Captured, tmp_path: Path) -> 
     lint(text, tmp_path / "Dockerfile", "hadolint")
 
 
-# --- what watches peers ---------------------------------------------------------------------------
+# --- monitoring -----------------------------------------------------------------------------------
 
 
 @pytest.fixture(scope="module")
 def metrics(tmp_path_factory: pytest.TempPathFactory) -> set[str]:
-    """The names that a real peer tells Prometheus before anything has happened."""
+    """The metric names that a freshly started peer exports."""
     folder = tmp_path_factory.mktemp("metrics")
     make_cluster(folder, "alice")
     status = f"127.0.0.1:{free_port('127.0.0.1')}"
@@ -128,7 +126,7 @@ def named(query: str) -> set[str]:
     return set(re.findall(r"\b(?:ringgossip|sync|process)_[a-z_]+", query))
 
 
-def test_every_alert_watches_what_peers_tell(capsys: Captured, tmp_path: Path, metrics: set[str]) -> None:
+def test_alerts_use_only_exported_metrics(capsys: Captured, tmp_path: Path, metrics: set[str]) -> None:
     text = exported(capsys, "prometheus")
     [group] = yaml.safe_load(text)["groups"]
     for rule in group["rules"]:
@@ -138,7 +136,7 @@ def test_every_alert_watches_what_peers_tell(capsys: Captured, tmp_path: Path, m
     lint(text, tmp_path / "rules.yaml", "promtool", "check", "rules")
 
 
-def test_every_panel_draws_what_peers_tell_and_covers_no_other(capsys: Captured, metrics: set[str]) -> None:
+def test_panels_use_exported_metrics_and_do_not_overlap(capsys: Captured, metrics: set[str]) -> None:
     panels: list[dict[str, Any]] = json.loads(exported(capsys, "grafana"))["panels"]
     taken: set[tuple[int, int]] = set()
     for panel in panels:
@@ -182,7 +180,7 @@ def script(tmp_path: Path, capsys: Captured) -> Iterator[subprocess.Popen[bytes]
 
 
 def pid_of_peer(data: Path, but: int = 0) -> int:
-    """Return the process of the peer on this folder; 0 if none answers yet."""
+    """Return the pid of the peer on this folder; 0 if none answers or the pid is `but`."""
     try:
         pid = int(Client(data).status()["pid"])
     except PeerGone:

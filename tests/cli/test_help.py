@@ -28,7 +28,7 @@ def test_a_page_is_plain_text_in_a_pipe(topic: str, capsys: Captured) -> None:
     assert ".md)" not in said, "a link that nobody can follow here"
 
 
-def test_an_unknown_topic_names_the_nearest(capsys: Captured) -> None:
+def test_unknown_topic_gets_a_suggestion(capsys: Captured) -> None:
     assert main(["help", "config_uration"]) == 2
     assert "did you mean 'configuration'?" in capsys.readouterr().err
 
@@ -40,13 +40,13 @@ def test_help_of_a_command_is_what_its_help_option_prints(capsys: Captured) -> N
     assert capsys.readouterr().out == by_topic
 
 
-def test_scripts_get_one_object(capsys: Captured) -> None:
+def test_json_output_is_one_object(capsys: Captured) -> None:
     assert main(["help", "networks", "--json"]) == 0
     said = json.loads(capsys.readouterr().out)
     assert said["topic"] == "networks" and "7946" in said["text"]
 
 
-def test_a_terminal_gets_a_page_that_is_laid_out() -> None:
+def test_terminal_gets_rendered_markdown() -> None:
     ours, theirs = pty.openpty()
     process = subprocess.Popen(
         [sys.executable, "-m", "ringgossip", "help", "upgrades"],

@@ -1,4 +1,4 @@
-"""Do peers of the users' own file find each other, keep its limits, and say what they leave behind?"""
+"""Peers configured by distributed_hosts.yaml: discovery, bandwidth limits and drain warnings."""
 
 import os
 import random
@@ -69,12 +69,12 @@ def alive(peer: PeerProcess) -> list[str]:
     return sorted(member["name"] for member in peer.client.members() if member["state"] == "alive")
 
 
-def test_hosts_of_one_file_meet_keep_its_limits_and_say_what_they_leave(fleet: Fleet) -> None:
+def test_hosts_join_obey_limits_and_warn_of_missing_copies(fleet: Fleet) -> None:
     train, thin, vast = (fleet.peers[name] for name in NAMES)
-    # No seed is written anywhere: they are the file's ready hosts.
+    # No seeds are configured: the file's ready hosts serve as seeds.
     for peer in fleet.peers.values():
         until(lambda peer=peer: alive(peer) == sorted(NAMES))
-    # The first glob that fits is meant, though a later one and the limit for everybody allow more.
+    # The first matching glob wins, even if a later one and the global limit allow more.
     (fleet.folder / "limited.pth").write_bytes(os.urandom(12 * MB))
     train.client.publish("models", fleet.folder / "limited.pth")
     vast.client.wait_for("models", "limited.pth", timeout=TIMEOUT)
@@ -86,11 +86,11 @@ def test_hosts_of_one_file_meet_keep_its_limits_and_say_what_they_leave(fleet: F
     fleet.write(rate=100)
     fleet.reload()
     thin.client.wait_for("models", "limited.pth", timeout=TIMEOUT)
-    # Its role changes: what it takes does too.
+    # A role change also changes the kinds that the node wants.
     fleet.write(rate=100, role="gpu_selfplay")
     fleet.reload()
     until(lambda: {m["name"]: m["wants"] for m in vast.client.members()}["train-1"] == ["models"])
-    # Two copies are wanted: of this one there can be one, of the next one none.
+    # Two copies are wanted, but the first file can get only one and the second none.
     thin.kill()
     (fleet.folder / "once.pth").write_bytes(os.urandom(MB))
     vast.client.publish("models", fleet.folder / "once.pth", copies=1, timeout=TIMEOUT)

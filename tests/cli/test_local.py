@@ -1,4 +1,4 @@
-"""Do the commands for a running peer print what people read and what scripts rely on?"""
+"""Text and JSON output of the commands that query a running peer."""
 
 import contextlib
 import fcntl
@@ -32,7 +32,7 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[PeerProcess
     """Two peers that know each other."""
     folder = tmp_path_factory.mktemp("cluster")
     make_cluster(folder, "alice", "bob")
-    # So slow that a transfer can be looked at.
+    # Slow enough to observe a transfer in progress.
     slow = {"send_bytes_per_second": "40 MB/s"}
     alice = PeerProcess(write_config(folder, "alice", role="training", bandwidth=slow))
     try:
@@ -61,7 +61,7 @@ def as_text(capsys: Captured, *arguments: object, code: int = 0) -> str:
     return capsys.readouterr().out
 
 
-def test_members_are_shown_with_ourselves(pair: tuple[PeerProcess, PeerProcess], capsys: Captured) -> None:
+def test_members_includes_the_local_node(pair: tuple[PeerProcess, PeerProcess], capsys: Captured) -> None:
     alice, _ = pair
     members = as_json(capsys, "members", "--data", alice.data)["members"]
     assert {entry["name"]: entry["role"] for entry in members} == {"alice": "training", "bob": "selfplay"}
@@ -71,9 +71,7 @@ def test_members_are_shown_with_ourselves(pair: tuple[PeerProcess, PeerProcess],
     ]
 
 
-def test_top_says_what_the_peer_says_once_or_live(
-    pair: tuple[PeerProcess, PeerProcess], capsys: Captured
-) -> None:
+def test_top_shows_the_verdict_once_or_live(pair: tuple[PeerProcess, PeerProcess], capsys: Captured) -> None:
     alice, bob = pair
     verdict = "2 nodes, all hold everything"
     assert as_json(capsys, "top", "--data", bob.data)["verdict"] == verdict
@@ -92,7 +90,7 @@ def test_top_says_what_the_peer_says_once_or_live(
     os.close(terminal)
 
 
-def test_a_publication_is_shown_with_its_receipt_here_and_there(
+def test_publish_shows_a_receipt_and_the_artifact_is_listed_remotely(
     pair: tuple[PeerProcess, PeerProcess], capsys: Captured, tmp_path: Path
 ) -> None:
     alice, bob = pair
@@ -117,12 +115,12 @@ def test_a_publication_is_shown_with_its_receipt_here_and_there(
     assert Path(artifact["path"]).read_bytes() == path.read_bytes()
     text = as_text(capsys, "artifacts", "--data", bob.data)
     assert "models/alice/m.pth" in text
-    # That she holds it too is told by alice, soon after.
+    # Alice announces her own copy slightly later.
     until(lambda: "2 nodes: alice, bob" in as_text(capsys, "artifacts", "--data", bob.data))
     assert as_json(capsys, "artifacts", "--board-type", "square8", "--data", bob.data) == {"artifacts": []}
 
 
-def test_many_holders_are_counted_and_few_are_named_where_there_is_room(
+def test_holders_are_named_if_they_fit_and_else_counted(
     capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     nodes = tuple(f"gpu-{number}" for number in range(1, 13))
@@ -167,7 +165,7 @@ def test_wait_prints_the_path_of_a_copy_and_nothing_else(
     assert f"version {artifact['sequence']} is the newest" in capsys.readouterr().err
 
 
-def test_fewer_copies_than_wanted_is_exit_one_and_an_honest_receipt(
+def test_too_few_copies_exits_1_with_an_accurate_receipt(
     pair: tuple[PeerProcess, PeerProcess], capsys: Captured, tmp_path: Path
 ) -> None:
     alice, _ = pair
@@ -182,7 +180,7 @@ def test_fewer_copies_than_wanted_is_exit_one_and_an_honest_receipt(
     assert "Wanted: 3; no other node is online." in text
 
 
-def test_a_relative_path_is_the_callers(
+def test_relative_path_is_resolved_by_the_caller(
     pair: tuple[PeerProcess, PeerProcess], capsys: Captured, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     alice, _ = pair
@@ -212,7 +210,7 @@ def test_transfers_are_shown_while_they_last(
     path = tmp_path / "stopped.pth"
     path.write_bytes(os.urandom(64_000_000))
     alice.client.publish("models", path)
-    # Stopped in the middle, the one who pulls can be looked at for as long as that takes.
+    # Stop the sender in mid-transfer, so that the receiver can be inspected without a race.
     until(lambda: any(0 < entry["done"] < entry["total"] for entry in bob.client.transfers()))
     alice.send(signal.SIGSTOP)
     try:
@@ -230,14 +228,14 @@ def test_transfers_are_shown_while_they_last(
     bob.client.wait_for("models", "stopped.pth", timeout=TIMEOUT)
 
 
-def test_who_sends_sees_to_whom_and_how_fast(
+def test_uploads_show_receiver_and_rate(
     pair: tuple[PeerProcess, PeerProcess], capsys: Captured, tmp_path: Path
 ) -> None:
     alice, bob = pair
     path = tmp_path / "sent.pth"
     path.write_bytes(os.urandom(64_000_000))
     alice.client.publish("models", path)
-    # A receiver that is stopped takes nothing, and what it was granted waits for it.
+    # Stop the receiver, so that the upload stays in progress.
     until(lambda: any(entry["bytes_per_second"] > 0 for entry in alice.client.uploads()))
     bob.send(signal.SIGSTOP)
     try:
@@ -253,7 +251,7 @@ def test_who_sends_sees_to_whom_and_how_fast(
     until(lambda: not alice.client.uploads())
 
 
-def test_a_peer_from_before_an_upgrade_still_says_what_it_receives(
+def test_transfers_works_with_a_peer_that_lacks_uploads(
     capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def uploads() -> None:

@@ -1,4 +1,4 @@
-"""Does every command end with the right code, and every mistake with one line?"""
+"""Exit codes and one-line errors of the command line, and the `config`, `init` and `enroll` commands."""
 
 import json
 import subprocess
@@ -19,7 +19,7 @@ Captured = pytest.CaptureFixture[str]
 
 
 def command_that(raises: Callable[[], object]) -> Callable[..., object]:
-    """Return a stand-in for the whole table of commands that does just one thing."""
+    """Return a replacement for the CLI's entry point that only calls `raises`."""
 
     def run(*_: object, **__: object) -> object:
         return raises()
@@ -28,7 +28,7 @@ def command_that(raises: Callable[[], object]) -> Callable[..., object]:
 
 
 @pytest.mark.parametrize("arguments", [[], ["--help"], ["-h"]])
-def test_help_names_every_command_with_its_sentence(arguments: list[str], capsys: Captured) -> None:
+def test_help_lists_every_command_with_its_summary(arguments: list[str], capsys: Captured) -> None:
     assert main(arguments) == 0
     told = capsys.readouterr().out
     for name, (_, sentence) in COMMANDS.items():
@@ -37,7 +37,7 @@ def test_help_names_every_command_with_its_sentence(arguments: list[str], capsys
 
 
 @pytest.mark.parametrize("name", list(COMMANDS))
-def test_every_command_of_the_table_exists_and_explains_itself(name: str, capsys: Captured) -> None:
+def test_every_command_has_help(name: str, capsys: Captured) -> None:
     assert main([name, "--help"]) == 0
     told = capsys.readouterr().out
     assert f"ringgossip {name}" in told
@@ -126,7 +126,7 @@ def open_what_is_not_there() -> object:
         (open_what_is_not_there, 1, "error: /nowhere/at/all: No such file or directory"),
     ],
 )
-def test_whatever_goes_wrong_inside_a_command_is_one_line(
+def test_error_inside_a_command_is_one_line(
     doing: Callable[[], object], code: int, line: str, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(app, "main", command_that(doing))
@@ -134,7 +134,7 @@ def test_whatever_goes_wrong_inside_a_command_is_one_line(
     assert capsys.readouterr().err.splitlines() == [line]
 
 
-def test_a_bug_of_ours_keeps_its_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unexpected_exception_keeps_its_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
     def bug() -> object:
         raise ExceptionGroup("tasks", [ZeroDivisionError()])
 
@@ -143,12 +143,12 @@ def test_a_bug_of_ours_keeps_its_traceback(monkeypatch: pytest.MonkeyPatch) -> N
         main([])
 
 
-def test_the_code_that_a_command_returns_is_the_code_of_the_process(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_command_result_is_the_exit_code(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(app, "main", command_that(lambda: 1))
     assert main([]) == 1
 
 
-def test_a_reader_that_has_seen_enough_is_no_error() -> None:
+def test_broken_pipe_is_silent() -> None:
     command = f"{sys.executable} -m ringgossip --help | true"
     done = subprocess.run(["bash", "-c", command], capture_output=True, text=True, check=False, timeout=60)
     assert done.stderr == ""
@@ -158,7 +158,7 @@ def test_a_reader_that_has_seen_enough_is_no_error() -> None:
 
 
 @pytest.mark.parametrize("words", [["config"], ["config", "show"]])
-def test_config_shows_every_value_and_who_set_it(
+def test_config_shows_every_value_and_its_origin(
     tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch, words: list[str]
 ) -> None:
     monkeypatch.setenv("RINGGOSSIP_PATIENCE", "20")
@@ -181,7 +181,7 @@ def test_config_as_json_is_one_object(tmp_path: Path, capsys: Captured, before: 
     assert shown["config"]["status"] is None
 
 
-def test_config_check_says_good_or_names_every_mistake(tmp_path: Path, capsys: Captured) -> None:
+def test_config_check_passes_or_lists_every_error(tmp_path: Path, capsys: Captured) -> None:
     path = tmp_path / "node.yaml"
     path.write_text(SMALL)
     assert main(["config", "check", "--config", str(path)]) == 0
@@ -201,7 +201,7 @@ def test_config_check_names_a_shared_folder_that_is_not_there(tmp_path: Path, ca
     assert told == [f"share: there is no folder {tmp_path / 'nowhere'} on this machine"]
 
 
-def test_config_check_looks_at_the_credentials_too(tmp_path: Path, capsys: Captured) -> None:
+def test_config_check_checks_the_credentials(tmp_path: Path, capsys: Captured) -> None:
     path, authority = tmp_path / "node.yaml", tmp_path / "ca"
     path.write_text(f"{SMALL}credentials: {authority / 'nodes' / 'gpu-2'}\n")
     assert main(["config", "check", "--config", str(path)]) == 0
@@ -216,7 +216,7 @@ def test_config_check_looks_at_the_credentials_too(tmp_path: Path, capsys: Captu
 
 
 @pytest.mark.parametrize("words", [["peer"], ["config"], ["config", "check"]])
-def test_a_forgotten_config_option_is_asked_for(
+def test_missing_config_error_lists_the_alternatives(
     tmp_path: Path, words: list[str], capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -232,7 +232,7 @@ def test_a_forgotten_config_option_is_asked_for(
 # --- init and enroll --------------------------------------------------------------
 
 
-def test_a_cluster_is_made_and_a_node_enrolled_with_what_to_do_next(tmp_path: Path, capsys: Captured) -> None:
+def test_init_and_enroll_print_the_next_steps(tmp_path: Path, capsys: Captured) -> None:
     authority = tmp_path / "ca"
     assert main(["init", str(authority), "--cluster", "ringrift"]) == 0
     assert f"ringgossip enroll {authority} --node NAME" in capsys.readouterr().out
@@ -255,7 +255,7 @@ def test_the_node_yaml_that_enroll_prints_is_accepted(tmp_path: Path, capsys: Ca
     assert main(["config", "check", "--config", str(tmp_path / "node.yaml")]) == 0
 
 
-def test_scripts_get_one_object_from_init_and_enroll(tmp_path: Path, capsys: Captured) -> None:
+def test_init_and_enroll_print_one_json_object(tmp_path: Path, capsys: Captured) -> None:
     folder = str(tmp_path / "ca")
     assert main(["init", folder, "--cluster", "ringrift", "--json"]) == 0
     assert json.loads(capsys.readouterr().out) == {"cluster": "ringrift", "folder": folder}
@@ -271,7 +271,7 @@ def test_scripts_get_one_object_from_init_and_enroll(tmp_path: Path, capsys: Cap
 
 
 @pytest.mark.parametrize("name", ["../gpu", "", "a" * 65, "a\nb"])
-def test_a_name_that_could_leave_a_folder_enrolls_nobody(tmp_path: Path, capsys: Captured, name: str) -> None:
+def test_enroll_refuses_unsafe_node_names(tmp_path: Path, capsys: Captured, name: str) -> None:
     main(["init", str(tmp_path / "ca"), "--cluster", "ringrift"])
     capsys.readouterr()
     assert main(["enroll", str(tmp_path / "ca"), "--node", name]) == 2
@@ -285,7 +285,7 @@ def test_the_same_command_runs_as_a_module() -> None:
     assert done.stdout == f"ringgossip, version {ringgossip.__version__}\n"
 
 
-def test_a_command_whose_standard_streams_are_closed_ends_as_any_other() -> None:
+def test_closed_standard_streams_do_not_change_the_exit_code() -> None:
     command = f"{sys.executable} -m ringgossip config explain nothing >&- 2>&- <&-; echo $?"
     ended = subprocess.run(["sh", "-c", command], capture_output=True, text=True, check=True)
     assert (ended.stdout, ended.stderr) == ("2\n", "")

@@ -1,4 +1,4 @@
-"""Is what people read aligned, short, and free of what other machines might smuggle in?"""
+"""Text formatting: units, tables, and escaping of untrusted text from other nodes."""
 
 import json
 
@@ -23,7 +23,7 @@ from ringgossip.text import bytes_text, nodes_text, printable, printable_html, r
         (3000 * 2**40, "3000.0 TiB"),
     ],
 )
-def test_bytes_have_a_unit_in_which_they_are_short(count: int, text: str) -> None:
+def test_sizes_use_the_shortest_unit(count: int, text: str) -> None:
     assert bytes_text(count) == text
 
 
@@ -41,11 +41,11 @@ def test_bytes_have_a_unit_in_which_they_are_short(count: int, text: str) -> Non
         (2 * 86400 + 3600, "2 d 01 h"),
     ],
 )
-def test_lengths_of_time_never_show_sixty_of_anything(seconds: float, text: str) -> None:
+def test_durations_round_up_to_the_next_unit(seconds: float, text: str) -> None:
     assert seconds_text(seconds) == text
 
 
-def test_rates_are_in_the_unit_of_the_cable() -> None:
+def test_rates_use_decimal_units() -> None:
     assert rate_text(12_500_000) == "12.5 MB/s"
 
 
@@ -57,7 +57,7 @@ def test_a_table_aligns_its_columns_and_numbers_to_the_right() -> None:
     ]
 
 
-def test_a_table_gives_way_to_the_terminal_and_to_no_pipe(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_table_is_shortened_for_terminals_but_not_pipes(monkeypatch: pytest.MonkeyPatch) -> None:
     rows = [("models/gpu-1/" + "x" * 80 + "-7.pth", 5, nodes_text(["gpu-1", "gpu-2"])), ("a", 6, "gpu-3")]
 
     def shown() -> list[str]:
@@ -85,12 +85,12 @@ def test_a_name_from_another_machine_cannot_move_the_cursor() -> None:
     assert table(("name",), [("a\x1b[2Jb\n",), (None,)]).splitlines()[1:] == ["a\\x1b[2Jb\\n", "-"]
 
 
-# Backwards from here on, a wiped screen, an invisible letter, half a character of a damaged file name.
+# Right-to-left override, clear screen, zero-width space, DEL, and a lone surrogate from a bad file name.
 ODD = "models/gpu-1/best\u202egpj.\x1b[2J\u200b\x7f\udcff é.pth"
 SHOWN = r"models/gpu-1/best\u202egpj.\x1b[2J\u200b\x7f\udcff é.pth"
 
 
-def test_everything_for_people_shows_what_a_terminal_would_obey(
+def test_text_output_escapes_control_characters(
     capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     assert printable(ODD) == SHOWN

@@ -1,4 +1,4 @@
-"""Does `ringgossip peer` start, speak and end as people and supervisors expect?"""
+"""Startup, logging and shutdown of `ringgossip peer`, as users and supervisors see them."""
 
 import contextlib
 import json
@@ -44,7 +44,7 @@ def start(folder: Path) -> Iterator[Start]:
 
 
 def one_error(peer: PeerProcess) -> str:
-    """Return the one line that a peer which could not start has left."""
+    """Return the single error line of a peer that failed to start."""
     assert peer.end() in (1, 2)
     [line] = peer.err.read_text().splitlines()
     assert peer.out.read_text() == ""
@@ -53,7 +53,7 @@ def one_error(peer: PeerProcess) -> str:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_it_says_when_it_is_ready_and_leaves_when_asked(start: Start, number: signal.Signals) -> None:
+def test_peer_prints_ready_and_exits_cleanly_on_signal(start: Start, number: signal.Signals) -> None:
     peer = start("alice").ready()
     [line] = peer.out.read_text().splitlines()
     assert line == f"ready: alice at {peer.address}, data in {peer.data}"
@@ -63,7 +63,7 @@ def test_it_says_when_it_is_ready_and_leaves_when_asked(start: Start, number: si
     assert not (peer.data / "socket").exists()
 
 
-def test_a_signal_during_the_start_ends_it_as_politely(start: Start) -> None:
+def test_signal_during_startup_exits_without_traceback(start: Start) -> None:
     peer = start("alice")
     until(lambda: (peer.data / "lock").exists())
     peer.send(signal.SIGTERM)
@@ -71,7 +71,7 @@ def test_a_signal_during_the_start_ends_it_as_politely(start: Start) -> None:
     assert "Traceback" not in peer.err.read_text()
 
 
-def test_events_are_json_lines_and_news_is_logged(start: Start) -> None:
+def test_events_are_printed_as_json_lines_and_logged(start: Start) -> None:
     alice = start("alice", "--json").ready()
     ready = json.loads(alice.out.read_text().splitlines()[0])
     assert ready == {"event": "Ready", "name": "alice", "address": alice.address, "data": str(alice.data)}
@@ -102,7 +102,7 @@ def test_a_second_signal_ends_a_draining_peer_at_once(start: Start, folder: Path
     assert peer.end() == 128 + signal.SIGTERM
 
 
-def test_an_ephemeral_peer_leaves_when_others_hold_what_it_has(start: Start, folder: Path) -> None:
+def test_ephemeral_peer_drains_before_it_exits(start: Start, folder: Path) -> None:
     alice = start("alice").ready()
     bob = start("bob", ephemeral=True, drain_seconds=TIMEOUT, seeds=[alice.address]).ready()
     until(lambda: sum(entry["state"] == "alive" for entry in bob.client.members()) == 2)
@@ -115,7 +115,7 @@ def test_an_ephemeral_peer_leaves_when_others_hold_what_it_has(start: Start, fol
     assert (artifact.origin, artifact.complete) == ("bob", True)
 
 
-def test_a_stranger_costs_one_clear_line(start: Start) -> None:
+def test_unauthenticated_peer_is_logged_once(start: Start) -> None:
     peer = start("alice").ready()
     host, port = peer.address.split(":")
     for _ in range(5):
@@ -160,9 +160,7 @@ def test_an_index_that_was_rebuilt_is_logged_and_is_the_verdict(start: Start, fo
     assert "Each file in replicas/ is used again" in status["verdict"]
 
 
-def test_a_name_that_reads_backwards_is_shown_as_it_is_and_handed_out_exactly(
-    start: Start, tmp_path: Path
-) -> None:
+def test_bidi_name_is_escaped_in_text_and_exact_in_json(start: Start, tmp_path: Path) -> None:
     peer = start("alice").ready()
     name = "best\u202egpj.pth"
     path = tmp_path / name
@@ -190,7 +188,7 @@ def test_a_log_in_json_has_date_level_and_the_fields_of_events(
     bob = PeerProcess(write_config(tmp_path, "bob", seeds=[alice.address])).ready()
     try:
         until(lambda: "bob joined" in alice.err.read_text())
-        # The data folder is taken: an error at the start is such a line too.
+        # The data folder is in use: startup errors are JSON lines too.
         again = PeerProcess(write_config(tmp_path, "bob").rename(tmp_path / "again.yaml"))
         assert again.end() == 1
     finally:
@@ -212,7 +210,7 @@ def test_every_event_has_a_level() -> None:
     assert level(events.StorageTrouble("full")) == "error"
 
 
-def test_systemd_hears_when_the_peer_is_ready_and_when_it_ends(
+def test_systemd_is_notified_of_ready_and_stopping(
     start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:

@@ -1,4 +1,4 @@
-"""Does a peer run from the users' own file, and take over at SIGHUP what changed in it?"""
+"""A peer runs from distributed_hosts.yaml and reloads it on SIGHUP."""
 
 import signal
 from collections.abc import Iterator
@@ -42,7 +42,7 @@ def me(peer: PeerProcess) -> dict[str, object]:
     return member
 
 
-def test_it_runs_from_the_users_file_and_takes_over_what_changes(peer: PeerProcess, tmp_path: Path) -> None:
+def test_sighup_applies_changes_in_the_hosts_file(peer: PeerProcess, tmp_path: Path) -> None:
     said = peer.err.read_text().splitlines()
     assert len(said) == 2
     assert all("means nothing here" in line for line in said), said
@@ -68,7 +68,7 @@ def test_a_mistake_in_the_file_is_one_line_and_changes_nothing(peer: PeerProcess
     assert "alice.yaml:5" in line
 
 
-def test_plans_are_chosen_anew_when_the_role_changes_while_it_runs(peer: PeerProcess, tmp_path: Path) -> None:
+def test_role_change_updates_the_plans(peer: PeerProcess, tmp_path: Path) -> None:
     model = tmp_path / "best.pth"
     model.write_bytes(bytes(1000))
     arrays = tmp_path / "data.npz"

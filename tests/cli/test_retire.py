@@ -1,4 +1,4 @@
-"""`withdraw` and `retire` on real peers: listed no more, wanted no more, and every file where it was."""
+"""`withdraw` and `retire` on real peers unlist artifacts, but delete no files."""
 
 import json
 from collections.abc import Iterator
@@ -24,7 +24,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def peers(folder: Path) -> Iterator[Peers]:
-    """Three that take everything; carol's machine will be gone."""
+    """Three peers that replicate everything; one test kills carol."""
     found: Peers = {}
     try:
         for name in ("alice", "bob", "carol"):
@@ -60,7 +60,7 @@ def names(capsys: Captured, peer: PeerProcess, *more: str) -> dict[str, Any]:
 
 
 def published(peers: Peers, name: str, model: Path) -> dict[str, tuple[str, int]]:
-    """Publish at `name`, wait for both copies; return where each file lies, and its inode."""
+    """Publish at `name` and wait for both copies; return each node's path and inode."""
     model.write_bytes(b"weights" * 5000)
     peers[name].client.publish("models", model, copies=2)
     found = {}
@@ -75,7 +75,7 @@ def untouched(files: dict[str, tuple[str, int]]) -> bool:
     return all(Path(path).stat().st_ino == inode for path, inode in files.values())
 
 
-def test_what_its_origin_withdraws_is_listed_no_more_and_no_file_goes(
+def test_withdraw_unlists_the_artifact_and_keeps_its_files(
     peers: Peers, tmp_path: Path, capsys: Captured
 ) -> None:
     alice, bob = peers["alice"], peers["bob"]
@@ -92,7 +92,7 @@ def test_what_its_origin_withdraws_is_listed_no_more_and_no_file_goes(
     explained = run(capsys, "explain", artifact, "bob", "--data", bob.data)
     assert (explained["code"], explained["wanted"]) == ("withdrawn", False)
     assert untouched(files)
-    # The same bytes again: a new sequence, and nothing moves.
+    # Republishing the same bytes creates a new sequence without a transfer.
     again = run(capsys, "publish", "models", model, "--copies", 2, "--data", alice.data)
     assert again["artifact"]["sequence"] == 3 and again["receipt"]["copies"] == 2
     assert names(capsys, bob)[model.name]["unlisted"] == ""
@@ -117,7 +117,7 @@ def test_a_node_whose_machine_is_gone_is_retired_by_the_authority(
     until(lambda: model.name not in names(capsys, alice))
     assert names(capsys, alice, "--all")[model.name]["unlisted"] == "retired"
     assert untouched(files)
-    # Said again it changes nothing.
+    # Retiring is idempotent.
     run(capsys, "retire", authority, "--node", "carol", "--data", alice.data)
     assert model.name not in names(capsys, bob)
 

@@ -1,4 +1,4 @@
-"""`ringgossip simulate`: do the commands that it prints replay, shrink and resume as they say?"""
+"""`ringgossip simulate`, and the replay, shrink and resume commands that it prints."""
 
 import json
 import os
@@ -20,7 +20,7 @@ from ringgossip.protocol.replicas.replica_map import ReplicaMap
 
 Captured = pytest.CaptureFixture[str]
 
-# Nobody may be suspected, and whoever is paused is: some seeds fail, others do not.
+# No suspicion is allowed, but pauses cause some: only some seeds fail.
 STRICT = """
 story: strict
 peers: 3
@@ -35,14 +35,14 @@ promises: {limits: {suspicions: 0}}
 
 @pytest.fixture
 def strict(tmp_path: Path) -> Path:
-    path = tmp_path / "a story" / "strict.yaml"  # what is printed must be quoted
+    path = tmp_path / "a story" / "strict.yaml"  # The space needs quoting in printed commands.
     path.parent.mkdir()
     path.write_text(STRICT)
     return path
 
 
 def told(capsys: Captured, command: str, code: int) -> dict[str, Any]:
-    """Run a command line as it was printed, and return what it says as JSON."""
+    """Run a printed command line with --json and return its output."""
     program, *arguments = shlex.split(command)
     assert program == "ringgossip"
     capsys.readouterr()
@@ -67,9 +67,7 @@ def test_a_failing_seed_prints_the_one_command_that_replays_it(strict: Path, cap
         assert replay in text.out and replay in text.err  # at once, and again in the verdict
 
 
-def test_a_seed_shrinks_to_a_story_that_still_fails_and_needs_all_that_is_left(
-    strict: Path, tmp_path: Path, capsys: Captured
-) -> None:
+def test_shrink_yields_a_minimal_failing_story(strict: Path, tmp_path: Path, capsys: Captured) -> None:
     batch = told(capsys, f"ringgossip simulate {shlex.quote(str(strict))} --seeds 0..9", code=1)
     seed = max((each["seed"] for each in batch["failed"]), key=lambda seed: seed)
     assert main(["simulate", str(strict), "--seed", str(seed), "--shrink"]) == 1
@@ -103,7 +101,7 @@ def test_a_bug_that_needs_no_fault_shrinks_to_no_fault_at_all(
     assert yaml.safe_load(said["yaml"])["faults"] == []
 
 
-def test_a_crash_of_a_machine_says_where_also_when_it_is_an_assertion_and_the_sweep_goes_on(
+def test_state_machine_crash_is_located_and_the_sweep_continues(
     strict: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def planted(self: AntiEntropy, peer: PeerId) -> None:
@@ -120,16 +118,14 @@ safety: 30
     story = shlex.quote(str(strict))
     batch = told(capsys, f"ringgossip simulate {story} --seeds 0..1", code=1)
     assert [each["promise"] for each in batch["failed"]] == ["crash", "crash"]
-    # The line that raised it is in this test; what called it is said.
+    # The exception is raised in this test, so the detail names the calling protocol module.
     assert all("AssertionError: planted at night (in protocol/" in each["detail"] for each in batch["failed"])
     least = told(capsys, f"ringgossip simulate {story} --seed 1 --shrink", code=1)
     [fault] = yaml.safe_load(least["yaml"])["faults"]
     assert list(fault) == ["crash"] and "about: Crashes with --seed 1" in least["yaml"]
 
 
-def test_a_story_of_a_cluster_file_shrinks_to_one_that_may_lie_elsewhere(
-    tmp_path: Path, capsys: Captured
-) -> None:
+def test_shrunk_cluster_file_story_runs_from_another_folder(tmp_path: Path, capsys: Captured) -> None:
     shipped = Path(__file__).parents[2] / "simulations"
     text = (shipped / "real_cluster.yaml").read_text()
     story = tmp_path / "here.yaml"
@@ -142,15 +138,13 @@ def test_a_story_of_a_cluster_file_shrinks_to_one_that_may_lie_elsewhere(
     assert told(capsys, f"ringgossip simulate {elsewhere} --nodes 5 --seed 1", code=1)["hash"] == said["hash"]
 
 
-def test_nothing_to_shrink_is_said_in_a_line(strict: Path, capsys: Captured) -> None:
+def test_shrinking_a_passing_seed_is_an_error(strict: Path, capsys: Captured) -> None:
     strict.write_text("peers: 2\nsafety: 1\n")
     assert main(["simulate", str(strict), "--shrink"]) == 2
     assert capsys.readouterr().err.strip().endswith("seed 0 keeps every promise: there is nothing to shrink")
 
 
-def test_two_seeds_differ_and_one_does_not_differ_from_itself_nor_from_its_trace(
-    strict: Path, tmp_path: Path, capsys: Captured
-) -> None:
+def test_diff_compares_seeds_and_traces(strict: Path, tmp_path: Path, capsys: Captured) -> None:
     trace = tmp_path / "trace"
     assert main(["simulate", str(strict), "--seed", "3", "--trace", str(trace)]) in (0, 1)
     assert main(["simulate", str(strict), "--diff", "3", "3"]) == 0
@@ -175,7 +169,7 @@ def test_two_seeds_differ_and_one_does_not_differ_from_itself_nor_from_its_trace
         ),
     ],
 )
-def test_a_wrong_story_is_one_line_with_its_place(
+def test_story_error_is_one_line_with_its_location(
     strict: Path, capsys: Captured, text: str, line: str
 ) -> None:
     strict.write_text(text)
@@ -199,7 +193,7 @@ def test_a_wrong_story_is_one_line_with_its_place(
         ("--trace /proc/nothing/t", "--trace /proc/nothing/t: there is no directory /proc/nothing"),
     ],
 )
-def test_an_option_that_would_be_overheard_or_a_file_that_cannot_be_is_refused_before_anything_runs(
+def test_conflicting_options_and_bad_paths_are_refused_early(
     strict: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch, options: str, line: str
 ) -> None:
     monkeypatch.setattr("ringgossip.simulation.world.World.__init__", None)
@@ -207,7 +201,7 @@ def test_an_option_that_would_be_overheard_or_a_file_that_cannot_be_is_refused_b
     assert capsys.readouterr().err == f"error: {line}\n"
 
 
-def test_a_scheduler_that_is_none_and_an_empty_trace_are_one_line(
+def test_bad_scheduler_and_empty_trace_are_one_line_errors(
     strict: Path, tmp_path: Path, capsys: Captured
 ) -> None:
     pytest.importorskip("distributed")
@@ -221,14 +215,14 @@ def test_a_scheduler_that_is_none_and_an_empty_trace_are_one_line(
     assert "empty: is not a trace; " in line
 
 
-def test_a_name_that_no_peer_would_publish_is_an_error_of_the_story(strict: Path, capsys: Captured) -> None:
+def test_invalid_artifact_name_is_a_story_error(strict: Path, capsys: Captured) -> None:
     strict.write_text(STRICT.replace("best.pth", "../best.pth"))
     assert main(["simulate", str(strict)]) == 2
     [line] = capsys.readouterr().err.splitlines()
     assert ":5:42: workload[0].publish.name: '../best.pth' cannot be published: " in line
 
 
-def test_a_sweep_that_was_stopped_does_not_say_that_it_failed(
+def test_interrupted_sweep_is_not_reported_as_failed(
     strict: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     strict.write_text(STRICT.replace("suspicions: 0", "suspicions: 99"))
@@ -243,9 +237,7 @@ def test_a_sweep_that_was_stopped_does_not_say_that_it_failed(
     assert "stopped; 1 seeds are finished" in said.err
 
 
-def test_a_sweep_of_slow_seeds_tells_now_and_then_how_far_it_is(
-    strict: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_slow_sweep_reports_progress(strict: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ringgossip.cli.simulate.seeds._PAUSE", 0.0)
     assert main(["simulate", str(strict), "--seeds", "0..1"]) in (0, 1)
     lines = capsys.readouterr().err.splitlines()
@@ -254,17 +246,15 @@ def test_a_sweep_of_slow_seeds_tells_now_and_then_how_far_it_is(
     assert any(line.startswith("1 of 2 seeds") for line in lines)
 
 
-def test_a_sometimes_that_no_seed_reaches_fails_the_sweep(strict: Path, capsys: Captured) -> None:
+def test_unreached_sometimes_promise_fails_the_sweep(strict: Path, capsys: Captured) -> None:
     strict.write_text(STRICT.replace("limits: {suspicions: 0}", "sometimes: [NameTakenOver]"))
     assert main(["simulate", str(strict), "--seeds", "0..2"]) == 1
     assert "NEVER   no seed reached NameTakenOver" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("jobs", [1, 2])
-def test_ctrl_c_stops_a_sweep_at_once_and_the_printed_command_does_the_rest(
-    strict: Path, capsys: Captured, jobs: int
-) -> None:
-    # Every seed fails and is told at once: that is how we know that some are finished.
+def test_ctrl_c_stops_a_sweep_and_prints_a_resume_command(strict: Path, capsys: Captured, jobs: int) -> None:
+    # Every seed fails and is reported immediately, which shows when some have finished.
     strict.write_text(STRICT.replace("suspicions: 0", "events: 1"))
     arguments = ["simulate", str(strict), "--seeds", "0..199", "--jobs", str(jobs), "--json"]
     sweep = subprocess.Popen(
@@ -274,7 +264,7 @@ def test_ctrl_c_stops_a_sweep_at_once_and_the_printed_command_does_the_rest(
     assert sweep.stderr is not None
     for _ in range(2 * 3):  # two lines for each
         assert "seed" in sweep.stderr.readline()
-    os.killpg(sweep.pid, signal.SIGINT)  # as a terminal does: the workers hear it too
+    os.killpg(sweep.pid, signal.SIGINT)  # the whole process group, as a terminal does
     out, err = sweep.communicate(timeout=TIMEOUT)
     said = json.loads(out)
     assert sweep.returncode == 130
@@ -283,7 +273,7 @@ def test_ctrl_c_stops_a_sweep_at_once_and_the_printed_command_does_the_rest(
     assert err.splitlines()[-1].endswith(f"Resume with:  {said['resume']}")
     first, last = shlex.split(said["resume"])[4].split("..")
     assert {str(seed) for seed in range(int(first))} <= set(said["hashes"]) and last == "199"
-    # The printed command goes on there; here only with the next few.
+    # Run the printed resume command, limited to the next three seeds.
     rest = told(capsys, said["resume"].replace(f"{first}..199", f"{first}..{int(first) + 2}"), code=1)
     assert list(rest["hashes"]) == [str(int(first) + number) for number in range(3)]
 
@@ -301,6 +291,6 @@ def test_the_installed_stories_are_listed(capsys: Captured) -> None:
     assert all(listed.values())
 
 
-def test_a_story_that_does_not_exist_names_the_nearest(capsys: Captured) -> None:
+def test_unknown_story_gets_a_suggestion(capsys: Captured) -> None:
     assert main(["simulate", "flashcrowd"]) == 2
     assert "did you mean 'flash_crowd'?" in capsys.readouterr().err

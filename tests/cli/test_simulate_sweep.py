@@ -50,19 +50,19 @@ def test_every_combination_is_run_with_every_seed_and_has_a_row(story: Path, cap
         (peers, latency, seed) for peers in "24" for latency in ("0.01", "0.1") for seed in "01"
     ]
     assert set(MEASURES) < set(rows[0]) and len(said["runs"]) == 8
-    # What a row says is what that run measures alone.
+    # A row matches a standalone run with the same parameters.
     alone = run_story(read_story(story, {"network.latency": 0.1}).scaled(4), 1)
     assert rows[-1]["hash"] == alone.hash
     assert {name: float(text) for name in MEASURES if (text := rows[-1][name])} == alone.measures
     assert said["runs"][3]["values"] == {"peers": 4, "network.latency": 0.1}
 
 
-def test_the_same_command_goes_on_where_the_file_ends(story: Path, capsys: Captured) -> None:
+def test_sweep_resumes_from_a_partial_csv(story: Path, capsys: Captured) -> None:
     path = story.with_name("out.csv")
     asked = ["simulate", str(story), "--sweep", "copies=0,1", "--csv", str(path)]
     assert main([*asked, "--seeds", "0..1"]) == 0
     lines = path.read_text().splitlines(keepends=True)
-    path.write_text("".join(lines[:3]) + lines[3][:20])  # the machine died while it wrote
+    path.write_text("".join(lines[:3]) + lines[3][:20])  # as after a crash in mid-write
     assert main([*asked, "--seeds", "0..1"]) == 0
     assert "2 of 4 runs are in " in capsys.readouterr().err
     assert path.read_text() == "".join(lines)
@@ -96,7 +96,7 @@ def test_the_table_has_the_median_and_the_band_of_the_seeds() -> None:
         (["--plot", "a.svg"], "--plot needs a swept key"),
     ],
 )
-def test_what_cannot_be_swept_is_one_line(
+def test_invalid_sweep_is_a_one_line_error(
     story: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch, options: list[str], line: str
 ) -> None:
     monkeypatch.chdir(story.parent)
@@ -106,7 +106,7 @@ def test_what_cannot_be_swept_is_one_line(
     assert line in said.err and said.err.count("\n") == 1 and not said.out
 
 
-def test_without_matplotlib_it_is_said_what_to_install_before_anything_runs(
+def test_missing_matplotlib_is_reported_before_running(
     story: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(simulate_sweep, "find_spec", lambda name: None)
@@ -125,7 +125,7 @@ def test_the_plot_has_a_panel_for_each_measure_and_is_the_same_each_time(story: 
     assert path.read_bytes() == first
 
 
-def test_a_value_is_put_at_every_place_that_is_meant(story: Path) -> None:
+def test_override_applies_to_every_matching_key(story: Path) -> None:
     def sizes(**changes: Any) -> list[int]:
         return [task.size for task in read_story(story, changes).tasks]  # type: ignore[union-attr]
 
@@ -148,15 +148,15 @@ def test_stories_and_seeds_run_on_any_executor(story: Path) -> None:
     assert order == [(0, 0), (0, 1), (1, 1)] and all(batch.passed for batch in batches)
 
 
-def test_the_time_left_is_that_of_the_runs_that_are_left() -> None:
+def test_remaining_time_is_extrapolated_from_finished_runs() -> None:
     def batch(peers: int, asked: int, *seconds: float) -> Batch:
         outcomes = {seed: Outcome(seed, True, "", "", "", {}, {}, took) for seed, took in enumerate(seconds)}
         return Batch("s", range(asked), 0, peers, outcomes)
 
     assert seconds_left([batch(5, 4)], 10.0) is None
-    # Two of four runs of 3 s took 6 s on two processes: 3 s by the clock. The others take as long.
+    # Two 3 s runs took 3 s of wall time on two processes; the other two will too.
     assert seconds_left([batch(5, 4, 3.0, 3.0)], 3.0) == pytest.approx(3.0)
-    # Nothing is known of ten times as many peers but that: 10 times as long.
+    # Without samples at that size, assume that time grows linearly with the peers.
     assert seconds_left([batch(5, 1, 3.0), batch(50, 2)], 3.0) == pytest.approx(60.0)
 
 

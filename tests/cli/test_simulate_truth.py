@@ -1,4 +1,4 @@
-"""Does `simulate --truth` print what it ran, and judge it by its exit code?"""
+"""The output and exit code of `simulate --truth`."""
 
 import json
 import os
@@ -42,7 +42,7 @@ def truth(*arguments: str) -> int:
     return main(["simulate", "--truth", *arguments])
 
 
-def test_a_table_of_what_is_as_published_ends_with_0(folder: Path, capsys: Captured) -> None:
+def test_results_that_match_the_publication_exit_0(folder: Path, capsys: Captured) -> None:
     assert truth("--study", "small") == 0
     told = capsys.readouterr()
     head, row, *_ = told.out.splitlines()
@@ -52,7 +52,7 @@ def test_a_table_of_what_is_as_published_ends_with_0(folder: Path, capsys: Captu
     assert "small: 6 of 6 runs; in all 6 of 6" in told.err
 
 
-def test_a_figure_that_is_not_the_published_one_ends_with_1(folder: Path, capsys: Captured) -> None:
+def test_result_that_differs_from_the_publication_exits_1(folder: Path, capsys: Captured) -> None:
     assert truth("--study", "small", "--study", "wrong", "--quick") == 1
     told = capsys.readouterr()
     assert "1 of 2 judged rows are within" in told.out
@@ -60,7 +60,7 @@ def test_a_figure_that_is_not_the_published_one_ends_with_1(folder: Path, capsys
     assert "small: 3 of 3 runs" in told.err
 
 
-def test_scripts_read_rows_and_nothing_else(folder: Path, capsys: Captured) -> None:
+def test_json_output_has_the_rows(folder: Path, capsys: Captured) -> None:
     assert truth("--json") == 1
     said = json.loads(capsys.readouterr().out)
     assert [(row["study"], row["within"]) for row in said["rows"]] == [("small", True), ("wrong", False)]
@@ -87,7 +87,7 @@ def test_scripts_read_rows_and_nothing_else(folder: Path, capsys: Captured) -> N
         (["--truth", "--study", "alchemy"], "there is no study 'alchemy'; known are small, epidemics, wrong"),
     ],
 )  # fmt: skip
-def test_what_does_not_go_together_is_one_line(
+def test_conflicting_options_are_a_one_line_error(
     folder: Path, capsys: Captured, arguments: list[str], complaint: str
 ) -> None:
     assert main(["simulate", *arguments]) == 2
@@ -96,7 +96,7 @@ def test_what_does_not_go_together_is_one_line(
     assert complaint in told.err and len(told.err.splitlines()) == 1
 
 
-def test_a_study_that_is_wrong_is_named_with_its_place(folder: Path, capsys: Captured) -> None:
+def test_study_error_has_its_location(folder: Path, capsys: Captured) -> None:
     (folder / "wrong.yaml").write_text(WRONG.replace("runs: 6", "runs: many"))
     assert truth() == 2
     assert "wrong.yaml:5:1: runs: must be a whole number from 1 on" in capsys.readouterr().err

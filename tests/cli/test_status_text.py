@@ -1,4 +1,4 @@
-"""How does `status` show its numbers?"""
+"""Number formatting in `ringgossip status`."""
 
 from ringgossip.cli.status import _text
 

@@ -1,4 +1,4 @@
-"""Do `sync` and `drain` move real data, say what became of each item, and exit with 1 if one did not move?"""
+"""`sync` and `drain` transfer real data, report each item's outcome, and exit 1 if one failed."""
 
 import json
 from collections.abc import Iterator
@@ -49,7 +49,7 @@ def test_sync_moves_then_says_that_nothing_was_missing(pair: Pair, tmp_path: Pat
     assert "everything was already there" in capsys.readouterr().out
 
 
-def test_what_could_not_be_moved_is_told_with_its_rule_and_exits_with_1(
+def test_refused_item_is_reported_with_its_rule_and_exits_1(
     pair: Pair, tmp_path: Path, capsys: Captured
 ) -> None:
     alice, _ = pair
@@ -64,7 +64,7 @@ def test_what_could_not_be_moved_is_told_with_its_rule_and_exits_with_1(
     assert main(["sync", "npz", "--priority", "urgent", "--data", str(alice.data)]) == 2
 
 
-def test_drain_reports_what_is_below_its_copies(pair: Pair, capsys: Captured) -> None:
+def test_drain_reports_under_replicated_artifacts(pair: Pair, capsys: Captured) -> None:
     alice, boss = pair
     answer = as_json(capsys, "drain", "--deadline", 5, "--data", alice.data, code=1)
     assert [short["artifact"] for short in answer["below"]] == ["npz/alice/x.npz"]

@@ -1,4 +1,4 @@
-"""Does `top` show the whole cluster in as many lines as there are, the worst first?"""
+"""`top` fits the cluster into the terminal's height, worst nodes first."""
 
 from typing import Any
 
@@ -37,7 +37,7 @@ def seen(*nodes: dict[str, Any], transfers: int = 0) -> dict[str, Any]:
     }
 
 
-def test_who_is_lost_or_lacks_something_comes_first() -> None:
+def test_dead_and_lagging_nodes_come_first() -> None:
     trouble, nodes = sections(seen(node("a"), node("c", lacked=MB), node("b", "dead"), node("d", "left")))
     assert trouble.splitlines()[1].split(maxsplit=1) == ["b", "is lost: start it again"]
     rows = [line.split() for line in nodes.splitlines()]
@@ -46,7 +46,7 @@ def test_who_is_lost_or_lacks_something_comes_first() -> None:
     assert rows[3][3:] == ["nothing", "-", "3.0", "MiB", "-", "2.5", "MB/s", "50%", "0.2.0"]
 
 
-def test_what_has_no_room_is_counted() -> None:
+def test_rows_that_do_not_fit_are_counted() -> None:
     cluster = seen(*[node(f"n{number}") for number in range(50)], transfers=30)
     for lines in (16, 24, 40):
         parts = sections(cluster, lines)
@@ -57,5 +57,5 @@ def test_what_has_no_room_is_counted() -> None:
     assert [len(part.splitlines()) - 1 for part in sections(cluster)] == [1, 30, 50]
 
 
-def test_the_verdict_cannot_play_tricks_on_a_terminal() -> None:
+def test_verdict_escapes_control_characters() -> None:
     assert said(seen()) == "3 nodes; b\\u202e is lost"

@@ -1,4 +1,4 @@
-"""Does the verdict of `ringgossip status` say what is wrong and what to do? Real peers, real conditions."""
+"""The verdict of `ringgossip status` on real peers says what is wrong and what to do."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -41,20 +41,20 @@ def verdict(client: Client, words: str) -> dict[str, Any]:
     return status
 
 
-def test_a_peer_whose_seeds_are_silent_says_so(start: Start) -> None:
+def test_unreachable_seeds_are_reported(start: Start) -> None:
     peer = start("alice", seeds=["127.0.0.1:9"], interval_seconds=0.5)
     status = verdict(peer.client, "alone: the seed does not answer; check that it runs")
     assert (status["status"], status["healthy"]) == ("degraded", True)
 
 
-def test_a_disk_that_its_rules_call_full_says_what_it_keeps_out(start: Start) -> None:
+def test_disk_below_its_floor_is_reported(start: Start) -> None:
     peer = start("alice", disk={"floor_bytes": 2**60})
     status = verdict(peer.client, "the disk is too full to receive")
     assert "free space, or change `disk:` in node.yaml" in status["verdict"]
     assert status["status"] == "degraded"
 
 
-def test_a_certificate_that_ends_soon_says_how_to_renew_it(start: Start, tmp_path: Path) -> None:
+def test_expiring_certificate_is_reported_with_renewal_advice(start: Start, tmp_path: Path) -> None:
     enroll(tmp_path / "authority", "alice", tmp_path / "alice", validity=8 * 86400)
     peer = start("alice")
     status = verdict(peer.client, "the certificate of alice expires in 8 days; run `ringgossip enroll DIR")

@@ -1,4 +1,4 @@
-"""What do tests with real processes share? Clusters that end with the test, and their logs when it fails."""
+"""Fixtures for clusters of real processes, whose logs are shown when a test fails."""
 
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
@@ -11,7 +11,7 @@ from cluster import Cluster
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: Any, call: Any) -> Generator[None, Any, Any]:
-    """Show what every peer said when a test fails, while they still run."""
+    """Attach every running peer's output to the report of a failed test."""
     report = yield
     if report.failed:
         for running in clusters.running:

@@ -1,4 +1,4 @@
-"""A node pays for what leaves it: does its byte budget hold, also over a restart?"""
+"""The daily egress budget of a real peer is enforced, also across a restart."""
 
 import os
 from pathlib import Path
@@ -9,7 +9,7 @@ from waiting import until
 MB = 1_000_000
 
 
-def test_no_more_leaves_than_the_budget_says_also_after_a_restart(cluster: Cluster, tmp_path: Path) -> None:
+def test_send_budget_is_enforced_across_a_restart(cluster: Cluster, tmp_path: Path) -> None:
     giver = cluster.node("giver", budget={"send_bytes_per_day": 3 * MB})
     taker = cluster.node("taker")
     for node in (giver, taker):
@@ -25,7 +25,7 @@ def test_no_more_leaves_than_the_budget_says_also_after_a_restart(cluster: Clust
     assert 0 < received < 3 * MB + 2**20, "the chunk that was begun goes to its end"
     until(lambda: taker.counter("chunk_bytes_received") == received, "what has left to arrive")
     assert not taker.holds(artifact)
-    # What has left is remembered, and both sides say so as soon as they meet.
+    # The spent budget is persisted, and both peers report it once they reconnect.
     giver.stop()
     giver.start()
     cluster.meet(giver, taker)

@@ -1,4 +1,4 @@
-"""Does only what changed travel between real peers, and is every copy whole all the same?"""
+"""Delta transfers between real peers send only the changes and still yield exact copies."""
 
 import random
 import time
@@ -21,18 +21,18 @@ MIB = 2**20
 
 @pytest.fixture(scope="module")
 def nodes(shared_cluster: Cluster) -> Iterator[list[Node]]:
-    # On a line faster than a core compresses, chunks go whole: loopback often is.
+    # Limit the rate: on links faster than compression, as loopback often is, chunks are sent whole.
     yield shared_cluster.start(3, bandwidth={"send_bytes_per_second": 300 * MIB})
 
 
 def moved(nodes: list[Node]) -> tuple[int, int]:
-    """Return the bytes of chunks that came, and those that need not, at all nodes but the first."""
+    """Return the chunk bytes received and the bytes saved, summed over all nodes but the first."""
     came = sum(node.counter("chunk_bytes_received") for node in nodes[1:])
     return came, sum(node.counter("chunk_bytes_not_received") for node in nodes[1:])
 
 
 def publish(nodes: list[Node], kind: str, path: Path) -> tuple[int, int]:
-    """Publish to all others; return what moved for it."""
+    """Publish to all other nodes; return the bytes received and saved."""
     before = moved(nodes)
     receipt = nodes[0].client.publish(kind, path, copies=2, timeout=60)
     assert receipt.fulfilled, receipt
@@ -49,7 +49,7 @@ def change(path: Path, draw: random.Random) -> None:
     path.write_bytes(content)
 
 
-def test_of_a_database_with_a_few_more_games_little_travels(nodes: list[Node], tmp_path: Path) -> None:
+def test_grown_database_transfers_a_small_delta(nodes: list[Node], tmp_path: Path) -> None:
     path, draw = tmp_path / "selfplay.db", random.Random(1)
     database = create_games_db(path, "wal")
     add_games(database, 3000, draw)
@@ -63,9 +63,7 @@ def test_of_a_database_with_a_few_more_games_little_travels(nodes: list[Node], t
     database.close()
 
 
-def test_of_a_model_that_is_saved_over_the_last_one_only_new_weights_travel(
-    nodes: list[Node], tmp_path: Path
-) -> None:
+def test_overwritten_model_transfers_only_changed_weights(nodes: list[Node], tmp_path: Path) -> None:
     path, draw = tmp_path / "model.pth", random.Random(2)
     path.write_bytes(draw.randbytes(8 * MIB))
     came, _ = publish(nodes, "models", path)
@@ -77,7 +75,7 @@ def test_of_a_model_that_is_saved_over_the_last_one_only_new_weights_travel(
     for _ in range(2):
         content = path.read_bytes()
         until(lambda: any(copy.read_bytes() == content for copy in copies("*.copy")), "a copy of it")  # noqa: B023
-        time.sleep(0.5)  # The file has its name a moment before the publisher reads from it.
+        time.sleep(0.5)  # The copy gets its name shortly before the publisher starts to read from it.
         change(path, draw)
         came, spared = publish(nodes, "models", path)
         assert came + spared == 2 * 8 * MIB
@@ -88,7 +86,7 @@ def test_of_a_model_that_is_saved_over_the_last_one_only_new_weights_travel(
         assert Path(artifact.path).read_bytes() == path.read_bytes()
 
 
-def test_a_publisher_that_was_restarted_sends_what_changed_again(nodes: list[Node], tmp_path: Path) -> None:
+def test_deltas_resume_after_a_publisher_restart(nodes: list[Node], tmp_path: Path) -> None:
     path, draw = tmp_path / "restart.db", random.Random(3)
     database = create_games_db(path, "wal")
     add_games(database, 1000, draw)
@@ -103,7 +101,7 @@ def test_a_publisher_that_was_restarted_sends_what_changed_again(nodes: list[Nod
     database.close()
 
 
-def test_new_weights_travel_as_they_are_on_a_line_that_is_not_slow(nodes: list[Node], tmp_path: Path) -> None:
+def test_new_weights_are_not_compressed_on_a_fast_link(nodes: list[Node], tmp_path: Path) -> None:
     fp32 = numpy.random.default_rng(0).normal(0, 0.02, 2 * MIB).astype("<f4")
     path = tmp_path / "bf16.bin"
     path.write_bytes(fp32.view("<u2")[1::2].tobytes())

@@ -1,4 +1,4 @@
-"""Does the page about the cluster tell what happens, in a real browser, while it happens?"""
+"""The cluster page shows live state in a real browser."""
 
 import os
 import re
@@ -14,7 +14,7 @@ from waiting import until
 from ringgossip.text import bytes_text, estimate_text, printable, rate_text
 
 MB = 1_000_000
-# What a browser would run, and a letter that turns round what follows it.
+# An HTML injection and a right-to-left override.
 NASTY = "<img src=x onerror=alert(1)>\u202egpj.pth"
 
 
@@ -25,7 +25,7 @@ def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
 
 
 def open_page(browser: Browser, address: str) -> None:
-    # The page of the test before complains that its peer is gone.
+    # Discard console errors from the previous test's page, whose peer is gone.
     browser.post("/url", {"url": "about:blank"})
     browser.complaints()
     browser.post("/url", {"url": f"http://{address}/"})
@@ -53,7 +53,7 @@ def press(browser: Browser, key: str) -> None:
 
 
 @pytest.mark.slow
-def test_who_looks_sees_an_artifact_arrive_and_a_peer_die(
+def test_page_shows_an_artifact_arrive_and_a_peer_die(
     browser: Browser, cluster: Cluster, tmp_path: Path
 ) -> None:
     address = f"127.0.0.1:{free_port('127.0.0.1')}"
@@ -72,7 +72,7 @@ def test_who_looks_sees_an_artifact_arrive_and_a_peer_die(
     file = tmp_path / "best.pth"
     file.write_bytes(os.urandom(6 * MB))
     giver.client.publish("models", file, name=NASTY)
-    # What comes to another node is known here, for that one says so.
+    # Nodes report their downloads, so the page also shows those of other nodes.
     says(browser, "verdict", "3 nodes, ", "slow lacks ", " of models, arriving from ", " left")
     shown = "models/giver/" + NASTY.replace("\u202e", "\\u202e")
     moving = says(browser, "transfers", shown, "\u2192 slow", "MB/s")
@@ -86,16 +86,16 @@ def test_who_looks_sees_an_artifact_arrive_and_a_peer_die(
     says(browser, "verdict", "2 nodes, all hold everything", "slow is lost")
     says(browser, "trouble", "slow: lost; start it again", "ringgossip retire")
 
-    # By keyboard alone: from the first column to the second, which sorts by it.
+    # Keyboard only: move from the first column header to the second, and sort by it.
     browser.run("document.querySelector('[data-sort=Node]').focus()")
     press(browser, "Tab")
     press(browser, "Enter")
     sorted_by = "return document.querySelector('[aria-sort]').innerText.trim()"
     assert str(browser.run(sorted_by)).startswith("State")
     assert browser.run("return document.activeElement.dataset.sort") == "State"
-    # A row that goes elsewhere keeps the focus that is in it.
+    # A row keeps the focus when sorting moves it.
     browser.run("document.querySelector('[data-node=watcher]').focus()")
-    for _ in range(2):  # up, and down
+    for _ in range(2):  # ascending, then descending
         browser.run("document.querySelector('[data-sort=Node]').click()")
     first = "return document.querySelector('#nodes tbody button').dataset.node"
     assert browser.run(first) == browser.run("return document.activeElement.dataset.node") == "watcher"
@@ -106,7 +106,7 @@ def test_who_looks_sees_an_artifact_arrive_and_a_peer_die(
     assert browser.complaints() == []
 
 
-def test_the_page_speaks_as_commands_do_and_waits_for_its_peer(browser: Browser, cluster: Cluster) -> None:
+def test_page_formats_like_the_cli_and_reconnects(browser: Browser, cluster: Cluster) -> None:
     address = f"127.0.0.1:{free_port('127.0.0.1')}"
     alone = cluster.node("alone", status=address).start()
     open_page(browser, address)

@@ -1,4 +1,4 @@
-"""Records with manifests, signed at no cost, for the tests of machines that move them."""
+"""Manifests and records with fake signatures, for tests of the transfer state machines."""
 
 from dataclasses import dataclass, field
 from typing import Any
@@ -20,7 +20,7 @@ def manifest_of(count: int, seed: str = "content", size: int | None = None, chun
 
 
 def peer(number: int) -> PeerId:
-    """Some peer that needs no certificate."""
+    """A peer id without a certificate."""
     return PeerId(bytes([number]) * 16)
 
 
@@ -42,7 +42,7 @@ class Origin:
     def record(
         self, manifest: Manifest, name: str = "games.db", kind: str = "games", **changes: Any
     ) -> Record:
-        """Sign a record of this content, `changes` aside."""
+        """Sign a record for this manifest; `changes` override its fields."""
         fields: dict[str, Any] = {
             "kind": kind,
             "origin": self.name,

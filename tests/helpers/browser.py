@@ -14,14 +14,14 @@ from waiting import TIMEOUT
 
 
 class Browser:
-    """A headless Chromium, spoken to through its driver's HTTP interface."""
+    """A headless Chromium, controlled through WebDriver."""
 
     def __init__(self, port: int, profile: Path) -> None:
         self._url = f"http://127.0.0.1:{port}"
         flags = "headless=new no-sandbox disable-gpu disable-quic no-first-run disable-background-networking"
         flags += f" disable-component-update disable-sync user-data-dir={profile}"
         options = {"args": [f"--{flag}" for flag in flags.split()]}
-        # Certificates that nobody signed are taken, as by a user who clicks through the warning.
+        # Accept self-signed certificates, like a user who clicks through the warning.
         wanted = {"goog:chromeOptions": options, "goog:loggingPrefs": {"browser": "ALL"}}
         wanted |= {"acceptInsecureCerts": True}
         session = self._call("POST", "/session", {"capabilities": {"alwaysMatch": wanted}})
@@ -44,14 +44,14 @@ class Browser:
         return self.post("/execute/sync", {"script": script, "args": []})
 
     def look(self, width: int, scheme: str) -> None:
-        """Be a screen so wide, `light` or `dark`."""
+        """Emulate a screen `width` pixels wide, with the `light` or `dark` colour scheme."""
         size = {"width": width, "height": 900, "deviceScaleFactor": 1, "mobile": width < 600}
         self.devtools("Emulation.setDeviceMetricsOverride", size)
         features = [{"name": "prefers-color-scheme", "value": scheme}]
         self.devtools("Emulation.setEmulatedMedia", {"features": features})
 
     def complaints(self) -> list[Any]:
-        """Return what the console said since it was asked last."""
+        """Return the console messages since the last call."""
         said: list[Any] = self.post("/se/log", {"type": "browser"})
         return said
 
@@ -61,7 +61,7 @@ class Browser:
 
 @contextmanager
 def browsing(profile: Path) -> Iterator[Browser]:
-    """Run a browser while the block runs; skips the test where there is none."""
+    """Yield a running browser; skip the test if chromedriver is missing."""
     driver = shutil.which("chromedriver")
     if driver is None:
         pytest.skip("needs Debian's chromium and chromium-driver, which .ci/run installs")

@@ -1,4 +1,4 @@
-"""Peers as the rules see them, named in one word."""
+"""Shorthand constructors for placement candidates and their disk usage."""
 
 from typing import Any
 
@@ -10,11 +10,11 @@ GB = 10**9
 
 
 def peer(name: str, **facts: Any) -> Candidate:
-    """A peer of this name; its id follows from the name."""
+    """A candidate whose id is derived from its name."""
     return Candidate(name, PeerId(hash_bytes(name.encode())[:16]), **facts)
 
 
 def disk(percent: float, total: int = 1000 * GB) -> DiskUse:
-    """A disk of which so much is used."""
+    """A disk that is `percent` full."""
     used = round(total * percent / 100)
     return DiskUse(used, total - used)

@@ -1,4 +1,4 @@
-"""Folders as large models are saved: shards, settings, links and empty things."""
+"""Folders that resemble large checkpoints: shards, config files, symlinks and empty entries."""
 
 import os
 from pathlib import Path
@@ -17,7 +17,7 @@ def write(top: Path, files: dict[str, bytes]) -> Path:
 
 
 def folder_content(files: dict[str, bytes], chunk_size: int) -> bytes:
-    """The bytes of the content that a folder with these files is."""
+    """Return the serialised content of a folder artifact with these files."""
     listing = Listing([Entry(name, len(data)) for name, data in files.items()], chunk_size)
     found = bytearray()
     for part in listing.parts(0, listing.size):
@@ -27,7 +27,7 @@ def folder_content(files: dict[str, bytes], chunk_size: int) -> bytes:
 
 
 def checkpoint(top: Path, seed: int = 0) -> Path:
-    """Shards of several chunks, small files, an empty one, a program, links and an empty folder."""
+    """Write multi-chunk shards, small files, an empty file, an executable, symlinks and an empty folder."""
     write(
         top,
         {
@@ -49,7 +49,7 @@ def checkpoint(top: Path, seed: int = 0) -> Path:
 
 
 def tree(top: Path) -> dict[str, object]:
-    """Everything below a folder, to compare."""
+    """Return a comparable snapshot of everything below a folder."""
     found: dict[str, object] = {}
     for path in sorted(top.rglob("*")):
         name = str(path.relative_to(top))

@@ -1,8 +1,7 @@
-"""Clusters of real peers for tests: each peer its own process, started, killed and asked as a user would.
+"""Clusters of real peer processes, which tests start, kill and query as a user would.
 
-Every cluster has its own authority, ports and loopback host, so that several
-can run on one machine. Whatever a test does, `Cluster.close` ends every process
-by its id, and says what no log may ever contain.
+Every cluster has its own authority, ports and loopback host, so several can run on one machine.
+`Cluster.close` kills every process and returns any log lines that indicate a bug.
 """
 
 import json
@@ -28,7 +27,7 @@ CLUSTER = "ringrift"
 Program = tuple[str, ...]
 _PEER: Program = ("-m", "ringgossip")
 
-# Every cluster that runs: their logs are shown when a test fails.
+# The running clusters, whose logs are shown when a test fails.
 running: list["Cluster"] = []
 
 
@@ -48,7 +47,7 @@ def probe_rounds(nodes: Iterable["Node"], rounds: int) -> None:
 
 
 def _environment(ours: bool = True) -> dict[str, str]:
-    """Return that of a process which runs our ringgossip, or the one that its interpreter has installed."""
+    """Return the environment for running this checkout, or else the interpreter's installed release."""
     if ours:
         return os.environ | {"PYTHONPATH": str(Path(ringgossip.__file__).parent.parent)}
     return {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
@@ -58,11 +57,11 @@ _given: set[tuple[str, int]] = set()
 
 
 def free_port(host: str) -> int:
-    """Return a port that nobody uses on `host`, or was told to, below those the kernel gives to clients."""
+    """Return a port on `host` that is free, not yet handed out, and below the ephemeral range."""
     while True:
         port = random.randrange(12_000, 32_000)
         if (host, port) in _given:
-            continue  # whoever got it may not have begun yet
+            continue  # Its user may not have bound it yet.
         try:
             with socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
                 tcp.bind((host, port))
@@ -74,11 +73,11 @@ def free_port(host: str) -> int:
 
 
 class Node:
-    """One node: its configuration, its process when it runs, and what all its processes have said."""
+    """One node: its configuration, its current process, and the output of all its runs."""
 
     def __init__(self, folder: Path, name: str, address: str, keys: dict[str, Any]) -> None:
         self.name = name
-        self._log_name = name  # who joins by a token learns its name later
+        self._log_name = name  # A token node learns its name only later.
         self.folder = folder
         self.address = address
         self.data = folder / f"{name}-data"
@@ -87,14 +86,14 @@ class Node:
         self._starts = 0
         self._client: Client | None = None
 
-    # --- its life ---------------------------------------------------------------------
+    # --- lifecycle --------------------------------------------------------------------------------
 
     def start(
         self, *, wait: bool = True, program: Program = _PEER, python: str | None = None, **keys: Any
     ) -> "Node":
-        """Start its process and wait until it is ready; `keys` overrule node.yaml from now on.
+        """Start the process and wait until it is ready; `keys` override node.yaml from now on.
 
-        `python`: an interpreter that has another version of ringgossip installed.
+        `python` is an interpreter with another version of ringgossip installed.
         """
         assert not self.alive, f"{self.name} runs already"
         self.keys.update(keys)
@@ -114,7 +113,7 @@ class Node:
         return self.ready() if wait else self
 
     def ready(self) -> "Node":
-        """Wait until it answers."""
+        """Wait for the peer's first line of output."""
         until(lambda: b"\n" in self._log("out").read_bytes() or not self.alive, f"{self.name} to be ready")
         assert self.alive, f"{self.name} ended at its start: {self._log('err').read_text()}"
         return self
@@ -132,31 +131,31 @@ class Node:
         os.kill(self.pid, number)
 
     def kill(self) -> None:
-        """End it as a power cut of one process would; returns when it is gone."""
+        """Send SIGKILL and wait for the process to exit."""
         if self.process is not None:
             if self.process.poll() is None:
                 self.process.kill()
             self.process.wait()
 
     def end(self, seconds: float = TIMEOUT) -> int:
-        """Wait for its end; return its exit code."""
+        """Wait for the process to exit; return its exit code."""
         assert self.process is not None
         return self.process.wait(seconds)
 
     def stop(self, number: signal.Signals = signal.SIGTERM) -> None:
-        """Ask it to leave, and wait until it has."""
+        """Shut the peer down gracefully and expect exit code 0."""
         self.send(number)
         code = self.end()
         assert code == 0, f"{self.name} left with {code}"
 
-    # --- what it says ------------------------------------------------------------------
+    # --- output -----------------------------------------------------------------------------------
 
     def _log(self, stream: str) -> Path:
         return self.folder / f"{self._log_name}.{self._starts}.{stream}"
 
     @property
     def lines(self) -> list[str]:
-        """The log lines of its present process, and of the last one when it does not run."""
+        """The log lines of the current or most recent process."""
         return self._log("err").read_text(errors="replace").splitlines()
 
     def events(self, kind: str, /, **fields: object) -> list[dict[str, Any]]:
@@ -180,14 +179,14 @@ class Node:
         return until(lambda: [line for line in self.lines if words in line], f"{self.name} to log {words!r}")
 
     def story(self, stream: str) -> str:
-        """Return what all its processes wrote on `out` or `err`, the last of it when it is long."""
+        """Return the last 8,000 characters that each run wrote to `out` or `err`."""
         parts = []
         for number in range(1, self._starts + 1):
             text = (self.folder / f"{self._log_name}.{number}.{stream}").read_text(errors="replace")
             parts.append(f"[start {number}]\n{text[-8000:]}")
         return "".join(parts)
 
-    # --- asking it -----------------------------------------------------------------------
+    # --- queries ----------------------------------------------------------------------------------
 
     @property
     def client(self) -> Client:
@@ -196,7 +195,7 @@ class Node:
         return self._client
 
     def counter(self, name: str) -> int:
-        """Return one of its counters since its start; 0 while nothing was counted."""
+        """Return a counter of the current process; 0 if it was never incremented."""
         return int(self.client.status()["counters"].get(name, 0))
 
     def catalog(self) -> dict[str, Artifact]:
@@ -204,16 +203,16 @@ class Node:
         return {artifact.text: artifact for artifact in self.client.artifacts()}
 
     def holds(self, artifact: Artifact) -> bool:
-        """Tell whether a verified copy of its own of this or a later version is visible."""
+        """Return whether the node has its own verified copy of this or a later version."""
         mine = self.catalog().get(artifact.text)
         return mine is not None and mine.complete and not mine.via and mine.sequence >= artifact.sequence
 
     def states(self) -> dict[str, str]:
-        """Return what it believes of every member."""
+        """Return the node's view of every member's state."""
         return {member["name"]: member["state"] for member in self.client.members()}
 
     def sees(self, names: Iterable[str]) -> bool:
-        """Tell whether all of these are alive to it."""
+        """Return whether the node considers all these members alive."""
         states = self.states()
         return all(states.get(name) == "alive" for name in names)
 
@@ -242,9 +241,9 @@ class Cluster:
             "credentials": str(enroll(self.authority, name, self.folder / name)),
             "listen": address,
             "seeds": seeds,
-            # The default makes tests that need a comparison wait for it.
+            # The default interval would slow down tests that need anti-entropy.
             "gossip_interval_seconds": 2.0,
-            # These tests are about copies, not about who takes what.
+            # Replicate everything: most tests are not about placement.
             "want": ["games", "models", "npz"],
             **keys,
         }
@@ -253,7 +252,7 @@ class Cluster:
         return node
 
     def start(self, count: int, **keys: Any) -> list[Node]:
-        """Start `count` peers and wait until each is alive to all."""
+        """Start `count` peers and wait until they all see each other."""
         nodes = [self.node(f"node-{number}", **keys) for number in range(1, count + 1)]
         for node in nodes:
             node.start(wait=False)
@@ -263,12 +262,12 @@ class Cluster:
         return nodes
 
     def meet(self, *nodes: Node) -> None:
-        """Wait until each of these is alive to all of them."""
+        """Wait until these nodes all see each other as alive."""
         names = [node.name for node in nodes]
         each(nodes, lambda node: node.sees(names), f"to see {names}")
 
     def publish(self, node: Node, kind: str, path: Path) -> "subprocess.Popen[bytes]":
-        """Begin `ringgossip publish` in a process of its own, which ends with the cluster."""
+        """Start `ringgossip publish` in a process that is killed when the cluster closes."""
         command = [sys.executable, "-m", "ringgossip", "publish", kind, str(path), "--data", str(node.data)]
         self.others.append(
             subprocess.Popen(
@@ -278,7 +277,7 @@ class Cluster:
         return self.others[-1]
 
     def close(self) -> list[str]:
-        """Kill everything; return the lines of logs that only a bug of ours can have written."""
+        """Kill all processes; return the log lines that indicate a bug."""
         try:
             for process in self.others:
                 if process.poll() is None:

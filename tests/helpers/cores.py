@@ -1,4 +1,4 @@
-"""Whole peers in the made world, and how tests speak with their cores."""
+"""Helpers to run full peers in the simulator and call their cores."""
 
 from collections.abc import Mapping
 from itertools import count
@@ -39,7 +39,7 @@ def rules_of(
     settings: RuleSettings | None = None,
     timing: ReplicaSettings | None = None,
 ) -> Rules:
-    """The rules of one peer, without the rest of it."""
+    """Return one peer's `Rules` in isolation."""
     known = members or {}
     return Rules(
         settings or RuleSettings(), timing or ReplicaSettings(), MemberFacts(()),
@@ -59,7 +59,7 @@ def core(world: World, index: int) -> PeerCore:
 
 
 def quiet(count: int, **rules: Any) -> list[PeerSpec]:
-    """Peers that take no games by themselves, in a cluster where no copies are wanted unless said."""
+    """Return specs of peers that replicate no games on their own; `copies` defaults to 0."""
     settings = RuleSettings(**{"copies": 0, **rules})
     return [PeerSpec(f"n{index}", rules=settings) for index in range(count)]
 
@@ -83,12 +83,12 @@ def drain(world: World, index: int, seconds: float) -> DrainReport:
 
 
 def rows(report: SyncReport) -> dict[tuple[str, str], str]:
-    """What became of each (name, target)."""
+    """Return the outcome for each (name, target)."""
     return {(row.artifact.split("/")[-1], row.target): row.text for row in report.rows}
 
 
 def told(world: World, index: int, kind: type) -> list[Any]:
-    """What peer `index` told of this kind, in order."""
+    """Return the events of this type that peer `index` emitted, in order."""
     return [event for _, event in world.nodes[index].told if isinstance(event, kind)]
 
 

@@ -1,8 +1,8 @@
-"""Everything of ours that reads what others wrote: one table, for a quick test and for hours of fuzzing.
+"""A table of all decoders of untrusted input, used by a quick test and by the fuzzer.
 
 python tests/helpers/decoders.py record -max_total_time=600    (with atheris installed)
 
-Each decoder takes bytes. It may raise what is named beside it, and nothing else.
+Each decoder takes bytes and may raise only its declared exception.
 """
 
 import base64
@@ -19,7 +19,7 @@ GOLDEN = Path(__file__).parent.parent / "wire" / "golden.json"
 
 
 class Decoder(NamedTuple):
-    """What reads, what it may raise, and bytes that it takes."""
+    """A decoding function, the exception that it may raise, and valid sample inputs."""
 
     read: Callable[[bytes], object]
     refuses_with: type[Exception]
@@ -27,7 +27,7 @@ class Decoder(NamedTuple):
 
 
 def decoders(folder: Path) -> dict[str, Decoder]:
-    """Return the table; `folder` is empty, and gets a cluster's authority."""
+    """Return the table. A cluster authority is created in the empty `folder`."""
     from artifacts import Origin, manifest_of
     from member_network import card_of
 
@@ -77,7 +77,7 @@ def decoders(folder: Path) -> dict[str, Decoder]:
                 pass
 
     def read_token_body(data: bytes) -> object:
-        """Read a token that is whole, whatever stands in it: only who makes one can write this."""
+        """Wrap arbitrary bytes in a valid length and checksum, to reach the token's body parser."""
         head = (len(data) % 65536).to_bytes(2) + hashlib.sha256(data).digest()[:4]
         return read_token("ringgossip1_" + base64.urlsafe_b64encode(head + data).decode().rstrip("="))
 
@@ -142,7 +142,7 @@ def _corpus(samples: tuple[bytes, ...]) -> Iterator[str]:
 
 
 def main() -> None:
-    """Fuzz one decoder until the time is up or it fails; the rest of the line is for libFuzzer."""
+    """Fuzz one decoder until timeout or failure; further arguments go to libFuzzer."""
     import atheris  # type: ignore[import-not-found]
 
     with atheris.instrument_imports(include=["ringgossip"]), tempfile.TemporaryDirectory() as folder:

@@ -52,7 +52,7 @@ def start_writer(
 
 
 def large_games(path: Path, count: int) -> Path:
-    """Make a WAL database with so many completed games of 40 KB each; nobody has it open."""
+    """Create and close a WAL database with `count` completed games of 40 KB each."""
     with closing(sqlite3.connect(path)) as database:
         database.execute("PRAGMA journal_mode=WAL")
         database.execute("CREATE TABLE games(game_id INTEGER PRIMARY KEY, game_status TEXT, body BLOB)")
@@ -65,7 +65,7 @@ def large_games(path: Path, count: int) -> Path:
 
 
 def stop(process: "subprocess.Popen[str]") -> None:
-    """Kill `process` as kill -9 does, and collect it."""
+    """Send SIGKILL to `process` and reap it."""
     process.kill()
     process.wait()
     if process.stdout is not None:
@@ -73,7 +73,7 @@ def stop(process: "subprocess.Popen[str]") -> None:
 
 
 class RandomWriter:
-    """A program that has its database open in WAL mode, or in rollback mode."""
+    """Keeps a database open with random settings (WAL or rollback journal) and changes it at random."""
 
     def __init__(self, path: Path, rng: random.Random) -> None:
         self.path, self.rng = path, rng

@@ -11,6 +11,6 @@ TEXTS = {
 
 
 def table_rows(page: str) -> list[list[str]]:
-    """Return the cells of every row of every table, without heads."""
+    """Return the cells of every table row on a page, without the separator lines."""
     lines = [line for line in TEXTS[page].splitlines() if line.startswith("|")]
     return [[cell.strip() for cell in line.strip("|").split("|")] for line in lines if "---" not in line]

@@ -1,7 +1,7 @@
-"""A tiny world for Membership machines: one heap, virtual time, nothing else.
+"""A minimal network simulator for `Membership` state machines: one event heap and virtual time.
 
-Datagrams are encoded and decoded by the real codec, lost, doubled and delayed by
-one seeded generator. Links are whole and in order; a partition breaks them.
+Datagrams pass through the real codec, and are dropped, duplicated and delayed by one seeded generator.
+Links are reliable and ordered until a partition breaks them.
 """
 
 import hashlib
@@ -50,7 +50,7 @@ def certificate(name: str, generation: int = 1, key: str = "") -> NodeCertificat
 
 @dataclass(frozen=True)
 class FreeNotary:
-    """Signatures that cost nothing but are checked."""
+    """A signer with cheap fake signatures that are still verified."""
 
     certificate: NodeCertificate
 
@@ -75,7 +75,7 @@ def card_of(
     generation: int = 1,
     **facts: Any,
 ) -> Card:
-    """A card as the peer of that name would sign it."""
+    """Return node metadata (`Card`) signed by the named peer."""
     notary = FreeNotary(certificate(name, generation))
     said = MemberFacts(**{"addresses": (Address(f"{name}.example", 7946),), **facts})
     return make_card(notary, CLUSTER, said, boot, nonce or name.encode().ljust(8, b"."), version)
@@ -93,7 +93,7 @@ def update_of(
 
 
 class Lab:
-    """One machine, alone in a room, and members that it knows from their cards."""
+    """One isolated state machine that knows other members only from their node metadata."""
 
     def __init__(
         self, *names: str, settings: ProtocolSettings | None = None, boot: int = 1000, **facts: Any
@@ -135,7 +135,7 @@ class Lab:
         return member.state if member else "unknown"
 
     def run(self, until: float) -> list[tuple[float, Any]]:
-        """Wake the machine whenever it asks for it; nobody answers."""
+        """Fire the state machine's timers up to `until`, without any replies."""
         out: list[tuple[float, Any]] = []
         while (due := self.machine.next_wakeup()) <= until:
             out += [(due, effect) for effect in self.machine.wake(due)]
@@ -176,7 +176,7 @@ class Node:
 
 
 class MemberNetwork:
-    """Run it with `run(until)`; look at `nodes`; break things with its fields and verbs."""
+    """A simulated cluster: call `run(until)`, inspect `nodes`, inject faults through fields and methods."""
 
     def __init__(self, seed: int = 1, settings: ProtocolSettings | None = None) -> None:
         self.now = 0.0
@@ -189,7 +189,7 @@ class MemberNetwork:
         self.walls: Callable[[int, int], bool] = lambda source, target: False
         self.udp_blocked: set[int] = set()
         self.handshakes_end = True
-        self.unreachable: set[int] = set()  # cannot be dialled, or sent to unless it sent shortly before
+        self.unreachable: set[int] = set()  # behind NAT: cannot be dialled, and receives only replies
         self.mapping_seconds = 30.0
         self._mapped: dict[tuple[int, int], float] = {}
         self.check: Callable[[Node], None] = lambda node: None
@@ -271,7 +271,7 @@ class MemberNetwork:
         self._dialled(node, node.life, other.address)
 
     def wall_between(self, *sides: set[int]) -> None:
-        """Cut the nodes into sides; links across break."""
+        """Partition the nodes and break the links between the sides."""
         side = {number: at for at, numbers in enumerate(sides) for number in numbers}
         self.walls = lambda source, target: side.get(source) != side.get(target)
         for node in self.nodes:
@@ -296,7 +296,7 @@ class MemberNetwork:
         self.now = until
 
     def run_until(self, condition: Callable[[], bool], limit: float, step: float = 0.02) -> float:
-        """Return when the condition came true; fails after `limit` seconds."""
+        """Return the seconds until the condition holds; fail after `limit` seconds."""
         start = self.now
         while not condition():
             assert self.now - start < limit, f"not true within {limit} s"
@@ -428,13 +428,13 @@ class MemberNetwork:
             node.certificates[found.peer_id] = found
             self._perform(node, node.machine.certificate_arrived(found, self.now))
 
-    # --- what holds ---------------------------------------------------------------------------------
+    # --- invariants -------------------------------------------------------------------------------
 
     def running(self) -> list[Node]:
         return [node for node in self.nodes if node.up and node.stopped is None]
 
     def agreed(self) -> bool:
-        """All see exactly those who run as alive."""
+        """Return whether every running node sees exactly the running nodes as alive."""
         running = self.running()
         expected = sorted(node.peer for node in running)
         return all(

@@ -1,6 +1,6 @@
-"""Machines of their own as far as the network goes: Linux namespaces on one switch, with nftables in each.
+"""An isolated LAN of Linux network namespaces on one bridge, each with its own nftables rules.
 
-Nothing leads out of them. They need root, `ip` and `nft`; `missing` says what is not there.
+It needs root, `ip` and `nft`; `missing` reports what is unavailable.
 """
 
 import os
@@ -15,7 +15,7 @@ def run(*command: str) -> None:
 
 
 def missing() -> str:
-    """Return why there can be no namespaces here; empty: there can."""
+    """Return why namespaces are unavailable, or an empty string if they work."""
     for tool in ("ip", "nft"):
         if shutil.which(tool) is None:
             return f"{tool} is not installed"
@@ -31,7 +31,7 @@ def missing() -> str:
 
 
 class Lan:
-    """Machines by name; `address[name]` is where they are."""
+    """One namespace per machine name; `address[name]` is its IP address."""
 
     def __init__(self, *names: str) -> None:
         self._prefix = f"rg{os.getpid()}"
@@ -78,21 +78,21 @@ class Lan:
         return ("ip", "netns", "exec", made)
 
     def within(self, name: str) -> Sequence[str]:
-        """Return what runs a command on this machine."""
+        """Return the command prefix that runs a program on this machine."""
         return self._at(f"{self._prefix}{name}")
 
     def block(self, name: str, of: str, what: str) -> None:
-        """Let nothing of machine `of` in to `what`, an expression of nftables, also on open connections."""
+        """Block traffic from `of` that matches the nftables expression `what`, also on open connections."""
         verdict = "reject with tcp reset" if what.startswith("tcp") else "drop"
         rule = f"ip saddr {self.address[of]} {what} {verdict}"
         run(*self.within(name), "nft", "add", "rule", "inet", "legs", "input", *rule.split())
 
     def open(self, name: str) -> None:
-        """Let everything in again."""
+        """Remove all blocks on this machine."""
         run(*self.within(name), "nft", "flush", "chain", "inet", "legs", "input")
 
     def close(self) -> None:
-        """Remove the machines; whoever still runs there must be ended before."""
+        """Delete the namespaces. Stop their processes first."""
         for made in self._made:
             subprocess.run(["ip", "netns", "del", made], capture_output=True)
         self._made = []

@@ -46,7 +46,7 @@ class PeerProcess:
     """`ringgossip peer` as a process; what it prints goes to files."""
 
     def __init__(self, config: Path, *options: str, within: Sequence[str] = ()) -> None:
-        """`within`: a command that runs it, for example in a network namespace."""
+        """`within` is a command prefix, for example to enter a network namespace."""
         self.config = config
         self.out = config.with_suffix(".out")
         self.err = config.with_suffix(".err")
@@ -59,7 +59,7 @@ class PeerProcess:
             )
 
     def ready(self) -> "PeerProcess":
-        """Wait for its first line."""
+        """Wait for the peer's first line of output."""
         until(lambda: "\n" in self.out.read_text() or self.process.poll() is not None)
         assert self.process.poll() is None, self.err.read_text()
         return self
@@ -81,11 +81,11 @@ class PeerProcess:
         os.kill(self.process.pid, number)
 
     def end(self, seconds: float = TIMEOUT) -> int:
-        """Wait for its end and return its exit code."""
+        """Wait for the process to exit; return its exit code."""
         return self.process.wait(seconds)
 
     def kill(self) -> None:
-        """End it without a goodbye."""
+        """Send SIGKILL and wait for the process to exit."""
         if self.process.poll() is None:
             self.process.kill()
         self.process.wait()

@@ -1,4 +1,4 @@
-"""A `Transfer` whose own disk answers at once, for conversations with holders that the test plays."""
+"""A `Transfer` with an instant fake disk, for tests that play the role of the holders."""
 
 from collections.abc import Container, Iterable
 from random import Random
@@ -34,11 +34,11 @@ LINK_ID = LinkId(1)
 
 
 ME = PeerId(bytes(16))
-ORIGIN = PeerId(b"\xff" * 16)  # alive and never linked: the source of what has no known holder
+ORIGIN = PeerId(b"\xff" * 16)  # Alive but never linked: the holder of content that has no other.
 
 
 class Puller:
-    """Gives inputs, performs what concerns the disk, and keeps everything else to be looked at."""
+    """Feeds inputs to a `Transfer`, performs its disk effects, and records all other effects."""
 
     def __init__(
         self,
@@ -51,10 +51,10 @@ class Puller:
         self.origin = Origin()
         self.now = 0.0
         self.inventory = Inventory()
-        self.known: dict[bytes, list[PeerId]] = {}  # root -> who is known to have all
+        self.known: dict[bytes, list[PeerId]] = {}  # root -> peers with a complete copy
         self.on_disk: dict[bytes, int] = {}  # partial files
         self.manifests: dict[bytes, Manifest] = {}
-        self.bases: dict[bytes, Manifest] = {}  # of an older version, by the root of the new one
+        self.bases: dict[bytes, Manifest] = {}  # new root -> manifest of its delta base
         self.elsewhere: dict[bytes, int] = {}  # chunks that can be copied
         self.refusal: str | None = None
         rng = Random(seed)
@@ -78,7 +78,7 @@ class Puller:
         self.finished: list[Record] = []
 
     def see(self, out: Iterable[Effect | Notice]) -> list[Effect | Notice]:
-        """Perform effects on the disk until there are none; return and keep the others."""
+        """Perform disk effects until none remain; record and return the other effects."""
         seen: list[Effect | Notice] = []
         queue = list(out)
         while queue:
@@ -113,14 +113,14 @@ class Puller:
                 case _:
                     seen.append(effect)
         if any(isinstance(effect, Send) and isinstance(effect.message, GetChunks) for effect in seen):
-            # Whenever it asks, what is arriving counts too. Only a single chunk may be larger than the limit.
+            # Arriving bytes count towards the in-flight limit. Only a lone chunk may exceed it.
             scheduler = self.transfer.scheduler
             alone = sum(source.chunks for source in scheduler.sources.values()) == 1
             assert alone or scheduler.outstanding() <= self.transfer._settings.in_flight
         self.log += seen
         return seen
 
-    # --- what happens ---------------------------------------------------------------------
+    # --- inputs -----------------------------------------------------------------------------------
 
     def link(self, *peers: PeerId) -> None:
         for peer in peers:
@@ -134,7 +134,7 @@ class Puller:
         return self.see(self.transfer.receive(message, peer, LINK_ID, self.now))
 
     def wake(self, now: float) -> list[Effect | Notice]:
-        """Let time pass, waking at every deadline; a machine that never rests fails."""
+        """Advance time, waking at every deadline; fail on a busy loop."""
         seen: list[Effect | Notice] = []
         for _ in range(10_000):
             due = self.transfer.next_wakeup()
@@ -146,7 +146,7 @@ class Puller:
         raise AssertionError(f"it wakes again and again at {self.now}")
 
     def deliver(self, peer: PeerId, request: int, index: int) -> bool:
-        """A body comes and is stored if it is accepted."""
+        """Deliver a chunk body; return whether it was accepted and stored."""
         pull = self.pull
         out = self.see(self.transfer.body_arrives(peer, request, index, pull.length(index), self.now))
         if not (out and isinstance(out[0], AcceptBody)):
@@ -158,7 +158,7 @@ class Puller:
         return True
 
     def give_pages(self, manifest: Manifest) -> None:
-        """Answer every question for pages that was asked until now, and those that follow."""
+        """Answer all pending requests for manifest pages, and the requests that follow from them."""
         while True:
             question = next((s for s in self.sent(GetPages)), None)
             if question is None:
@@ -171,7 +171,7 @@ class Puller:
                 page = Page(message.request, message.root, level, index, manifest.page(level, index))
                 self.hear(question.to, page)
 
-    # --- looking at it ----------------------------------------------------------------------
+    # --- inspection -------------------------------------------------------------------------------
 
     @property
     def pull(self) -> Pull:
@@ -194,12 +194,12 @@ class Puller:
         return [index for other, _, index in self.asked() if other == peer]
 
     def check(self) -> None:
-        """The books agree with each other."""
+        """Assert that the scheduler's and the downloads' bookkeeping agree."""
         total = 0
         for source in self.transfer.scheduler.sources.values():
             assert source.outstanding == sum(sum(ask.waiting.values()) for ask in source.asks.values())
             assert source.chunks == sum(len(ask.waiting) for ask in source.asks.values())
-            # A late chunk that begins to arrive counts again, whatever was asked meanwhile.
+            # A late chunk counts again once it starts to arrive, so it may exceed the limit.
             arriving = (ask.waiting.get(index, 0) for ask in source.asks.values() for index in ask.begun)
             total += source.outstanding - sum(arriving)
         assert total <= self.transfer._settings.in_flight
@@ -218,7 +218,7 @@ class Puller:
 
 
 def pulling(manifest: Manifest, *holders: PeerId, **settings: float) -> tuple[Puller, Record]:
-    """A puller that has the manifest and asks these holders, which have everything."""
+    """Return a puller that has the manifest and is downloading from these complete holders."""
     puller = Puller(1, **settings)
     record = puller.origin.record(manifest)
     puller.manifests[record.root] = manifest

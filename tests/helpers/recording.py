@@ -1,4 +1,4 @@
-"""A core that writes down what the world tells it, and a node of sockets, threads and buffers around it."""
+"""A fake core that records its inputs, and a node with real sockets, threads and buffers around it."""
 
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -43,12 +43,12 @@ HELLO = Hello(1, 1, b"nonce---", b"card")
 
 @dataclass
 class RecordingCore:
-    """Greets whoever is linked, accepts the bodies it was told of, and remembers every input."""
+    """Sends `Hello` on new links, accepts the bodies listed in `wanted`, and records every input."""
 
     inputs: deque[tuple[Any, ...]] = field(default_factory=lambda: deque(maxlen=10_000))
     wanted: dict[tuple[int, int], bytes] = field(default_factory=dict)  # (request, index) -> hash
-    strict: bool = False  # whoever dials must show that it knows the cluster
-    streams: int = 16  # the limit on the other side's card; 0: an older release
+    strict: bool = False  # A dialling peer must prove that it knows the cluster.
+    streams: int = 16  # the limit in the other side's node metadata; 0 for an older release
     queued: int = 0  # bytes that the other side has requested
     rtt: float = 0.0
     on_input: Callable[[tuple[Any, ...]], list[Effect]] = field(default=lambda told: [])
@@ -154,13 +154,13 @@ class RecordingCore:
     ) -> list[Effect]:
         return self._note("chunk_unstored", request, index, reason)
 
-    # --- what tests ask -----------------------------------------------------------
+    # --- queries for tests ------------------------------------------------------------------------
 
     def told(self, name: str) -> list[tuple[Any, ...]]:
         return [told[1:] for told in self.inputs if told[0] == name]
 
     async def until(self, name: str, count: int = 1) -> list[tuple[Any, ...]]:
-        """Wait for the world to have told `count` inputs of a name."""
+        """Wait until `count` inputs with this name have been recorded."""
         await until_async(lambda: len(self.told(name)) >= count, f"{count} x {name}")
         return self.told(name)
 
@@ -171,7 +171,7 @@ class MemoryChunks:
     def __init__(self) -> None:
         self.chunks: dict[int, bytes] = {}
         self.written: dict[int, bytes] = {}
-        self.hashes: dict[int, bytes] = {}  # what a manifest would say
+        self.hashes: dict[int, bytes] = {}  # stands in for the manifest
         self.full = False
 
     def read_chunk(self, root: bytes, index: int, into: memoryview) -> memoryview:
@@ -194,7 +194,7 @@ class MemoryChunks:
 
 
 class Node:
-    """One side of a conversation: a recording core on real sockets."""
+    """One network endpoint: a recording core on real sockets."""
 
     def __init__(
         self, credentials: Path, nursery: trio.Nursery, listen: Address, routes: Sequence[Route] = ()
@@ -268,13 +268,13 @@ class Node:
                     raise AssertionError(effect)
 
     def give(self, to: "Node", request: int, index: int, data: bytes) -> SendChunk:
-        """Prepare both sides for one chunk; the effect that sends it."""
+        """Prepare both sides for one chunk; return the effect that sends it."""
         self.chunks.chunks[index] = data
         to.core.wanted[request, index] = hash_bytes(data)
         return SendChunk(to.peer_id, request, b"r" * 32, index, len(data))
 
     async def link(self, to: "Node") -> None:
-        """Dial and wait until both sides know."""
+        """Dial and wait until the link is open on both sides."""
         self.perform([Dial(to.address, to.peer_id)])
         await self.core.until("link_opened")
         await to.core.until("link_opened")

@@ -1,4 +1,4 @@
-"""What lies in the store of a peer that was killed? Read from the outside, and nothing in it is touched."""
+"""Inspect the store of a killed peer from outside, without modifying it."""
 
 import shutil
 import sqlite3
@@ -18,9 +18,9 @@ _CHUNK_SIZES = {"games": 64 * 1024, "models": 2**20, "npz": 2**20}
 class Remains:
     """What the index had committed. Roots are hex; versions are by kind/origin/name."""
 
-    held: dict[str, int] = field(default_factory=dict)  # newest version of which a whole copy was held
+    held: dict[str, int] = field(default_factory=dict)  # newest version with a complete copy
     known: dict[str, int] = field(default_factory=dict)  # newest version that was known
-    synced: dict[str, int] = field(default_factory=dict)  # bytes of chunks surely on disk, by root
+    synced: dict[str, int] = field(default_factory=dict)  # bytes of durably written chunks, by root
     flags: dict[tuple[str, str], int] = field(default_factory=dict)  # persisted flags, by artifact and flag
 
 
@@ -28,7 +28,7 @@ def read_index(data: Path) -> Remains:
     """Return what a dead peer's index says."""
     found = Remains()
     with tempfile.TemporaryDirectory() as beside:
-        # A copy: opening it would recover its journal, and that is for the next process to do.
+        # Open a copy: opening recovers the WAL, which the restarted peer must do itself.
         for name in ("index.db", "index.db-wal"):
             if (data / name).exists():
                 shutil.copy(data / name, beside)
@@ -52,14 +52,14 @@ def read_index(data: Path) -> Remains:
 
 
 def was_committed(count: tuple[int, int], logged: list[tuple[int, int]]) -> bool:
-    """Tell whether a writer committed this count; its log says so only after the commit."""
+    """Return whether the writer committed this count; its log can lag by one commit."""
     total, completed = logged[-1]
-    # What `cli.demo.data` may commit next: two completed games, one unfinished, or the unfinished finish.
+    # `cli.demo.data` next adds two completed games, adds an unfinished one, or finishes all.
     return count in (*logged, (total + 2, completed + 2), (total + 1, completed), (total, total))
 
 
 def visible(data: Path) -> dict[str, str]:
-    """Return the root of the bytes of every file that is visible in a store, by kind/origin/name."""
+    """Return the Merkle root of every file in `replicas/`, by kind/origin/name."""
     replicas = data / "replicas"
     found = {}
     for path in sorted(replicas.rglob("*")):

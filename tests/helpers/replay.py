@@ -1,10 +1,10 @@
-"""Tell a few small stories and say their hashes; or write them down as what they must be from now on.
+"""Run a few small stories and print their hashes, or pin them as the expected ones.
 
     python tests/helpers/replay.py            one JSON object: story and seed -> hash of the run
     python tests/helpers/replay.py --write    the same, into tests/simulation/replay.json
 
-A change that is meant to alter runs (a message more, another draw) writes them anew; every other
-must leave them. Runs on every Python that the package supports, with nothing but its dependencies.
+Re-pin only after a change that is meant to alter runs, such as an extra message or random draw.
+The script runs on every supported Python and needs only the package's own dependencies.
 """
 
 import json
@@ -14,7 +14,7 @@ from pathlib import Path
 REPOSITORY = Path(__file__).parents[2]
 PINNED = REPOSITORY / "tests/simulation/replay.json"
 
-# Between them: every carrier, links that break, disks, liars, other versions, whatever a seed brings.
+# Together these cover every carrier, broken links, full disks, lying peers, old versions and random faults.
 STORIES = (
     ("cold_start", 1), ("flash_crowd", 2), ("full_disks", 3), ("nat_heavy", 4), ("old_version", 5),
     ("liar", 6), ("anything", 8),

@@ -1,8 +1,7 @@
-"""A core that writes down all that was put into it and all that came out, and another that must say the same.
+"""Record a core's inputs and outputs, then check that a fresh core reproduces them.
 
-Recorded is what a world gives to a core: how it was made, each call with its
-arguments and `now`, and when it asked to be woken. A fresh core that is given
-the same must return the same, effect by effect, whichever world recorded it.
+The recording holds the constructor arguments, each call with its arguments and `now`, and the requested
+wakeups. A fresh core must return the same effects, whether the simulator or a real node recorded them.
 """
 
 import copy
@@ -28,7 +27,7 @@ class Step:
 
 
 def plain(value: Any) -> Any:
-    """Return the same in a form that compares by value, whatever it is made of."""
+    """Convert `value` recursively to a form that compares by value."""
     if isinstance(value, Manifest):
         return (value.size, value.chunk_size, value.hashes)
     if is_dataclass(value) and not isinstance(value, type):
@@ -41,7 +40,7 @@ def plain(value: Any) -> Any:
 
 
 def inputs() -> list[str]:
-    """Return the names of all public methods that are told the time."""
+    """Return the names of the core's public methods that take `now`."""
     return [
         name
         for name, method in inspect.getmembers(PeerCore, inspect.isfunction)
@@ -50,7 +49,7 @@ def inputs() -> list[str]:
 
 
 class RecordedCore(PeerCore):
-    """The core itself; only calls from outside are written down, not those it makes of its own methods."""
+    """A `PeerCore` that records calls from outside, but not its calls to its own methods."""
 
     def __init__(self, **made_of: Any) -> None:
         self.made_of = {**made_of, "rng": copy.deepcopy(made_of["rng"])}
@@ -83,10 +82,10 @@ for _name in inputs():
 
 
 def recorder(kept: list[RecordedCore]) -> Callable[..., RecordedCore]:
-    """Return what makes cores in place of `PeerCore`; each draws from a known generator of its own."""
+    """Return a factory that replaces `PeerCore`; each core gets a reproducible random generator."""
 
     def make(**made_of: Any) -> RecordedCore:
-        if type(made_of["rng"]) is not Random:  # a SystemRandom cannot be known
+        if type(made_of["rng"]) is not Random:  # SystemRandom cannot be replayed.
             made_of["rng"] = Random(len(kept))
         core = RecordedCore(**made_of)
         kept.append(core)
@@ -96,7 +95,7 @@ def recorder(kept: list[RecordedCore]) -> Callable[..., RecordedCore]:
 
 
 def differences(core: RecordedCore) -> Iterator[str]:
-    """Give a fresh core all that this one was given; yield where it says something else."""
+    """Replay the recorded inputs into a fresh core; yield each difference."""
     fresh = PeerCore(**{**core.made_of, "rng": copy.deepcopy(core.made_of["rng"])})
     for number, step in enumerate(core.steps):
         answer = plain(getattr(fresh, step.method)(*step.arguments))

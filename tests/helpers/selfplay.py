@@ -12,7 +12,7 @@ from typing import Any
 
 NEWEST = 18
 
-# What each version brought: columns by table.
+# The columns that each schema version added, by table.
 ADDED: dict[int, dict[str, str]] = {
     1: {
         "games": "game_id TEXT PRIMARY KEY, board_type TEXT NOT NULL, num_players INTEGER NOT NULL, "
@@ -77,7 +77,7 @@ class Selfplay:
                 database.execute(f"CREATE TABLE {table}({columns}{'' if plain else link})")
 
     def open(self) -> sqlite3.Connection:
-        """Connect to it; statements commit by themselves."""
+        """Open a connection in autocommit mode."""
         database = sqlite3.connect(self.path, isolation_level=None, timeout=30)
         database.execute("PRAGMA synchronous = OFF")  # No test cuts the power.
         return database
@@ -113,7 +113,7 @@ class Selfplay:
         ):
             if self._has(database, table):
                 database.execute(f"DELETE FROM {table} WHERE game_id = ?", (id_,))
-        # As a finished game is written: its row is last seen as active.
+        # Insert as active and then update: a trigger rejects inserts of completed games.
         self._insert(database, "games", [{**row, "game_status": "active"}])
         database.execute("UPDATE games SET game_status = ? WHERE game_id = ?", (row["game_status"], id_))
         self._insert(
@@ -166,7 +166,7 @@ def play_for_ever(path: Path, log: Path, seed: int) -> None:
             database.execute("COMMIT")
             time.sleep(0.01)
             if made.random() < 0.2:
-                database.execute("DELETE FROM games WHERE game_id = ?", (id_,))  # It is aborted.
+                database.execute("DELETE FROM games WHERE game_id = ?", (id_,))  # An aborted game.
                 database.execute("DELETE FROM game_moves WHERE game_id = ?", (id_,))
                 continue
             database.execute("BEGIN IMMEDIATE")

@@ -1,4 +1,4 @@
-"""A study of the house, made small: fewer runs, another setup, and the same judge."""
+"""Run a bundled study with fewer runs and a changed setup, but the same pass criteria."""
 
 from dataclasses import replace
 from typing import Any

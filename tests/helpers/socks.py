@@ -1,4 +1,4 @@
-"""A SOCKS5 proxy on loopback that leads where a test says, also to names and addresses of Tailscale."""
+"""A SOCKS5 proxy on loopback that maps any name or address, including Tailscale's, to a test host."""
 
 import contextlib
 import selectors
@@ -10,7 +10,7 @@ _BLOCK = 256 * 1024
 
 
 class SocksProxy:
-    """Connects to `hosts[name]` for `name`, and refuses everybody else; `asked` is what was asked of it."""
+    """Connects `name` to `hosts[name]` and refuses other targets; `asked` lists all requested targets."""
 
     def __init__(
         self,
@@ -34,7 +34,7 @@ class SocksProxy:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Stop; connections end too."""
+        """Stop the proxy and close its connections."""
         self._open = False
         self._thread.join()
         self._sock.close()

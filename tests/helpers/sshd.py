@@ -1,4 +1,4 @@
-"""OpenSSH's own server on a loopback port, with throwaway keys; and an `ssh` that knows only this one."""
+"""An OpenSSH server on a loopback port with throwaway keys, and an `ssh` wrapper that trusts only it."""
 
 import os
 import shutil
@@ -16,20 +16,20 @@ import ringgossip
 SSHD = shutil.which("sshd", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/usr/local/sbin")
 AVAILABLE = bool(SSHD and shutil.which("ssh") and shutil.which("ssh-keygen"))
 
-# As root, sshd wants its empty folder, which the system's own service makes.
+# As root, sshd needs its privilege separation directory, which the system service normally creates.
 _EMPTY = Path("/run/sshd")
 
 
 def there(*, package: Path = Path(ringgossip.__file__).parent.parent) -> str:
-    """Return how a shell starts the ringgossip under test."""
+    """Return the shell command that runs the ringgossip under test."""
     return f"env PYTHONPATH={package} {sys.executable} -m ringgossip"
 
 
 class Sshd:
-    """A server for the user who runs the tests; `bin` goes first on the path of who shall use it."""
+    """A server for the current user. Put `bin` first on PATH to use the matching `ssh` wrapper."""
 
     def __init__(self, folder: Path, host: str = "127.0.0.1", within: Sequence[str] = ()) -> None:
-        """`within`: a command that runs it, as in a network namespace, where `host` is its address."""
+        """`within` is a command prefix, for example to enter a network namespace with the address `host`."""
         assert SSHD is not None
         self.host = host
         folder.mkdir(parents=True)
@@ -48,7 +48,7 @@ class Sshd:
             f"AuthorizedKeysFile {self.key}.pub\nPidFile none\nStrictModes no\nPasswordAuthentication no\n"
             "KbdInteractiveAuthentication no\nPermitRootLogin yes\nMaxStartups 100\n"
         )
-        # As the user's own configuration would say it: real ssh, real known hosts.
+        # Configure ssh as a user would, with strict host key checking.
         (folder / "ssh_config").write_text(
             f"Host *\n  UserKnownHostsFile {self.known}\n  GlobalKnownHostsFile /dev/null\n"
             "  StrictHostKeyChecking yes\n  IdentitiesOnly yes\n  IdentityFile none\n"
@@ -72,7 +72,7 @@ class Sshd:
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(path)], check=True)
 
     def trust(self, key: Path) -> None:
-        """Write what a user's known hosts say of this server."""
+        """Record `key` as this server's host key in known_hosts."""
         kind, text, *_ = key.with_name(f"{key.name}.pub").read_text().split()
         self.known.write_text(f"[{self.host}]:{self.port} {kind} {text}\n")
 
@@ -85,7 +85,7 @@ class Sshd:
         return self._log.read_text()
 
     def close(self) -> None:
-        """End it, with every session that it serves."""
+        """Stop the server."""
         if self._process.poll() is None:
             self._process.send_signal(signal.SIGTERM)
         self._process.wait(TIMEOUT)

@@ -1,4 +1,4 @@
-"""Records, contents and moves between stores, for tests that need no keys and no network."""
+"""Records, content and transfers between stores, for tests that need no keys and no network."""
 
 import os
 import random
@@ -16,7 +16,7 @@ MIB = 2**20
 
 
 def content(length: int, seed: int = 0) -> bytes:
-    """Bytes that no other seed gives."""
+    """Return reproducible random bytes."""
     return random.Random(seed).randbytes(length)
 
 
@@ -35,7 +35,7 @@ def manifest_of(data: bytes, chunk_size: int = MIB) -> Manifest:
 
 
 def record_of(manifest: Manifest, name: str = "net.bin", sequence: int = 1, **changes: Any) -> Record:
-    """A record whose signature nobody looks at: stores do not verify, the protocol did."""
+    """Return a record with a dummy signature: the protocol verifies signatures, stores do not."""
     fields: dict[str, Any] = {
         "kind": "models",
         "origin": "alice",
@@ -62,7 +62,7 @@ def bits(chunks: int) -> list[int]:
 def fill(
     store: Store, record: Record, manifest: Manifest, data: bytes, only: Iterable[int] | None = None
 ) -> list[int]:
-    """Begin and bring in all chunks (or `only` these); return those that had to be fetched."""
+    """Start a download and write all chunks (or `only` these); return those that had to be fetched."""
     store.reserve(record)
     have, copying = store.begin_partial(record, manifest)
     fetched = []
@@ -75,7 +75,7 @@ def fill(
                 fetched.append(index)
 
     if record.is_folder:
-        fetch(have | copying)  # what is copied waits for the listing
+        fetch(have | copying)  # Local copying needs the folder's listing first.
     for copied, _ in store.copy_local(record.root):
         have |= copied
     fetch(have | sum(1 << index for index in fetched))
@@ -85,7 +85,7 @@ def fill(
 def receive(
     store: Store, data: bytes, name: str = "net.bin", sequence: int = 1, **changes: Any
 ) -> tuple[Record, Path]:
-    """Receive a whole version from nowhere; return its record and the visible path."""
+    """Store `data` as a downloaded version; return its record and the visible path."""
     keep = changes.pop("keep_predecessor", False)
     manifest = manifest_of(data, changes.pop("chunk_size", MIB))
     record = record_of(manifest, name, sequence, **changes)

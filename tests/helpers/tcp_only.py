@@ -1,4 +1,4 @@
-"""A way to a peer that lets TCP through and swallows UDP, as many hosting providers do. No root needed."""
+"""A forwarder that passes TCP and drops UDP, as many hosting providers do. It needs no root."""
 
 import contextlib
 import selectors
@@ -52,7 +52,7 @@ class TcpOnly:
                     key.data.sendall(data)
 
     def close(self) -> None:
-        """Stop; connections end too."""
+        """Stop the forwarder and close its connections."""
         self._open = False
         for thread in self._threads:
             thread.join()

@@ -1,10 +1,10 @@
-"""Take away from Python what only Linux has, so that tests see what a Mac or a BSD would do.
+"""Remove Linux-only features from Python, so that tests exercise the macOS and BSD code paths.
 
     PYTHONPATH=tests/portable python -m pytest tests/storage
 
-Python imports a module of this name when it starts: it holds for every process that tests start too.
-What differs elsewhere and cannot be taken away (the layout of a structure, the unit of a number) has
-tests of its own. Source: "Availability" in the documentation of Python's `os` and `socket`.
+Python imports `sitecustomize` at startup, so this also applies to every process that tests start.
+Differences that cannot be emulated this way (struct layouts, units) have their own tests.
+Source: "Availability" in the documentation of Python's `os` and `socket`.
 """
 
 import ctypes
@@ -26,7 +26,7 @@ OURS = str(Path(__file__).parents[2] / "ringgossip")
 
 
 def hide_proc(event: str, arguments: tuple[Any, ...]) -> None:
-    """Let no module of ringgossip see /proc; others, pytest among them, may know what they do."""
+    """Hide /proc from ringgossip's modules only; pytest and other libraries may still read it."""
     if event in ("open", "os.listdir", "os.scandir") and str(arguments[0]).startswith("/proc"):
         frame = sys._getframe()
         while frame is not None:
@@ -36,14 +36,14 @@ def hide_proc(event: str, arguments: tuple[Any, ...]) -> None:
 
 
 def ioctl(fd: Any, request: int, *arguments: Any, original: Any = fcntl.ioctl) -> Any:
-    """As `fcntl.ioctl` of a kernel that knows no clones."""
+    """Emulate `fcntl.ioctl` on a kernel without FICLONE."""
     if request == FICLONE:
         raise OSError(errno.ENOTTY, os.strerror(errno.ENOTTY))
     return original(fd, request, *arguments)
 
 
 class Library(ctypes.CDLL):
-    """The C library of another system."""
+    """A C library without `fallocate`."""
 
     def __getattr__(self, name: str) -> Any:
         if name == "fallocate":
