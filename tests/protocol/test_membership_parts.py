@@ -173,7 +173,7 @@ def test_page_comparison_finds_all_differences(common: int, ours: int, theirs: i
     assert sorted(strangers) == sorted(card_of(f"yours-{number}").key for number in range(theirs))
 
 
-def test_cards_and_certificates_are_packed_into_datagrams_with_their_states() -> None:
+def test_metadata_and_certificates_are_packed_into_datagrams_with_states() -> None:
     found = [
         (standing_of(card_of(f"peer-{n}"), 0, DEAD), card_of(f"peer-{n}").packed, b"c" * 270)
         for n in range(9)
@@ -186,14 +186,14 @@ def test_cards_and_certificates_are_packed_into_datagrams_with_their_states() ->
     assert all(len(m.states) == 25 * len(m.cards) for m in messages)
 
 
-def test_a_card_that_fills_more_than_a_datagram_should_hold_goes_alone() -> None:
+def test_oversized_metadata_is_sent_in_its_own_message() -> None:
     big, small = standing_of(card_of("big"), 0, ALIVE), standing_of(card_of("small"), 0, ALIVE)
     messages = list(pack_cards([(big, b"b" * 1200, b""), (small, b"s" * 100, b"")], DATAGRAM_ROOM))
     assert [message.cards for message in messages] == [(b"b" * 1200,), (b"s" * 100,)]
     assert all(len(encode(message)) <= MAX_PLAINTEXT_BYTES for message in messages)
 
 
-def test_news_of_a_card_that_fills_more_than_a_datagram_should_hold_is_told_too() -> None:
+def test_oversized_metadata_is_still_gossiped() -> None:
     hosts = [f"{number}.{'w' * 20}.{'x' * 60}.{'y' * 60}.{'z' * 60}" for number in range(5)]
     card = card_of("gpu", addresses=tuple(Address(host, 7946) for host in hosts))
     assert MAX_DATAGRAM_PLAINTEXT < len(card.packed) <= MAX_CARD_BYTES
@@ -204,7 +204,7 @@ def test_news_of_a_card_that_fills_more_than_a_datagram_should_hold_is_told_too(
     assert len(encode(told)) <= MAX_PLAINTEXT_BYTES
 
 
-def test_health_stays_between_well_and_worst() -> None:
+def test_local_health_is_clamped() -> None:
     health = LocalHealth(8)
     health.note(-1)
     assert health.scale(1.0) == 1.0

@@ -1,4 +1,4 @@
-"""Does everybody deal with the same few, and can no peer be left out of the graph that they make?"""
+"""Neighbour selection: each peer uses a few stable neighbours, and the resulting graph is connected."""
 
 from artifacts import manifest_of, peer
 from puller import ME, pulling
@@ -10,12 +10,12 @@ from ringgossip.wire.messages import HaveMore
 PEERS = [peer(number) for number in range(1, 41)]
 
 
-def test_both_sides_see_the_same_distance_and_nobody_is_near_to_all() -> None:
+def test_distance_is_symmetric_and_neighbour_sets_differ() -> None:
     assert distance(PEERS[0], PEERS[1]) == distance(PEERS[1], PEERS[0])
     assert nearest(PEERS[0], PEERS[1:], 6) != nearest(PEERS[1], PEERS[2:], 6)
 
 
-def test_what_a_few_give_reaches_everybody_in_a_few_steps() -> None:
+def test_neighbour_graph_has_small_diameter() -> None:
     neighbours = {one: nearest(one, (other for other in PEERS if other != one), 6) for one in PEERS}
     for start in PEERS:
         reached, steps = {start}, 0
@@ -25,7 +25,7 @@ def test_what_a_few_give_reaches_everybody_in_a_few_steps() -> None:
             assert steps <= 5
 
 
-def test_of_those_who_pull_the_same_the_nearest_are_asked() -> None:
+def test_nearest_partial_holders_are_preferred() -> None:
     puller, record = pulling(manifest_of(1000))
     puller.link(*PEERS)
     for chunks in ((), tuple(range(1000))):

@@ -1,4 +1,4 @@
-"""Are links kept to enough others, by both ends, and without a storm?"""
+"""The overlay: each peer keeps enough links, and opens them without a connection storm."""
 
 from random import Random
 
@@ -53,7 +53,7 @@ def test_a_large_cluster_is_one_graph_of_bounded_degree() -> None:
     assert len(reached) == len(MANY)
 
 
-def test_nobody_is_asked_for_a_link_that_is_there() -> None:
+def test_existing_link_is_not_requested_again() -> None:
     machine = neighbours(MANY[0], MANY[:5], set(MANY[1:5]))
     assert machine.wake(machine.next_wakeup()) == []
 
@@ -66,7 +66,7 @@ def test_a_new_member_is_linked_soon() -> None:
     assert machine.next_wakeup() <= later - 2.0
 
 
-def test_links_are_asked_for_one_after_the_other_and_one_that_hangs_keeps_nobody_waiting_long() -> None:
+def test_links_open_one_at_a_time_and_hung_dial_times_out() -> None:
     linked: set[PeerId] = set()
     me, *others = sorted(MANY[:11])
     machine = neighbours(me, [me, *others], linked)
@@ -81,7 +81,7 @@ def test_links_are_asked_for_one_after_the_other_and_one_that_hangs_keeps_nobody
     assert asked == 1
 
 
-def test_where_a_crowd_comes_links_wait_until_nobody_new_comes() -> None:
+def test_dialing_waits_until_a_join_burst_ends() -> None:
     machine = neighbours(MANY[0], MANY[:21], set())
     for number in range(1, 21):
         machine.member_up(MANY[number], BOOT, 10.0 + number * 0.05)
@@ -90,7 +90,7 @@ def test_where_a_crowd_comes_links_wait_until_nobody_new_comes() -> None:
     assert machine.wake(last + QUIET - 0.01) == []
 
 
-def test_one_who_comes_back_to_many_does_not_take_them_for_a_crowd() -> None:
+def test_rejoining_node_does_not_treat_old_members_as_a_join_burst() -> None:
     me, *others = sorted(MANY[:41])
     linked: set[PeerId] = set()
     machine = neighbours(me, [me, *others], linked)
@@ -104,7 +104,7 @@ def test_one_who_comes_back_to_many_does_not_take_them_for_a_crowd() -> None:
         linked.update(begun)
 
 
-def test_where_somebody_always_comes_links_do_not_wait_for_ever() -> None:
+def test_continuous_joins_delay_dialing_only_up_to_a_limit() -> None:
     machine = neighbours(MANY[0], MANY, set())
     for number in range(1, 200):
         machine.member_up(MANY[number], BOOT, number * 0.1)
@@ -114,7 +114,7 @@ def test_where_somebody_always_comes_links_do_not_wait_for_ever() -> None:
 
 
 def first_link(comers: list[tuple[float, PeerId]]) -> float:
-    """Return when a peer asks for its first link while these members come."""
+    """Return the time of the first link request while `comers` (time, peer) join."""
     here = [MANY[0]]
     machine = neighbours(MANY[0], here, set())
     for at, peer in comers:
@@ -127,16 +127,16 @@ def first_link(comers: list[tuple[float, PeerId]]) -> float:
     return comers[-1][0]
 
 
-def test_one_member_that_starts_again_and_again_is_no_crowd() -> None:
+def test_one_restarting_member_is_not_a_join_burst() -> None:
     assert first_link([(1.0 + 0.05 * number, MANY[1]) for number in range(200)]) < 3.0
 
 
-def test_crowds_that_come_again_and_again_with_pauses_between_keep_nobody_from_links() -> None:
+def test_repeated_join_bursts_do_not_block_dialing() -> None:
     comers = [(1.0 + 1.001 * burst, peer) for burst in range(60) for peer in MANY[1:9]]
     assert first_link(comers) <= 1.0 + LONGEST_HOLD + 2 * QUIET
 
 
-def test_old_members_that_cannot_be_reached_do_not_keep_new_ones_waiting_for_ever() -> None:
+def test_unreachable_old_members_do_not_block_links_to_new_ones() -> None:
     me, *others = sorted(MANY[:12])
     old, new = others[:10], others[10]
     machine = neighbours(me, [me, *others], set())

@@ -1,4 +1,4 @@
-"""Does the verdict say who is there, who lacks what, and when it will be there?"""
+"""The cluster overview: which nodes are up, what each lacks, and when it will arrive."""
 
 import pytest
 from cores import core, world_of
@@ -104,7 +104,7 @@ def test_the_verdict_is_one_sentence(nodes: list[NodeView], said: str, felt: str
     assert mood(nodes) == felt
 
 
-def test_that_an_ephemeral_node_goes_asks_for_nothing() -> None:
+def test_lost_ephemeral_node_is_not_a_problem() -> None:
     gone = NodeView("spot", "dead", MemberFacts((), ephemeral=True))
     assert (mood([whole("a"), gone]), troubles([whole("a"), gone])) == ("good", [])
     ill = NodeView("b", "alive", reported=True, trouble="the disk: full")
@@ -118,7 +118,7 @@ def look(world: World, asker: int) -> Overview:
     return overview(peer.membership.members(), peer.reports, world.now)
 
 
-def test_any_member_can_tell_what_comes_to_another_and_from_whom() -> None:
+def test_any_member_sees_other_nodes_transfers() -> None:
     everything, nothing = RuleSettings(want=tuple(KINDS), copies=0), RuleSettings(want=(), copies=0)
     world = world_of(
         PeerSpec("giver", rules=everything, up=1e6),

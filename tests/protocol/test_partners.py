@@ -1,4 +1,4 @@
-"""Twice the weight, twice the chance; nobody starves; plans choose whom they say."""
+"""Weighted partner selection without starvation, and the push targets of each sync strategy."""
 
 from collections import Counter
 from random import Random
@@ -18,7 +18,7 @@ def share(counts: Counter[str], name: str) -> float:
     return counts[name] / counts.total()
 
 
-def test_twice_the_weight_is_twice_the_chance() -> None:
+def test_probability_is_proportional_to_weight() -> None:
     rng = Random(1)
     counts = Counter(sample(WEIGHTS, 1, rng)[0] for _ in range(20_000))
     for name, weight in WEIGHTS.items():
@@ -33,7 +33,7 @@ def test_taking_turns_keeps_the_shares() -> None:
         assert share(counts, name) == pytest.approx(weight / 8, abs=0.014)
 
 
-def test_several_are_drawn_without_drawing_anybody_twice() -> None:
+def test_sampling_is_without_replacement() -> None:
     rng = Random(3)
     for _ in range(200):
         drawn = sample(WEIGHTS, 2, rng)
@@ -49,20 +49,20 @@ def test_the_second_of_two_is_drawn_from_the_rest_by_weight() -> None:
     assert counts["light"] / 20_000 == pytest.approx(1 / 8 + 2 / 48 + 5 / 24, abs=0.014)
 
 
-def test_what_weighs_nothing_is_never_drawn() -> None:
+def test_zero_weight_is_never_drawn() -> None:
     rng = Random(5)
     assert all(sample({"a": 0.0, "b": 1.0}, 2, rng) == ["b"] for _ in range(100))
 
 
 class Unlucky(Random):
-    """Draws the largest numbers for ever, so the race is always won by the heaviest."""
+    """Always returns a near-maximal value, so the heaviest candidate always wins."""
 
     def random(self) -> float:
         return 0.999
 
 
 @pytest.mark.parametrize(("others", "count"), [(1, 1), (10, 1), (40, 3)])
-def test_nobody_waits_longer_than_the_bound_even_without_any_luck(others: int, count: int) -> None:
+def test_wait_is_bounded_with_worst_case_randomness(others: int, count: int) -> None:
     weights = {"light": 1.0, **{f"heavy-{index}": 120.0 for index in range(others)}}
     turns, rng = Turns[str](), Unlucky()
     bound = patience(1.0, sum(weights.values()), count) + len(weights) // count + 1
@@ -73,7 +73,7 @@ def test_nobody_waits_longer_than_the_bound_even_without_any_luck(others: int, c
     assert 0 < longest <= bound
 
 
-def test_who_was_away_has_no_claim() -> None:
+def test_absent_candidate_accumulates_no_credit() -> None:
     turns, rng = Turns[str](), Unlucky()
     for _ in range(1000):
         turns.draw({"heavy": 100.0, "light": 1.0}, 1, rng)
@@ -92,14 +92,14 @@ def targets(plan: str, *candidates: Candidate, seed: int = 0) -> list[str]:
 PEERS = [peer(f"gpu-{index}") for index in range(6)]
 
 
-def test_hybrid_tells_three_and_broadcast_everybody_and_skip_nobody() -> None:
+def test_hybrid_pushes_to_three_broadcast_to_all_skip_to_none() -> None:
     names = {each.name for each in PEERS}
     assert len(set(targets("hybrid", *PEERS)) & names) == 3
     assert set(targets("broadcast", *PEERS)) == names
     assert targets("skip", *PEERS) == []
 
 
-def test_ephemeral_tells_persistent_peers_first() -> None:
+def test_ephemeral_pushes_to_persistent_peers_first() -> None:
     vast = [peer(f"vast-{index}", ephemeral=True) for index in range(6)]
     for seed in range(50):
         told = targets("ephemeral", *vast, *PEERS[:2], seed=seed)
@@ -107,14 +107,14 @@ def test_ephemeral_tells_persistent_peers_first() -> None:
         assert told[2].startswith("vast-")
 
 
-def test_of_peers_that_share_a_disk_one_is_told() -> None:
+def test_one_push_per_storage_group() -> None:
     sharing = [peer(f"nfs-{index}", storage_group="nfs") for index in range(4)]
     for seed in range(20):
         told = targets("broadcast", *sharing, *PEERS, seed=seed)
         assert len(told) == len(PEERS) + 1
 
 
-def test_heavier_peers_are_told_more_often() -> None:
+def test_heavier_peers_are_chosen_more_often() -> None:
     rng, turns = Random(6), Turns[PeerId]()
     counts = Counter(
         each.name
@@ -127,9 +127,9 @@ def test_heavier_peers_are_told_more_often() -> None:
     assert min(counts.values()) > 1000
 
 
-# --- which strategy -----------------------------------------------------------------
+# --- strategy selection ---------------------------------------------------------------------------
 
-# The table of the reference, cell by cell.
+# The strategy that `auto` must select for each (node type, kind).
 TABLE = {
     ("ephemeral", "games"): "ephemeral",
     ("ephemeral", "models"): "broadcast",
@@ -153,18 +153,18 @@ FACTS = {
 
 
 @pytest.mark.parametrize(("node", "kind"), TABLE)
-def test_auto_is_the_table_of_the_reference(node: str, kind: str) -> None:
+def test_auto_selects_strategy_by_node_type_and_kind(node: str, kind: str) -> None:
     assert plan_for("auto", kind, **FACTS[node]).name == TABLE[node, kind]  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("name", ["hybrid", "ephemeral", "broadcast"])
 @pytest.mark.parametrize("node", FACTS)
-def test_a_strategy_that_is_named_holds_for_every_node_and_kind(name: str, node: str) -> None:
+def test_explicit_strategy_applies_to_every_node_and_kind(name: str, node: str) -> None:
     for kind in ("games", "models", "npz"):
         assert plan_for(name, kind, **FACTS[node]) == PLANS[name]  # type: ignore[arg-type]
 
 
-def test_a_training_node_that_may_vanish_counts_as_ephemeral() -> None:
+def test_ephemeral_training_node_uses_ephemeral_strategy() -> None:
     assert plan_for("auto", "games", "training", ephemeral=True) == PLANS["ephemeral"]
 
 
@@ -173,15 +173,15 @@ def test_receive_on_a_coordinator_overrides_skip_for_those_kinds_only() -> None:
     assert plans == ["hybrid", "skip"]
 
 
-def test_the_rows_say_what_the_reference_says() -> None:
-    assert PLANS["hybrid"].fanout == 3  # "2-3 neighbors"
+def test_strategy_plans_have_expected_parameters() -> None:
+    assert PLANS["hybrid"].fanout == 3
     assert (PLANS["ephemeral"].interval, PLANS["ephemeral"].persistent_first) == (30, True)
     assert PLANS["ephemeral"].copies > 0  # write-through
     assert PLANS["broadcast"].everyone
     assert PLANS["skip"] == Plan("skip", 0, NEVER, 0, False, False)
 
 
-def test_the_settings_say_the_interval_and_an_ephemeral_cycle_is_never_the_longer() -> None:
+def test_interval_comes_from_settings_and_ephemeral_is_never_longer() -> None:
     def interval(strategy: str, main: float, short: float) -> float:
         return plan_for(strategy, "games", "selfplay", interval=main, ephemeral_interval=short).interval
 

@@ -1,6 +1,6 @@
-"""Do the machines of two and three whole peers, introduced to each other, do what was promised?
+"""Clusters of full peers (`PeerCore`), including misbehaving members.
 
-The made world carries messages and plays the disks; a liar is played by the test.
+The simulator provides the network and the disks; the tests inject the invalid messages.
 """
 
 from typing import Any
@@ -73,7 +73,7 @@ def links(world: World, index: int) -> list[LinkId]:
 
 
 def hear(world: World, index: int, message: Message) -> list[Effect]:
-    """Let peer `index` hear this on its first link, whose other end is a liar."""
+    """Deliver `message` to peer `index` on its first link, and return the effects without running them."""
     link = links(world, index)[0]
     sender = core(world, index).dialing.peer_of(link)
     assert sender is not None
@@ -91,7 +91,7 @@ def told(world: World, index: int, kind: type) -> list[object]:
 
 
 def signed_by(world: World, index: int, manifest: Manifest, name: str, **changes: Any) -> Record:
-    """Sign as that node does: it lost its key, or its mind."""
+    """Sign a record with that node's key, as if the node were compromised or buggy."""
     node = world.nodes[index]
     liar = Origin(node.name)
     liar.notary = node.notary
@@ -100,7 +100,7 @@ def signed_by(world: World, index: int, manifest: Manifest, name: str, **changes
 
 
 def bring(world: World, index: int, *messages: Message) -> None:
-    """The same as `hear`, with all that follows in the world."""
+    """Deliver messages like `hear`, and let the simulator run their effects."""
     for message in messages:
         link = links(world, index)[0]
         sender = core(world, index).dialing.peer_of(link)
@@ -108,7 +108,7 @@ def bring(world: World, index: int, *messages: Message) -> None:
         world.run(2.0)
 
 
-def test_a_publication_becomes_copies_and_every_copy_is_confirmed() -> None:
+def test_publication_is_replicated_and_every_copy_confirmed() -> None:
     world = together(3)
     key = published(world, 0, size=5 * MB)
     world.run(1.0)
@@ -123,7 +123,7 @@ def test_a_publication_becomes_copies_and_every_copy_is_confirmed() -> None:
     assert core(world, 1).views.transfers() == []
 
 
-def test_peers_that_agree_walk_no_more() -> None:
+def test_converged_peers_stop_anti_entropy_walks() -> None:
     world = together(3)
     published(world, 0)
     world.run(5.0)
@@ -157,7 +157,7 @@ def test_a_version_with_fewer_games_is_kept_beside_its_predecessor() -> None:
     assert [record.sequence for record in core(world, 1).inventory.versions()] == [1, 2]
 
 
-def test_two_records_with_one_sequence_end_as_the_same_one_everywhere() -> None:
+def test_equivocating_records_converge_to_one() -> None:
     world = together(3)
     one, two = (signed_by(world, 0, manifest_of(1, seed), "twin") for seed in ("x", "y"))
     bring(world, 1, News((one.packed,)))
@@ -178,7 +178,7 @@ def test_a_record_of_a_huge_file_takes_no_memory() -> None:
     assert pull.needed == pull.copying == len(pull.have) == 0
 
 
-def test_one_broken_record_is_told_and_the_rest_of_the_message_counts() -> None:
+def test_malformed_record_is_reported_and_rest_of_message_processed() -> None:
     world = together(2)
     good = signed_by(world, 0, manifest_of(1), "good")
     out = hear(world, 1, Records((b"\xc1", good.packed)))
@@ -189,7 +189,7 @@ def test_one_broken_record_is_told_and_the_rest_of_the_message_counts() -> None:
     assert core(world, 1).counters["protocol_errors"] == 2
 
 
-def test_a_false_certificate_does_not_take_what_waited_for_a_true_one_with_it() -> None:
+def test_invalid_certificate_does_not_drop_records_waiting_for_a_valid_one() -> None:
     world = together(2)
     stranger = Origin("carol", world.authority)
     record = stranger.record(manifest_of(1), cluster=core(world, 1).catalog.cluster)
@@ -198,7 +198,7 @@ def test_a_false_certificate_does_not_take_what_waited_for_a_true_one_with_it() 
     assert told(world, 1, PeerProtocolError) != []
 
 
-def test_what_only_a_link_proves_is_not_believed_of_a_datagram() -> None:
+def test_link_only_messages_are_rejected_by_datagram() -> None:
     world = together(2)
     key = published(world, 0)
     record = core(world, 0).catalog.get(key)
@@ -212,7 +212,7 @@ def test_what_only_a_link_proves_is_not_believed_of_a_datagram() -> None:
     assert core(world, 0).counters["protocol_errors"] == 3
 
 
-def test_questions_for_what_is_not_there_get_an_answer_and_harm_nothing() -> None:
+def test_requests_for_missing_data_are_refused() -> None:
     world = together(2)
     key = published(world, 0, size=3 * MB)
     record = core(world, 0).catalog.get(key)
@@ -233,7 +233,7 @@ def test_questions_for_what_is_not_there_get_an_answer_and_harm_nothing() -> Non
     assert refused == [1, 2, 3, 4]
 
 
-def test_what_our_lost_disk_published_and_comes_while_ours_is_written_down_ends_below_ours() -> None:
+def test_publication_supersedes_lost_disk_record_that_arrives_during_persist() -> None:
     world = together(2)
     ours, now = core(world, 0), world.nodes[0].clock()
     content = manifest_of(2)
@@ -250,7 +250,7 @@ def test_what_our_lost_disk_published_and_comes_while_ours_is_written_down_ends_
     assert ours.catalog.get(above.key) == above
 
 
-def test_who_refuses_with_another_word_each_time_does_not_flood_the_log() -> None:
+def test_varying_refusal_codes_do_not_flood_the_log() -> None:
     world = together(2)
     record = core(world, 1).catalog.get(published(world, 0))
     assert record is not None
@@ -260,7 +260,7 @@ def test_who_refuses_with_another_word_each_time_does_not_flood_the_log() -> Non
     assert len([e for e in out if isinstance(e, Tell) and isinstance(e.event, PushRefused)]) == 1
 
 
-def test_a_damaged_publication_is_withdrawn_told_and_fetched_back() -> None:
+def test_damaged_publication_is_withdrawn_reported_and_refetched() -> None:
     world = together(2)
     key = published(world, 0)
     record = core(world, 0).catalog.get(key)
@@ -271,7 +271,7 @@ def test_a_damaged_publication_is_withdrawn_told_and_fetched_back() -> None:
     assert core(world, 0).copy_lost(record, "again", world.nodes[0].clock()) == []
 
 
-def test_a_fresh_store_may_publish_when_the_credit_of_a_walk_falls_due_though_nothing_is_said_after() -> None:
+def test_fresh_store_becomes_ready_on_walk_credit_timer() -> None:
     world = World(1, seed=3)
     world.start()
     world.run(1.0)
@@ -283,7 +283,7 @@ def test_a_fresh_store_may_publish_when_the_credit_of_a_walk_falls_due_though_no
     assert peer.authorship.ready
 
 
-def test_an_outsider_who_connects_from_one_port_after_the_other_is_told_of_once():
+def test_refusals_from_many_ports_of_one_host_are_reported_once():
     core = together(1).nodes[0].core
     told = []
     for port in (50_001, 50_002, 50_003):

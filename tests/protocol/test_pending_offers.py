@@ -1,4 +1,4 @@
-"""Is what absent nodes should have remembered, whoever else never comes back?"""
+"""Pending offers for absent nodes, and eviction when the table is full."""
 
 from artifacts import Origin, manifest_of
 from pytest import MonkeyPatch
@@ -7,7 +7,7 @@ from ringgossip.protocol.core import Remember
 from ringgossip.protocol.requests.offers import PendingOffers
 
 
-def test_a_node_that_never_comes_back_keeps_out_nothing_that_is_for_others(monkeypatch: MonkeyPatch) -> None:
+def test_full_table_evicts_offers_of_the_long_absent_node(monkeypatch: MonkeyPatch) -> None:
     monkeypatch.setattr("ringgossip.protocol.requests.offers._MAX_PENDING", 2)
     pending_offers = PendingOffers()
     records = [Origin().record(manifest_of(1), name) for name in ("a", "b", "c")]

@@ -1,4 +1,4 @@
-"""Who hears which chunks came here, and when?"""
+"""Progress announcements: which peers are notified of new chunks, and when."""
 
 from artifacts import peer
 
@@ -11,7 +11,7 @@ A, B = peer(1), peer(2)
 
 
 def messages(lag, elsewhere):
-    """Return what each hears of 40 chunks that come within a second."""
+    """Return the indices announced to each peer when 40 chunks arrive within a second."""
     progress, heard = Progress(0.02, lag, {ROOT: elsewhere}), {A: [], B: []}
     for one in heard:
         progress.add(ROOT, one)
@@ -23,17 +23,17 @@ def messages(lag, elsewhere):
     return heard
 
 
-def test_everybody_who_is_interested_hears_of_a_chunk_at_once():
+def test_interested_peers_are_notified_of_each_chunk():
     each = [(index,) for index in range(40)]
     assert messages(Lag(), {}) == {A: each, B: each}
 
 
-def test_nobody_hears_of_what_it_has():
+def test_peers_are_not_notified_of_chunks_they_have():
     heard = messages(Lag(), {A: 2**38 - 1, B: -1})
     assert heard == {A: [(38,), (39,)], B: []}
 
 
-def test_a_peer_that_lags_tells_the_same_in_few_messages():
+def test_lagging_peer_batches_announcements():
     lag = Lag()
     for _ in range(2):
         lag.woken(0.0, 0.05)

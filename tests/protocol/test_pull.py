@@ -1,4 +1,4 @@
-"""Is every chunk of a pull in exactly one place, whatever happens?"""
+"""Chunk bookkeeping of one download (`Pull`): every chunk is in exactly one state."""
 
 from random import Random
 
@@ -29,7 +29,7 @@ def places(pull: Pull) -> list[set[int]]:
 
 
 @given(st.integers(0, full_set(COUNT)), st.integers(0, full_set(COUNT + 4)), st.integers())
-def test_every_chunk_is_here_copied_needed_or_asked_and_never_in_two_places(
+def test_every_chunk_is_in_exactly_one_state(
     have: int, copying: int, seed: int
 ) -> None:
     pull, rng = a_pull(have, copying), Random(seed)
@@ -40,13 +40,13 @@ def test_every_chunk_is_here_copied_needed_or_asked_and_never_in_two_places(
                 wanted = list(bits_of(pull.needed))[:3]
                 pull.take(wanted)
                 asks.append(wanted)
-            case 2:  # the second ask
+            case 2:  # a hedged request
                 twice = [index for index in pull.asked if pull.asked[index] == 1][:1]
                 pull.take(twice)
                 asks.append(twice)
             case 3 if asks:
                 pull.give_back(asks.pop(rng.randrange(len(asks))))
-            case 4:  # stored: asked for, late, or never asked for at all
+            case 4:  # stored: requested, late or never requested
                 pull.stored(rng.randrange(COUNT + 2), 1, 0.0)
             case 5:
                 pull.copied(rng.getrandbits(COUNT), rng.getrandbits(COUNT + 3), 0.0)
@@ -82,7 +82,7 @@ def test_availability_counts_exactly_the_partial_holders(seed: int) -> None:
         assert list(bits_of(pull.availability.rarest(full_set(COUNT)))) == rarest
 
 
-def test_a_late_answer_to_a_question_given_up_is_taken_once() -> None:
+def test_late_reply_to_abandoned_request_is_accepted_once() -> None:
     pull = a_pull()
     pull.take([3])
     pull.give_back([3])
@@ -91,13 +91,13 @@ def test_a_late_answer_to_a_question_given_up_is_taken_once() -> None:
     assert 3 not in bits_of(pull.needed)
 
 
-def test_what_is_stored_before_the_partial_file_is_open_again_counts_for_nothing() -> None:
+def test_chunk_stored_before_the_partial_file_reopens_is_ignored() -> None:
     pull = Pull(RECORD, 1, started_at=0.0)
     assert not pull.stored(3, 65536, 1.0)
     assert len(pull.have) == 0
 
 
-def test_before_the_manifest_is_proven_a_claimed_size_takes_no_memory() -> None:
+def test_claimed_size_allocates_nothing_before_manifest_is_verified() -> None:
     huge = Origin().record(manifest_of(1), size=(2**32 - 1) * 4096, chunk_size=4096)
     pull = Pull(huge, 1, started_at=0.0, phase=Phase.MANIFEST)
     pull.add_to_holder(peer(1), (2**32 - 2,))
@@ -114,7 +114,7 @@ def test_the_last_chunk_may_be_shorter() -> None:
     assert pull.bytes_done() == 65536 + 10
 
 
-def test_those_who_pull_the_same_root_divide_it_among_them() -> None:
+def test_downloaders_of_one_root_partition_its_chunks() -> None:
     pullers = [peer(number) for number in (1, 2, 3)]
     shares = []
     for me in pullers:
@@ -128,7 +128,7 @@ def test_those_who_pull_the_same_root_divide_it_among_them() -> None:
     assert sum(map(len, shares)) == COUNT
 
 
-def test_who_pulls_alone_takes_all() -> None:
+def test_sole_downloader_takes_all_chunks() -> None:
     pull = a_pull()
     pull.set_holder(peer(9), ALL)
     assert pull.share_of(peer(1)) & full_set(COUNT) == full_set(COUNT)

@@ -1,4 +1,4 @@
-"""Do programs of the reference hear of what a plan spreads: that it begins, and how it ends?"""
+"""Pushes emit `DataSyncStarted`, then `DataSyncCompleted` or `DataSyncFailed`."""
 
 from cores import KB, told, world_of
 
@@ -12,7 +12,7 @@ def specs(*names: str) -> list[PeerSpec]:
     return [PeerSpec(name, role="training", rules=RuleSettings(copies=1)) for name in names]
 
 
-def test_a_publication_is_a_sync_by_its_plan_that_ends_when_all_who_were_told_have_it() -> None:
+def test_push_completes_when_all_targets_have_the_artifact() -> None:
     world = world_of(*specs("n0", "n1", "n2"))
     world.publish(0, "npz", "x.npz", size=300 * KB, metadata={"board_type": "hex8", "num_players": 2})
     world.run(5.0)
@@ -24,7 +24,7 @@ def test_a_publication_is_a_sync_by_its_plan_that_ends_when_all_who_were_told_ha
     assert not told(world, 1, DataSyncStarted), "who receives did not begin it"
 
 
-def test_models_are_broadcast_and_who_cannot_take_them_is_named_in_the_end() -> None:
+def test_broadcast_failure_names_the_target_that_did_not_confirm() -> None:
     world = world_of(*specs("n0", "n1", "n2"))
     world.plan([DiskTrouble(world.now, 2, seconds=400.0)])
     world.run(0.1)
@@ -38,7 +38,7 @@ def test_models_are_broadcast_and_who_cannot_take_them_is_named_in_the_end() -> 
     assert "n2 did not confirm a copy in time" in failed.error
 
 
-def test_of_two_versions_the_newer_ends_the_older_one_s_sync() -> None:
+def test_newer_version_ends_the_sync_of_the_older() -> None:
     world = world_of(*specs("n0", "n1"))
     for _ in range(2):
         world.publish(0, "npz", "x.npz", size=300 * KB)

@@ -1,4 +1,4 @@
-"""Does a bucket let through what it should, and do wrongdoers not set the pace of our log?"""
+"""Token buckets, and rate limits that keep misbehaving peers from flooding the log."""
 
 import math
 
@@ -13,11 +13,11 @@ from ringgossip.protocol.rate_limits import LimitsHit, Strangers, TokenBucket, T
 
 STEPS = st.lists(
     st.tuples(st.floats(0, 3), st.integers(1, 5000)), min_size=1, max_size=40
-)  # wait, then want so many bytes
+)  # (seconds to wait, bytes to take)
 
 
 @given(st.floats(1, 1e5), st.floats(0, 1e9), STEPS)
-def test_no_stretch_of_time_lets_more_through_than_rate_burst_and_one_chunk(
+def test_bucket_never_exceeds_rate_plus_burst_plus_one_chunk(
     rate: float, started: float, steps: list[tuple[float, int]]
 ) -> None:
     bucket, now = TokenBucket(rate, started), started
@@ -36,7 +36,7 @@ def test_no_stretch_of_time_lets_more_through_than_rate_burst_and_one_chunk(
 
 
 @given(st.floats(1, 1e9), st.floats(0, 1e9), st.integers(1, 2**24))
-def test_when_it_says_it_is_ready_it_is_and_not_in_the_same_instant(
+def test_ready_at_is_in_the_future_and_accurate(
     rate: float, now: float, amount: int
 ) -> None:
     bucket = TokenBucket(rate, now)
@@ -50,7 +50,7 @@ def test_when_it_says_it_is_ready_it_is_and_not_in_the_same_instant(
 
 
 @given(st.floats(1, 1e6), STEPS)
-def test_waiting_for_it_gives_the_rate(rate: float, steps: list[tuple[float, int]]) -> None:
+def test_waiting_for_the_bucket_achieves_the_rate(rate: float, steps: list[tuple[float, int]]) -> None:
     bucket, now, total = TokenBucket(rate, 0.0), 0.0, 0
     for _, amount in steps:
         now = bucket.ready_at(now)
@@ -59,7 +59,7 @@ def test_waiting_for_it_gives_the_rate(rate: float, steps: list[tuple[float, int
     assert bucket.ready_at(now) <= (total / rate) + 1e-3
 
 
-def test_what_did_not_pass_is_given_back_but_never_saved_up() -> None:
+def test_refund_is_capped_at_the_burst_size() -> None:
     bucket = TokenBucket(1000.0, 0.0)
     bucket.take(5000, 0.0)
     assert not bucket.may_take(1.0)
@@ -69,7 +69,7 @@ def test_what_did_not_pass_is_given_back_but_never_saved_up() -> None:
     assert bucket.level(1.0) == 100.0
 
 
-def test_no_limit_is_no_limit_and_a_rate_of_nothing_lets_nothing_pass() -> None:
+def test_none_is_unlimited_and_zero_blocks() -> None:
     bucket = TokenBucket(None, 0.0)
     bucket.take(10**12, 0.0)
     assert bucket.may_take(0.0)
@@ -86,14 +86,14 @@ def test_a_changed_rate_keeps_the_debt() -> None:
     assert 19.9 < bucket.ready_at(0.0) < 20.1
 
 
-def test_the_first_is_told_and_then_one_in_a_while() -> None:
+def test_repeated_warning_is_rate_limited() -> None:
     troubles, event = Troubles(), StrangerRefused("10.0.0.1:5", "plain text")
     assert troubles.tell("10.0.0.1", event, 0.0) == [Tell(event)]
     assert troubles.tell("10.0.0.1", event, 29.9) == []
     assert troubles.tell("10.0.0.1", event, 30.0) == [Tell(event)]
 
 
-def test_another_kind_of_trouble_and_another_peer_are_told_too() -> None:
+def test_warnings_are_limited_per_subject_and_type() -> None:
     troubles = Troubles()
     for subject in ("a", "b"):
         for event in (StrangerRefused(subject, "x"), PeerProtocolError(subject, "x")):
@@ -109,7 +109,7 @@ def test_a_flood_from_many_subjects_is_bounded_in_memory_and_in_the_log() -> Non
     assert told < 256 * 22
 
 
-def test_the_first_stranger_is_told_at_once_and_the_others_in_one_sum() -> None:
+def test_first_unauthenticated_peer_is_reported_and_the_rest_summarized() -> None:
     strangers = Strangers()
     first = StrangerRefused("10.0.0.1:5", "plain text", 1, 1)
     assert strangers.refused("10.0.0.1:5", "plain text", 100.0) == [Tell(first)]
@@ -127,7 +127,7 @@ def test_the_first_stranger_is_told_at_once_and_the_others_in_one_sum() -> None:
     assert f"{expected}: no key" in sentence(told)
 
 
-def test_limits_that_were_reached_are_counted_for_each_member_and_the_table_is_bounded() -> None:
+def test_limit_hits_are_counted_per_member_in_a_bounded_table() -> None:
     hits = LimitsHit()
     for now in range(3):
         hits.note(LimitHit(peer(1), "records"), float(now))

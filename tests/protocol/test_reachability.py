@@ -1,4 +1,4 @@
-"""Does a peer learn whether others get through to it, and does nobody make a member connect elsewhere?"""
+"""Reachability checks (dial-back and echo), which must not let a peer direct dials at a third party."""
 
 import pytest
 from cores import core, quiet, world_of
@@ -24,7 +24,7 @@ TOKEN = bytes(16)
 
 
 def heard_by(world: World, index: int) -> list[Heard]:
-    """Let a peer ask, and return what the others said within ten seconds."""
+    """Run a reachability check from peer `index` and return the results after ten seconds."""
     asking = core(world, index)
     for again in (False, *[True] * 9):
         world.nodes[index].give(3, 0, asking.ask_reachability, again)
@@ -32,7 +32,7 @@ def heard_by(world: World, index: int) -> list[Heard]:
     return asking.reachability.heard
 
 
-def test_others_get_to_a_peer_that_accepts_connections_and_datagrams() -> None:
+def test_open_peer_is_reachable_by_connection_and_datagram() -> None:
     world = world_of(*quiet(3))
     for heard in heard_by(world, 0):
         assert list(heard.addresses.values()) == [""]
@@ -41,13 +41,13 @@ def test_others_get_to_a_peer_that_accepts_connections_and_datagrams() -> None:
     assert len(core(world, 0).reachability.heard) == 2
 
 
-def test_a_peer_behind_nat_hears_that_nobody_gets_there() -> None:
+def test_peer_behind_nat_is_reported_unreachable() -> None:
     world = world_of(PeerSpec("inside", accepts=False), PeerSpec("outside"))
     [heard] = heard_by(world, 0)
     assert list(heard.addresses.values()) == ["nobody answers"]
 
 
-def test_blocked_datagrams_are_found_out() -> None:
+def test_blocked_datagrams_are_detected() -> None:
     world = world_of(PeerSpec("quiet", udp_blocked=True), PeerSpec("loud"))
     [heard] = heard_by(world, 0)
     assert (datagram_size(heard), heard.complete) == (0, False)
@@ -65,7 +65,7 @@ def test_the_largest_echo_fills_a_datagram() -> None:
     assert MAX_DATAGRAM_PLAINTEXT + OVERHEAD_BYTES == 1232
 
 
-def test_an_answer_to_an_echo_is_not_answered() -> None:
+def test_echo_reply_is_not_echoed() -> None:
     world = world_of(*quiet(2))
     one, other = core(world, 0), core(world, 1)
     [address] = one.membership.addresses(other.me)[:1]
@@ -75,7 +75,7 @@ def test_an_answer_to_an_echo_is_not_answered() -> None:
     assert (back.to, back.message) == (address, Echo(7, True, b"abc"))
 
 
-def test_a_member_knocks_only_at_addresses_of_who_asks_and_not_often() -> None:
+def test_dial_back_is_rate_limited_and_only_to_the_requester() -> None:
     world = world_of(*quiet(3))
     one, other, third = (core(world, index) for index in range(3))
     reach, [own] = one.reachability, one.membership.addresses(other.me)[:1]
@@ -94,7 +94,7 @@ def test_a_member_knocks_only_at_addresses_of_who_asks_and_not_often() -> None:
     assert type(later) is Knock
 
 
-def test_only_a_token_that_was_given_out_is_answered() -> None:
+def test_only_an_issued_dial_back_token_is_answered() -> None:
     world = world_of(*quiet(2))
     one = core(world, 0)
     assert one.answer_to_knock(TOKEN) == b""

@@ -1,4 +1,4 @@
-"""Who is given a chunk, and who is sent to others for it?"""
+"""Referrals: a holder sends each chunk twice, then refers requesters to the peers that have it."""
 
 from random import Random
 
@@ -24,7 +24,7 @@ LARGE = 2**20
 
 
 def holder(content: Manifest) -> Serving:
-    """Return one who has this, linked to all; only `OLD` does not know what a referral is."""
+    """Return a holder of `content` that is linked to all peers. Only `OLD` does not support referrals."""
     inventory = Inventory()
     inventory.add(Origin().record(content, "m.pth", "models"))
     machine = Serving(UploadSettings(), inventory, Random(1), 0.0, refers=lambda who: who != OLD)
@@ -36,7 +36,7 @@ def holder(content: Manifest) -> Serving:
 def ask(
     machine: Serving, who: PeerId, root: bytes, now: float, *indices: int, referred: int = 0
 ) -> tuple[int, list[PeerId]]:
-    """Ask for chunks; return how many came before a refusal, and who is to be asked instead."""
+    """Request chunks; return the number sent and the peers that the holder refers to."""
     out: Out = machine.receive(GetChunks(1, root, indices or (0,), referred=referred), who, ON, now)
     given = 0
     while sends := [effect for effect in out if isinstance(effect, SendChunk)]:
@@ -48,7 +48,7 @@ def ask(
     return given, [PeerId(others[start : start + 16]) for start in range(0, len(others), 16)]
 
 
-def test_a_chunk_leaves_twice_and_those_who_have_it_pass_it_on_as_a_tree() -> None:
+def test_chunk_is_sent_twice_and_referrals_form_a_tree() -> None:
     content = manifest_of(1, chunk=LARGE)
     machine = holder(content)
     told = [ask(machine, who, content.root, 0.1 * place) for place, who in enumerate(PEERS[:8])]
@@ -57,7 +57,7 @@ def test_a_chunk_leaves_twice_and_those_who_have_it_pass_it_on_as_a_tree() -> No
     assert parents == [0, 0, 1, 1, 2, 2]
 
 
-def test_who_comes_back_is_sent_to_those_who_have_it_and_then_given_the_chunk() -> None:
+def test_requester_is_served_after_two_failed_referrals() -> None:
     content = manifest_of(1, chunk=LARGE)
     machine = holder(content)
     turns = [(0, 0), (1, 0), (2, 0), (2, 1), (2, 2)]
@@ -66,14 +66,14 @@ def test_who_comes_back_is_sent_to_those_who_have_it_and_then_given_the_chunk() 
     assert told[3][1] == [PEERS[0], PEERS[1]]
 
 
-def test_who_asks_again_for_a_chunk_that_left_twice_is_sent_to_the_other_who_got_it() -> None:
+def test_repeat_requester_is_referred_to_the_other_recipient() -> None:
     content = manifest_of(1, chunk=LARGE)
     machine = holder(content)
     told = [ask(machine, PEERS[who], content.root, 0.0) for who in (0, 0, 1, 0)]
     assert told == [(1, []), (1, []), (1, []), (0, [PEERS[1]])]
 
 
-def test_who_has_left_counts_no_longer() -> None:
+def test_disconnected_recipient_does_not_count_as_a_copy() -> None:
     content = manifest_of(1, chunk=LARGE)
     machine = holder(content)
     for who in PEERS[:2]:
@@ -82,13 +82,13 @@ def test_who_has_left_counts_no_longer() -> None:
     assert ask(machine, PEERS[2], content.root, 1.0) == (1, [])
 
 
-def test_an_older_peer_and_whoever_asks_for_little_are_given_what_they_ask_for() -> None:
+def test_older_peers_and_small_requests_are_not_referred() -> None:
     for content, askers in ((manifest_of(1, chunk=LARGE), [*PEERS[:2], OLD]), (manifest_of(1), PEERS)):
         machine = holder(content)
         assert [ask(machine, who, content.root, 0.0)[0] for who in askers] == [1] * len(askers)
 
 
-def test_the_first_gives_two_copies_of_something_short_and_all_have_it() -> None:
+def test_origin_uploads_about_two_copies_of_a_small_file() -> None:
     for size in (1_000_000, 8_000_000):
         world = World([PeerSpec(f"peer-{i}", up=50e6, down=100e6) for i in range(16)], seed=1)
         world.start()
@@ -100,7 +100,7 @@ def test_the_first_gives_two_copies_of_something_short_and_all_have_it() -> None
         assert 1.0 <= first.counters["chunk_bytes_sent"] / size <= 2.5
 
 
-def test_one_referral_names_all_that_has_left_twice():
+def test_one_referral_lists_all_chunks_sent_twice():
     content = manifest_of(40, chunk=LARGE)
     machine = holder(content)
     for who in PEERS[:2]:
@@ -110,7 +110,7 @@ def test_one_referral_names_all_that_has_left_twice():
 
 
 def spread(specs, size):
-    """Return the world in which all have a model of the first, and the seconds that took."""
+    """Publish a model on the first peer; return the world and the seconds until all peers have it."""
     world = World(specs, seed=1, carrier="fluid")
     world.start()
     world.run(12.0)
@@ -118,7 +118,7 @@ def spread(specs, size):
     return world, world.settle(300.0)
 
 
-def test_a_fast_first_one_gives_two_copies_and_each_talks_with_a_few(monkeypatch):
+def test_fast_origin_uploads_two_copies_and_peers_contact_few_others(monkeypatch):
     told, receive = [], Serving.receive
     monkeypatch.setattr(Serving, "receive", lambda *given: told.append(given[1]) or receive(*given))
     specs = [PeerSpec(f"peer-{i}", up=30e6 if i else 500e6) for i in range(30)]
@@ -131,7 +131,7 @@ def test_a_fast_first_one_gives_two_copies_and_each_talks_with_a_few(monkeypatch
 @pytest.mark.parametrize(
     ("came", "goes_back"), [([0], True), ([2], False), ([2, 2], True), ([2, 30, 2], False)]
 )
-def test_a_puller_goes_back_when_nothing_comes_or_too_little_twice_in_a_row(came, goes_back):
+def test_downloader_returns_to_holder_after_no_or_repeatedly_slow_progress(came, goes_back):
     search = HolderSearch(DownloadSettings(), OLD, Random(1), lambda _: (), lambda _: (), {}, Lag())
     pull = Pull(Origin().record(manifest_of(100), "m.pth", "models"), 0, 0.0)
     pull.begin(0, 0, 0.0)
@@ -144,17 +144,17 @@ def test_a_puller_goes_back_when_nothing_comes_or_too_little_twice_in_a_row(came
     assert referral.in_vain == goes_back
 
 
-def test_nobody_waits_for_minutes_because_the_two_copies_lie_behind_thin_uplinks():
+def test_slow_recipients_do_not_stall_distribution():
     specs = [PeerSpec(f"peer-{i}", up=200e3 if i else 100e6) for i in range(6)]
-    assert spread(specs, 60_000_000)[1] < 30.0  # through the others alone: 180 s
+    assert spread(specs, 60_000_000)[1] < 30.0  # 180 s if only the slow peers served it
 
 
-def test_who_reaches_nobody_but_the_first_gets_it_from_there():
+def test_peer_that_reaches_only_the_origin_downloads_from_it():
     specs = [PeerSpec(f"peer-{i}", up=100e6, accepts=not i) for i in range(6)]
     assert spread(specs, 40_000_000)[1] < 4.0
 
 
-def test_where_all_lag_the_first_still_sends_two_copies(monkeypatch):
+def test_origin_uploads_two_copies_when_all_peers_lag(monkeypatch):
     monkeypatch.setattr(Lag, "woken", lambda lag, *_: setattr(lag, "slack", 1.0))
     world, seconds = spread([PeerSpec(f"peer-{i}", up=20e6) for i in range(30)], 60_000_000)
     assert seconds is not None

@@ -1,4 +1,4 @@
-"""May a word that was passed on be trusted, and what does passing on cost?"""
+"""Relayed holdings reports: authentication, replay protection and rate limits."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -27,7 +27,7 @@ ORIGIN = Origin("alice", AUTHORITY)
 
 
 class Someone:
-    """One member: `alice` made things, `bob` holds them, both are linked with `mia` only."""
+    """One member. `alice` is the origin and `bob` a holder; each is linked only to the relay `mia`."""
 
     def __init__(self, name: str, *links: PeerId, boot: int = 7) -> None:
         self.me = NOTARIES[name].certificate.peer_id
@@ -81,7 +81,7 @@ def three() -> tuple[Someone, Someone, Someone]:
     return Someone("alice", MIA), Someone("bob", MIA), Someone("mia", ALICE, BOB, MALLORY)
 
 
-def test_a_holders_word_comes_through_a_third_and_is_the_holders() -> None:
+def test_holder_report_is_relayed_unchanged() -> None:
     alice, bob, mia = three()
     best = record("best.pth")
     [word] = bob.hold(best, 1.0)
@@ -91,7 +91,7 @@ def test_a_holders_word_comes_through_a_third_and_is_the_holders() -> None:
     assert alice.hear(passed, MIA) == ([], Holding(entry_of(best), b""))
 
 
-def test_what_a_third_makes_up_or_changes_is_nobodys_word() -> None:
+def test_forged_or_altered_report_is_rejected() -> None:
     alice, bob, _ = three()
     [word] = bob.hold(record("best.pth"), 1.0)
     other = encode(Holding(entry_of(record("other.pth")), b""))
@@ -101,7 +101,7 @@ def test_what_a_third_makes_up_or_changes_is_nobodys_word() -> None:
     assert alice.hear(word, MIA)[1] is not None
 
 
-def test_an_old_word_is_no_news_though_its_signature_is_good() -> None:
+def test_replayed_report_is_rejected() -> None:
     alice, bob, _ = three()
     best = record("best.pth")
     [held] = bob.hold(best, 1.0)
@@ -111,19 +111,19 @@ def test_an_old_word_is_no_news_though_its_signature_is_good() -> None:
     assert alice.hear(dropped, MIA)[1] == Holding(b"", entry_of(best))
     assert alice.hear(held, MIA) == ([], None)
     assert alice.hear(dropped, MIA) == ([], None)
-    # Nor does it count in our next life: it was said to another boot.
+    # It is also rejected after a restart, because it was addressed to the previous boot.
     assert Someone("alice", MIA, boot=8).hear(held, MIA) == ([], None)
 
 
-def test_a_word_goes_through_one_member_only_and_only_where_a_link_is() -> None:
+def test_relaying_is_one_hop_and_needs_links() -> None:
     _, bob, mia = three()
     [word] = bob.hold(record("best.pth"), 1.0)
-    assert mia.hear(word, MALLORY) == ([], None)  # not its author's link
+    assert mia.hear(word, MALLORY) == ([], None)  # did not arrive on its author's link
     mia.links.remove(ALICE)
     assert mia.hear(word, BOB) == ([], None)
 
 
-def test_what_has_a_link_speaks_for_itself() -> None:
+def test_directly_linked_peers_do_not_use_a_relay() -> None:
     alice, bob, _ = three()
     [word] = bob.hold(record("best.pth"), 1.0)
     alice.links.append(BOB)
@@ -132,7 +132,7 @@ def test_what_has_a_link_speaks_for_itself() -> None:
     assert bob.hold(record("next.pth"), 2.0) == []
 
 
-def test_a_word_that_is_not_about_holdings_is_not_taken() -> None:
+def test_relayed_message_other_than_holdings_is_rejected() -> None:
     alice, bob, _ = three()
     body = encode(Interest(bytes(32), True))
     signed = bob.machine._signed(BOB, ALICE, 7, 7, 50, body)
@@ -141,7 +141,7 @@ def test_a_word_that_is_not_about_holdings_is_not_taken() -> None:
     assert alice.hear(Relayed(BOB, ALICE, 7, 51, b"\xc1", NOTARIES["bob"].sign(garbage)), MIA) == ([], None)
 
 
-def test_whoever_floods_has_a_bounded_rate_passed_on_and_others_their_own() -> None:
+def test_relaying_is_rate_limited_per_sender() -> None:
     _, bob, mia = three()
     [word] = bob.hold(record("best.pth"), 1.0)
     passed = sum(bool(mia.hear(word, BOB, now=1.0 + n / 1000)[0]) for n in range(10_000))
@@ -151,13 +151,13 @@ def test_whoever_floods_has_a_bounded_rate_passed_on_and_others_their_own() -> N
     assert mia.hear(replace(word, sender=MALLORY), MALLORY, now=11.0)[0]
 
 
-def test_a_comparison_tells_what_was_missed_and_what_is_stale() -> None:
+def test_digest_comparison_repairs_missed_and_stale_entries() -> None:
     alice, bob, mia = three()
     best, gone = record("best.pth"), record("gone.pth")
-    bob.hold(best, 1.0)  # nobody passes it on
-    alice.booked = [entry_of(gone)]  # said on a link that is no more
+    bob.hold(best, 1.0)  # the report is never relayed
+    alice.booked = [entry_of(gone)]  # reported on a link that has since closed
     at = bob.machine.next_wakeup()
-    while True:  # until the round in which digests go
+    while True:  # until the round that sends digests
         said = [word for word in words(bob.machine.wake(at)) if word.to == ALICE]
         if said:
             break
@@ -172,17 +172,17 @@ def test_a_comparison_tells_what_was_missed_and_what_is_stale() -> None:
     assert alice.hear(again, MIA, at + 40) == ([], None)
 
 
-def test_a_list_that_nobody_asked_for_changes_nothing() -> None:
+def test_unsolicited_list_is_ignored() -> None:
     alice, bob, _ = three()
     body = encode(HoldingsList(True, True, entry_of(record("best.pth"))))
     signed = bob.machine._signed(BOB, ALICE, 7, 7, 1, body)
     assert alice.hear(Relayed(BOB, ALICE, 7, 1, body, NOTARIES["bob"].sign(signed)), MIA) == ([], None)
 
 
-def test_whoever_holds_nothing_says_nothing_and_is_asked_by_whoever_still_counts_it() -> None:
+def test_empty_holder_is_silent_but_queried_if_still_counted() -> None:
     alice, bob, mia = three()
     gone = record("gone.pth")
-    alice.counted, alice.booked = [BOB], [entry_of(gone)]  # of its earlier life
+    alice.counted, alice.booked = [BOB], [entry_of(gone)]  # from bob's previous boot
     assert [words(bob.machine.wake(bob.machine.next_wakeup())) for _ in range(20)] == [[]] * 20
     at = alice.machine.next_wakeup()
     [wanted] = words(alice.machine.wake(at))
@@ -191,7 +191,7 @@ def test_whoever_holds_nothing_says_nothing_and_is_asked_by_whoever_still_counts
     assert alice.hear(listed, MIA, at) == ([], Holding(b"", entry_of(gone)))
 
 
-def test_a_holder_that_is_counted_is_asked_again_only_after_a_long_silence() -> None:
+def test_counted_holder_is_queried_only_after_long_silence() -> None:
     alice, bob, _ = three()
     [word] = bob.hold(record("best.pth"), 1.0)
     alice.hear(word, MIA, 1.0)
@@ -200,29 +200,29 @@ def test_a_holder_that_is_counted_is_asked_again_only_after_a_long_silence() -> 
     while (at := alice.machine.next_wakeup()) < 300:
         asked += [at] * len(words(alice.machine.wake(at)))
     assert asked[0] >= 90 and 30 <= min(b - a for a, b in pairwise(asked)) < 60
-    # What it says itself is as good as an answer.
+    # An unsolicited report counts as a reply.
     word = bob.hold(record("next.pth"), 300.0)[0]
     alice.hear(word, MIA, 300.0)
     assert words(alice.machine.wake(alice.machine.next_wakeup())) == []
 
 
-def test_a_copy_of_a_link_that_is_no_more_is_not_counted_for_ever_by_whoever_hears_news_only() -> None:
+def test_stale_entry_from_closed_link_is_eventually_removed() -> None:
     alice, bob, mia = three()
     gone, best = record("gone.pth"), record("best.pth")
-    alice.counted, alice.booked = [BOB], [entry_of(gone)]  # bob lost it, and that word was lost too
+    alice.counted, alice.booked = [BOB], [entry_of(gone)]  # bob lost the copy, and his report was lost too
     alice.hear(bob.hold(best, 1.0)[0], MIA, 1.0)
     at = 2.0
     said: list[Relayed] = []
     while not said:
         at = bob.machine.next_wakeup()
         said = words(bob.machine.wake(at))
-    [wanted], _ = alice.hear(said[0], MIA, at)  # though the digest is that of what it told
+    [wanted], _ = alice.hear(said[0], MIA, at)  # although the digest matches bob's relayed reports
     [passed], _ = mia.hear(wanted, ALICE, at)
     [listed], _ = bob.hear(passed, MIA, at)
     assert alice.hear(listed, MIA, at) == ([], Holding(entry_of(best), entry_of(gone)))
 
 
-def test_more_silent_holders_than_there_is_room_for_are_asked_a_few_a_round(
+def test_excess_silent_holders_are_queried_a_few_per_round(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(replica_map, "MOST_HOLDERS", 1)

@@ -1,4 +1,4 @@
-"""Do copies get made, is it told when they are missing, and does a drain bring everything to safety?"""
+"""Repair: write-through, re-replication, alarms for missing copies, and draining."""
 
 from dataclasses import replace
 from random import Random
@@ -22,12 +22,12 @@ NONE = RuleSettings(copies=0)
 
 
 def ephemeral(*others: PeerSpec, seed: int = 1, carrier: str = "unlimited") -> World:
-    """An ephemeral node and others, where the rules alone want no copies."""
+    """Return a cluster of one ephemeral node, whose rules ask for no copies, and `others`."""
     vast = PeerSpec("vast-1", ephemeral=True, rules=NONE)
     return world_of(vast, *others, seed=seed, carrier=carrier)
 
 
-def test_what_an_ephemeral_node_publishes_is_written_through_to_two_persistent_ones() -> None:
+def test_ephemeral_node_writes_through_to_two_persistent_nodes() -> None:
     others = [PeerSpec(f"vast-{n}", ephemeral=True, rules=NONE) for n in (2, 3, 4)]
     world = ephemeral(*others, PeerSpec("n1", rules=NONE), PeerSpec("n2", rules=NONE))
     world.publish(0, "games", "games.db", size=300 * KB)
@@ -42,7 +42,7 @@ def test_a_persistent_node_writes_nothing_through() -> None:
     assert holders(world, "games", "n0", "games.db") == {"n0"}
 
 
-def test_of_two_that_share_a_disk_one_is_written_to() -> None:
+def test_write_through_uses_one_node_per_storage_group() -> None:
     shared = [PeerSpec(f"nfs-{n}", storage_group="nfs", rules=NONE) for n in (1, 2)]
     world = ephemeral(*shared, PeerSpec("n1", rules=NONE))
     world.publish(0, "games", "games.db", size=300 * KB)
@@ -51,7 +51,7 @@ def test_of_two_that_share_a_disk_one_is_written_to() -> None:
     assert core(world, 0).repair.below(world.nodes[0].clock()) == []
 
 
-def test_missing_copies_are_told_with_their_age_and_again_when_they_are_there() -> None:
+def test_missing_copies_are_reported_with_their_age() -> None:
     world = world_of(*quiet(3, copies=2))
     world.crash(2)
     world.publish(0, "games", "games.db", size=300 * KB)
@@ -65,7 +65,7 @@ def test_missing_copies_are_told_with_their_age_and_again_when_they_are_there() 
     assert not told(world, 0, CopiesComplete)
 
 
-def test_of_two_nodes_nobody_demands_three_copies() -> None:
+def test_no_alarm_when_cluster_is_too_small_for_the_copy_target() -> None:
     world = world_of(*quiet(2, copies=3))
     world.publish(0, "games", "games.db", size=300 * KB)
     world.run(200.0)
@@ -75,7 +75,7 @@ def test_of_two_nodes_nobody_demands_three_copies() -> None:
     assert (short.copies, short.wanted) == (1, 3)
 
 
-def test_peers_that_started_together_do_not_look_after_copies_in_step() -> None:
+def test_repair_intervals_are_jittered() -> None:
     world = world_of(*quiet(2))
     lengths = []
     for _ in range(4):
@@ -99,7 +99,7 @@ def test_the_alarm_ends_when_the_copies_are_there() -> None:
     assert core(world, 0).repair.below(world.nodes[0].clock()) == []
 
 
-def test_a_drain_brings_the_most_endangered_first_over_a_thin_uplink() -> None:
+def test_drain_sends_most_endangered_first_over_slow_uplink() -> None:
     world = ephemeral(PeerSpec("n1", rules=NONE), carrier="pieces")
     world.limit(0, up=200.0 * KB, down=None)
     for quality in (0.1, 0.9, 0.5, 0.3):
@@ -113,7 +113,7 @@ def test_a_drain_brings_the_most_endangered_first_over_a_thin_uplink() -> None:
     assert list(copies.values()) == sorted(copies.values()), "the most endangered first"
 
 
-def test_a_drain_ends_when_everything_is_where_it_can_be() -> None:
+def test_drain_completes_when_all_attainable_copies_exist() -> None:
     world = world_of(*quiet(3))
     for number in range(20):
         world.publish(0, "npz", f"{number}.npz", size=100 * KB)
@@ -126,7 +126,7 @@ def test_a_drain_ends_when_everything_is_where_it_can_be() -> None:
     assert all(len(holders(world, "npz", "n0", f"{number}.npz")) >= 2 for number in range(20))
 
 
-def test_a_drain_alone_says_at_once_what_nobody_has() -> None:
+def test_drain_without_peers_reports_missing_copies_immediately() -> None:
     world = world_of(*quiet(1, copies=1))
     world.publish(0, "games", "games.db")
     world.run(20.0)
@@ -135,7 +135,7 @@ def test_a_drain_alone_says_at_once_what_nobody_has() -> None:
     assert [short.artifact for short in report.below] == ["games/n0/games.db"]
 
 
-def test_who_drains_takes_nothing_more() -> None:
+def test_draining_node_refuses_new_artifacts() -> None:
     world = ephemeral(PeerSpec("n1", rules=NONE), carrier="pieces")
     world.limit(0, up=10.0 * KB, down=None)
     world.publish(0, "games", "own.db", size=1000 * KB)
@@ -147,7 +147,7 @@ def test_who_drains_takes_nothing_more() -> None:
     assert rows(report)["other.db", "vast-1"] == "refused: status"
 
 
-def test_without_notice_at_most_what_the_last_cycle_published_is_lost() -> None:
+def test_crash_without_notice_loses_at_most_the_last_cycle() -> None:
     world = ephemeral(PeerSpec("n1", rules=NONE), PeerSpec("n2", rules=NONE))
     lost = []
     for number in range(10):
@@ -160,7 +160,7 @@ def test_without_notice_at_most_what_the_last_cycle_published_is_lost() -> None:
     assert lost == []
 
 
-def test_what_a_dead_node_published_is_copied_again_by_one_who_has_it() -> None:
+def test_holder_replicates_artifacts_of_a_dead_origin() -> None:
     world = world_of(*quiet(4, copies=2))
     world.publish(0, "games", "games.db", size=300 * KB)
     world.run(10.0)
@@ -174,7 +174,7 @@ def test_what_a_dead_node_published_is_copied_again_by_one_who_has_it() -> None:
     assert len(alive) == 2
 
 
-def test_those_who_cannot_be_reached_get_their_copies_by_way_of_somebody_who_can() -> None:
+def test_undialable_holders_get_copies_via_a_reachable_peer() -> None:
     specs = [replace(spec, accepts=spec.name == "n0") for spec in quiet(6, copies=2)]
     world = World(specs, seed=1)
     world.start()
@@ -183,25 +183,25 @@ def test_those_who_cannot_be_reached_get_their_copies_by_way_of_somebody_who_can
         world.publish(1, "games", f"{number}.db", size=100 * KB)
     world.run(20.0)
     short = core(world, 1).repair.below(world.nodes[1].clock())
-    # Some were to be held by two to which nobody can link from here: but one is open.
+    # For some artifacts, neither chosen holder can be dialled from n1. Only n0 accepts connections.
     assert [each.copies for each in short].count(0) > 1
     world.run(180.0)
     assert all(len(holders(world, "games", "n1", f"{number}.db")) >= 3 for number in range(8))
     assert not world.problems()
 
 
-def test_nobody_else_is_asked_while_the_chosen_ones_pull() -> None:
+def test_no_extra_holders_are_asked_while_chosen_ones_download() -> None:
     world = world_of(*quiet(6, copies=2), carrier="pieces")
     world.limit(0, up=20.0 * KB, down=None)
     world.publish(0, "games", "games.db", size=2500 * KB)
-    world.run(110.0)  # nobody has it before 125 seconds
+    world.run(110.0)  # the first copy takes 125 seconds
     asked = sum(len(other.rules.asked()) for other in (core(world, index) for index in range(6)))
     assert asked == 0 and holders(world, "games", "n0", "games.db") == {"n0"}
     world.run(100.0)
     assert len(holders(world, "games", "n0", "games.db")) == 3
 
 
-def test_a_rule_that_the_card_does_not_show_is_told_once_as_a_refused_push() -> None:
+def test_refusal_not_visible_in_metadata_is_reported_once() -> None:
     world = ephemeral(PeerSpec("n1", rules=NONE), PeerSpec("n2", rules=NONE))
     refuser = core(world, 1)
     assert refuser.rules.settings is not None
@@ -212,7 +212,7 @@ def test_a_rule_that_the_card_does_not_show_is_told_once_as_a_refused_push() -> 
     assert core(world, 0).rules.refusal_heard(refuser.me, "games", "disk") == []
 
 
-def test_every_copy_is_told_though_another_name_or_version_has_the_same_content() -> None:
+def test_copy_is_confirmed_even_if_content_exists_under_another_name() -> None:
     world = world_of(*(PeerSpec(f"n{index}", rules=RuleSettings(want=tuple(KINDS))) for index in range(3)))
     world.publish(1, "models", "best.pth", size=3000 * KB)
     world.run(3.0)
@@ -223,11 +223,12 @@ def test_every_copy_is_told_though_another_name_or_version_has_the_same_content(
     world.run(3.0)
     copies = sorted((event.artifact, event.sequence, event.holder) for event in told(world, 0, CopyConfirmed))
     assert copies == [("models/n0/mine.pth", version, name) for version in (1, 2) for name in ("n1", "n2")]
-    assert world.counter("chunk_bytes_received") == moved  # all of it was here under the other name
+    # the content was already there under the other name
+    assert world.counter("chunk_bytes_received") == moved
 
 
 class Refusers:
-    """Peers that could hold what we have, and will not; and all that the machine asks about them."""
+    """Stub for everything `Repair` depends on, with peers that could hold the record but refuse."""
 
     def __init__(self, record: Record, count: int) -> None:
         self.record = record
@@ -270,7 +271,7 @@ class Refusers:
         return [Send(each, News((record.packed,)), LINK) for each in chosen]
 
 
-def test_a_drain_asks_each_that_refuses_once_a_round_and_hears_nobody_else() -> None:
+def test_drain_asks_each_refuser_once_per_round_and_ignores_unsolicited_refusals() -> None:
     origin = Origin("n0", Authority(CLUSTER))
     scene = Refusers(origin.record(manifest_of(1), "games.db", "games"), 3)
     machine, now = Repair(ReplicaSettings(), scene, scene, scene, scene, Random(1), 0.0), 0.0
@@ -278,7 +279,7 @@ def test_a_drain_asks_each_that_refuses_once_a_round_and_hears_nobody_else() -> 
     machine.drain(1, 9.0, now)
     for tick in range(100):
         now = tick / 10
-        for refuser in scene.peers:  # each says no ten times a second, whether it was asked or not
+        for refuser in scene.peers:  # each refuses ten times a second, asked or not
             machine.refused(key, refuser, now)
         machine.refused(key, peer(9), now)
         machine.wake(now)
@@ -287,7 +288,7 @@ def test_a_drain_asks_each_that_refuses_once_a_round_and_hears_nobody_else() -> 
 
 
 class OnePlace(Refusers):
-    """One peer takes all; another, that could, takes nothing."""
+    """Stub with two eligible peers: one accepts everything, the other nothing."""
 
     def __init__(self, records: list[Record]) -> None:
         super().__init__(records[0], 2)
@@ -313,7 +314,7 @@ class OnePlace(Refusers):
         return super().offer(record, count, tried, insist, linked)
 
 
-def test_in_a_drain_what_cannot_get_a_second_copy_keeps_nothing_from_its_first() -> None:
+def test_unattainable_second_copies_do_not_block_first_copies_in_drain() -> None:
     origin = Origin("n0", Authority(CLUSTER))
     names = [f"{number}.db" for number in range(700)]
     scene = OnePlace([origin.record(manifest_of(1, name), name, "games") for name in names])

@@ -1,4 +1,4 @@
-"""Do both sides' books agree, and what does a receipt count?"""
+"""The replica map: linked peers agree on each other's holdings, and receipts count the right copies."""
 
 from random import Random
 
@@ -24,7 +24,7 @@ RECORDS = [
 
 
 class Keeper:
-    """One side: its inventory, its books, and what it says."""
+    """One peer's inventory and replica map."""
 
     def __init__(self, name: str, seed: int, held: list[Record]) -> None:
         self.me = PeerId(name.encode() * 16)
@@ -46,7 +46,7 @@ class Keeper:
 
 
 def talk(one: Keeper, other: Keeper, out: Out, now: float) -> list[bytes]:
-    """Deliver what `one` said and all that follows; return what was new to `other`."""
+    """Deliver `out` from `one` and all replies; return the entries that were new to `other`."""
     new: list[bytes] = []
     queue = [(one, other, effect) for effect in out]
     for _ in range(1000):
@@ -68,7 +68,7 @@ HELD = st.lists(st.sampled_from(RECORDS), max_size=5)
 
 
 @given(st.integers(), HELD, HELD)
-def test_after_any_history_both_books_agree_within_one_comparison(
+def test_replica_maps_converge_after_any_history(
     seed: int, mine: list[Record], theirs: list[Record]
 ) -> None:
     rng, now = Random(seed), 0.0
@@ -102,7 +102,7 @@ def test_after_any_history_both_books_agree_within_one_comparison(
         talk(alice, bob, alice.replica_map.link_opened(bob.me, now), now)
         talk(bob, alice, bob.replica_map.link_opened(alice.me, now), now)
     for _ in range(3):
-        now += 320.0  # at first each 30 seconds, at last each five minutes
+        now += 320.0  # the digest interval grows from 30 seconds to five minutes
         for one, other in ((alice, bob), (bob, alice)):
             assert one.replica_map.next_wakeup() <= now
             talk(one, other, one.replica_map.wake(now), now)
@@ -119,8 +119,8 @@ def test_after_any_history_both_books_agree_within_one_comparison(
         assert other.replica_map.receive(digest.message, one.me, ON, now + 320.0) == ([], [])
 
 
-def test_of_two_versions_with_one_sequence_each_has_its_own_receipt() -> None:
-    """Only the last possible sequence, or an origin that lies, gives two contents one number."""
+def test_versions_with_the_same_sequence_have_separate_receipts() -> None:
+    """Two contents share a sequence only at the maximum sequence or when the origin equivocates."""
     theirs, ours = (ORIGIN.record(manifest_of(1, text), "m", sequence=7) for text in ("theirs", "ours"))
     alice, bob = Keeper("a", 1, [theirs]), Keeper("b", 2, [])
     talk(alice, bob, alice.replica_map.link_opened(bob.me, 0.0), 0.0)
@@ -128,18 +128,18 @@ def test_of_two_versions_with_one_sequence_each_has_its_own_receipt() -> None:
     assert bob.replica_map.confirmed(ours) == []
 
 
-def test_a_copy_is_told_once_however_often_books_are_compared() -> None:
+def test_copy_is_reported_once_across_comparisons() -> None:
     alice, bob = Keeper("a", 1, RECORDS[:3]), Keeper("b", 2, [])
     assert len(talk(alice, bob, alice.replica_map.link_opened(bob.me, 0.0), 0.0)) == 3
     bob.replica_map.link_opened(alice.me, 0.0)
-    # A word was lost with a link; all is listed again, and only what is new counts as new.
+    # An update was lost with the link. The full list is resent, and only the missed entry counts as new.
     alice.replica_map._linked.clear()
     alice.hold(RECORDS[3], 1.0)
     again = talk(alice, bob, alice.replica_map.link_opened(bob.me, 50.0), 50.0)
     assert again == [entry_of(RECORDS[3])]
 
 
-def test_a_list_that_nobody_asked_for_changes_nothing() -> None:
+def test_unsolicited_list_is_ignored() -> None:
     bob = Keeper("b", 2, [])
     bob.replica_map.link_opened(PeerId(b"a" * 16), 0.0)
     entries = b"".join(map(entry_of, RECORDS))
@@ -147,7 +147,7 @@ def test_a_list_that_nobody_asked_for_changes_nothing() -> None:
     assert bob.replica_map.holders(RECORDS[0]) == []
 
 
-def test_lists_are_not_sent_faster_than_they_may_be_asked_for() -> None:
+def test_list_replies_are_rate_limited() -> None:
     alice = Keeper("a", 1, RECORDS)
     bob = PeerId(b"b" * 16)
     alice.replica_map.link_opened(bob, 0.0)
@@ -156,7 +156,7 @@ def test_lists_are_not_sent_faster_than_they_may_be_asked_for() -> None:
     assert len(alice.replica_map.receive(HoldingsWanted(), bob, ON, 6.1)[0]) == 1
 
 
-def test_a_long_list_comes_in_parts_and_an_empty_one_in_one() -> None:
+def test_long_list_is_split_and_empty_list_is_one_message() -> None:
     many = [ORIGIN.record(manifest_of(1), f"{number}") for number in range(2100)]
     bob = PeerId(b"b" * 16)
     for held, parts in ((many, [(True, False), (False, False), (False, True)]), ([], [(True, True)])):
@@ -180,7 +180,7 @@ def test_a_version_held_twice_is_announced_once_and_dropped_with_the_last() -> N
     assert alice.replica_map.wake(100.0) == [Send(bob, HoldingsDigest(0, bytes(16)), LINK)]
 
 
-def test_the_origin_hears_of_a_copy_at_once_and_the_others_with_what_else_has_changed() -> None:
+def test_origin_is_notified_immediately_and_others_in_batches() -> None:
     alice, bob, carol = Keeper("a", 1, RECORDS[:1]), PeerId(b"b" * 16), PeerId(b"c" * 16)
     for neighbour in (bob, carol):
         alice.replica_map.link_opened(neighbour, 0.0)
@@ -196,8 +196,8 @@ def test_the_origin_hears_of_a_copy_at_once_and_the_others_with_what_else_has_ch
     assert [send.to for send in alice.replica_map.wake(4.0) if isinstance(send, Send)] == [carol]
 
 
-def test_what_is_compared_or_listed_was_told_before() -> None:
-    """Else books differ by what everybody is about to hear, and whole lists travel for it."""
+def test_pending_updates_are_flushed_before_digests_and_lists() -> None:
+    """Otherwise the digests would differ by the pending updates and trigger a full list transfer."""
     bob, carol = PeerId(b"b" * 16), PeerId(b"c" * 16)
 
     def said(out: Out) -> list[tuple[PeerId, type]]:
@@ -221,7 +221,7 @@ def test_what_is_compared_or_listed_was_told_before() -> None:
     ]
 
 
-def test_books_are_compared_ever_more_rarely_until_something_changes() -> None:
+def test_digest_interval_backs_off_until_a_change() -> None:
     alice, bob = Keeper("a", 1, []), PeerId(b"b" * 16)
     alice.replica_map.link_opened(bob, 0.0)
     gaps = []
@@ -237,7 +237,7 @@ def test_books_are_compared_ever_more_rarely_until_something_changes() -> None:
     assert alice.replica_map.next_wakeup() <= now + 40.0 + 75.0
 
 
-def test_a_word_that_was_lost_shows_in_the_next() -> None:
+def test_lost_update_is_detected_by_the_next() -> None:
     alice, bob = Keeper("a", 1, []), Keeper("b", 2, [])
     alice.replica_map.link_opened(bob.me, 0.0)
     alice.hold(RECORDS[0], 1.0)
@@ -246,7 +246,7 @@ def test_a_word_that_was_lost_shows_in_the_next() -> None:
     assert len(talk(alice, bob, alice.replica_map.wake(4.0), 4.0)) == 2
 
 
-def test_a_full_book_agrees_and_its_list_does_not_travel_again(monkeypatch: MonkeyPatch) -> None:
+def test_full_table_still_matches_the_digest(monkeypatch: MonkeyPatch) -> None:
     monkeypatch.setattr("ringgossip.protocol.replicas.replica_map._MOST_IN_BOOK", 3)
     one, other = Keeper("a", 1, RECORDS[:6]), Keeper("b", 2, [])
     talk(one, other, one.replica_map.link_opened(other.me, 0.0), 0.0)
@@ -254,7 +254,7 @@ def test_a_full_book_agrees_and_its_list_does_not_travel_again(monkeypatch: Monk
     digest = HoldingsDigest(6, one.replica_map._own_xor.to_bytes(16))
     assert other.replica_map.receive(digest, one.me, ON, 60.0) == ([], [])
     one.replica_map.link_opened(other.me, 60.0)
-    for record in RECORDS[:4]:  # some of them had room, some had not
+    for record in RECORDS[:4]:  # some fit in the table and some did not
         one.drop(record, 61.0)
     one.hold(RECORDS[6], 61.0)
     talk(one, other, one.replica_map.wake(62.0), 62.0)

@@ -1,4 +1,4 @@
-"""Does a member that asks hear from all others what they hold and lack, and what moves?"""
+"""Status reports: a member can query all others for their holdings, missing artifacts and transfers."""
 
 from cores import core, world_of
 
@@ -14,7 +14,7 @@ EVERYTHING = RuleSettings(want=tuple(KINDS))
 
 
 def look(world: World, asker: int = 0) -> dict[str, Report]:
-    """Let a peer ask everybody, and return what it knows then."""
+    """Request reports from all members and return those that the requester has afterwards."""
     node = world.nodes[asker]
     node.give(3, 0, core(world, asker).look)
     world.run(0.5)
@@ -22,7 +22,7 @@ def look(world: World, asker: int = 0) -> dict[str, Report]:
     return {core(world, asker).membership.name_of(peer): report for peer, report in known.items()}
 
 
-def test_everybody_says_what_it_holds_and_what_is_on_its_way() -> None:
+def test_reports_list_holdings_and_transfers() -> None:
     world = world_of(*[PeerSpec(f"p{n}", rules=EVERYTHING, up=1e6, down=1e6) for n in range(3)])
     world.publish(1, "models", "a.pth", size=8_000_000)
     world.run(3.0)
@@ -39,14 +39,14 @@ def test_everybody_says_what_it_holds_and_what_is_on_its_way() -> None:
     assert found["p1"].held == look(world)["p2"].held
 
 
-def test_nobody_talks_of_it_unless_somebody_looks() -> None:
+def test_reports_are_sent_only_on_request() -> None:
     world = world_of(*[PeerSpec(f"p{n}") for n in range(3)])
     assert not any(core(world, n).reports.is_asked(world.now) for n in range(3))
     look(world, 1)
     assert [core(world, n).reports.is_asked(world.now) for n in range(3)] == [True, False, True]
 
 
-def test_an_answer_is_waited_for_but_not_from_who_stands_still() -> None:
+def test_replies_are_awaited_except_from_silent_members() -> None:
     world = world_of(*[PeerSpec(f"p{n}") for n in range(3)])
     reports, node = core(world, 0).reports, world.nodes[0]
 
@@ -62,7 +62,7 @@ def test_an_answer_is_waited_for_but_not_from_who_stands_still() -> None:
     assert ask() and not reports.awaited(), "the other has answered, and this one is known to be silent"
 
 
-def test_who_went_is_not_waited_for() -> None:
+def test_crashed_member_is_not_awaited() -> None:
     world = world_of(*[PeerSpec(f"p{n}") for n in range(3)])
     assert core(world, 0).reports.look(world.now), "and nobody sends it"
     world.crash(2)
@@ -71,7 +71,7 @@ def test_who_went_is_not_waited_for() -> None:
     assert not core(world, 0).reports.awaited()
 
 
-def test_a_question_that_was_lost_is_asked_again() -> None:
+def test_lost_request_is_repeated() -> None:
     world = world_of(*[PeerSpec(f"p{n}") for n in range(2)])
     reports = core(world, 0).reports
     assert reports.look(world.now), "and nobody sends it"
@@ -80,7 +80,7 @@ def test_a_question_that_was_lost_is_asked_again() -> None:
     assert not reports.awaited() and len(reports.known(world.now)) == 2
 
 
-def test_who_is_linked_with_both_passes_on_what_two_behind_nat_say() -> None:
+def test_reports_between_nat_peers_are_relayed() -> None:
     closed = [PeerSpec(name, accepts=False, rules=EVERYTHING) for name in ("left", "right")]
     world = World([PeerSpec("open"), PeerSpec("also", rules=EVERYTHING), *closed], seed=1, wire="real")
     world.start()
@@ -94,11 +94,11 @@ def test_who_is_linked_with_both_passes_on_what_two_behind_nat_say() -> None:
         assert set(found) == {"open", "also", "left", "right"}
         assert all(report.held == (("models", 1, 100_000),) for report in found.values())
         assert not any(report.of for report in found.values())
-    # From now on one is asked who is known to help; and nobody is waited for in vain.
+    # The working relay is remembered for later requests, and no reply is still awaited.
     assert set(left.reports._helper) == {right.me} and not left.reports.awaited()
 
 
-def test_what_is_to_be_done_somewhere_is_known_everywhere_in_a_bounded_text() -> None:
+def test_problem_text_is_reported_and_truncated() -> None:
     world = world_of(*[PeerSpec(f"p{n}") for n in range(3)])
     core(world, 1).reports.say_trouble("the disk: full")
     core(world, 2).reports.say_trouble("\u00fc" * 1000)
@@ -109,7 +109,7 @@ def test_what_is_to_be_done_somewhere_is_known_everywhere_in_a_bounded_text() ->
     assert look(world)["p1"].trouble == ""
 
 
-def test_who_says_nothing_any_more_is_forgotten() -> None:
+def test_stale_report_is_dropped() -> None:
     world = world_of(*[PeerSpec(f"p{n}") for n in range(3)])
     assert set(look(world)) == {"p0", "p1", "p2"}
     world.crash(2)

@@ -1,4 +1,4 @@
-"""Who is asked for which chunk: is the seed spared, and what is late?"""
+"""Request scheduling: sparing the seed when other downloaders have a chunk, and finding late chunks."""
 
 import pytest
 from artifacts import Origin, manifest_of, peer
@@ -37,12 +37,12 @@ def test_a_seed_is_asked_only_for_what_no_puller_has(swarm) -> None:
     assert left(swarm) == full_set(COUNT) ^ BOBS ^ CAROLS
 
 
-def test_a_seed_that_brings_clearly_more_than_a_puller_is_asked_for_everything(swarm) -> None:
+def test_much_faster_seed_is_asked_for_everything(swarm) -> None:
     swarm[1][SEED].rate = 1.6e6
     assert left(swarm) == full_set(COUNT)
 
 
-def test_a_seed_whose_speed_nobody_knows_is_tried(swarm) -> None:
+def test_seed_with_unknown_rate_is_probed(swarm) -> None:
     pull, sources = swarm
     pull.set_holder(BOB, full_set(COUNT))
     sources[BOB].rate, sources[SEED].rate, sources[SEED].outstanding = 1e4, 0.0, 0
@@ -51,14 +51,14 @@ def test_a_seed_whose_speed_nobody_knows_is_tried(swarm) -> None:
     assert left(swarm) == 0
 
 
-def test_pullers_that_bring_nothing_now_take_no_work_from_the_seed(swarm) -> None:
+def test_idle_or_busy_downloaders_do_not_replace_the_seed(swarm) -> None:
     swarm[1][CAROL].outstanding = 0
     assert left(swarm) == full_set(COUNT) ^ BOBS
     swarm[1][BOB].busy_until = 5.0
     assert left(swarm) == full_set(COUNT)
 
 
-def test_pullers_that_fell_silent_a_second_ago_take_no_work_from_the_seed(swarm) -> None:
+def test_recently_silent_downloaders_do_not_replace_the_seed(swarm) -> None:
     swarm[1][BOB].last_progress = 1.5
     assert left(swarm, now=2.0) == full_set(COUNT) ^ BOBS
     assert left(swarm, now=3.0) == full_set(COUNT)
@@ -70,7 +70,7 @@ PAUSE, PATIENCE, ASKED_OF = 1.0, 5.0, 3
 
 
 def a_pull(*asked: tuple[float, dict[int, float]]) -> tuple[Pull, list[Source]]:
-    """Return a pull of which chunks were asked of one source each: when, and since when each has begun."""
+    """Return a pull and a source per (request time, {chunk: time its body began, or NEVER})."""
     pull = Pull(Origin().record(manifest_of(8)), 1, started_at=0.0, phase=Phase.PREPARING)
     pull.begin(0, 0, 0.0)
     sources = []
@@ -87,7 +87,7 @@ def late(pull: Pull, sources: list[Source], now: float) -> LateChunks:
     return look_for_late(pull, sources, now, PAUSE, PATIENCE, ASKED_OF)
 
 
-def test_what_waits_in_a_queue_is_late_sooner_than_what_has_begun() -> None:
+def test_queued_chunk_is_late_sooner_than_started_chunk() -> None:
     pull, sources = a_pull((0.0, {0: NEVER, 1: 0.5}), (0.8, {2: NEVER}))
     found = late(pull, sources, 0.9)
     assert (list(found.overdue), found.slow, found.due) == ([], {}, 1.0)
@@ -97,14 +97,14 @@ def test_what_waits_in_a_queue_is_late_sooner_than_what_has_begun() -> None:
     assert (list(found.overdue), found.slow) == ([0, 2], {1: 0.5})
 
 
-def test_what_somebody_has_begun_or_enough_were_asked_for_is_not_overdue() -> None:
+def test_started_or_fully_hedged_chunk_is_not_overdue() -> None:
     pull, sources = a_pull((0.0, {0: NEVER, 1: NEVER}), (0.0, {0: 0.1}), (0.0, {1: NEVER}), (0.0, {1: NEVER}))
     found = late(pull, sources, 9.0)
-    assert list(found.overdue) == []  # 0 comes, and 1 was asked of three
-    assert found.slow == {}  # of two: one of them is enough
+    assert list(found.overdue) == []  # chunk 0 has started, and chunk 1 was requested from three sources
+    assert found.slow == {}  # chunk 0 is already hedged to two sources
 
 
-def test_an_idle_source_is_shown_only_what_it_has_and_nobody_took_at_this_look() -> None:
+def test_idle_source_gets_only_late_chunks_it_holds_and_not_yet_taken() -> None:
     pull, sources = a_pull((0.0, {0: NEVER, 1: NEVER, 2: NEVER}))
     found = late(pull, sources, 2.0)
     assert found.of(0b101, found.overdue) == [0, 2]

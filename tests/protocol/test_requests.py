@@ -1,4 +1,4 @@
-"""Does a `sync` bring every artifact to every target, and say what became of each? On whole peers."""
+"""`sync` on full peers: every artifact reaches every target, and the report gives each outcome."""
 
 import pytest
 from cores import KB, core, quiet, rows, sync, told, world_of
@@ -17,7 +17,7 @@ def artifact_flags(world, index):
     return {flag: number for flag, number in world.nodes[index].disk.flags.items() if flag[0].kind}
 
 
-def test_a_named_target_gets_what_it_lacks_and_the_row_says_moved() -> None:
+def test_named_target_gets_missing_artifact_with_outcome_moved() -> None:
     world = world_of(*quiet(3))
     world.publish(0, "games", "games.db", size=300 * KB)
     world.run(5.0)
@@ -30,7 +30,7 @@ def test_a_named_target_gets_what_it_lacks_and_the_row_says_moved() -> None:
     assert told(world, 2, DataSyncCompleted)[-1].bytes_transferred == 300 * KB
 
 
-def test_nothing_missing_is_success_and_says_so() -> None:
+def test_nothing_missing_is_success_with_outcome_already_present() -> None:
     world = world_of(*quiet(2))
     world.publish(0, "games", "games.db")
     world.run(3.0)
@@ -40,7 +40,7 @@ def test_nothing_missing_is_success_and_says_so() -> None:
     assert report.success and not report.moved
 
 
-def test_what_was_asked_for_is_pulled_after_a_restart_too() -> None:
+def test_requested_download_resumes_after_restart() -> None:
     world = world_of(*quiet(3), carrier="pieces")
     world.limit(0, up=100.0 * KB, down=None)
     world.publish(0, "games", "games.db", size=2000 * KB)
@@ -54,7 +54,7 @@ def test_what_was_asked_for_is_pulled_after_a_restart_too() -> None:
     assert world.nodes[1].disk.holds(ArtifactKey("games", "n0", "games.db"), 1)
 
 
-def test_a_rule_that_refuses_is_named_and_fails_the_request_only_if_the_target_was_named() -> None:
+def test_refusal_fails_the_sync_only_for_a_named_target() -> None:
     world = world_of(*quiet(2), PeerSpec("boss", role="coordinator", rules=RuleSettings(copies=0)))
     world.publish(0, "games", "games.db", size=300 * KB)
     world.run(3.0)
@@ -67,7 +67,7 @@ def test_a_rule_that_refuses_is_named_and_fails_the_request_only_if_the_target_w
     assert report.success
 
 
-def test_without_a_reachable_holder_the_row_says_so_at_once() -> None:
+def test_no_reachable_holder_is_reported_immediately() -> None:
     world = world_of(*quiet(3))
     world.publish(0, "games", "games.db")
     world.run(3.0)
@@ -88,7 +88,7 @@ def test_without_a_reachable_holder_the_row_says_so_at_once() -> None:
 
 
 @pytest.mark.parametrize("asked", [0, 1])
-def test_a_transfer_counts_while_it_lasts_at_the_target_and_at_who_sends(asked: int) -> None:
+def test_progress_is_reported_on_target_and_sender(asked: int) -> None:
     world = world_of(*quiet(2), carrier="pieces")
     world.limit(0, up=100.0 * KB, down=None)
     world.publish(0, "games", "games.db", size=3000 * KB)
@@ -103,7 +103,7 @@ def test_a_transfer_counts_while_it_lasts_at_the_target_and_at_who_sends(asked: 
     assert 300 * KB < done[0] < done[1] < done[2] < 2200 * KB
 
 
-def test_what_does_not_arrive_in_time_is_told_as_timed_out() -> None:
+def test_slow_transfer_is_reported_as_timed_out() -> None:
     world = world_of(*quiet(2), carrier="pieces")
     world.limit(0, up=50.0 * KB, down=None)
     world.publish(0, "games", "games.db", size=3000 * KB)
@@ -122,7 +122,7 @@ def test_filters_choose_by_board_and_players() -> None:
     assert rows(report) == {("four", "n1"): "moved"}
 
 
-def test_a_target_nobody_knows_is_an_error() -> None:
+def test_unknown_target_is_an_error() -> None:
     world = world_of(*quiet(2))
     world.publish(0, "games", "games.db")
     world.run(3.0)
@@ -167,7 +167,7 @@ def test_orphan_games_detected_pulls_from_that_node() -> None:
         ("", {"hex.db", "square.db"}),
     ],
 )
-def test_orphans_of_one_config_key_are_pulled_and_no_others(config_key: str, pulled: set[str]) -> None:
+def test_orphan_recovery_filters_by_config_key(config_key: str, pulled: set[str]) -> None:
     world = world_of(*quiet(2))
     for name, board in (("hex.db", "hex8"), ("square.db", "square8")):
         world.publish(0, "games", name, size=300 * KB, metadata={"board_type": board, "num_players": 2})
@@ -180,7 +180,7 @@ def test_orphans_of_one_config_key_are_pulled_and_no_others(config_key: str, pul
     assert (registered.config_key, registered.file_count) == (config_key, len(pulled))
 
 
-def test_training_started_elsewhere_is_forwarded_and_changes_the_weight_of_that_node_until_it_ends() -> None:
+def test_training_signal_is_forwarded_and_raises_weight_until_completed() -> None:
     world = world_of(*quiet(3))
     trainer = core(world, 2).me
     before = core(world, 1).rules.weights.partner(trainer)
@@ -194,7 +194,7 @@ def test_training_started_elsewhere_is_forwarded_and_changes_the_weight_of_that_
 
 
 @pytest.mark.parametrize("told_of", [True, False])
-def test_a_node_that_recovered_pulls_at_once_what_its_disk_had_refused(told_of: bool) -> None:
+def test_node_recovered_signal_retries_downloads_that_failed_on_disk(told_of: bool) -> None:
     world = world_of(PeerSpec("n0"), PeerSpec("n1", role="training"))
     world.nodes[1].disk.trouble = "no space left on the disk"
     for number in range(5):
@@ -209,7 +209,7 @@ def test_a_node_that_recovered_pulls_at_once_what_its_disk_had_refused(told_of: 
     assert len(world.nodes[1].disk.holdings) == 5
 
 
-def test_a_bandwidth_limit_holds_for_what_the_target_pulls_and_for_nothing_else() -> None:
+def test_bandwidth_limit_applies_only_to_its_request() -> None:
     world = world_of(*quiet(2))
     world.publish(0, "games", "games.db", size=1000 * KB)
     world.publish(0, "games", "free.db", size=1000 * KB, metadata={"board_type": "hex8"})
@@ -221,7 +221,7 @@ def test_a_bandwidth_limit_holds_for_what_the_target_pulls_and_for_nothing_else(
     assert 8.0 < report.duration < 11.0
 
 
-def test_an_offer_that_would_slow_a_pull_to_nothing_does_not_and_the_next_question_lifts_its_limit() -> None:
+def test_tiny_offered_limit_is_clamped_and_lifted_by_next_request() -> None:
     world = world_of(*quiet(2), carrier="pieces")
     world.publish(0, "games", "games.db", size=1000 * KB)
     world.run(3.0)
@@ -235,7 +235,7 @@ def test_an_offer_that_would_slow_a_pull_to_nothing_does_not_and_the_next_questi
     sync(world, 1, within=3.0, data_type="games", targets=("n1",), priority="critical")
 
 
-def test_who_invents_offers_keeps_out_nobodys_true_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bogus_offers_do_not_crowd_out_new_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ringgossip.protocol.requests.offers._MAX_EARLY", 3)
     world = world_of(*quiet(2))
     link = next(iter(core(world, 1).dialing._links))
@@ -248,7 +248,7 @@ def test_who_invents_offers_keeps_out_nobodys_true_ones(monkeypatch: pytest.Monk
     assert len(core(world, 1).offers._early) == 3
 
 
-def test_what_an_absent_target_should_have_is_offered_when_it_is_back_even_if_we_restarted() -> None:
+def test_offer_to_absent_target_survives_our_restart() -> None:
     world = world_of(*quiet(3))
     world.publish(0, "games", "games.db", size=300 * KB)
     world.run(3.0)
@@ -268,7 +268,7 @@ def test_what_an_absent_target_should_have_is_offered_when_it_is_back_even_if_we
     assert core(world, 1).rules.asked()[key] == (1, "high")
 
 
-def test_an_offer_on_an_open_link_outlives_both_its_ends() -> None:
+def test_unanswered_offer_survives_restart_of_both_ends() -> None:
     world = world_of(*quiet(2))
     world.publish(0, "games", "games.db", size=300 * KB)
     world.run(3.0)
@@ -288,7 +288,7 @@ def test_an_offer_on_an_open_link_outlives_both_its_ends() -> None:
 
 
 @pytest.mark.parametrize("origin", ["n0", None])
-def test_what_was_asked_for_before_anybody_published_it_comes_after_a_restart_too(origin: str | None) -> None:
+def test_expectation_of_unpublished_artifact_survives_restart(origin: str | None) -> None:
     world = world_of(*quiet(2))
     world.nodes[1].give(3, 0, core(world, 1).expect, "games", "games.db", origin, None)
     world.nodes[1].give(3, 0, core(world, 1).expect, "games", "next.db", origin, 1)
@@ -306,7 +306,7 @@ def test_what_was_asked_for_before_anybody_published_it_comes_after_a_restart_to
     assert not core(world, 1).flags.table("expected")
 
 
-def test_a_full_table_of_questions_forgets_the_oldest_and_not_the_new_one(
+def test_full_request_table_evicts_the_oldest(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("ringgossip.protocol.policy.persisted_flags._MAX_ENTRIES", 2)
@@ -320,7 +320,7 @@ def test_a_full_table_of_questions_forgets_the_oldest_and_not_the_new_one(
     assert [key.name for key, _, _ in core(world, 1).flags.asked()] == ["b", "c"]
 
 
-def test_how_urgent_a_question_was_is_known_after_a_restart() -> None:
+def test_request_priority_survives_restart() -> None:
     world = world_of(*quiet(2))
     world.publish(0, "games", "games.db", size=300 * KB)
     world.run(3.0)
@@ -338,7 +338,7 @@ def test_how_urgent_a_question_was_is_known_after_a_restart() -> None:
     assert core(world, 1).rules.asked()[key] == (1, "critical")
 
 
-def test_the_back_off_of_what_our_disk_refuses_goes_on_after_a_restart() -> None:
+def test_disk_error_backoff_survives_restart() -> None:
     world = world_of(*quiet(2))
     world.publish(0, "games", "games.db", size=300 * KB)
     world.run(3.0)

@@ -1,4 +1,4 @@
-"""Does `keep` let go only what enough others pledged to keep, and never what a user made?"""
+"""`keep` evicts a copy only when enough peers have pledged to keep theirs, and never a user's file."""
 
 from dataclasses import replace
 
@@ -19,7 +19,7 @@ from ringgossip.wire.messages import Pledged, PledgeWanted
 
 
 def keepers(*rules: Keep | None, copies: int = 1, groups: dict[int, str] | None = None) -> World:
-    """Peers that take everything; the first publishes, each keeps as its rule says."""
+    """Return peers that want every kind, each with its own `keep` rule. The first peer publishes."""
     specs = [
         PeerSpec(
             f"n{index}",
@@ -41,7 +41,7 @@ def held(world: World, index: int) -> list[str]:
     return sorted(key.name for key, _ in world.nodes[index].disk.holdings)
 
 
-def test_only_the_newest_stay_and_the_rest_is_told_with_who_has_it() -> None:
+def test_older_copies_are_evicted_and_reported_with_remaining_holders() -> None:
     world = keepers(None, Keep(kind="models", newest=2), None)
     fill(world)
     world.run(200.0)
@@ -52,7 +52,7 @@ def test_only_the_newest_stay_and_the_rest_is_told_with_who_has_it() -> None:
     assert held(world, 2) == held(world, 0) == [f"{number}.pth" for number in range(5)]
 
 
-def test_keep_that_is_changed_is_looked_at_within_seconds() -> None:
+def test_changed_keep_rule_applies_within_seconds() -> None:
     world = keepers(None, None, None)
     fill(world)
     world.run(20.0)
@@ -63,7 +63,7 @@ def test_keep_that_is_changed_is_looked_at_within_seconds() -> None:
     assert len(held(world, 1)) == 2
 
 
-def test_what_was_evicted_is_not_pulled_again_even_after_a_restart_unless_somebody_asks() -> None:
+def test_evicted_artifact_is_not_downloaded_again_unless_requested() -> None:
     world = keepers(None, Keep(kind="models", newest=1), None)
     fill(world, 2)
     world.run(200.0)
@@ -89,7 +89,7 @@ def test_a_new_version_of_what_was_evicted_is_wanted_again() -> None:
     assert "0.pth" in held(world, 1)
 
 
-def test_two_that_would_evict_the_same_never_both_do() -> None:
+def test_concurrent_evictions_do_not_drop_below_the_copy_target() -> None:
     world = keepers(None, Keep(kind="models", newest=1), Keep(kind="models", newest=1), copies=2)
     fill(world, 3)
     world.run(1000.0)
@@ -105,7 +105,7 @@ def test_copies_that_share_a_disk_count_once() -> None:
     assert len(held(world, 1)) == 3
 
 
-def test_age_and_size_are_limits_too() -> None:
+def test_age_and_size_limits_evict() -> None:
     world = keepers(None, Keep(kind="models", seconds=100.0), Keep(kind="models", bytes=250 * KB))
     fill(world, 4)
     world.run(90.0)
@@ -114,7 +114,7 @@ def test_age_and_size_are_limits_too() -> None:
     assert held(world, 1) == ["0.pth", "1.pth"], "beside their author's own they are the only copies"
 
 
-def test_what_a_user_made_here_never_goes() -> None:
+def test_user_files_are_never_evicted() -> None:
     world = keepers(Keep(kind="models", newest=1), None, None)
     fill(world, 3)
     world.run(300.0)
@@ -134,7 +134,7 @@ def test_a_copy_that_was_deleted_unnoticed_is_not_pledged() -> None:
     assert [record.name for record in core(world, 2).versions.all_visible()] == ["1.pth"]
 
 
-def test_whoever_pledged_keeps_and_whoever_is_evicting_refuses() -> None:
+def test_pledging_and_evicting_are_mutually_exclusive() -> None:
     world = keepers(None, Keep(kind="models", newest=1), None)
     fill(world, 2)
     peer, now = core(world, 1), world.nodes[1].clock()
@@ -166,7 +166,7 @@ def test_when_copies_fall_short_an_evicted_one_comes_back() -> None:
 
 
 def lose_games(world: World, versions: int) -> None:
-    """One origin publishes a database again and again, each time with fewer games."""
+    """Publish a database `versions` times, each time with fewer games."""
     for number in range(versions):
         games = {"games_completed": 1000 - number}
         world.publish(0, "games", "games.db", size=100 * KB, metadata=games)
@@ -177,7 +177,7 @@ def versions(world: World, index: int) -> list[int]:
     return sorted(sequence for _, sequence in world.nodes[index].disk.holdings)
 
 
-def test_versions_that_are_kept_beside_a_newer_one_count() -> None:
+def test_kept_older_versions_count_against_the_limit() -> None:
     world = keepers(None, Keep(kind="games", bytes=250 * KB), None)
     lose_games(world, 6)
     assert versions(world, 1) == versions(world, 2) == [1, 2, 3, 4, 5, 6]
@@ -188,7 +188,7 @@ def test_versions_that_are_kept_beside_a_newer_one_count() -> None:
 
 
 def test_the_last_copies_of_kept_versions_stay() -> None:
-    """All would let them go; a later version, which has fewer games, stands for none of them."""
+    """Every holder wants to evict them, but a later version with fewer games does not replace them."""
     rule = Keep(kind="games", newest=1)
     world = keepers(None, rule, rule, rule)
     lose_games(world, 5)
@@ -198,7 +198,7 @@ def test_the_last_copies_of_kept_versions_stay() -> None:
         assert len(places) == 1, sequence
 
 
-def test_a_later_version_is_no_pledge_for_one_that_it_does_not_follow() -> None:
+def test_later_version_does_not_satisfy_an_exact_pledge() -> None:
     world = keepers(None, None, None)
     lose_games(world, 2)
     peer, now = core(world, 1), world.nodes[1].clock()
@@ -213,7 +213,7 @@ def test_a_later_version_is_no_pledge_for_one_that_it_does_not_follow() -> None:
     assert not pledges(exact=True) and pledges(exact=False)
 
 
-def test_a_pledge_of_somebody_who_was_not_asked_counts_for_nothing() -> None:
+def test_unsolicited_pledge_is_ignored() -> None:
     world = keepers(None, Keep(kind="models", newest=2), None, None)
     fill(world)
     machine, node = core(world, 1).retention, world.nodes[1]
@@ -228,7 +228,7 @@ def test_a_pledge_of_somebody_who_was_not_asked_counts_for_nothing() -> None:
     assert machine.receive(pledge, core(world, 2).me, node.clock() + 4.1) != []
 
 
-def test_more_evictions_are_remembered_than_one_origin_may_have_artifacts(monkeypatch: MonkeyPatch) -> None:
+def test_eviction_flags_have_their_own_larger_limit(monkeypatch: MonkeyPatch) -> None:
     monkeypatch.setattr("ringgossip.protocol.policy.persisted_flags._MAX_ENTRIES", 2)
     monkeypatch.setattr("ringgossip.protocol.policy.persisted_flags._MAX_EVICTED", 3)
     flags, origin = PersistedFlags(), Origin()

@@ -1,4 +1,4 @@
-"""Is what only newer versions can do asked of all once all can, and never of somebody who comes back?"""
+"""Rollout of name hiding: enabled once all known members support it, including absent ones."""
 
 from ringgossip.protocol.core import Remember
 from ringgossip.simulation.net.links import DIALECTS
@@ -7,7 +7,7 @@ from ringgossip.simulation.world import World
 
 
 def strict(world: World) -> list[bool | None]:
-    """Return who hides its names from whoever does not know the cluster; None: it does not run."""
+    """Return whether each node hides its names from unauthenticated peers; None if it is not running."""
     for node in world.nodes:
         node.follow_calendar()
     world.run(0.1)
@@ -22,7 +22,7 @@ def world_with(version: str) -> World:
     return world
 
 
-def test_all_that_can_are_asked_soon_and_also_after_a_restart_where_they_are_gone() -> None:
+def test_hiding_starts_when_all_support_it_and_survives_restart() -> None:
     world = world_with("current")
     assert strict(world) == [True] * 3
     for index in range(3):
@@ -31,32 +31,32 @@ def test_all_that_can_are_asked_soon_and_also_after_a_restart_where_they_are_gon
     assert strict(world) == [True, None, None]
 
 
-def test_who_is_alone_asks_nobody() -> None:
+def test_lone_node_does_not_hide_names() -> None:
     world = World([PeerSpec("peer-0")], seed=1)
     world.start()
     assert strict(world) == [False]
 
 
-def test_a_member_of_an_older_version_is_let_in_however_long_it_is_away() -> None:
+def test_absent_older_member_keeps_hiding_off() -> None:
     world = world_with("older")
     assert strict(world) == [False] * 3
     world.crash(2)
     for index in range(2):
         world.crash(index)
-    # Who starts again knows nobody but from its disk.
+    # A restarted node knows other members only from its disk.
     for index in range(2):
         world.restart(index)
     world.run(10)
     assert [core and core.membership.peer_named("peer-2") for core in [world.nodes[0].core]] == [None]
     assert strict(world) == [False, False, None]
-    # Upgraded, it counts like all others.
+    # Once the member is upgraded, hiding starts.
     world.nodes[2].dialect = DIALECTS["current"]
     world.restart(2)
     world.run(60)
     assert strict(world) == [True] * 3
 
 
-def test_a_member_that_goes_back_to_an_older_version_ends_it() -> None:
+def test_downgraded_member_turns_hiding_off() -> None:
     world = world_with("current")
     assert strict(world) == [True] * 3
     world.crash(2)
@@ -66,7 +66,7 @@ def test_a_member_that_goes_back_to_an_older_version_ends_it() -> None:
     assert strict(world) == [False] * 3
 
 
-def test_who_was_seen_is_written_down_once_and_who_is_no_member_any_more_is_forgotten_once() -> None:
+def test_members_are_persisted_once_and_removed_once_when_retired() -> None:
     world = world_with("current")
     assert strict(world) == [True] * 3
     node = world.nodes[0]
@@ -75,7 +75,7 @@ def test_who_was_seen_is_written_down_once_and_who_is_no_member_any_more_is_forg
     world.retire("peer-2", by=0)
     world.run(5)
     peer = node.core.membership.peer_named("peer-2")
-    assert peer is not None  # it is still in the list
+    assert peer is not None  # still in the member list
     [forgotten] = node.core._showing.look(node.clock.wall())
     assert isinstance(forgotten, Remember) and forgotten.sequence == 0
     assert node.core._showing.look(node.clock.wall()) == []

@@ -1,4 +1,4 @@
-"""Do whole peers place what is published as the rules say, and say the same as the rules?"""
+"""Placement rules on full peers: artifacts end up where the rules say, and explanations agree."""
 
 from dataclasses import replace
 from random import Random
@@ -50,7 +50,7 @@ def published(world: World, index: int, kind: str, name: str = "a", size: int = 
 
 
 def chosen(world: World, key: ArtifactKey) -> list[str]:
-    """What the rules of the first peer say, origin included."""
+    """Return the holders that the first peer's rules choose, including the origin."""
     peer = core(world, world.nodes[0].name)
     record = peer.catalog.get(key)
     assert record is not None
@@ -58,7 +58,7 @@ def chosen(world: World, key: ArtifactKey) -> list[str]:
     return sorted({key.origin, *(candidate.name for candidate in holders)})
 
 
-def test_a_coordinator_that_only_wants_a_kind_spreads_it_as_one_that_receives_it() -> None:
+def test_want_and_receive_give_a_coordinator_the_same_plan() -> None:
     world = together(
         PeerSpec("says-want", role="coordinator", rules=RuleSettings(want=("games",))),
         PeerSpec("says-receive", role="coordinator", rules=RuleSettings(receive=("games",))),
@@ -69,7 +69,7 @@ def test_a_coordinator_that_only_wants_a_kind_spreads_it_as_one_that_receives_it
     assert plans == [["hybrid", "skip"], ["hybrid", "skip"], ["skip", "skip"]]
 
 
-def test_models_go_to_whoever_plays_or_trains_and_to_no_coordinator() -> None:
+def test_models_go_to_selfplay_and_training_nodes_not_coordinators() -> None:
     world = together(
         PeerSpec("head", role="coordinator"),
         PeerSpec("train", role="training"),
@@ -82,7 +82,7 @@ def test_models_go_to_whoever_plays_or_trains_and_to_no_coordinator() -> None:
     assert (bool(verdict), getattr(verdict, "code", "")) == (False, "coordinator")
 
 
-def test_games_of_a_player_reach_as_many_chosen_holders_as_copies_are_wanted() -> None:
+def test_games_reach_the_configured_number_of_holders() -> None:
     world = together(*(PeerSpec(f"play-{i}") for i in range(8)))
     for name in ("a", "b", "c", "d"):
         key = published(world, 0, "games", name)
@@ -101,7 +101,7 @@ def test_every_peer_names_the_same_holders() -> None:
     assert len(views) == 1
 
 
-def test_when_a_chosen_holder_is_lost_another_takes_its_place_after_a_while() -> None:
+def test_lost_holder_is_replaced_after_a_delay() -> None:
     world = together(*(PeerSpec(f"play-{i}") for i in range(8)))
     key = published(world, 0, "games")
     lost = next(name for name in placed(world, key) if name != "play-0")
@@ -112,7 +112,7 @@ def test_when_a_chosen_holder_is_lost_another_takes_its_place_after_a_while() ->
     assert len([name for name in placed(world, key) if name != lost]) == 4
 
 
-def test_who_comes_late_takes_what_it_wants_and_nothing_else() -> None:
+def test_late_joiner_downloads_only_what_it_wants() -> None:
     specs = [PeerSpec("train", role="training"), *(PeerSpec(f"play-{i}") for i in range(3))]
     world = World(specs, seed=2)
     world.start(0, 1, 2)
@@ -121,11 +121,11 @@ def test_who_comes_late_takes_what_it_wants_and_nothing_else() -> None:
     world.start(3)
     world.run(15.0)
     assert "play-2" in placed(world, model)
-    # Three copies are wanted and three others are there.
+    # Three copies are wanted, and there are exactly three other nodes.
     assert placed(world, games) == ["train", "play-0", "play-1", "play-2"]
 
 
-def test_a_full_disk_stops_games_but_not_models_and_goes_on_when_it_is_free_again() -> None:
+def test_full_disk_stops_games_but_not_models_until_space_is_free() -> None:
     world = together(PeerSpec("train-1", role="training"), PeerSpec("train-2", role="training"))
     full, free = DiskUse(900 * GB, 50 * GB), DiskUse(300 * GB, 650 * GB)
     node = world.nodes[1]
@@ -139,7 +139,7 @@ def test_a_full_disk_stops_games_but_not_models_and_goes_on_when_it_is_free_agai
     assert (placed(world, games), placed(world, model)) == (["train-1"], ["train-1", "train-2"])
     verdict = core(world, "train-1").explainer.wanting_of(games, "train-2")
     assert getattr(verdict, "code", "") == "disk", "the others know it from its card"
-    # Fuller than where it goes on, and less full than where it stopped: a restart makes no difference.
+    # Between the resume and stop thresholds the disk stays stopped, even across a restart.
     between = DiskUse(110 * GB, 60 * GB)
     world.disk_uses[1] = between
     node.give(3, 0, core(world, "train-2").disk_changed, between)
@@ -153,7 +153,7 @@ def test_a_full_disk_stops_games_but_not_models_and_goes_on_when_it_is_free_agai
     assert placed(world, games) == ["train-1", "train-2"]
 
 
-def test_a_role_that_changes_changes_what_is_wanted_while_running() -> None:
+def test_role_change_at_run_time_changes_what_is_wanted() -> None:
     world = together(
         *(PeerSpec(f"play-{i}", role="proxy") for i in range(2)), PeerSpec("train", role="training")
     )
@@ -172,7 +172,7 @@ def test_a_role_that_changes_changes_what_is_wanted_while_running() -> None:
     assert wanted.facts.wants == ("models",)
 
 
-def test_what_somebody_asked_for_comes_whatever_the_role_takes_and_is_then_asked_no_more() -> None:
+def test_request_overrides_role_for_one_version_only() -> None:
     world = together(*(PeerSpec(f"play-{i}") for i in range(6)))
     key = published(world, 0, "games")
     outside = next(node for node in world.nodes if node.name not in placed(world, key))
@@ -185,7 +185,7 @@ def test_what_somebody_asked_for_comes_whatever_the_role_takes_and_is_then_asked
     assert outside.name not in placed(world, world.publications[second].key, 2)
 
 
-def test_a_rule_that_names_a_node_is_told_before_what_it_was_asked_for() -> None:
+def test_explanation_prefers_role_over_request() -> None:
     world = together(PeerSpec("train", role="training"), PeerSpec("play", role="selfplay"))
     key = published(world, 1, "models")
     peer = core(world, "train")
@@ -206,7 +206,7 @@ def test_in_a_storage_group_one_member_pulls() -> None:
     assert getattr(core(world, "train").explainer.wanting_of(key, other), "code", "") == "storage_group"
 
 
-def test_a_peer_that_starts_alone_chooses_itself_for_nothing() -> None:
+def test_peer_starting_alone_does_not_choose_itself_as_holder() -> None:
     world = together(*(PeerSpec(f"play-{i}") for i in range(7)))
     key = published(world, 0, "games")
     outside = next(node for node in world.nodes if node.name not in placed(world, key))
@@ -221,12 +221,12 @@ def test_a_peer_that_starts_alone_chooses_itself_for_nothing() -> None:
     assert outside.name not in placed(world, key)
 
 
-def test_kinds_go_before_words() -> None:
+def test_kind_outranks_priority() -> None:
     order = [("models", "critical"), ("models", "background"), ("games", "critical"), ("npz", "normal")]
     assert sorted(order, key=lambda entry: rank_of(*entry)) == order
 
 
-def test_partners_are_drawn_by_weight_and_nobody_starves() -> None:
+def test_partners_are_drawn_by_weight() -> None:
     members = {
         bytes([i]) * 16: Member(bytes([i]) * 16, f"p{i}", "alive", 1, 0, MemberFacts((), role=role))  # type: ignore[arg-type]
         for i, role in enumerate(["selfplay", "training", "selfplay", "selfplay"])
@@ -240,7 +240,7 @@ def test_partners_are_drawn_by_weight_and_nobody_starves() -> None:
     assert rules.next_wakeup() < NEVER
 
 
-def test_members_that_change_all_the_time_keep_no_record_from_being_looked_at() -> None:
+def test_membership_churn_does_not_starve_the_catalog_scan() -> None:
     origin, catalog = Origin(), Catalog(CLUSTER)
     catalog.add_certificate(origin.notary.certificate)
     for number in range(30):
@@ -257,7 +257,7 @@ def test_members_that_change_all_the_time_keep_no_record_from_being_looked_at() 
     assert len(looked) == 30
 
 
-def test_a_peer_that_lags_puts_off_small_news_of_its_disk_but_no_refusal() -> None:
+def test_lagging_peer_defers_small_disk_updates_but_not_refusals() -> None:
     world = together(PeerSpec("train-1", role="training"), PeerSpec("train-2", role="training"))
     one = core(world, "train-2")
 

@@ -1,4 +1,4 @@
-"""Is news told at once, to a few, and not for ever?"""
+"""Rumor mongering: new records are gossiped immediately, to a few peers, a bounded number of times."""
 
 from random import Random
 
@@ -17,7 +17,7 @@ PEERS = [peer(number) for number in range(1, 6)]
 SOMEWHERE = Address("127.0.0.1", 9)
 
 
-# Demers' table 1 with k = 4: answers count, and partners are drawn blindly.
+# Table 1 of Demers et al. with k = 4: feedback with a counter, and partners drawn at random.
 ANSWERED = {"feedback": True, "once": False, "lose_interest": 4}
 
 
@@ -31,27 +31,27 @@ def rumors(linked: bool = True, answered: bool = False, **settings: float) -> Ru
     )
 
 
-def test_news_is_forwarded_at_once_and_not_to_whom_it_came_from() -> None:
+def test_rumor_is_forwarded_immediately_but_not_to_its_sender() -> None:
     out = rumors().tell(RECORDS[0], 0.0, but=PEERS[1])
     assert out == [Send(PEERS[place], News((RECORDS[0].packed,)), LINK) for place in (0, 2, 3)]
 
 
-def test_an_interval_later_it_is_told_to_others_once_more_and_then_to_nobody() -> None:
+def test_rumor_is_resent_once_to_new_partners() -> None:
     machine = rumors(fanout=2)
     assert len(machine.tell(RECORDS[0], 0.0, but=PEERS[3])) == 2
-    machine._partners = lambda count: PEERS[-count - 1 :]  # the third, who is new, the fourth and fifth
+    machine._partners = lambda count: PEERS[-count - 1 :]  # peers 3 to 5; only peer 3 has not heard it
     machine.heard([RECORDS[0].hash[:8]], PEERS[4], LinkId(1))
     assert machine.wake(machine.next_wakeup()) == [Send(PEERS[2], News((RECORDS[0].packed,)), LINK)]
     assert machine.hot() == 0 and machine.next_wakeup() == NEVER
 
 
-def test_who_was_told_by_datagram_may_not_have_heard_it() -> None:
+def test_rumor_sent_by_datagram_is_resent() -> None:
     machine = rumors(linked=False)
     machine.tell(RECORDS[0], 0.0)
     assert len(machine.wake(machine.next_wakeup())) == 3
 
 
-def test_what_is_published_here_is_told_to_all_at_once_and_what_follows_soon_after_together() -> None:
+def test_own_record_goes_to_all_and_later_ones_are_batched() -> None:
     machine = rumors()
     assert machine.tell(RECORDS[0], 0.0) == [Send(who, News((RECORDS[0].packed,)), LINK) for who in PEERS]
     assert machine.tell(RECORDS[1], 0.01) == machine.tell(RECORDS[2], 0.02) == []
@@ -60,17 +60,17 @@ def test_what_is_published_here_is_told_to_all_at_once_and_what_follows_soon_aft
     assert machine.hot() == 0
 
 
-def test_what_its_author_tells_all_is_told_once_more_and_not_at_once() -> None:
+def test_rumor_from_its_author_is_forwarded_once_after_a_delay() -> None:
     machine = rumors()
     author = RECORDS[0].signer
     assert machine.tell(RECORDS[0], 0.0, but=author) == []
     assert len(machine.wake(machine.next_wakeup())) == 3
     assert machine.hot() == 0
-    # Where there are more than it can have told, everybody helps.
+    # If the cluster is larger than the author's fanout, every peer forwards immediately.
     assert len(rumors(wide=5).tell(RECORDS[0], 0.0, but=author)) == 3
 
 
-def test_the_more_there_are_beyond_those_its_author_tells_the_more_often_it_is_told() -> None:
+def test_rumor_rounds_grow_with_cluster_size() -> None:
     for members, calls in ((64, 6), (65, 9), (1000, 12), (20_000, 15)):
         machine = rumors()
         machine._members = lambda count=members: count  # type: ignore[misc]
@@ -82,7 +82,7 @@ def test_the_more_there_are_beyond_those_its_author_tells_the_more_often_it_is_t
         assert rounds * 3 == calls, members
 
 
-def test_it_is_told_until_enough_of_those_told_knew_it() -> None:
+def test_rumor_stops_after_enough_known_replies() -> None:
     machine = rumors(answered=True)
     machine.tell(RECORDS[0], 0.0)
     assert machine.wake(machine.next_wakeup()) != []
@@ -95,7 +95,7 @@ def test_it_is_told_until_enough_of_those_told_knew_it() -> None:
     assert machine.next_wakeup() == NEVER
 
 
-def test_without_an_answer_it_is_told_a_bounded_number_of_times() -> None:
+def test_rumor_without_replies_is_sent_a_bounded_number_of_times() -> None:
     machine, rounds = rumors(answered=True), 0
     machine.tell(RECORDS[0], 0.0)
     while machine.next_wakeup() < NEVER:
@@ -116,14 +116,14 @@ def test_a_newer_version_ends_the_rumor_of_the_older() -> None:
     assert first.message == News((newer.packed,))
 
 
-def test_a_flood_of_news_is_bounded_and_left_to_comparison() -> None:
+def test_rumor_flood_is_bounded() -> None:
     machine = rumors()
     sent = [effect for record in RECORDS for effect in machine.tell(record, 0.0, but=PEERS[4])]
     assert machine.hot() == 256
     assert len(sent) == 64 * 3
 
 
-def test_every_datagram_of_news_fits() -> None:
+def test_rumors_fit_in_datagrams() -> None:
     machine = rumors(linked=False)
     for record in RECORDS[:40]:
         machine.tell(record, 0.0)
@@ -135,7 +135,7 @@ def test_every_datagram_of_news_fits() -> None:
         assert len(encode(effect.message)) <= MAX_DATAGRAM_PLAINTEXT
 
 
-def test_what_was_no_news_is_said_on_the_lane_it_came_by() -> None:
+def test_known_reply_uses_the_incoming_lane() -> None:
     machine, prefix = rumors(answered=True), RECORDS[0].hash[:8]
     whom: PeerId = PEERS[0]
     assert machine.heard([prefix], whom, SOMEWHERE) == [Send(SOMEWHERE, NewsKnown(prefix), DATAGRAM)]
@@ -143,14 +143,14 @@ def test_what_was_no_news_is_said_on_the_lane_it_came_by() -> None:
     assert machine.heard([], whom, LinkId(3)) == []
 
 
-def test_who_asks_what_is_new_hears_it() -> None:
+def test_hot_rumors_are_sent_on_request() -> None:
     machine = rumors()
     assert machine.give(PEERS[0], 0.0) == []
     machine.tell(RECORDS[0], 0.0)
     assert machine.give(PEERS[0], 0.1) == [Send(PEERS[0], News((RECORDS[0].packed,)), LINK)]
 
 
-def test_counted_by_round_one_who_needed_it_makes_it_news_again() -> None:
+def test_by_round_counter_resets_when_a_peer_needed_the_rumor() -> None:
     machine = rumors(answered=True, by_round=True, fanout=2, lose_interest=2, burst=0)
     machine.tell(RECORDS[0], 0.0)
     known = NewsKnown(RECORDS[0].hash[:8])

@@ -1,4 +1,4 @@
-"""Are artifacts found page by page, by their names and by who has them?"""
+"""Artifact search: pagination, and filters by name and by holder."""
 
 import pytest
 from cores import core, world_of
@@ -39,7 +39,7 @@ def names(found: Found) -> list[str]:
     return [view.record.key.text for view in found.artifacts]
 
 
-def test_pages_follow_each_other_in_the_order_of_names(world: World) -> None:
+def test_pages_are_ordered_by_name(world: World) -> None:
     first = find(world)
     second = find(world, after=names(first)[-1])
     assert (len(first.artifacts), first.more) == (PAGE, True)
@@ -49,7 +49,7 @@ def test_pages_follow_each_other_in_the_order_of_names(world: World) -> None:
     assert first.count == second.count == COUNT + 1 and first.bytes == COUNT * 1000 + 500_000
 
 
-def test_a_part_of_the_name_is_enough_in_any_case(world: World) -> None:
+def test_text_filter_is_a_case_insensitive_substring_match(world: World) -> None:
     assert names(find(world, text="ALICE/part-00")) == [
         f"npz/alice/Part-00{number}.npz" for number in range(10)
     ]
@@ -57,7 +57,7 @@ def test_a_part_of_the_name_is_enough_in_any_case(world: World) -> None:
 
 
 @pytest.mark.parametrize("asked", [0, 1, 2])
-def test_everybody_knows_what_is_on_a_node_and_what_is_not(world: World, asked: int) -> None:
+def test_node_filter_works_from_any_peer(world: World, asked: int) -> None:
     assert names(find(world, asked, node="carol")) == ["models/carol/best.pth"]
     assert find(world, asked, node="carol", lacking=True).count == COUNT
     assert find(world, asked, node="bob", lacking=True).count == 0

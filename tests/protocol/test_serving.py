@@ -1,4 +1,4 @@
-"""Who is served next, how much is granted ahead, and what is refused?"""
+"""Serving chunks: upload order, how many are granted ahead, and which requests are refused."""
 
 from random import Random
 
@@ -52,7 +52,7 @@ def granted(out: Out) -> list[tuple[PeerId, int]]:
 
 
 def serve(machine: Serving, out: Out, steps: int) -> list[tuple[PeerId, int]]:
-    """Let bodies leave one after the other; return all that was granted."""
+    """Complete up to `steps` sends one at a time and return every grant."""
     sends = [effect for effect in out if isinstance(effect, SendChunk)]
     done: list[tuple[PeerId, int]] = granted(out)
     for step in range(steps):
@@ -66,14 +66,14 @@ def serve(machine: Serving, out: Out, steps: int) -> list[tuple[PeerId, int]]:
     return done
 
 
-def test_one_chunk_after_the_other_leaves_so_that_the_first_comes_early() -> None:
+def test_chunks_are_sent_one_at_a_time_initially() -> None:
     machine = serving(RECORD)
     assert granted(hear(machine, A, GetChunks(1, RECORD.root, (5, 6, 7)))) == [(A, 5)]
     assert granted(hear(machine, B, GetChunks(1, RECORD.root, (5, 6, 7)))) == []
     assert granted(machine.chunk_sent(A, 1, 5, 65536, 0.1)) == [(B, 5)]
 
 
-def test_a_peer_that_takes_nothing_does_not_keep_out_the_others_for_long() -> None:
+def test_stalled_receiver_blocks_others_only_until_timeout() -> None:
     machine = serving(RECORD)
     hear(machine, A, GetChunks(1, RECORD.root, (5, 6, 7)))
     hear(machine, B, GetChunks(1, RECORD.root, (5, 6, 7)))
@@ -81,14 +81,14 @@ def test_a_peer_that_takes_nothing_does_not_keep_out_the_others_for_long() -> No
     assert granted(machine.wake(10.0)) == [(B, 5)]
 
 
-def test_the_place_of_a_broken_link_is_free() -> None:
+def test_broken_link_frees_its_upload_slot() -> None:
     machine = serving(RECORD)
     for who in (A, B):
         hear(machine, who, GetChunks(1, RECORD.root, (5, 6, 7)))
     assert granted(machine.link_broken(A, 0.1)) == [(B, 5)]
 
 
-def test_a_fast_link_has_twenty_milliseconds_of_its_rate_ahead() -> None:
+def test_fast_link_is_granted_twenty_milliseconds_ahead() -> None:
     machine = serving(RECORD)
     out = hear(machine, A, GetChunks(1, RECORD.root, tuple(range(64))))
     out += hear(machine, A, GetChunks(2, RECORD.root, tuple(range(64))))
@@ -100,14 +100,14 @@ def test_a_fast_link_has_twenty_milliseconds_of_its_rate_ahead() -> None:
     assert 18 <= len(sends) <= 21
 
 
-def test_it_knows_whom_it_sends_what_and_how_fast() -> None:
+def test_uploads_report_receiver_roots_and_rate() -> None:
     machine = serving(RECORD, GAMES, rate=200_000)
     assert machine.uploads(0.0) == []
     out = hear(machine, A, GetChunks(1, RECORD.root, tuple(range(64))))
     for step in range(1, 500):
         now = 0.01 * step
         for effect in out:
-            if isinstance(effect, SendChunk):  # the line is much faster than the limit
+            if isinstance(effect, SendChunk):  # the link is much faster than the limit
                 machine.chunk_sent(A, 1, effect.index, effect.length, now)
         out = machine.wake(now)
     [(who, roots, rate)] = machine.uploads(5.0)
@@ -119,7 +119,7 @@ def test_it_knows_whom_it_sends_what_and_how_fast() -> None:
     assert [upload[0] for upload in machine.uploads(61.0)] == [B]
 
 
-def test_models_go_at_once_although_games_wait() -> None:
+def test_models_overtake_waiting_games() -> None:
     machine = serving(RECORD, GAMES, ahead_least=1)
     hear(machine, A, GetChunks(1, GAMES.root, (0, 1, 2)))
     hear(machine, B, GetChunks(2, GAMES.root, (3, 4)))
@@ -136,14 +136,14 @@ def test_no_games_are_granted_beside_a_model() -> None:
     assert granted(machine.chunk_sent(B, 2, 1, 65536, 0.9)) == [(A, 1)]
 
 
-def test_a_model_that_its_receiver_takes_far_too_slowly_keeps_no_games_waiting() -> None:
+def test_stalled_model_upload_does_not_block_games() -> None:
     machine = serving(RECORD, GAMES)
     hear(machine, B, GetChunks(2, RECORD.root, (0,)))
     assert granted(hear(machine, A, GetChunks(1, GAMES.root, (0, 1, 2)))) == []
     assert granted(machine.wake(10.0)) == [(A, 0)]
 
 
-def test_who_was_idle_for_long_does_not_starve_the_others() -> None:
+def test_previously_idle_requester_does_not_starve_others() -> None:
     machine = serving(RECORD, rate=655360.0)
     out = hear(machine, A, GetChunks(1, RECORD.root, tuple(range(60))))
     seen, now, asked = granted(out), 0.0, False
@@ -168,7 +168,7 @@ def test_who_was_idle_for_long_does_not_starve_the_others() -> None:
     assert 7 <= after.count(A) <= 13
 
 
-def test_while_a_file_spreads_different_chunks_leave_first() -> None:
+def test_distinct_chunks_are_sent_first_to_a_swarm() -> None:
     machine = serving(RECORD)
     out: Out = []
     for number, who in enumerate((A, B, C)):
@@ -178,7 +178,7 @@ def test_while_a_file_spreads_different_chunks_leave_first() -> None:
     assert len({index for _, index in first[:24]}) == 24
 
 
-def test_beyond_the_queue_an_asker_hears_busy_and_nothing_is_kept() -> None:
+def test_request_beyond_the_queue_limit_gets_busy() -> None:
     machine = serving(RECORD, queue=70)
     out = hear(machine, A, GetChunks(1, RECORD.root, tuple(range(64))))
     assert hear(machine, A, GetChunks(2, RECORD.root, tuple(range(64)))) == [
@@ -188,7 +188,7 @@ def test_beyond_the_queue_an_asker_hears_busy_and_nothing_is_kept() -> None:
     assert len(serve(machine, out, 200)) == 64
 
 
-def test_what_is_not_here_is_refused_and_the_rest_served() -> None:
+def test_missing_chunks_are_refused_and_the_rest_served() -> None:
     inventory = Inventory()
     inventory.partial[RECORD.root] = (RECORD, ChunkSet(100, 0b110))
     machine = Serving(UploadSettings(), inventory, Random(1), 0.0)
@@ -206,14 +206,14 @@ def test_a_chunk_named_twice_in_one_request_is_sent_once() -> None:
     assert machine._askers[A].granted_bytes == 0
 
 
-def test_what_is_cancelled_before_its_turn_is_not_sent() -> None:
+def test_cancelled_chunk_is_not_sent() -> None:
     machine = serving(RECORD)
     out = hear(machine, A, GetChunks(1, RECORD.root, (0, 1, 2, 3)))
     hear(machine, A, CancelChunks(1, (2, 77)))
     assert serve(machine, out, 9) == [(A, 0), (A, 1), (A, 3)]
 
 
-def test_pages_out_of_range_are_for_the_store_to_refuse_and_floods_of_them_for_us() -> None:
+def test_page_requests_go_to_the_store_and_are_rate_limited() -> None:
     machine = serving(RECORD, page_bytes_per_second=6400.0)
     pages = GetPages(1, RECORD.root, (0, 9, 0), (0, 2**60, 0))
     assert hear(machine, A, pages) == [SendPages(A, 1, RECORD.root, ((0, 0), (9, 2**60)))]
@@ -223,7 +223,7 @@ def test_pages_out_of_range_are_for_the_store_to_refuse_and_floods_of_them_for_u
     assert isinstance(uneven[0], Send) and isinstance(uneven[0].message, NoChunks)
 
 
-def test_a_peer_that_pulls_has_the_manifest_to_give() -> None:
+def test_downloading_peer_serves_the_manifest() -> None:
     inventory = Inventory()
     inventory.partial[RECORD.root] = (RECORD, ChunkSet(100))
     machine = Serving(UploadSettings(), inventory, Random(1), 0.0)
@@ -233,7 +233,7 @@ def test_a_peer_that_pulls_has_the_manifest_to_give() -> None:
     assert isinstance(hear(machine, A, GetPages(1, RECORD.root, (0,), (0,)))[0], SendPages)
 
 
-def test_nobody_is_told_of_progress_who_did_not_ask() -> None:
+def test_progress_goes_only_to_interested_peers() -> None:
     inventory = Inventory()
     inventory.partial[RECORD.root] = (RECORD, ChunkSet(100))
     machine = Serving(UploadSettings(), inventory, Random(1), 0.0)
@@ -253,7 +253,7 @@ def test_nobody_is_told_of_progress_who_did_not_ask() -> None:
     assert machine.root_completed(RECORD.root, 1.0) == []
 
 
-def test_a_version_that_goes_is_refused_to_those_who_wait_and_told_to_those_interested() -> None:
+def test_lost_version_is_refused_and_announced() -> None:
     machine = serving(RECORD)
     hear(machine, A, Interest(RECORD.root, True))
     hear(machine, A, GetChunks(1, RECORD.root, tuple(range(10))))
@@ -264,7 +264,7 @@ def test_a_version_that_goes_is_refused_to_those_who_wait_and_told_to_those_inte
     assert granted(machine.chunk_sent(A, 1, 0, 65536, 1.0)) == []
 
 
-def test_what_was_given_up_while_it_waited_is_refused_when_its_turn_comes() -> None:
+def test_queued_chunk_of_abandoned_download_is_refused() -> None:
     inventory = Inventory()
     inventory.partial[RECORD.root] = (RECORD, ChunkSet(100, 0b1111))
     machine = Serving(UploadSettings(), inventory, Random(1), 0.0)
@@ -275,7 +275,7 @@ def test_what_was_given_up_while_it_waited_is_refused_when_its_turn_comes() -> N
     assert out == [Send(A, NoChunks(1, RECORD.root, (2,), "no longer here"), LINK)]
 
 
-def test_a_chunk_that_cannot_be_read_is_refused_in_words_that_tell_nothing_of_this_machine() -> None:
+def test_unreadable_chunk_refusal_leaks_no_local_details() -> None:
     machine = serving(RECORD)
     hear(machine, A, GetChunks(1, RECORD.root, (0, 1, 2)))
     refusal = Send(A, NoChunks(1, RECORD.root, (1,), "it cannot be read here"), LINK)

@@ -1,4 +1,4 @@
-"""Can every setting be set by its name, and is what makes no sense refused in words that help?"""
+"""Every protocol setting can be set by name, and invalid values get a helpful error."""
 
 import math
 from dataclasses import asdict
@@ -21,7 +21,7 @@ def value_of(settings: ProtocolSettings, name: str) -> object:
     return found
 
 
-def test_values_are_put_in_place_and_all_else_stays() -> None:
+def test_with_values_changes_only_the_named_settings() -> None:
     settings = DEFAULTS.with_values({"membership.probe_interval": 0.6, "gossip.fanout": 5})
     assert (settings.membership.probe_interval, settings.gossip.fanout) == (0.6, 5)
     expected = asdict(DEFAULTS)
@@ -46,7 +46,7 @@ def test_values_are_put_in_place_and_all_else_stays() -> None:
         ("rules.bandwidth.send_bytes_per_second", 1_000_000, 1e6),
     ],
 )
-def test_a_value_is_read_as_people_write_it(name: str, said: object, meant: object) -> None:
+def test_human_readable_values_are_parsed(name: str, said: object, meant: object) -> None:
     found = value_of(DEFAULTS.with_values({name: said}), name)
     assert found == meant and type(found) is type(meant)
 
@@ -79,13 +79,13 @@ def test_a_value_is_read_as_people_write_it(name: str, said: object, meant: obje
         ("rules.disk.stop_percent", 5, "resume_percent 60 must be above 0 and at most stop_percent 5"),
     ],
 )
-def test_what_makes_no_sense_is_refused(name: str, value: object, complaint: str) -> None:
+def test_invalid_value_is_refused(name: str, value: object, complaint: str) -> None:
     with pytest.raises(UsageError) as refused:
         DEFAULTS.with_values({name: value})
     assert str(refused.value).startswith(f"{name}: {complaint}")
 
 
-def test_all_that_is_wrong_is_told_at_once() -> None:
+def test_all_errors_are_reported_together() -> None:
     with pytest.raises(UsageError) as refused:
         DEFAULTS.with_values({"gossip.fanout": "x", "rumors.fanout": 2, "links.degre": 3})
     assert [line.partition(":")[0] for line in str(refused.value).splitlines()] == [
@@ -103,13 +103,13 @@ def test_two_settings_must_not_contradict_each_other() -> None:
     assert DEFAULTS.with_values(both).membership.probe_timeout == 0.1
 
 
-def test_every_default_is_possible() -> None:
+def test_every_default_is_valid() -> None:
     assert len(setting_types()) > 120
     simple = {name: value_of(DEFAULTS, name) for name in setting_types()}
     said = {name: value for name, value in simple.items() if value not in ((), None)}
     assert DEFAULTS.with_values(said) == DEFAULTS
 
 
-def test_a_node_that_says_nothing_runs_as_the_simulator_does() -> None:
+def test_default_node_config_matches_simulator_defaults() -> None:
     config = PeerConfig(cluster="c", node="n", data=Path("/d"), credentials=Path("/c"))
     assert settings_of(config) == DEFAULTS

@@ -1,4 +1,4 @@
-"""Who shares a disk: does one pull, do the others show its file, and does a copy count once?"""
+"""Storage groups: one member downloads, the others expose ("show") its file, and the copy counts once."""
 
 from dataclasses import replace
 from typing import Any
@@ -21,7 +21,7 @@ KEY = ArtifactKey("models", "n0", "best.pth")
 
 
 def cluster(groups: str = "-aab", rules: RuleSettings = ALL) -> World:
-    """One peer for each letter; who has the same letter shares a disk, `-` shares none."""
+    """Return one peer per letter. Peers with the same letter share a disk; `-` shares none."""
     return world_of(
         *[
             PeerSpec(f"n{number}", storage_group=None if group == "-" else group, rules=rules)
@@ -40,12 +40,12 @@ def shown(world: World, index: int, key: ArtifactKey = KEY) -> Shown | None:
 
 
 def pair(world: World, key: ArtifactKey = KEY) -> tuple[int, int]:
-    """Who of n1 and n2 pulled it, and who did not."""
+    """Return the indices of n1 and n2 as (downloader, other)."""
     [puller] = holders(world, *key) & {"n1", "n2"}
     return (1, 2) if puller == "n1" else (2, 1)
 
 
-def test_one_pulls_and_the_other_shows_its_file_without_a_byte() -> None:
+def test_one_member_downloads_and_the_other_shows_its_file() -> None:
     world = cluster()
     publish(world)
     puller, other = pair(world)
@@ -62,14 +62,14 @@ def test_one_pulls_and_the_other_shows_its_file_without_a_byte() -> None:
     assert f"at {found.path}, on the disk that it shares with n{puller}" in sentence
 
 
-def test_explain_counts_copies_by_the_disks_they_lie_on() -> None:
+def test_explain_counts_copies_per_disk() -> None:
     world = cluster("---")
     publish(world)
     assert (
         "Beside the one on n0 there are 2 copies; 2 are enough."
         in core(world, 0).explainer.explain(KEY, "n1", world.now).sentence
     )
-    for index in (1, 2):  # their owner tells that both folders lie on one disk
+    for index in (1, 2):  # the operator declares that both folders are on one disk
         peer = core(world, index)
         shared = replace(peer.rules.facts(), storage_group="a")
         world.nodes[index].give(3, 0, peer.change_facts, shared)
@@ -82,7 +82,7 @@ def test_explain_counts_copies_by_the_disks_they_lie_on() -> None:
     )
 
 
-def test_a_copy_on_the_disk_of_its_origin_is_no_copy_to_explain() -> None:
+def test_explain_does_not_count_a_copy_on_the_origins_disk() -> None:
     world = cluster("aa-")
     publish(world)
     answer = core(world, 0).explainer.explain(KEY, "n1", world.now)
@@ -100,7 +100,7 @@ def test_a_newer_version_is_shown_when_it_is_there() -> None:
     assert [event.sequence for event in told(world, other, ArtifactShown)] == [1, 2]
 
 
-def test_what_a_mate_published_is_shown_whatever_the_role_takes() -> None:
+def test_group_members_publication_is_shown_regardless_of_role() -> None:
     world = cluster(rules=NONE)
     publish(world, by=1, kind="games", name="games.db")
     key = ArtifactKey("games", "n1", "games.db")
@@ -109,7 +109,7 @@ def test_what_a_mate_published_is_shown_whatever_the_role_takes() -> None:
     assert shown(world, 3, key) is None and holders(world, *key) == {"n1"}
 
 
-def test_who_asks_is_shown_what_a_mate_has_and_it_counts_as_present() -> None:
+def test_sync_of_file_held_in_the_group_is_already_present() -> None:
     world = cluster(rules=NONE)
     publish(world)
     sync(world, 0, data_type="models", targets=("n1",))
@@ -119,7 +119,7 @@ def test_who_asks_is_shown_what_a_mate_has_and_it_counts_as_present() -> None:
     assert shown(world, 2) is not None and holders(world, *KEY) == {"n0", "n1"}
 
 
-def test_a_damaged_file_is_not_shown_and_who_asks_pulls_it_instead() -> None:
+def test_damaged_file_is_downloaded_instead_of_shown() -> None:
     world = cluster(rules=NONE)
     publish(world)
     sync(world, 0, data_type="models", targets=("n1",))
@@ -132,14 +132,14 @@ def test_a_damaged_file_is_not_shown_and_who_asks_pulls_it_instead() -> None:
 
 
 def claim(world: World, index: int, group: str = "a") -> None:
-    """Somebody tells a node that it shares a disk, and it does not."""
+    """Configure a node with a storage group whose disk it cannot read."""
     peer = core(world, index)
     world.nodes[index].give(3, 0, peer.change_facts, replace(peer.rules.facts(), storage_group=group))
     world.run(3.0)
 
 
-def test_a_wrong_group_withholds_no_file() -> None:
-    """The node is told that it shares the disk of one origin, and of another node that pulls."""
+def test_misconfigured_group_falls_back_to_downloading() -> None:
+    """The node wrongly claims to share a disk with an origin and with another downloader."""
     world = cluster("a-a--")
     claim(world, 1)
     names = [f"{number}.pth" for number in range(6)]
@@ -159,8 +159,8 @@ def test_a_wrong_group_withholds_no_file() -> None:
     assert "n1" in holders(world, "models", "n0", "0.pth", sequence=2)
 
 
-def test_who_only_claims_to_pull_for_a_group_withholds_nothing() -> None:
-    """A member joins the group, is chosen to pull for it, and brings nothing."""
+def test_stalled_group_downloader_is_bypassed() -> None:
+    """A member joins the group and is chosen to download for it, but never does."""
     world = cluster("-a-")
     world.run(3.0)
     core(world, 2).transfer.want = lambda *_, **__: []  # type: ignore[method-assign]
@@ -190,7 +190,7 @@ def test_when_the_puller_dies_the_other_takes_over() -> None:
     assert len(holders(world, *KEY, sequence=2) & {"n1", "n2"}) == 1, "together again, one pulls"
 
 
-def test_what_its_member_lets_go_is_shown_no_more() -> None:
+def test_lost_file_is_no_longer_shown() -> None:
     world = cluster(rules=NONE)
     publish(world, by=1)
     key = KEY._replace(origin="n1")
@@ -201,7 +201,7 @@ def test_what_its_member_lets_go_is_shown_no_more() -> None:
     assert shown(world, 2, key) is None
 
 
-def test_what_is_withdrawn_is_shown_no_more() -> None:
+def test_withdrawn_file_is_no_longer_shown() -> None:
     world = cluster(rules=NONE)
     publish(world, by=1)
     world.withdraw(1, "models", "best.pth")
@@ -209,7 +209,7 @@ def test_what_is_withdrawn_is_shown_no_more() -> None:
     assert shown(world, 2, KEY._replace(origin="n1")) is None
 
 
-def test_a_peer_that_starts_again_shows_again() -> None:
+def test_file_is_shown_again_after_restart() -> None:
     world = cluster(rules=NONE)
     publish(world, by=1)
     world.crash(2)
@@ -218,7 +218,7 @@ def test_a_peer_that_starts_again_shows_again() -> None:
     assert shown(world, 2, KEY._replace(origin="n1")) is not None
 
 
-def test_nobody_else_is_told_where_our_files_lie() -> None:
+def test_file_locations_are_sent_only_within_the_group() -> None:
     world = cluster(rules=NONE)
     publish(world, by=1)
     record = core(world, 1).catalog.get(KEY._replace(origin="n1"))

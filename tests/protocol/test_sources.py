@@ -1,4 +1,4 @@
-"""How much is asked of a holder at once, and how far is it believed?"""
+"""Per-source state: request window, rate estimate and penalties for bad chunks."""
 
 from artifacts import peer
 
@@ -8,7 +8,7 @@ from ringgossip.protocol.download.sources import FORGIVEN_AFTER, Ask, Source
 MIB = 2**20
 
 
-def test_a_window_is_what_the_link_brings_in_time_but_two_chunks_at_least() -> None:
+def test_window_follows_rate_with_a_minimum_of_two_chunks() -> None:
     source = Source(peer(1))
     assert source.window(65536, 0.25, 16 * MIB, 0.0) == 2 * MIB, "nothing is known yet"
     source.rate = 100_000.0
@@ -18,7 +18,7 @@ def test_a_window_is_what_the_link_brings_in_time_but_two_chunks_at_least() -> N
     assert source.window(16 * MIB, 0.25, 16 * MIB, 0.0) == 32 * MIB
 
 
-def test_the_rate_is_what_came_in_a_tenth_of_a_second_smoothed() -> None:
+def test_rate_is_smoothed_over_a_tenth_of_a_second() -> None:
     source = Source(peer(1))
     source.asked(Ask(1, b"", dict.fromkeys(range(100), MIB), 0.0), 0.0)
     for step in range(1, 21):
@@ -26,7 +26,7 @@ def test_the_rate_is_what_came_in_a_tenth_of_a_second_smoothed() -> None:
     assert 90 * MIB < source.rate < 110 * MIB
 
 
-def test_released_items_are_not_counted_on_and_still_welcome() -> None:
+def test_released_chunks_are_not_outstanding_but_still_accepted() -> None:
     source = Source(peer(1))
     ask = Ask(1, b"", {1: 10, 2: 20}, 0.0)
     source.asked(ask, 0.0)

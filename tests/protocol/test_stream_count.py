@@ -10,7 +10,7 @@ RTT = 0.1
 
 
 def send(count: StreamCount, each: float, link: float, start: float, seconds: float, limit: int = 16) -> int:
-    """Send over connections that carry `each`, on a link that carries `link`; return the usual count."""
+    """Send at `each` bytes/s per connection and `link` in total; return the most common stream count."""
     seen = []
     for step in range(int(seconds / 0.05)):
         count.delivered(int(0.05 * min(link, each * count.wanted)), True, start + step * 0.05, RTT, limit)
@@ -20,7 +20,7 @@ def send(count: StreamCount, each: float, link: float, start: float, seconds: fl
 
 @pytest.mark.parametrize("bbr", [True, False])
 @pytest.mark.parametrize(("each", "link", "enough"), [(1e6, 125e6, 16), (35e6, 125e6, 4), (35e6, 2.5e6, 1)])
-def test_it_settles_at_the_fewest_that_fill_the_link(
+def test_count_settles_at_the_fewest_streams_that_fill_the_link(
     bbr: bool, each: float, link: float, enough: int
 ) -> None:
     count = StreamCount()
@@ -29,7 +29,7 @@ def test_it_settles_at_the_fewest_that_fill_the_link(
     assert send(count, each, link, 0.0, 120.0) == enough
 
 
-def test_it_grows_again_when_loss_sets_in_and_obeys_a_lower_limit() -> None:
+def test_count_grows_under_loss_and_obeys_a_lower_limit() -> None:
     count = StreamCount()
     count.backlog(0.0, RTT, 16, True)
     assert send(count, 35e6, 30e6, 0.0, 120.0) == 1
@@ -37,7 +37,7 @@ def test_it_grows_again_when_loss_sets_in_and_obeys_a_lower_limit() -> None:
     assert send(count, 1e6, 30e6, 720.0, 10.0, limit=3) == 3
 
 
-def test_a_local_link_and_a_transfer_after_a_pause_begin_with_one() -> None:
+def test_local_link_and_idle_link_start_with_one_stream() -> None:
     count = StreamCount()
     count.backlog(0.0, 0.0002, 16, False)
     assert send(count, 1e6, 1e9, 0.0, 30.0) == 1
@@ -47,7 +47,7 @@ def test_a_local_link_and_a_transfer_after_a_pause_begin_with_one() -> None:
 
 
 @pytest.mark.parametrize(("each", "expected"), [(35e6, 1), (1e5, 8)], ids=["our doing", "the path's"])
-def test_heavy_loss_makes_it_back_off_at_once_unless_that_costs_rate(each: float, expected: int) -> None:
+def test_heavy_loss_reduces_streams_unless_throughput_drops(each: float, expected: int) -> None:
     counters = ((1000 * step, 100 * step) for step in range(1000))
     count = StreamCount(lambda: next(counters))
     count.backlog(0.0, RTT, 8, True)

@@ -1,4 +1,4 @@
-"""The newest surviving version counts; what no living member holds is lost; spots hold no archive."""
+"""Fallback to the newest surviving version, lost artifacts, and keeping archives off spot nodes."""
 
 from dataclasses import replace
 
@@ -30,7 +30,7 @@ def publish(world: World, size: int = 100 * KB) -> None:
 def died_in_transfer(
     late: RuleSettings = TAKER, keeper: RuleSettings = TAKER, withdraw: bool = False
 ) -> World:
-    """Version 1 is on the keeper alone, and the worker died while it sent the newest version."""
+    """Return a world where only the keeper has version 1 and the worker died uploading a newer one."""
     slow = replace(IDLE, bandwidth=replace(IDLE.bandwidth, send_bytes_per_second=1e6))
     world = world_of(
         PeerSpec("worker", rules=slow), PeerSpec("keeper", rules=keeper), PeerSpec("late", rules=late)
@@ -133,7 +133,7 @@ def test_gone_ephemeral_node_is_no_holder_and_leaves_the_verdicts_after_an_hour(
 
 
 def archive() -> World:
-    """The worker is gone, its games are on the lasting keeper, and two spots have just joined."""
+    """Return a world where the worker is gone, a persistent node has its games, and two spots joined."""
     rules = RuleSettings(want=(), copies=3)
     world = world_of(
         PeerSpec("worker", ephemeral=True, rules=rules),
@@ -152,7 +152,7 @@ def archive() -> World:
     return world
 
 
-def test_spots_do_not_inherit_games_that_a_lasting_node_holds() -> None:
+def test_spots_do_not_inherit_games_that_a_persistent_node_holds() -> None:
     world = archive()
     assert holders(world, *KEY) - {"worker"} == {"keeper"}
     assert not told(world, KEEPER, CopiesMissing)
@@ -162,7 +162,7 @@ def test_spots_do_not_inherit_games_that_a_lasting_node_holds() -> None:
     assert world.run_until(lambda: "spot2" in holders(world, *KEY), 120.0) is not None
 
 
-def test_drain_of_the_only_lasting_holder_still_uses_spots() -> None:
+def test_drain_of_the_only_persistent_holder_still_uses_spots() -> None:
     world = archive()
     assert drain(world, KEEPER, 20.0).copied == 1
     assert holders(world, *KEY) & {"spot1", "spot2"}

@@ -1,4 +1,4 @@
-"""How long may a suspect defend itself?"""
+"""Suspicion timeouts (Lifeguard)."""
 
 import pytest
 
@@ -11,11 +11,11 @@ def suspicion(needed: int = 3, started: float = 0.0) -> Suspicion:
 
 
 @pytest.mark.parametrize(("confirmations", "seconds"), [(0, 30.0), (1, 16.0), (2, 7.81), (3, 2.0), (9, 2.0)])
-def test_the_time_falls_with_confirmations_as_lifeguard_says(confirmations: int, seconds: float) -> None:
+def test_timeout_shrinks_with_confirmations(confirmations: int, seconds: float) -> None:
     assert suspicion().allowed(confirmations) == pytest.approx(seconds, abs=0.005)
 
 
-def test_each_accuser_counts_once_and_only_as_many_as_are_needed() -> None:
+def test_confirmations_are_deduplicated_and_capped() -> None:
     doubt = suspicion(started=100.0)
     assert not doubt.confirm(b"bob.")
     assert doubt.confirm(b"eve.")
@@ -26,11 +26,11 @@ def test_each_accuser_counts_once_and_only_as_many_as_are_needed() -> None:
     assert doubt.deadline == pytest.approx(102.0)
 
 
-def test_where_nobody_else_can_confirm_the_shortest_time_is_enough() -> None:
+def test_minimum_timeout_applies_without_possible_confirmers() -> None:
     assert suspicion(needed=0).deadline == 2.0
 
 
-def test_time_in_which_we_were_away_does_not_count() -> None:
+def test_local_stall_extends_the_deadline() -> None:
     doubt = suspicion()
     doubt.postpone(5.0)
     assert doubt.deadline == 35.0
@@ -41,7 +41,7 @@ def test_time_in_which_we_were_away_does_not_count() -> None:
     [(2, 0.0, (4.0, 24.0)), (10, 0.0, (4.0, 24.0)), (100, 0.0, (8.0, 48.0)), (1000, 0.0, (12.0, 72.0)),
      (10, 15.0, (16.0, 24.0)), (10, 60.0, (61.0, 61.0))],
 )  # fmt: skip
-def test_the_span_grows_with_the_logarithm_of_the_cluster_and_respects_patience(
+def test_timeout_grows_with_log_cluster_size_and_respects_requested_minimum(
     members: int, patience: float, span: tuple[float, float]
 ) -> None:
     assert suspicion_span(MembershipSettings(), members, patience) == pytest.approx(span)

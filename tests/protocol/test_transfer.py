@@ -1,4 +1,4 @@
-"""Is what we want pulled from those who have it, and from nobody else more than must be?"""
+"""Downloads: wanted artifacts are fetched from their holders without redundant requests."""
 
 from random import Random
 
@@ -33,7 +33,7 @@ ONE = manifest_of(1, "small")
 
 
 def deliver_all(puller: Puller, record: Record) -> int:
-    """Let holders answer until the pull ends; return how many chunks were accepted."""
+    """Answer requests until the download completes; return the number of accepted chunks."""
     done, accepted = 0, 0
     while record not in puller.finished:
         asked = puller.asked()
@@ -44,7 +44,7 @@ def deliver_all(puller: Puller, record: Record) -> int:
     return accepted
 
 
-def test_from_nothing_to_a_whole_copy() -> None:
+def test_download_completes_from_scratch() -> None:
     puller = Puller()
     record = puller.origin.record(FORTY)
     puller.link(A)
@@ -73,7 +73,7 @@ def test_a_manifest_of_two_levels_is_fetched_page_by_page() -> None:
     assert puller.pull.manifest == manifest
 
 
-def test_a_page_that_does_not_verify_is_asked_of_somebody_else() -> None:
+def test_invalid_page_is_requested_from_another_holder() -> None:
     puller = Puller()
     puller.link(A, B)
     puller.want(puller.origin.record(FORTY), A, B)
@@ -88,7 +88,7 @@ def test_a_page_that_does_not_verify_is_asked_of_somebody_else() -> None:
     assert puller.pull.manifest == FORTY
 
 
-def test_what_is_on_disk_already_is_not_fetched_again() -> None:
+def test_chunks_on_disk_are_not_fetched_again() -> None:
     puller = Puller()
     record = puller.origin.record(FORTY)
     puller.manifests[record.root] = FORTY
@@ -100,7 +100,7 @@ def test_what_is_on_disk_already_is_not_fetched_again() -> None:
     assert min(index for _, _, index in puller.asked()) == 6
 
 
-def test_metadata_alone_moves_nothing() -> None:
+def test_metadata_only_change_transfers_nothing() -> None:
     puller, record = pulling(FORTY, A)
     deliver_all(puller, record)
     puller.log.clear()
@@ -123,7 +123,7 @@ def test_the_rarest_chunk_is_asked_for_first() -> None:
     common = (2**40 - 1) & ~(1 << 17)
     for one, chunks in ((A, common), (B, 2**40 - 1)):
         puller.link(one)
-        # Too busy to be asked while the others tell what they have.
+        # Mark the source busy, so that nothing is requested until both have announced their chunks.
         scheduler = puller.transfer.scheduler
         scheduler.engaged.setdefault(one, scheduler.sources[one]).busy_until = 1.0
         puller.hear(one, Have(record.root, 1, 0, chunks.to_bytes(5, "little")))
@@ -131,7 +131,7 @@ def test_the_rarest_chunk_is_asked_for_first() -> None:
     assert puller.asked_of(B)[0] == 17
 
 
-def test_of_a_folder_the_end_comes_first_since_its_files_are_listed_there() -> None:
+def test_folder_download_starts_with_the_trailing_file_list() -> None:
     puller = Puller(seed=3)
     puller.link(A)
     puller.want(puller.origin.record(FORTY, "checkpoint/", "models"), A)
@@ -167,7 +167,7 @@ def test_a_receive_limit_asks_for_one_chunk_at_a_time() -> None:
     assert 38.5 <= puller.now <= 40.5
 
 
-def test_a_refusal_is_given_back_to_the_limit() -> None:
+def test_refused_request_is_refunded_to_the_limit() -> None:
     puller, _ = pulling(FORTY, A, rate=65536.0)
     ((_, request, _),) = puller.asked()
     puller.hear(A, Busy(request, 0.1))
@@ -175,7 +175,7 @@ def test_a_refusal_is_given_back_to_the_limit() -> None:
     assert len(puller.asked()) == 2
 
 
-def test_a_chunk_that_a_holder_lost_is_given_back_to_the_limit_of_its_artifact() -> None:
+def test_lost_chunk_is_refunded_to_the_artifact_limit() -> None:
     puller = Puller(1)
     record = puller.origin.record(FORTY)
     puller.manifests[record.root] = FORTY
@@ -188,7 +188,7 @@ def test_a_chunk_that_a_holder_lost_is_given_back_to_the_limit_of_its_artifact()
     assert len(puller.asked()) == 2
 
 
-def test_a_busy_holder_is_asked_again_after_a_while_and_not_before() -> None:
+def test_busy_holder_is_retried_after_its_delay() -> None:
     puller, _ = pulling(FORTY, A)
     asked = puller.asked()
     for request in dict.fromkeys(request for _, request, _ in asked):
@@ -199,7 +199,7 @@ def test_a_busy_holder_is_asked_again_after_a_while_and_not_before() -> None:
     assert len(puller.asked()) > len(asked)
 
 
-def test_why_a_holder_gives_nothing_is_told_at_once_unless_another_may_be_asked() -> None:
+def test_stall_reason_is_reported_once_all_holders_refuse() -> None:
     why = "byte budget spent until 2026-12-01 00:00 UTC"
     puller, record = pulling(FORTY, A)
 
@@ -225,7 +225,7 @@ def test_why_a_holder_gives_nothing_is_told_at_once_unless_another_may_be_asked(
     assert puller.transfer.refusals(pull).count(why) == 1, "what comes speaks for itself"
 
 
-def test_chunks_that_a_refusal_overtook_are_taken_and_its_reason_stays() -> None:
+def test_chunks_arriving_after_a_refusal_are_accepted_and_reason_kept() -> None:
     why = "byte budget spent until 2026-12-01 00:00 UTC"
     puller, _ = pulling(FORTY, A)
 
@@ -241,7 +241,7 @@ def test_chunks_that_a_refusal_overtook_are_taken_and_its_reason_stays() -> None
     puller.check()
     assert puller.transfer.chunk_bytes_wasted == 0
     assert why in puller.transfer.refusals(puller.pull)
-    # Later questions were refused whole: they do not pile up while the budget stays spent.
+    # Later requests are refused entirely, and must not accumulate while the budget stays spent.
     source = puller.transfer.scheduler.sources[A]
     kept = set(source.asks)
     for minute in (1, 2, 3):
@@ -252,7 +252,7 @@ def test_chunks_that_a_refusal_overtook_are_taken_and_its_reason_stays() -> None
     assert set(source.asks) == kept
 
 
-def test_a_chunk_that_a_refusal_overtook_counts_against_the_limit() -> None:
+def test_chunk_arriving_after_a_refusal_counts_against_the_limit() -> None:
     puller, _ = pulling(FORTY, A, rate=65536.0)
     [(_, request, index)] = puller.asked()
     puller.hear(A, Busy(request, 0.1, "byte budget spent"))
@@ -263,7 +263,7 @@ def test_a_chunk_that_a_refusal_overtook_counts_against_the_limit() -> None:
     assert len(puller.asked()) == 2
 
 
-def test_who_has_spent_its_budget_is_asked_at_once_for_what_becomes_critical() -> None:
+def test_critical_request_retries_holder_with_spent_budget() -> None:
     puller = Puller(1)
     puller.link(A)
     records = [puller.origin.record(FORTY, "urgent"), puller.origin.record(manifest_of(40, "b"), "other")]
@@ -284,19 +284,19 @@ def test_who_has_spent_its_budget_is_asked_at_once_for_what_becomes_critical() -
     assert len(puller.sent(GetChunks)) == refused, "nor again and again of who refuses that too"
 
 
-def test_who_is_suspected_is_asked_last_and_not_refused() -> None:
+def test_suspected_holder_is_used_last() -> None:
     puller = Puller(1, suspected=(A,))
     record = puller.origin.record(FORTY)
     puller.manifests[record.root] = FORTY
     puller.link(A, B)
     puller.want(record, A, B)
     assert {who for who, _, _ in puller.asked()} == {B}
-    # Nobody better is left, or what was said of it was not true.
+    # With no better source left, use the suspect: the suspicion may be false.
     puller.see(puller.transfer.link_broken(B, puller.now))
     assert puller.asked_of(A)
 
 
-def test_what_others_say_of_a_member_is_known_to_who_asks_it() -> None:
+def test_scheduler_sees_membership_suspicion() -> None:
     world = World(4, seed=1)
     world.start()
     world.run(5.0)
@@ -311,7 +311,7 @@ def test_what_others_say_of_a_member_is_known_to_who_asks_it() -> None:
     assert world.run_until(lambda: not core.transfer.scheduler._suspected(peer), 10.0) is not None
 
 
-def test_a_silent_holder_loses_its_requests_to_others_and_may_answer_late() -> None:
+def test_silent_holders_requests_are_reassigned_and_late_reply_accepted() -> None:
     puller, record = pulling(FORTY, A)
     late = puller.asked()
     puller.link(B)
@@ -330,7 +330,7 @@ def test_a_silent_holder_loses_its_requests_to_others_and_may_answer_late() -> N
     assert done >= 39
 
 
-def test_a_silent_holder_that_is_the_only_one_is_not_asked_twice_for_the_same() -> None:
+def test_sole_silent_holder_gets_no_duplicate_requests() -> None:
     puller, _ = pulling(FORTY, A)
     asked = puller.asked()
     puller.wake(100.0)
@@ -338,7 +338,7 @@ def test_a_silent_holder_that_is_the_only_one_is_not_asked_twice_for_the_same() 
     puller.check()
 
 
-def test_a_wrong_chunk_is_told_and_its_sender_asked_last() -> None:
+def test_bad_chunk_is_reported_and_its_sender_deprioritized() -> None:
     puller, record = pulling(FORTY, A, B)
     who, request, index = puller.asked()[0]
     honest = B if who == A else A
@@ -347,7 +347,7 @@ def test_a_wrong_chunk_is_told_and_its_sender_asked_last() -> None:
     out = puller.see(puller.transfer.chunk_bad(who, request, record.root, index, "another hash", 0.0))
     assert Tell(BadChunk(who.hex()[:2], record.key.text, index)) in out
     puller.check()
-    puller.wake(6.0)  # everybody known to have all is believed again
+    puller.wake(6.0)  # all known complete holders are candidates again
     assert all(other == honest for other, _, _ in puller.asked()[before:])
     puller.see(puller.transfer.link_broken(who, puller.now))
     puller.link(who)
@@ -369,7 +369,7 @@ def test_the_only_holder_may_try_again_after_a_wrong_chunk() -> None:
         puller.see(puller.transfer.chunk_bad(A, request, record.root, index, "another hash", puller.now))
 
 
-def test_a_body_of_another_length_is_read_away_and_counts_as_wrong() -> None:
+def test_body_of_wrong_length_is_discarded_and_penalized() -> None:
     puller, _record = pulling(FORTY, A)
     _, request, index = puller.asked()[0]
     out = puller.see(puller.transfer.body_arrives(A, request, index, 10, 0.0))
@@ -378,7 +378,7 @@ def test_a_body_of_another_length_is_read_away_and_counts_as_wrong() -> None:
     puller.check()
 
 
-def test_one_body_is_taken_once_however_often_it_is_sent() -> None:
+def test_duplicate_body_is_discarded() -> None:
     puller, _ = pulling(FORTY, A)
     _, request, index = puller.asked()[0]
     first = puller.see(puller.transfer.body_arrives(A, request, index, 65536, 0.0))
@@ -387,7 +387,7 @@ def test_one_body_is_taken_once_however_often_it_is_sent() -> None:
     assert second == [DiscardBody(A, request, index, 65536)]
 
 
-def test_the_last_chunks_are_asked_twice_and_the_slower_answer_is_cancelled() -> None:
+def test_last_chunks_are_hedged_and_the_slower_request_cancelled() -> None:
     puller, record = pulling(manifest_of(1), A, B)
     ((slow, request, _),) = puller.asked()
     other = B if slow == A else A
@@ -401,7 +401,7 @@ def test_the_last_chunks_are_asked_twice_and_the_slower_answer_is_cancelled() ->
     assert not puller.transfer.scheduler.sources[slow].asks
 
 
-def test_a_second_answer_that_was_under_way_when_it_was_cancelled_counts_against_the_limit() -> None:
+def test_cancelled_reply_in_flight_counts_against_the_limit() -> None:
     puller, _ = pulling(manifest_of(1), A, B, rate=65536.0)
     while len(puller.asked()) < 2:
         puller.wake(puller.now + 0.1)
@@ -417,7 +417,7 @@ def test_a_second_answer_that_was_under_way_when_it_was_cancelled_counts_against
     assert bucket.ready_at(puller.now) == approx(asked_for), "what nobody asked for is no debt"
 
 
-def test_a_cancelled_answer_that_comes_all_the_same_counts_against_the_limit_of_its_artifact() -> None:
+def test_cancelled_reply_in_flight_counts_against_the_artifact_limit() -> None:
     puller = Puller(1)
     record = puller.origin.record(manifest_of(1))
     puller.manifests[record.root] = manifest_of(1)
@@ -435,7 +435,7 @@ def test_a_cancelled_answer_that_comes_all_the_same_counts_against_the_limit_of_
     assert own.ready_at(puller.now) == approx(asked_for)
 
 
-def test_what_a_broken_link_owed_goes_to_others() -> None:
+def test_requests_on_a_broken_link_are_reassigned() -> None:
     puller, record = pulling(FORTY, A, B)
     owed = set(puller.asked_of(A))
     puller.see(puller.transfer.link_broken(A, 0.0))
@@ -450,7 +450,7 @@ def test_what_a_broken_link_owed_goes_to_others() -> None:
     assert owed <= set(puller.asked_of(B))
 
 
-def test_partial_holders_tell_what_they_have_and_are_asked_for_no_more() -> None:
+def test_partial_holders_are_asked_only_for_announced_chunks() -> None:
     puller = Puller()
     record = puller.origin.record(FORTY)
     puller.link(A, B)
@@ -466,7 +466,7 @@ def test_partial_holders_tell_what_they_have_and_are_asked_for_no_more() -> None
     assert puller.pull.holders[B] == 0b1000000111
 
 
-def test_a_short_pull_is_told_to_its_holders_and_only_if_it_lasts_to_neighbours_who_hear_of_its_end_too():
+def test_short_download_announces_interest_to_neighbours_only_after_a_delay():
     puller = Puller()
     short = manifest_of(16)
     record = puller.origin.record(short)
@@ -491,7 +491,7 @@ def test_a_short_pull_is_told_to_its_holders_and_only_if_it_lasts_to_neighbours_
     assert told(False) == [A, C, peer(4)]
 
 
-def test_lies_about_holdings_cost_nothing_and_break_nothing() -> None:
+def test_invalid_have_messages_are_harmless() -> None:
     puller, record = pulling(FORTY, A)
     puller.link(B)
     for offset in (8, 7, 40, 2**62, 2**63 - 1):
@@ -504,7 +504,7 @@ def test_lies_about_holdings_cost_nothing_and_break_nothing() -> None:
     puller.check()
 
 
-def test_a_record_that_claims_a_huge_size_takes_no_memory_before_its_manifest_is_proven() -> None:
+def test_huge_claimed_size_allocates_nothing_before_manifest_is_verified() -> None:
     puller = Puller()
     record = puller.origin.record(ONE, size=(2**32 - 1) * 65536)
     puller.link(A, B)
@@ -543,7 +543,7 @@ def test_a_newer_version_waits_for_the_one_under_way_and_the_newest_wins() -> No
     assert [pull.record for pull in puller.transfer.pulls()] == [third]
 
 
-def test_a_version_that_nobody_serves_any_more_makes_room_for_the_newer_one() -> None:
+def test_unserved_version_yields_to_the_newer_one() -> None:
     puller, first = pulling(FORTY, A)
     newer = puller.origin.record(manifest_of(40, "v2"), sequence=2)
     puller.want(newer, A)
@@ -555,14 +555,14 @@ def test_a_version_that_nobody_serves_any_more_makes_room_for_the_newer_one() ->
     assert Abandon(first.root, keep=True) in puller.log
 
 
-def test_a_version_whose_holders_fell_silent_makes_room_for_the_newer_one() -> None:
+def test_version_with_silent_holders_yields_to_the_newer_one() -> None:
     puller, _first = pulling(FORTY, A)
     puller.want(puller.origin.record(manifest_of(40, "v2"), sequence=2), B)
     puller.wake(20.0)
     assert puller.pull.record.sequence == 2
 
 
-def test_a_full_disk_parks_the_pull_and_tries_again_later_each_time() -> None:
+def test_full_disk_parks_the_download_with_backoff() -> None:
     puller = Puller()
     puller.refusal = "no space left"
     record = puller.origin.record(FORTY)
@@ -580,7 +580,7 @@ def test_a_full_disk_parks_the_pull_and_tries_again_later_each_time() -> None:
     assert puller.sent(GetPages)
 
 
-def test_what_our_disk_refused_is_tried_at_once_when_so_much_became_free() -> None:
+def test_parked_download_retries_when_enough_space_is_freed() -> None:
     puller = Puller()
     puller.refusal = "no space left"
     puller.want(puller.origin.record(FORTY), A)
@@ -592,7 +592,7 @@ def test_what_our_disk_refused_is_tried_at_once_when_so_much_became_free() -> No
     assert puller.transfer.pulls()
 
 
-def test_wanting_again_what_our_disk_refused_does_not_hurry_it_but_insisting_does() -> None:
+def test_only_an_insisting_request_bypasses_disk_backoff() -> None:
     puller = Puller()
     puller.refusal = "no space left"
     record = puller.origin.record(FORTY)
@@ -600,7 +600,7 @@ def test_wanting_again_what_our_disk_refused_does_not_hurry_it_but_insisting_doe
     told = Tell(TransferStalled(record.key.text, 1, "no space left"))
     assert puller.log.count(told) == 1
     due = puller.transfer.next_wakeup()
-    # Others offer it again and again; each try would be told, and cost a look at the disk.
+    # Peers offer it repeatedly. Each retry would emit an event and cost a disk check.
     for _ in range(3):
         puller.want(record, A)
     assert puller.log.count(told) == 1
@@ -612,7 +612,7 @@ def test_wanting_again_what_our_disk_refused_does_not_hurry_it_but_insisting_doe
     assert Tell(TransferStalled(record.key.text, 2, "no space left")) in puller.log
 
 
-def test_a_chunk_that_our_disk_refused_parks_the_pull_and_late_bodies_are_read_away() -> None:
+def test_write_error_parks_the_download_and_late_bodies_are_discarded() -> None:
     puller, record = pulling(FORTY, A)
     first, second = puller.asked()[:2]
     puller.see(puller.transfer.body_arrives(*first, 65536, 0.0))
@@ -626,19 +626,19 @@ def test_a_chunk_that_our_disk_refused_parks_the_pull_and_late_bodies_are_read_a
     assert puller.pull.proven
 
 
-def test_a_second_body_that_comes_too_late_does_not_stop_a_version_from_becoming_visible() -> None:
+def test_late_duplicate_body_does_not_prevent_completion() -> None:
     puller, record = pulling(ONE, A)
     ((_, request, _),) = puller.asked()
     puller.transfer.body_arrives(A, request, 0, 65536, 0.0)
     out = puller.transfer.chunk_stored(A, request, record.root, 0, 65536, 0.0)
     assert Finalise(record, keep_predecessor=False) in out
-    # The store has let go of the file already, and says so before it says that all is well.
+    # The store has already closed the file, and reports that before it reports success.
     assert puller.transfer.chunk_unstored(B, 9, record.root, 0, "it is no longer received", 0.0) == []
     puller.see(out)
     assert puller.finished == [record]
 
 
-def test_content_that_is_not_its_kind_is_never_pulled_again() -> None:
+def test_content_invalid_for_its_kind_is_not_downloaded_again() -> None:
     puller, record = pulling(ONE, A)
     del puller.inventory
     ((_, request, _),) = puller.asked()
@@ -664,7 +664,7 @@ def test_models_go_first_and_many_of_one_kind_do_not_keep_out_another() -> None:
     assert puller.transfer.waiting() == 198
 
 
-def test_of_many_tiny_files_several_share_a_place_and_a_model_still_finds_one() -> None:
+def test_tiny_files_share_a_slot_and_a_model_still_gets_one() -> None:
     puller = Puller(active=2, tiny_per_place=8)
     puller.link(A)
     for number in range(200):
@@ -675,7 +675,7 @@ def test_of_many_tiny_files_several_share_a_place_and_a_model_still_finds_one() 
     assert "models" in [pull.record.kind for pull in puller.transfer.pulls()]
 
 
-def test_what_is_urgent_is_asked_for_although_a_holder_owes_us_a_window_full_of_what_is_not() -> None:
+def test_urgent_download_gets_its_own_request_window() -> None:
     puller = Puller()
     games, model = manifest_of(80, "games"), manifest_of(40, "model")
     for manifest in (games, model):
@@ -699,7 +699,7 @@ def test_holders_that_are_not_linked_are_dialled() -> None:
     assert NeedLink(A) in puller.log
 
 
-def test_a_stall_is_told_once() -> None:
+def test_stall_is_reported_once() -> None:
     puller, record = pulling(FORTY)
     puller.wake(200.0)
     stalls = [e for e in puller.log if isinstance(e, Tell) and isinstance(e.event, TransferStalled)]
@@ -710,7 +710,7 @@ STEPS = st.lists(st.integers(0, 2**32 - 1), min_size=20, max_size=120)
 
 
 @given(STEPS)
-def test_whatever_holders_and_links_do_the_books_agree_and_nothing_spins(steps: list[int]) -> None:
+def test_random_inputs_keep_state_consistent_without_busy_loop(steps: list[int]) -> None:
     run(steps)
 
 
@@ -777,7 +777,7 @@ def run(steps: list[int]) -> Puller:
     return puller
 
 
-def test_wanting_what_waits_again_and_again_makes_nothing_grow() -> None:
+def test_repeated_want_does_not_grow_the_queue() -> None:
     puller = Puller(active=1)
     puller.want(puller.origin.record(FORTY), A)
     waiting = [puller.origin.record(manifest_of(9, name), name) for name in ("a", "b", "c")]
@@ -790,7 +790,7 @@ def test_wanting_what_waits_again_and_again_makes_nothing_grow() -> None:
     assert len(puller.transfer._queued._heaps["games"]) <= 4
 
 
-def test_a_record_of_more_chunks_than_memory_can_name_is_refused_before_anything_is_reserved() -> None:
+def test_record_with_too_many_chunks_is_refused_before_reserving() -> None:
     puller = Puller()
     puller.refusal = "it was asked for"
     bomb = puller.origin.record(FORTY, size=2**40, chunk_size=4096)
@@ -803,7 +803,7 @@ def test_a_record_of_more_chunks_than_memory_can_name_is_refused_before_anything
     assert puller.transfer.waiting() == 1
 
 
-def test_a_record_that_names_anothers_root_with_a_false_size_is_refused_once_the_content_is_here() -> None:
+def test_record_with_known_root_and_false_size_is_rejected() -> None:
     puller, true = pulling(FORTY, A)
     deliver_all(puller, true)
     false = puller.origin.record(FORTY, "false", size=FORTY.size + 70_000)
@@ -816,7 +816,7 @@ def test_a_record_that_names_anothers_root_with_a_false_size_is_refused_once_the
     assert all(e.keep for e in puller.log if isinstance(e, Abandon)), "the true content stays"
 
 
-def test_a_record_that_names_anothers_root_keeps_nobody_from_the_true_one() -> None:
+def test_record_with_false_size_does_not_block_the_genuine_one() -> None:
     puller = Puller()
     false = puller.origin.record(FORTY, "false", size=FORTY.size + 70_000)
     true = puller.origin.record(FORTY, "true")
@@ -836,7 +836,7 @@ def test_a_record_that_names_anothers_root_keeps_nobody_from_the_true_one() -> N
     assert puller.transfer.pulls() == []
 
 
-def test_many_pulls_share_a_round_of_asking_and_none_is_forgotten() -> None:
+def test_request_round_is_capped_and_remaining_downloads_follow() -> None:
     puller = Puller(active=100)
     puller.link(A)
     for number in range(100):
@@ -848,7 +848,7 @@ def test_many_pulls_share_a_round_of_asking_and_none_is_forgotten() -> None:
     assert len({send.message.root for send in puller.sent(GetChunks)}) == len(puller.asked()) == 100
 
 
-def test_what_is_urgent_takes_an_extra_place_only_beside_what_is_less_so() -> None:
+def test_urgent_download_gets_extra_slot_only_beside_less_urgent_ones() -> None:
     puller = Puller(active=1)
     first, second, third = (puller.origin.record(manifest_of(4, name), f"{name}.db") for name in "abc")
     puller.want(first)

@@ -1,4 +1,4 @@
-"""Who is served next, with which chunk, and how many chunks are under way?"""
+"""The upload queue: the next requester and chunk, and the number of chunks in flight."""
 
 from collections import Counter
 from random import Random
@@ -26,7 +26,7 @@ def a_queue(seed: int = 1, weights: dict[PeerId, float] | None = None) -> Upload
 
 
 def serve(queue: UploadQueue, askers: list[Asker], count: int) -> list[tuple[PeerId, int]]:
-    """Let one chunk after the other leave in no time."""
+    """Serve `count` chunks instantly, one at a time; return (peer, index) for each."""
     done = []
     for _ in range(count):
         found = queue.take([each for each in askers if each.queue], 0.0)
@@ -38,22 +38,22 @@ def serve(queue: UploadQueue, askers: list[Asker], count: int) -> list[tuple[Pee
     return done
 
 
-# --- whose turn it is -----------------------------------------------------------------
+# --- upload order ---------------------------------------------------------------------------------
 
 
-def test_of_those_who_were_given_as_little_whoever_wants_what_left_least_often_is_first() -> None:
+def test_least_sent_chunk_breaks_ties_between_requesters() -> None:
     a, b, c = asker(A, 0, 1, 2), asker(B, 0, 1, 2), asker(C, 0, 1, 2)
     chunks = [index for _, index in serve(a_queue(), [a, b, c], 9)]
     assert [sorted(chunks[start : start + 3]) for start in (0, 3, 6)] == [[0, 1, 2]] * 3
 
 
-def test_two_that_send_to_the_same_peers_do_not_go_through_them_in_the_same_order() -> None:
+def test_ties_are_broken_randomly() -> None:
     runs = [serve(a_queue(seed), [asker(A, 0), asker(B, 0), asker(C, 0)], 1) for seed in range(300)]
     first = Counter(run[0][0] for run in runs)
     assert all(70 <= first[who] <= 130 for who in (A, B, C))
 
 
-def test_a_rare_chunk_puts_nobody_more_than_a_chunk_ahead() -> None:
+def test_rare_chunk_advantage_is_at_most_one_chunk() -> None:
     queue = a_queue()
     a, b = asker(A, *range(32)), asker(B, *[0] * 32)
     for _ in range(40):
@@ -61,7 +61,7 @@ def test_a_rare_chunk_puts_nobody_more_than_a_chunk_ahead() -> None:
         assert abs(a.given - b.given) <= CHUNK
 
 
-def test_twice_the_weight_is_twice_the_chunks_although_rare_ones_go_first() -> None:
+def test_weights_hold_although_rare_chunks_go_first() -> None:
     a, b = asker(A, *[0] * 60), asker(B, *range(60))
     given = Counter(who for who, _ in serve(a_queue(weights={A: 2.0}), [a, b], 60))
     assert 39 <= given[A] <= 41
@@ -69,14 +69,15 @@ def test_twice_the_weight_is_twice_the_chunks_although_rare_ones_go_first() -> N
 
 def test_only_chunks_of_the_same_content_are_compared() -> None:
     a = asker(A, 3, 3)
-    a.queue.append(Wanted(2, b"s" * 32, 900, CHUNK, 1))  # a larger content: no such place in the first
+    # another, larger artifact: this index does not exist in the first
+    a.queue.append(Wanted(2, b"s" * 32, 900, CHUNK, 1))
     assert serve(a_queue(), [a], 2) == [(A, 3), (A, 3)]
 
 
-# --- what is urgent ---------------------------------------------------------------------
+# --- priority -------------------------------------------------------------------------------------
 
 
-def test_nothing_leaves_beside_a_checkpoint_and_a_checkpoint_waits_for_nothing_else() -> None:
+def test_checkpoint_upload_is_exclusive_and_never_waits() -> None:
     queue = a_queue()
     games, model = asker(A, 0, 1), asker(B, 0, rank=0)
     one, wanted = queue.take([games], 0.0) or pytest.fail("nobody is served")
@@ -93,7 +94,7 @@ def test_nothing_leaves_beside_a_checkpoint_and_a_checkpoint_waits_for_nothing_e
 
 @pytest.mark.parametrize(("of_models", "of_games"), [(MIB, CHUNK), (2**18, MIB), (MIB, MIB)])
 @pytest.mark.parametrize("readers", [1, 40])
-def test_who_is_overtaken_for_five_seconds_shares_a_ninth_at_most(
+def test_starved_requesters_get_at_most_a_ninth_after_five_seconds(
     readers: int, of_models: int, of_games: int
 ) -> None:
     queue, now, sent = a_queue(), 0.0, Counter[int]()
@@ -102,7 +103,7 @@ def test_who_is_overtaken_for_five_seconds_shares_a_ninth_at_most(
     began = 0.0
     while now < 300.0:
         one, wanted = queue.take([model, *games], now) or pytest.fail("the uplink is idle")
-        one.queue.append(wanted)  # it always has more to ask for
+        one.queue.append(wanted)  # the requester never runs out of requests
         queue.granted(one, wanted, None, now)
         began = began or (now if wanted.rank else 0.0)
         now += wanted.length / 1e6
@@ -113,11 +114,11 @@ def test_who_is_overtaken_for_five_seconds_shares_a_ninth_at_most(
     assert 1 / 18 <= sent[1] / sent.total() <= 1 / 9 + 0.001
 
 
-# --- how many are under way ---------------------------------------------------------------
+# --- concurrency limit ----------------------------------------------------------------------------
 
 
 class Uplink:
-    """Keeps every place taken; each chunk takes as long as the uplink, or its peer, needs."""
+    """A model uplink that keeps every slot busy, limited by `rate` in total and `most_each` per chunk."""
 
     def __init__(self, limit: ConcurrencyLimit, rate: float, most_each: float) -> None:
         self.limit, self.rate, self.most_each = limit, rate, most_each
@@ -138,7 +139,7 @@ class Uplink:
             self.limit.sent(MIB, self.now)
 
 
-def test_one_chunk_after_the_other_leaves_a_thin_uplink() -> None:
+def test_slow_uplink_sends_one_chunk_at_a_time() -> None:
     uplink = Uplink(ConcurrencyLimit(), rate=2.0 * MIB, most_each=2.0 * MIB)
     uplink.turn(200.0)
     alone = 0
@@ -148,20 +149,20 @@ def test_one_chunk_after_the_other_leaves_a_thin_uplink() -> None:
     assert alone >= 180, "it tries seldom when trying brings nothing"
 
 
-def test_more_are_served_at_once_while_more_leaves_with_them() -> None:
+def test_concurrency_grows_while_throughput_grows() -> None:
     limit = ConcurrencyLimit()
     Uplink(limit, rate=16.0 * MIB, most_each=1.0 * MIB).turn(60.0)
     assert limit.rate > 15.0 * MIB
 
 
-def test_what_leaves_in_fifty_milliseconds_is_always_under_way() -> None:
+def test_fifty_milliseconds_of_data_stay_in_flight() -> None:
     uplink = Uplink(ConcurrencyLimit(), rate=200.0 * MIB, most_each=200.0 * MIB)
     uplink.turn(0.9)
     assert 190 * MIB < uplink.limit.rate < 210 * MIB
     assert 9 <= len(uplink.queue) <= 10
 
 
-def test_a_peer_that_takes_far_longer_than_the_others_keeps_nobody_out() -> None:
+def test_very_slow_receiver_does_not_block_others() -> None:
     limit = ConcurrencyLimit()
     uplink = Uplink(limit, rate=10.0 * MIB, most_each=10.0 * MIB)
     uplink.turn(0.95)

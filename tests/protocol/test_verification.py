@@ -28,7 +28,7 @@ def verified(world, check, seconds=30):
     return sorted(each.name for each in core(world, 0).verification.verified(check))
 
 
-def test_copies_go_to_as_many_lasting_nodes_as_needed():
+def test_copies_go_to_as_many_persistent_nodes_as_needed():
     world = world_of(*quiet(5), PeerSpec("spot", ephemeral=True, rules=NONE))
     names = verified(world, Check(publish(world), 2))
     assert len(names) == 2
@@ -47,7 +47,7 @@ def test_ephemeral_nodes_and_shared_disks_do_not_count():
     assert name.startswith("nfs-")
 
 
-def test_verified_holder_that_dies_counts_no_more():
+def test_dead_verified_holder_is_not_counted():
     world = world_of(PeerSpec("n0", rules=ALL), PeerSpec("n1", rules=ALL))
     check = Check(publish(world), 1)
     assert verified(world, check, 3) == ["n1"]

@@ -96,7 +96,7 @@ def test_only_an_explicit_publication_of_unchanged_bytes_takes_the_name_back() -
         (Life(100_000, 50 * SECOND), Life(modified_ns=101 * SECOND, preexisting=True), "alice"),
         (Life(100_000, 50 * SECOND), Life(modified_ns=1), "alice"),  # changed after the first scan
         (Life(), Life(modified_ns=101 * SECOND, preexisting=True), "bob"),  # of an older peer
-        # Both found their file at a start: the newer file counts, not the earlier start.
+        # Both found their file at startup: the newer file wins, regardless of start order.
         (Life(100_000, 50 * SECOND, preexisting=True), Life(0, 51 * SECOND, preexisting=True), "alice"),
         (Life(100_000, 50 * SECOND, preexisting=True), Life(0, 49 * SECOND, preexisting=True), "bob"),
     ],

@@ -1,4 +1,4 @@
-"""What is kept when a newer version becomes visible?"""
+"""Which older versions are kept when a newer one becomes visible."""
 
 from artifacts import Origin, manifest_of
 
@@ -13,7 +13,7 @@ V = [
 ]
 
 
-def test_a_superseded_version_goes_once_nobody_pulls_it() -> None:
+def test_superseded_version_is_dropped_when_no_peer_downloads_it() -> None:
     pulled = {V[0].root}
     versions = Versions(Inventory(), lambda root: root in pulled)
     versions.became_visible(V[0], False, 0.0)
@@ -35,7 +35,7 @@ def test_at_most_two_superseded_versions_stay_though_all_are_pulled() -> None:
     assert [record.sequence for record in inventory.versions()] == [4, 5, 6]
 
 
-def test_a_version_that_shrank_or_comes_from_another_store_is_kept_beside() -> None:
+def test_predecessor_is_kept_if_version_shrank_or_store_changed() -> None:
     versions = Versions(Inventory(), lambda root: False)
     versions.became_visible(V[4], False, 0.0)
     fewer = ORIGIN.record(manifest_of(2, "few"), sequence=9, metadata={"games_completed": 3})
@@ -50,7 +50,7 @@ def test_a_version_that_shrank_or_comes_from_another_store_is_kept_beside() -> N
     assert versions.drop_unpulled(1.0) == ([], [])
 
 
-def test_of_two_records_with_one_sequence_the_second_takes_the_place_and_nothing_is_deleted() -> None:
+def test_record_with_same_sequence_replaces_without_a_drop() -> None:
     inventory = Inventory()
     versions = Versions(inventory, lambda root: False)
     twin = ORIGIN.record(manifest_of(2, "twin"), sequence=1)
@@ -60,7 +60,7 @@ def test_of_two_records_with_one_sequence_the_second_takes_the_place_and_nothing
     assert inventory.versions() == [twin]
 
 
-def test_a_version_that_took_longer_than_a_newer_one_does_not_go_back() -> None:
+def test_late_older_version_does_not_replace_the_newer() -> None:
     versions = Versions(Inventory(), lambda root: False)
     versions.became_visible(V[1], False, 0.0)
     versions.became_visible(V[0], False, 1.0)
@@ -78,7 +78,7 @@ def test_a_lost_copy_is_not_dropped_as_well() -> None:
     assert versions.visible(V[1].key) is None
 
 
-def test_where_completed_games_are_not_told_apart_fewer_games_do_not_replace_more() -> None:
+def test_total_games_detect_shrinking_without_completed_count() -> None:
     versions = Versions(Inventory(), lambda root: False)
 
     def of(sequence: int, **facts: int) -> Record:
@@ -111,14 +111,14 @@ def test_an_old_version_stays_for_as_long_as_the_newer_one_is_lost() -> None:
     assert versions.drop_unpulled(20.0)[1] == [V[0]] and not inventory.holds(V[0])
 
 
-def test_old_versions_go_with_the_newest_when_that_is_let_go_as_soon_as_nobody_pulls_them() -> None:
+def test_old_versions_are_dropped_after_the_newest_is_evicted() -> None:
     pulled, inventory, versions = an_old_one_that_is_pulled()
     versions.lost(V[1], let_go=True)
     pulled.clear()
     assert versions.drop_unpulled(versions.next_wakeup())[1] == [V[0]] and not inventory.holds(V[0])
 
 
-def test_nothing_is_remembered_of_an_artifact_of_which_every_version_was_lost() -> None:
+def test_no_state_remains_after_all_versions_are_lost() -> None:
     versions = Versions(Inventory(), lambda root: True)
     for record in V[:2]:
         versions.became_visible(record, False, 1.0)

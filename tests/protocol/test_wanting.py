@@ -1,4 +1,4 @@
-"""Who wants what: by role, as a chosen holder, or because somebody asked; and everybody agrees."""
+"""Which peer wants an artifact (by role, as a chosen holder, or on request), and that all peers agree."""
 
 from collections import Counter
 from random import Random
@@ -41,7 +41,7 @@ def why(kind: str, member: Candidate, *others: Candidate, origin: str = "away", 
         ({"role": "training", "want": ()}, ()),
     ],
 )
-def test_a_role_has_its_row_and_want_overrides_it(facts: dict[str, Any], row: tuple[str, ...]) -> None:
+def test_role_sets_default_kinds_and_want_overrides_them(facts: dict[str, Any], row: tuple[str, ...]) -> None:
     assert row_of(peer("a", **facts)) == row
 
 
@@ -53,7 +53,7 @@ PLAYERS = [peer(f"play-{index}") for index in range(10)]
     ("facts", "sentence"),
     [
         ({"role": "training"}, "a: as a training node it takes games"),
-        # A card states what its node wants, whether or not node.yaml has a `want:`.
+        # Node metadata always lists the wanted kinds, whether or not node.yaml has a `want:`.
         ({"role": "training", "want": ALL}, "a: as a training node it takes games"),
         (
             {
@@ -76,7 +76,7 @@ PLAYERS = [peer(f"play-{index}") for index in range(10)]
         ),
     ],
 )
-def test_why_a_kind_is_taken_is_said_as_far_as_a_card_tells(facts: dict[str, Any], sentence: str) -> None:
+def test_reason_for_wanting_is_derived_from_node_metadata(facts: dict[str, Any], sentence: str) -> None:
     member = peer("a", **facts)
     assert Census("games", [member], 3).wanting(member.peer, KEYS[0], "away") == Wanted("role", sentence)
 
@@ -94,7 +94,7 @@ def test_a_selfplay_node_holds_games_when_nobody_else_does() -> None:
     assert why("games", PLAYERS[0]) == "holder"
 
 
-def test_what_somebody_asked_for_is_wanted_unless_it_may_not_be_received() -> None:
+def test_requested_artifact_is_wanted_unless_ineligible() -> None:
     assert why("games", PLAYERS[0], *TRAINERS, asked=True) == "asked"
     assert why("games", peer("c", role="coordinator"), asked=True) == "coordinator"
 
@@ -104,7 +104,7 @@ def test_what_somebody_asked_for_is_wanted_unless_it_may_not_be_received() -> No
     [({"role": "coordinator"}, "coordinator"), ({"state": "retired"}, "status"),
      ({"excluded": ("games",)}, "excluded"), ({"refuses": {"games": "disk"}}, "disk")],
 )  # fmt: skip
-def test_who_may_not_receive_is_never_chosen(facts: dict[str, Any], code: str) -> None:
+def test_ineligible_peer_is_never_chosen(facts: dict[str, Any], code: str) -> None:
     barred = peer("barred", **facts)
     census = Census("games", [barred, *PLAYERS[:2]], copies=3)
     for key in KEYS[:200]:
@@ -113,7 +113,7 @@ def test_who_may_not_receive_is_never_chosen(facts: dict[str, Any], code: str) -
 
 
 @pytest.mark.parametrize(("trainers", "chosen"), [(0, 3), (1, 2), (2, 1), (3, 0)])
-def test_so_many_are_chosen_as_are_missing(trainers: int, chosen: int) -> None:
+def test_one_holder_is_chosen_per_missing_copy(trainers: int, chosen: int) -> None:
     census = Census("games", [*TRAINERS[:trainers], *PLAYERS], copies=3)
     assert census.missing("away") == chosen
     for key in KEYS[:50]:
@@ -122,7 +122,7 @@ def test_so_many_are_chosen_as_are_missing(trainers: int, chosen: int) -> None:
         assert all(name.startswith("play") for name in names)  # the trainers are copies already
 
 
-def test_the_origin_is_no_copy_of_itself() -> None:
+def test_origin_does_not_count_as_a_copy() -> None:
     census = Census("games", [*TRAINERS, *PLAYERS], copies=3)
     assert census.missing("train-0") == 1
     assert "train-0" not in {member.name for member in census.holders(KEYS[0], "train-0")}
@@ -131,7 +131,7 @@ def test_the_origin_is_no_copy_of_itself() -> None:
 
 
 @given(st.randoms(use_true_random=False), st.integers(0, 1999))
-def test_every_peer_comes_to_the_same_answer_whatever_order_it_learned_of_the_others(
+def test_holder_choice_is_independent_of_member_order(
     rng: Random, index: int
 ) -> None:
     members = [*TRAINERS[:2], *PLAYERS]
@@ -146,7 +146,7 @@ def test_every_peer_comes_to_the_same_answer_whatever_order_it_learned_of_the_ot
         assert bool(verdict) is (member in chosen)
 
 
-def test_the_choice_is_pinned_so_that_no_version_chooses_otherwise() -> None:
+def test_holder_choice_is_stable_across_releases() -> None:
     census = Census("games", PLAYERS, 3)
     assert [member.name for member in census.chosen(hash_bytes(b"pinned"), "away")] == PINNED
 
@@ -154,7 +154,7 @@ def test_the_choice_is_pinned_so_that_no_version_chooses_otherwise() -> None:
 PINNED = ["play-4", "play-8", "play-0"]
 
 
-def test_twice_the_worth_holds_twice_as_much() -> None:
+def test_holder_share_is_proportional_to_weight() -> None:
     light = [peer(f"l-{index}", ephemeral=True, disk=disk(99)) for index in range(10)]
     heavy = [peer(f"h-{index}", disk=disk(0)) for index in range(10)]
     census = Census("npz", [*light, *heavy], copies=1)
@@ -171,7 +171,7 @@ def test_equal_peers_hold_equal_shares() -> None:
     assert all(count == pytest.approx(200, abs=60) for count in counts.values())  # 4.5 standard deviations
 
 
-def test_when_a_member_goes_only_what_it_held_moves() -> None:
+def test_member_loss_moves_only_its_artifacts() -> None:
     before, after = Census("games", PLAYERS, 3), Census("games", PLAYERS[1:], 3)
     for key in KEYS[:300]:
         held = {member.name for member in before.chosen(key, "away")}
@@ -179,7 +179,7 @@ def test_when_a_member_goes_only_what_it_held_moves() -> None:
         assert held - {"play-0"} <= holds
 
 
-def test_scores_of_neighbouring_keys_have_nothing_in_common() -> None:
+def test_scores_of_adjacent_keys_are_uncorrelated() -> None:
     ups = sum(
         rendezvous(bytes(7) + bytes([index]), PLAYERS[0].peer, 1.0)
         > rendezvous(bytes(7) + bytes([index + 1]), PLAYERS[0].peer, 1.0)
@@ -199,7 +199,7 @@ def test_peers_that_share_a_disk_are_one_copy() -> None:
         assert len(places) == len(set(places)) == 2
 
 
-def test_of_trainers_that_share_a_disk_one_pulls_and_the_others_say_who() -> None:
+def test_one_trainer_per_shared_disk_downloads_and_others_name_it() -> None:
     sharing = [peer(f"nfs-{index}", role="training", storage_group="nfs") for index in range(3)]
     census = Census("games", sharing, copies=3)
     pullers = Counter[str]()
@@ -225,13 +225,13 @@ def test_a_disk_on_which_a_trainer_keeps_a_copy_gets_no_second_one() -> None:
     assert verdict.code == "storage_group"
 
 
-def test_who_reads_the_origins_disk_pulls_nothing() -> None:
+def test_peer_sharing_the_origins_disk_downloads_nothing() -> None:
     origin = peer("nfs-0", storage_group="nfs")
     other = peer("nfs-1", role="training", storage_group="nfs")
     assert why("games", other, origin, origin="nfs-0") == "storage_group"
 
 
-def test_who_shares_a_disk_with_a_chosen_holder_is_told_so() -> None:
+def test_peer_sharing_a_holders_disk_gets_reason_storage_group() -> None:
     sharing = [peer(f"nfs-{index}", storage_group="nfs") for index in range(2)]
     census = Census("games", sharing, copies=3)
     verdicts = [census.wanting(member.peer, KEYS[0], "away") for member in sharing]

@@ -1,4 +1,4 @@
-"""Do the five factors weigh what the reference says, and is every weight named by its parts?"""
+"""The factors that make up peer weights and drain urgency, and how a weight lists its parts."""
 
 import pytest
 from candidates import disk, peer
@@ -31,7 +31,7 @@ def test_quality_counts_in_whole_points(quality: float | None, points: int) -> N
 @pytest.mark.parametrize(
     ("facts", "since", "quality", "points"),
     [
-        ({"disk": disk(100)}, 0, 0.0, 1),  # nothing counts, and still it is not never
+        ({"disk": disk(100)}, 0, 0.0, 1),  # all factors are zero, but the minimum weight is 1
         ({"disk": disk(100), "role": "training"}, 0, 0.0, 50),
         ({"disk": disk(100), "ephemeral": True}, 0, 0.0, 30),
         ({"disk": disk(0)}, 0, 0.0, 20),
@@ -40,13 +40,13 @@ def test_quality_counts_in_whole_points(quality: float | None, points: int) -> N
         ({"disk": disk(0), "role": "training", "ephemeral": True}, None, 1.0, 120),
     ],
 )
-def test_drain_urgency_is_the_sum_of_the_reference(
+def test_drain_urgency_is_the_sum_of_its_factors(
     facts: dict[str, object], since: float | None, quality: float, points: float
 ) -> None:
     assert drain_urgency(peer("a", **facts), since_sync=since, quality=quality).value == points
 
 
-def test_what_may_vanish_is_drained_first_and_holds_last() -> None:
+def test_ephemeral_node_is_drained_first_and_chosen_last_as_holder() -> None:
     stays, vanishes = peer("a"), peer("b", ephemeral=True)
     assert drain_urgency(vanishes).value == drain_urgency(stays).value + 30
     assert holder_worth(vanishes).value == holder_worth(stays).value - 15
@@ -62,18 +62,18 @@ def test_a_priority_node_weighs_twenty_more_and_counts_as_training_node() -> Non
     assert push_weight(peer("a", priority=True)).value == push_weight(peer("a", role="training")).value + 20
 
 
-def test_headroom_moves_in_quarters_so_that_copies_do_not() -> None:
+def test_disk_headroom_is_quantized_to_keep_placement_stable() -> None:
     worths = {holder_worth(peer("a", disk=disk(percent))).value for percent in range(101)}
     assert worths == {50, 55, 60, 65, 70}
     assert holder_worth(peer("a")).value == 60  # unknown: half full
 
 
-def test_a_weight_says_what_it_is_made_of() -> None:
+def test_weight_string_lists_its_factors() -> None:
     weight = holder_worth(peer("vast-1", ephemeral=True, disk=disk(50)))
     assert str(weight) == "45 (base +50 ephemeral -15 disk headroom +10)"
 
 
-def test_priority_words_buy_the_shares_of_the_notes() -> None:
+def test_priority_shares() -> None:
     assert tuple(SHARES) == PRIORITIES
     assert [share_of(word) for word in PRIORITIES] == [0.25, 0.5, 1, 1.5, 2]
 
