@@ -42,9 +42,9 @@ def __getattr__(name: str) -> Any:
     home = _HOMES.get(name)
     if home is None:
         raise AttributeError(f"module 'ringgossip' has no name {name!r}")
-    from ringgossip.scheduling import quick_turns
+    from ringgossip.scheduling import short_switch_interval
 
-    with quick_turns():
+    with short_switch_interval():
         module = import_module(home)
     value = module if home == f"ringgossip.{name}" else getattr(module, name)
     # Cache the value, so that this function runs once per name.

@@ -8,13 +8,13 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any
 
-from ringgossip.frozen import Untouched, frozen
+from ringgossip.frozen import Immutable, frozen
 
 _WORDS = re.compile("(?<=[a-z])(?=[A-Z])")
 
 
 @frozen
-class Event(Untouched):
+class Event(Immutable):
     """The base class of all events."""
 
     @property

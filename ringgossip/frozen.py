@@ -14,7 +14,7 @@ from typing import Any, NoReturn, TypeVar, dataclass_transform
 _T = TypeVar("_T")
 
 
-class Untouched:
+class Immutable:
     """A base class that also enforces immutability at run time, for objects given to user code."""
 
     __slots__ = ()
@@ -51,7 +51,7 @@ def _init(made: Any) -> Any:
             continue
         if made.__setattr__ is object.__setattr__:
             body.append(f" self.{name} = {name}")
-        else:  # Untouched
+        else:  # Immutable
             space[f"set_{name}"] = getattr(made, name).__set__
             body.append(f" set_{name}(self, {name})")
         if each.default is MISSING:

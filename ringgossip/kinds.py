@@ -27,7 +27,7 @@ from ringgossip.strategies import PLANS
 
 # The kinds that every release knows. The wire format refers to them by index, so the order is fixed.
 FIRST_KINDS: Final = ("games", "models", "npz")
-MOST_KINDS: Final = 16  # the number that fits in a member's node metadata
+MAX_KINDS: Final = 16  # the number that fits in a member's node metadata
 
 _NAME = re.compile(r"[a-z][a-z0-9_-]{0,31}")
 
@@ -102,8 +102,8 @@ def register_kind(kind: Kind) -> None:
     for word in (kind.name, *kind.aliases):
         if word in taken or word == "all":
             raise UsageError(f"the name {word!r} is already used by kind {taken.get(word, word)!r}")
-    if len(KINDS) >= MOST_KINDS:
-        raise UsageError(f"there can be at most {MOST_KINDS} kinds")
+    if len(KINDS) >= MAX_KINDS:
+        raise UsageError(f"there can be at most {MAX_KINDS} kinds")
     for strategy in (kind.strategy, kind.ephemeral_strategy):
         if strategy not in PLANS:
             raise UsageError(

@@ -76,7 +76,7 @@ _before = 0.0
 
 
 @contextmanager
-def quick_turns() -> Iterator[None]:
+def short_switch_interval() -> Iterator[None]:
     """Shorten the GIL switch interval while the block imports modules. Safe to nest across threads.
 
     An import makes about ten short system calls. Each releases the GIL, and a CPU-bound thread then holds it
@@ -99,7 +99,7 @@ def quick_turns() -> Iterator[None]:
 
 
 def _forked() -> None:
-    """Reset the state in a forked child, which has none of the threads that were in `quick_turns`."""
+    """Reset the state in a forked child, which has no threads in `short_switch_interval`."""
     global _lock, _inside
     _lock = threading.Lock()
     if _inside:

@@ -7,7 +7,7 @@ import pytest
 
 from ringgossip.content.kinds import check_arrival, inspect_source
 from ringgossip.errors import ArtifactRefused, UsageError
-from ringgossip.kinds import KINDS, MOST_KINDS, Kind, files_text, kinds_by_rank, normalise_kind, register_kind
+from ringgossip.kinds import KINDS, MAX_KINDS, Kind, files_text, kinds_by_rank, normalise_kind, register_kind
 from ringgossip.protocol.policy.weights import plan_for
 from ringgossip.strategies import PLANS
 
@@ -91,7 +91,7 @@ def test_a_check_that_fails_refuses_the_file_and_says_why(
 
 
 def test_number_of_kinds_is_limited() -> None:
-    for number in range(MOST_KINDS - len(KINDS)):
+    for number in range(MAX_KINDS - len(KINDS)):
         register_kind(Kind(f"kind-{number}"))
     with pytest.raises(UsageError, match="at most 16"):
         register_kind(Kind("one-more"))

@@ -10,7 +10,7 @@ import threading
 import pytest
 from waiting import TIMEOUT
 
-from ringgossip.scheduling import TIME_SLICE, quick_turns
+from ringgossip.scheduling import TIME_SLICE, short_switch_interval
 
 TUNED = """
 import json, logging, os, pathlib, threading
@@ -73,12 +73,12 @@ def test_switch_interval_is_restored_after_the_last_user() -> None:
     entered, leave = threading.Event(), threading.Event()
 
     def other() -> None:
-        with quick_turns():
+        with short_switch_interval():
             entered.set()
             leave.wait(TIMEOUT)
 
     thread = threading.Thread(target=other)
-    with quick_turns():
+    with short_switch_interval():
         assert sys.getswitchinterval() < before / 10
         thread.start()
         entered.wait(TIMEOUT)

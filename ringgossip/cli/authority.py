@@ -209,10 +209,10 @@ def token_command(
 
 
 def _write_token(file: Path, text: str) -> None:
-    from ringgossip.identity.files import PRIVATE, write_whole
+    from ringgossip.identity.files import PRIVATE, write_atomic
 
     try:
-        write_whole(file.absolute(), f"{text}\n".encode(), PRIVATE)
+        write_atomic(file.absolute(), f"{text}\n".encode(), PRIVATE)
     except OSError as error:
         raise UsageError(f"{file} cannot be written: {error.strerror}") from None
 
@@ -329,11 +329,11 @@ def _read_retirement(file: Path) -> bytes:
 
 
 def _write_retirement(file: Path, order: bytes) -> None:
-    from ringgossip.identity.files import PUBLIC, pem_of, write_whole
+    from ringgossip.identity.files import PUBLIC, pem_of, write_atomic
 
     try:
         file.absolute().parent.mkdir(parents=True, exist_ok=True)
-        write_whole(file, pem_of(order), PUBLIC)
+        write_atomic(file, pem_of(order), PUBLIC)
     except OSError as error:
         raise UsageError(f"{file} cannot be written: {error.strerror}") from None
 
@@ -451,13 +451,13 @@ def _read_key_order(file: Path) -> bytes:
 
 
 def _write_key_order(file: Path, packed: bytes) -> None:
-    from ringgossip.identity.files import PRIVATE, write_whole
+    from ringgossip.identity.files import PRIVATE, write_atomic
 
     if str(file) == "-":
         click.echo(packed.hex())
         return
     try:
-        write_whole(file, f"{packed.hex()}\n".encode(), PRIVATE)
+        write_atomic(file, f"{packed.hex()}\n".encode(), PRIVATE)
     except OSError as error:
         raise UsageError(f"{file} cannot be written: {error.strerror}") from None
 

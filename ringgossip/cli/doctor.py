@@ -79,7 +79,7 @@ _NETWORK = ("nfs", "nfs4", "cifs", "smb3", "ceph", "lustre", "beegfs", "gpfs", "
 _SMALL_FILES = ("vfat", "msdos")
 
 
-def look_at_variables(config: PeerConfig, environment: Mapping[str, str]) -> list[Finding]:
+def check_variables(config: PeerConfig, environment: Mapping[str, str]) -> list[Finding]:
     """Report which RINGGOSSIP_* and RINGRIFT_* variables take effect, and which seem misspelt."""
     said = "environment "
     typos = [notice.removeprefix(said) for notice in config.notices if notice.startswith(said)]
@@ -97,7 +97,7 @@ def look_at_variables(config: PeerConfig, environment: Mapping[str, str]) -> lis
     return [*found, well("variables", "; ".join(counts) or "none is set here")]
 
 
-def look_at_credentials(config: PeerConfig) -> list[Finding]:
+def check_credentials(config: PeerConfig) -> list[Finding]:
     """Check that the certificate and keys are intact, belong to this node, are private and not expiring."""
     folder = config.credentials
     try:
@@ -138,7 +138,7 @@ def look_at_credentials(config: PeerConfig) -> list[Finding]:
     return found or [well("credentials", f"{theirs[1]} of {theirs[0]}, valid until {ends}")]
 
 
-def look_at_data(config: PeerConfig) -> list[Finding]:
+def check_data(config: PeerConfig) -> list[Finding]:
     """Check that the data folder can be written, and that its file system is durable."""
     data = config.data
     above = next(folder for folder in (data, *data.absolute().parents) if folder.exists())
@@ -179,7 +179,7 @@ def file_system_of(folder: Path, table: Path = Path("/proc/self/mountinfo")) -> 
     return found
 
 
-def look_at_disk(config: PeerConfig) -> list[Finding]:
+def check_disk(config: PeerConfig) -> list[Finding]:
     """Check free space against the `disk:` rules."""
     above = next(folder for folder in (config.data, *config.data.absolute().parents) if folder.exists())
     use, rules = disk_use(above), config.disk
@@ -193,7 +193,7 @@ def look_at_disk(config: PeerConfig) -> list[Finding]:
     return [well("disk", text)]
 
 
-def look_at_port(config: PeerConfig) -> list[Finding]:
+def check_port(config: PeerConfig) -> list[Finding]:
     """Check that the configured ports can be bound; used when no peer is running."""
     try:
         open_ports(config.listen).close()
@@ -211,7 +211,7 @@ def look_at_port(config: PeerConfig) -> list[Finding]:
     return [well("port", f"{free}; so is {config.chunks} for HTTPS")]
 
 
-def look_at_mapping(config: PeerConfig, environment: Mapping[str, str]) -> list[Finding]:
+def check_mapping(config: PeerConfig, environment: Mapping[str, str]) -> list[Finding]:
     """Check that we advertise the address to which Vast or RunPod mapped our port."""
     provider, port = provider_here(environment), config.listen.port
     if provider is None:
@@ -249,7 +249,7 @@ Status = Mapping[str, Any]
 Members = Sequence[Mapping[str, Any]]
 
 
-def look_at_peer(status: Status) -> list[Finding]:
+def check_peer(status: Status) -> list[Finding]:
     """Report the peer's own health summary, which includes the fix."""
     verdict = str(status["verdict"])
     if status["status"] == "healthy":
@@ -261,7 +261,7 @@ def look_at_peer(status: Status) -> list[Finding]:
     return [*found, *(well("peer", f"note: {text}") for text in status["warnings"])]
 
 
-def look_at_members(status: Status, members: Members) -> list[Finding]:
+def check_members(status: Status, members: Members) -> list[Finding]:
     """Report the members and their versions."""
     own = str(status["node"])
     alive = [member for member in members if member["state"] == "alive"]
@@ -277,7 +277,7 @@ def look_at_members(status: Status, members: Members) -> list[Finding]:
     return [well("members", text), well("versions", report)]
 
 
-def look_at_ways(status: Status) -> list[Finding]:
+def check_routes(status: Status) -> list[Finding]:
     """Report the routes whose circuit breaker is not closed."""
     found: list[Finding] = []
     for breaker in status["breakers"]:
@@ -293,7 +293,7 @@ def look_at_ways(status: Status) -> list[Finding]:
     return found
 
 
-def look_at_paths(status: Status) -> list[Finding]:
+def check_paths(status: Status) -> list[Finding]:
     """Report links that packet loss limits for lack of BBR, and path MTU black holes."""
     found, links = [], status["links"]
     lossy = [link for link in links if link.get("no_bbr") and link["congestion"] != "bbr" and _is_lossy(link)]
@@ -318,7 +318,7 @@ def _is_lossy(link: Mapping[str, Any]) -> bool:
     return bool(loss and rtt and _ETHERNET_MSS / rtt * (1.5 / loss) ** 0.5 < 12.5e6)
 
 
-def look_at_reachability(reach: Members | None, advertised: bool) -> list[Finding]:
+def check_reachability(reach: Members | None, advertised: bool) -> list[Finding]:
     """Report whether others could connect back to this node's addresses."""
     if not reach:
         why = "no other node is connected" if reach is not None else "the peer here is too old to ask others"
@@ -342,7 +342,7 @@ def look_at_reachability(reach: Members | None, advertised: bool) -> list[Findin
     return [well("port", f"{text}; this node connects to the others itself. Open the port if you can")]
 
 
-def look_at_datagrams(reach: Members | None) -> list[Finding]:
+def check_datagrams(reach: Members | None) -> list[Finding]:
     """Report whether UDP works, and up to which size, from the peer's round trips of full-size datagrams."""
     sizes = {str(member["member"]): member["datagram"] for member in reach or ()}
     sizes = {name: size for name, size in sizes.items() if size is not None}
@@ -365,7 +365,7 @@ def look_at_datagrams(reach: Members | None) -> list[Finding]:
     ]
 
 
-def look_at_clock(reach: Members | None) -> list[Finding]:
+def check_clock(reach: Members | None) -> list[Finding]:
     """Compare this machine's clock with the median of the other nodes' clocks."""
     ahead = sorted(member["clock"] for member in reach or () if member["clock"] is not None)
     if not ahead:
@@ -378,7 +378,7 @@ def look_at_clock(reach: Members | None) -> list[Finding]:
     return [wrong("clock", text, "enable NTP where the clock is wrong: `timedatectl set-ntp true`")]
 
 
-def look_at_data_on_its_way(status: Status, members: Members) -> list[Finding]:
+def check_replication(status: Status, members: Members) -> list[Finding]:
     """Report missing artifacts, placement rules that exclude this node, and skipped shared files."""
     sync, found = status["sync"], []
     own = next((member for member in members if member["name"] == status["node"]), None)
@@ -401,7 +401,7 @@ def look_at_data_on_its_way(status: Status, members: Members) -> list[Finding]:
     return found
 
 
-def look_at_limits(config: PeerConfig) -> list[Finding]:
+def check_limits(config: PeerConfig) -> list[Finding]:
     """Report the configured limits that could slow a sync."""
     limits = config.bandwidth
     rates = [
@@ -423,7 +423,7 @@ def look_at_limits(config: PeerConfig) -> list[Finding]:
 # --- checks without a running peer ----------------------------------------------------------------
 
 
-def look_at_seeds(config: PeerConfig) -> list[Finding]:
+def check_seeds(config: PeerConfig) -> list[Finding]:
     """Check that a member of this cluster answers at one of the seeds; used when no peer is running."""
     seeds = [seed for seed in config.seeds if not _is_ours(seed, config)]
     if not seeds:
@@ -474,12 +474,12 @@ async def _handshake(
                 failed.append(f"{name}{getattr(error, 'strerror', None) or error}")
                 answers[seed] = (False, ", ".join(failed))
                 continue
-            met = await Handshaker(credentials, lambda: True).shake_hands(sock, seed, server=False)
+            met = await Handshaker(credentials, lambda: True).run_handshake(sock, seed, server=False)
             if isinstance(met, Refused):
                 failed.append(f"{name}{met.reason}")
                 answers[seed] = (False, ", ".join(failed))
                 continue
-            met.stream.say_goodbye()
+            met.stream.send_close_notify()
             met.stream.close()
             answers[seed] = (True, met.certificate.name)
             return
@@ -518,8 +518,8 @@ def doctor_command(config_path: Path | None, as_json: bool, **beside: str | None
         if report.status is not None:
             # Use the actual address: the configured port may be 0.
             config = replace(config, listen=Address.parse(str(report.status["address"])))
-        found += _look_at_machine(config, runs=report.status is not None)
-    found += _look_at_cluster(config, report)
+        found += _check_machine(config, runs=report.status is not None)
+    found += _check_cluster(config, report)
     healthy = all(finding.ok is not False for finding in found)
     shown = {
         "healthy": healthy,
@@ -590,38 +590,38 @@ def _ask_peer(data: Path | None) -> _PeerReport:
         return _PeerReport(silence=str(error))
 
 
-def _look_at_machine(config: PeerConfig, runs: bool) -> list[Finding]:
+def _check_machine(config: PeerConfig, runs: bool) -> list[Finding]:
     found = [
-        *look_at_variables(config, os.environ),
-        *look_at_credentials(config),
-        *look_at_data(config),
-        *look_at_disk(config),
-        *look_at_mapping(config, os.environ),
+        *check_variables(config, os.environ),
+        *check_credentials(config),
+        *check_data(config),
+        *check_disk(config),
+        *check_mapping(config, os.environ),
     ]
-    return found if runs else [*found, *look_at_port(config)]
+    return found if runs else [*found, *check_port(config)]
 
 
-def _look_at_cluster(config: PeerConfig | None, report: _PeerReport) -> list[Finding]:
-    limits = [] if config is None else look_at_limits(config)
+def _check_cluster(config: PeerConfig | None, report: _PeerReport) -> list[Finding]:
+    limits = [] if config is None else check_limits(config)
     status, members, silence = report.status, report.members, report.silence
     if status is None:
         if not silence:
             return []  # The configuration errors must be fixed first.
-        seeds = [] if config is None else look_at_seeds(config)
+        seeds = [] if config is None else check_seeds(config)
         if config is not None and not config.data.exists():
             silence = f"none has run on {config.data} yet: start it with `ringgossip peer`"
         marker = "; after fixing that, "  # from `client.connection`, if the last peer stopped with an error
         text, _, do = silence.rpartition(marker if marker in silence else ": ")
         return [*seeds, wrong("peer", text, do)]
     return [
-        *look_at_peer(status),
-        *look_at_members(status, members),
-        *look_at_ways(status),
-        *look_at_paths(status),
-        *look_at_reachability(report.reach, config is not None and bool(config.advertise)),
-        *look_at_datagrams(report.reach),
-        *look_at_clock(report.reach),
-        *look_at_data_on_its_way(status, members),
+        *check_peer(status),
+        *check_members(status, members),
+        *check_routes(status),
+        *check_paths(status),
+        *check_reachability(report.reach, config is not None and bool(config.advertise)),
+        *check_datagrams(report.reach),
+        *check_clock(report.reach),
+        *check_replication(status, members),
         *limits,
     ]
 

@@ -28,7 +28,7 @@ def say(text: str) -> None:
     print(printable_lines(text), flush=True)
 
 
-def say_json(data: Mapping[str, Any]) -> None:
+def print_json(data: Mapping[str, Any]) -> None:
     """Print an object as one line of JSON and flush it."""
     print(json.dumps(data), flush=True)
 

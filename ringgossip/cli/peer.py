@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ringgossip.cli.options import beside_options, config_option
-from ringgossip.cli.output import note, say, say_json
+from ringgossip.cli.output import note, print_json, say
 from ringgossip.errors import RinggossipError, only_error
 from ringgossip.text import printable_lines
 
@@ -276,7 +276,7 @@ class _PeerRunner:
         self._manager.tell("READY=1", f"STATUS={peer.name} at {peer.address}")
         if self._as_json:
             ready = {"event": "Ready", "name": peer.name, "address": str(peer.address), "data": str(data)}
-            say_json(ready)
+            print_json(ready)
         else:
             say(f"ready: {peer.name} at {peer.address}, data in {data}")
 
@@ -288,7 +288,7 @@ class _PeerRunner:
 
         async for event in events:
             if self._as_json:
-                await trio.to_thread.run_sync(say_json, event.as_dict(), abandon_on_cancel=True)
+                await trio.to_thread.run_sync(print_json, event.as_dict(), abandon_on_cancel=True)
             if self._verbose or is_news(event):
                 tell = partial(self._journal.tell, sentence(event), level(event), **event.as_dict())
                 await trio.to_thread.run_sync(tell, abandon_on_cancel=True)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ringgossip.cli.options import data_option, json_option, local_client
-from ringgossip.cli.output import count_only, cut, emit, say, say_json, table
+from ringgossip.cli.output import count_only, cut, emit, print_json, say, table
 from ringgossip.errors import OperationFailed, PeerGone
 from ringgossip.text import (
     bytes_text,
@@ -448,6 +448,6 @@ def watch_command(seconds: float | None, data: Path | None, as_json: bool) -> No
     with local_client(data) as client, client.listen(seconds) as events:
         for event in events:
             if as_json:
-                say_json(event.as_dict())
+                print_json(event.as_dict())
             else:
                 say(f"{time.strftime('%H:%M:%S')}  {sentence(event)}")

@@ -9,18 +9,18 @@ from weakref import WeakSet
 
 from ringgossip.errors import OperationFailed, PeerGone, PeerMisbehaved, TimedOut, UsageError
 from ringgossip.text import printable
-from ringgossip.wire.control import MAX_ANSWER, MAX_REQUEST, STILL_AT_IT, Lines, pack, unpack
+from ringgossip.wire.control import KEEPALIVE_SECONDS, MAX_ANSWER, MAX_REQUEST, Lines, pack, unpack
 
 _READ = 64 * 1024
 # A peer sends a keepalive every 5 s during a call. After six missed keepalives it is considered stuck.
-SILENCE = 6 * STILL_AT_IT
+SILENCE = 6 * KEEPALIVE_SECONDS
 
 
 class Broken(PeerGone):
     """The connection broke. A plain `PeerGone` means that the peer itself reported that it is closed."""
 
 
-class NobodyListens(Broken):
+class PeerNotRunning(Broken):
     """No peer listens on the socket. The request was not sent, so it is safe to retry."""
 
 
@@ -43,10 +43,10 @@ class Connection:
             raise
         except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError, UnicodeDecodeError):
             self.close()
-            raise NobodyListens(_no_peer_message(data)) from None
+            raise PeerNotRunning(_no_peer_message(data)) from None
         except OSError as error:
             self.close()
-            raise NobodyListens(f"cannot talk to the peer on {data}: {error.strerror or error}") from None
+            raise PeerNotRunning(f"cannot talk to the peer on {data}: {error.strerror or error}") from None
 
     def fileno(self) -> int:
         """Return the file descriptor, for use with `select` or an event loop."""
@@ -161,7 +161,7 @@ def _check_listener(connected: socket.socket, address: str, data: str) -> None:
 def _no_peer_message(data: str) -> str:
     if not os.path.isdir(data):  # noqa: PTH112
         return f"there is no folder {data}: give the `data:` folder of a running peer"
-    process = who_has(data)
+    process = lock_holder(data)
     if process:
         return (
             f"process {process} has {data}, but does not listen there: it is starting or stopping, or "
@@ -182,7 +182,7 @@ def last_words(data: str) -> str:
     return printable(" ".join(reason.split()))
 
 
-def who_has(data: str) -> str:
+def lock_holder(data: str) -> str:
     """Return the pid that holds the lock of a data folder; empty if there is none or it cannot be determined.
 
     Reads /proc/locks, because trying to take the lock would fail a peer that starts at the same moment.

@@ -308,11 +308,11 @@ def _indices(database: sqlite3.Connection, schema: str, name: str) -> list[tuple
 # think times are ignored, because importing a game again assigns new ones.
 
 FINISHED: Final = frozenset({"completed", "finished", "complete", "victory"})
-LEAST_MOVES: Final = 5
+MIN_MOVES: Final = 5
 
 UNFINISHED: Final = "unfinished"
 CUT_OFF: Final = "cut off at the move limit"
-SHORT: Final = f"fewer than {LEAST_MOVES} moves"
+SHORT: Final = f"fewer than {MIN_MOVES} moves"
 LACKS_MOVES: Final = "other than as many moves as it says"
 NO_GROUP: Final = "no board or number of players that is known"
 CHANGED: Final = "changed since they were collected"
@@ -421,7 +421,7 @@ def left_out(status: object, total: object) -> str:
     moves = total if isinstance(total, int) else 0
     if str(status).lower() not in FINISHED:
         return CUT_OFF if moves > 0 and str(status).lower() == "active" else UNFINISHED
-    return SHORT if moves < LEAST_MOVES else ""
+    return SHORT if moves < MIN_MOVES else ""
 
 
 def row_mark(row: tuple[Any, ...]) -> bytes:

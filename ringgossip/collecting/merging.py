@@ -75,7 +75,7 @@ class Merger:
             current = self._target(name, check=True)
             self.progress.compare(name, current.identity, current.commits)
 
-    def look_after_files(self) -> None:
+    def check_files(self) -> None:
         """Schedule a rebuild of collected databases that were deleted, are damaged, or lost commits.
 
         Checks all databases, then raises the first error.

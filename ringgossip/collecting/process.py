@@ -31,7 +31,7 @@ from ringgossip.text import bytes_text
 
 STOP_SECONDS: Final = 0.5  # A peer must stop within 2 s, and an abrupt exit loses no data.
 NICENESS: Final = 5
-LOOK_SECONDS: Final = 2.0  # interval for checking the collected files and retrying failures
+POLL_SECONDS: Final = 2.0  # interval for checking the collected files and retrying failures
 # The scan for changed rows runs at most 10 % of the time, and once per `COMPARE_SECONDS` per source.
 _COMPARE_PAUSE_FACTOR: Final = 9.0
 COMPARE_SECONDS: Final = 60.0
@@ -102,10 +102,10 @@ class Collecting:
     def run(self) -> None:
         """Run until the input ends or the peer dies."""
         parent = os.getppid()  # A forked child of the peer may keep our input open after the peer died.
-        self._orders.changed.wait(LOOK_SECONDS)  # With no sources yet, a report would say that all is done.
+        self._orders.changed.wait(POLL_SECONDS)  # With no sources yet, a report would say that all is done.
         while not self._orders.ended and os.getppid() == parent:
             self._orders.changed.clear()
-            error = self._for_each_merger(Merger.look_after_files)
+            error = self._for_each_merger(Merger.check_files)
             self._merge_all()
             error = self._for_each_merger(Merger.settle) or error
             if error != self._folder_error or self._sources is not self._orders.sources:
@@ -114,7 +114,7 @@ class Collecting:
             self._report_collected()
             self._report(behind=0)
             if not self._orders.changed.is_set() and not self._compare_one():
-                self._orders.changed.wait(LOOK_SECONDS)
+                self._orders.changed.wait(POLL_SECONDS)
         for merger in self._mergers:
             merger.close()
 

@@ -27,7 +27,7 @@ from ringgossip.config.settings import (
     CLOUDS,
     CONGESTION_CONTROLS,
     DEFAULT_PORT,
-    LONGEST_PATIENCE,
+    MAX_PATIENCE,
     MAX_STREAMS_PER_PEER,
     ROLES,
     STATES,
@@ -399,7 +399,7 @@ class NodeFile(Block):
     seeds: Annotated[list[_Reachable], Field(max_length=1000), _One] | None = None
     proxy: Annotated[Proxy, PlainValidator(_proxy)] | None = None
     ssh: Annotated[list[SshBlock], Field(max_length=1000), _One] | None = None
-    patience: Annotated[Number, Field(gt=0, le=LONGEST_PATIENCE, allow_inf_nan=False)] | None = None
+    patience: Annotated[Number, Field(gt=0, le=MAX_PATIENCE, allow_inf_nan=False)] | None = None
     strategy: Strategy | None = None
     share: Annotated[list[ShareBlock], Field(max_length=1000), _One] | None = None
     want: Kinds | None = None

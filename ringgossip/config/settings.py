@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 # `socks5h` means that the proxy resolves host names, which we request with either scheme.
 _SCHEMES = ("socks5", "socks5h")
-_LONGEST = 255  # bytes of a name or password (RFC 1929)
+_MAX_FIELD_BYTES = 255  # bytes of a name or password (RFC 1929)
 
 
 def is_socks(text: str) -> bool:
@@ -62,8 +62,8 @@ class Proxy:
         if parts.path.strip("/") or parts.query or parts.fragment:
             raise UsageError(f"has more than a host and a port: {example}")
         user, password = unquote(parts.username or ""), unquote(parts.password or "")
-        if max(len(user.encode()), len(password.encode())) > _LONGEST:
-            raise UsageError(f"has a name or password of more than {_LONGEST} bytes")
+        if max(len(user.encode()), len(password.encode())) > _MAX_FIELD_BYTES:
+            raise UsageError(f"has a name or password of more than {_MAX_FIELD_BYTES} bytes")
         address = Address.parse(f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
         return cls(address, user, password)
 
@@ -89,7 +89,7 @@ MAX_STREAMS_PER_PEER = 64
 Rates = tuple[tuple[str, float], ...]
 
 DEFAULT_PORT = 7946
-LONGEST_PATIENCE = 60.0
+MAX_PATIENCE = 60.0
 
 
 def provider_of(node: str) -> str:
@@ -546,8 +546,8 @@ class PeerConfig:
         ):
             if word not in allowed:
                 raise UsageError(f"{key}: {word!r} is none of {', '.join(allowed)}")
-        if not 0 < self.patience <= LONGEST_PATIENCE:
-            raise UsageError(f"patience: {self.patience} is not above 0 and at most {LONGEST_PATIENCE:g} s")
+        if not 0 < self.patience <= MAX_PATIENCE:
+            raise UsageError(f"patience: {self.patience} is not above 0 and at most {MAX_PATIENCE:g} s")
         kinds = [*(self.want or ()), *(self.receive or ()), *(kind for kind, _ in self.copies_per_kind)]
         kinds += [folder.kind for folder in self.share] + [rule.kind for rule in self.keep]
         kinds += [rule.kind for rule in self.retention]

@@ -18,9 +18,9 @@ from ringgossip.config.checks import BOOL, FLOAT, INT, NULL, read_bool, read_num
 from ringgossip.errors import ConfigError
 
 # Limits for a hand-written file, enforced while it is read.
-LARGEST_FILE = 1024 * 1024
-MOST_VALUES = 20_000
-DEEPEST = 50
+MAX_FILE_BYTES = 1024 * 1024
+MAX_VALUES = 20_000
+MAX_DEPTH = 50
 
 # The other encodings that YAML allows, by byte-order mark. Notepad and PowerShell write UTF-16.
 _MARKED = (
@@ -112,11 +112,11 @@ def read_document(path: Path) -> Document:
     """
     try:
         with path.open("rb") as file:
-            raw = file.read(LARGEST_FILE + 1)
+            raw = file.read(MAX_FILE_BYTES + 1)
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read: {error.strerror or error}") from None
-    if len(raw) > LARGEST_FILE:
-        raise ConfigError(f"{path}: is larger than {LARGEST_FILE} bytes; is it a configuration file?")
+    if len(raw) > MAX_FILE_BYTES:
+        raise ConfigError(f"{path}: is larger than {MAX_FILE_BYTES} bytes; is it a configuration file?")
     return read_text(decoded(raw, path), str(path))
 
 
@@ -203,7 +203,7 @@ def _deep_place(text: str) -> Place:
     for event in yaml.parse(text, Loader=_Loader):
         depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
         mark = event.start_mark
-        if depth > DEEPEST and mark is not None:
+        if depth > MAX_DEPTH and mark is not None:
             return Place(mark.line + 1, mark.column + 1)
     return Place(1, 1)
 
@@ -213,7 +213,7 @@ class _Walk:
 
     def __init__(self, document: Document) -> None:
         self._document = document
-        self._left = MOST_VALUES
+        self._left = MAX_VALUES
 
     def value(self, node: yaml.Node, path: KeyPath) -> Any:
         # Count values, because nested aliases can expand a few lines to billions of them.
@@ -221,7 +221,7 @@ class _Walk:
         place = _place(node)
         if self._left < 0:
             raise _TooMuch(place, "holds too many values")
-        if len(path) >= DEEPEST:
+        if len(path) >= MAX_DEPTH:
             # An alias can make a value contain itself.
             raise _TooMuch(place, _DEEP)
         self._document.values[path] = place

@@ -38,7 +38,7 @@ from typing import IO, Any, NamedTuple, TypeVar
 from weakref import WeakSet
 
 from ringgossip.client import Client, Listener
-from ringgossip.client.connection import SILENCE, Broken, Connection, NobodyListens, last_words
+from ringgossip.client.connection import SILENCE, Broken, Connection, PeerNotRunning, last_words
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.config.environment import TOKEN_VARIABLE
 from ringgossip.embedded import child
@@ -47,7 +47,7 @@ from ringgossip.errors import OperationFailed, PeerGone, RinggossipError, StoreE
 from ringgossip.kinds import added_kinds
 from ringgossip.log import log
 from ringgossip.processes import close_in_children
-from ringgossip.scheduling import quick_turns
+from ringgossip.scheduling import short_switch_interval
 from ringgossip.strategies import added_strategies
 from ringgossip.wire.control import Lines, unpack, unpack_error
 
@@ -406,7 +406,7 @@ class Attachment:
 
     def open(self) -> None:
         """Start a peer, or attach to the running one. Re-raise the peer's startup errors."""
-        with self._lock, quick_turns():
+        with self._lock, short_switch_interval():
             self._open()
 
     def _open(self) -> None:
@@ -541,7 +541,7 @@ class Attachment:
             conversation.close()
 
     def converse(self, request: Request[T]) -> Generator[Connection, None, T]:
-        """Make a call without blocking; see `Client.converse`. Raises `NobodyListens` if it was not sent."""
+        """Make a call without blocking; see `Client.converse`. Raises `PeerNotRunning` if it was not sent."""
         if self.closed:
             raise PeerGone("this peer was closed")
         parts: list[Any] = []
@@ -610,7 +610,7 @@ class Attachment:
         if graceful:
             wait([*self._unfinished])
         self.peer_closed = True
-        with contextlib.suppress(NobodyListens):
+        with contextlib.suppress(PeerNotRunning):
             if self._connection is None or not self._client._call("close", {"graceful": graceful})["closed"]:
                 self.close()
 

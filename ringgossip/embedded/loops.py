@@ -41,16 +41,16 @@ async def readable(connection: _HasDescriptor) -> None:
         loop.remove_reader(descriptor)
 
 
-async def in_thread(work: Callable[[], T], *, to_its_end: bool = False) -> T:
-    """Run blocking `work` in a thread. With `to_its_end`, wait for it even if the task is cancelled."""
+async def in_thread(work: Callable[[], T], *, shielded: bool = False) -> T:
+    """Run blocking `work` in a thread. With `shielded`, wait for it even if the task is cancelled."""
     if in_trio():
         import trio
 
-        with trio.CancelScope(shield=to_its_end):
-            return await trio.to_thread.run_sync(work, abandon_on_cancel=not to_its_end)
+        with trio.CancelScope(shield=shielded):
+            return await trio.to_thread.run_sync(work, abandon_on_cancel=not shielded)
     import asyncio
 
-    if not to_its_end:
+    if not shielded:
         return await asyncio.to_thread(work)
     running = asyncio.ensure_future(asyncio.to_thread(work))
     cancelled: asyncio.CancelledError | None = None

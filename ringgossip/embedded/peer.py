@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Concatenate, ParamSpec, TypeVar, cast, get_args
 
 from ringgossip.client import Listener as ClientListener
-from ringgossip.client.connection import Broken, NobodyListens
+from ringgossip.client.connection import Broken, PeerNotRunning
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.config.environment import token_in_environment
 from ringgossip.embedded import requests
@@ -107,7 +107,7 @@ class _Embedded:
         try:
             try:
                 return work()
-            except NobodyListens:
+            except PeerNotRunning:
                 self._attachment.restart(generation)
                 return work()
         except Broken as error:
@@ -191,8 +191,8 @@ class Peer(_Embedded):
         try:
             try:
                 return await self._converse(request)
-            except NobodyListens:
-                await in_thread(partial(self._attachment.restart, generation), to_its_end=True)
+            except PeerNotRunning:
+                await in_thread(partial(self._attachment.restart, generation), shielded=True)
                 return await self._converse(request)
         except Broken as error:
             raise await in_thread(partial(self._attachment.explain, error)) from None
@@ -215,12 +215,12 @@ class Peer(_Embedded):
         With `opening`, also yield the events emitted during startup, if the peer has only just started.
         """
         listen = partial(self._alive, lambda: self._attachment.listen(opening))
-        with await in_thread(listen, to_its_end=True) as listener:
+        with await in_thread(listen, shielded=True) as listener:
             yield Listener(listener, self._attachment)
 
     async def close(self, graceful: bool = True) -> None:
         """Leave the cluster and stop: within 2 seconds if `graceful`, otherwise immediately."""
-        await in_thread(lambda: self._attachment.close_peer(graceful), to_its_end=True)
+        await in_thread(lambda: self._attachment.close_peer(graceful), shielded=True)
 
 
 class Listener:
@@ -282,10 +282,10 @@ async def open_peer(
     async with cancellable() as cancel:
         attachment = Attachment(where, token, cancel)
         try:
-            await in_thread(attachment.open, to_its_end=True)
+            await in_thread(attachment.open, shielded=True)
             yield Peer(attachment)
         finally:
-            await in_thread(attachment.close, to_its_end=True)
+            await in_thread(attachment.close, shielded=True)
     _raise_stop_reason(attachment)
 
 

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from ringgossip.client.connection import Connection, who_has
+from ringgossip.client.connection import Connection, lock_holder
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.config.loading import load_config_apart
 from ringgossip.errors import ConfigError, OperationFailed, PeerGone, RinggossipError
@@ -151,7 +151,7 @@ def _is_served(data: Path) -> bool:
             Connection(folder).close()
             return True
         except PeerGone:
-            if not who_has(folder) or time.monotonic() > end:
+            if not lock_holder(folder) or time.monotonic() > end:
                 return False
         time.sleep(_POLL_INTERVAL)
 

@@ -58,7 +58,7 @@ from ringgossip.identity.files import (
     read_file,
     single_pem,
     sync_folder,
-    write_whole,
+    write_atomic,
 )
 from ringgossip.identity.keyring import KEY_BYTES, KeyOrder, KeyRing, key_id
 
@@ -93,10 +93,10 @@ def create_cluster(folder: Path, cluster: str) -> AuthorityCertificate:
         folder.chmod(0o700)
         key = Ed25519PrivateKey.generate()
         der = _authority_der(key, cluster)
-        write_whole(folder / GOSSIP_KEYS, KeyRing.generate().text().encode(), PRIVATE)
-        write_whole(folder / AUTHORITY_CERTIFICATE, pem_of(der), PUBLIC)
+        write_atomic(folder / GOSSIP_KEYS, KeyRing.generate().text().encode(), PRIVATE)
+        write_atomic(folder / AUTHORITY_CERTIFICATE, pem_of(der), PUBLIC)
         _write_ledger(folder, key, {})
-        write_whole(folder / AUTHORITY_KEY, private_pem(key), PRIVATE)
+        write_atomic(folder / AUTHORITY_KEY, private_pem(key), PRIVATE)
         sync_folder(folder.parent)
     except OSError as error:
         raise CredentialsError(f"cannot make a cluster in {folder}: {error.strerror}") from error
@@ -132,10 +132,10 @@ def enroll(
             start = now - EARLIER if not_before is None else not_before
             der = authority.sign_node(key, node, generation, start, now + validity, may)
             # Write the certificate first: a later run reads it to see which node owns the folder.
-            write_whole(target / NODE_CERTIFICATE, pem_of(der), PUBLIC)
-            write_whole(target / AUTHORITY_CERTIFICATE, pem_of(authority.certificate.der), PUBLIC)
-            write_whole(target / GOSSIP_KEYS, authority.gossip_keys, PRIVATE)
-            write_whole(target / NODE_KEY, private_pem(key), PRIVATE)
+            write_atomic(target / NODE_CERTIFICATE, pem_of(der), PUBLIC)
+            write_atomic(target / AUTHORITY_CERTIFICATE, pem_of(authority.certificate.der), PUBLIC)
+            write_atomic(target / GOSSIP_KEYS, authority.gossip_keys, PRIVATE)
+            write_atomic(target / NODE_KEY, private_pem(key), PRIVATE)
     except OSError as error:
         raise CredentialsError(f"cannot enroll {node} into {target}: {error.strerror}") from error
     return target
@@ -190,7 +190,7 @@ def keep_gossip_key(folder: Path, order: KeyOrder) -> None:
             before = KeyRing.parse(authority.gossip_keys.decode("ascii"))
             used = before.get(before.used)
             assert used is not None  # a ring always holds the key in use
-            write_whole(folder / GOSSIP_KEYS, KeyRing([order.key, used]).text().encode(), PRIVATE)
+            write_atomic(folder / GOSSIP_KEYS, KeyRing([order.key, used]).text().encode(), PRIVATE)
     except (UsageError, UnicodeDecodeError) as error:
         raise CredentialsError(f"{folder / GOSSIP_KEYS} is damaged: restore it from a backup") from error
     except OSError as error:
@@ -373,7 +373,7 @@ def _with_rights(builder: x509.CertificateBuilder, may: Sequence[str]) -> x509.C
 def _write_ledger(folder: Path, key: Ed25519PrivateKey, generations: dict[str, int]) -> None:
     signature = key.sign(_LEDGER_DOMAIN + _canonical(generations))
     text = json.dumps({"generations": generations, "signature": signature.hex()}, indent=1, sort_keys=True)
-    write_whole(folder / LEDGER, text.encode() + b"\n", PRIVATE)
+    write_atomic(folder / LEDGER, text.encode() + b"\n", PRIVATE)
 
 
 def _read_ledger(folder: Path, key: Ed25519PrivateKey) -> dict[str, int]:

@@ -179,7 +179,7 @@ class Grant:
         digest = hashlib.sha256(_NAME_DOMAIN + public_key).digest()
         return self.prefix + base64.b32encode(digest).decode().lower()[:NAME_HASH_CHARACTERS]
 
-    def joining_words(self, generation: int) -> bytes:
+    def join_signed_bytes(self, generation: int) -> bytes:
         """Return the bytes that a joining node signs, so that other token holders cannot replace it."""
         return _JOIN_DOMAIN + generation.to_bytes(4) + self.der
 
@@ -189,7 +189,7 @@ class Grant:
             return "its name is not derived from its key"
         if (certificate.not_before, certificate.not_after) != (self.not_before, self.not_after):
             return "its validity period differs from its token's"
-        if not certificate.verify_signature(consent, self.joining_words(certificate.generation)):
+        if not certificate.verify_signature(consent, self.join_signed_bytes(certificate.generation)):
             return "it lacks the named node's own signature"
         return None
 

@@ -202,7 +202,7 @@ def why_refused(error: Exception, joined: bool = False) -> str:
         return _VERIFY_CODES.get(error.verify_code, foreign)
     if isinstance(error, ssl.SSLEOFError | ConnectionError | socket.timeout):
         return "it ended the connection during the handshake"
-    if knows_us_not(error):
+    if rejected_server_name(error):
         return "it belongs to another cluster"
     reason = getattr(error, "reason", None) or str(error)
     alert = _ALERT.search(reason.upper())
@@ -213,7 +213,7 @@ def why_refused(error: Exception, joined: bool = False) -> str:
     return known or f"TLS handshake failed ({reason})"
 
 
-def knows_us_not(error: Exception) -> bool:
+def rejected_server_name(error: Exception) -> bool:
     """Return whether the server rejected our server name, and therefore sent no certificate."""
     return "UNRECOGNIZED_NAME" in str(getattr(error, "reason", "")).upper().replace(" ", "_")
 

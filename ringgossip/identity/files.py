@@ -24,7 +24,7 @@ PUBLIC = 0o644
 MAX_FILE_BYTES = 1 << 20
 
 
-def write_whole(path: Path, content: bytes, mode: int) -> None:
+def write_atomic(path: Path, content: bytes, mode: int) -> None:
     """Atomically replace `path` with `content` and set its permissions to `mode`.
 
     A crash leaves either the old file or the new one. Raises `OSError`.

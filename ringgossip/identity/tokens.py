@@ -49,7 +49,7 @@ from ringgossip.identity.files import (
     private_key_from_pem,
     private_pem,
     read_file,
-    write_whole,
+    write_atomic,
 )
 
 # --- the token --------------------------------------------------------------------------------
@@ -65,7 +65,7 @@ from ringgossip.identity.files import (
 DEFAULT_NAMES = "node-*"
 DEFAULT_RIGHTS: Rights = ("games", "npz")
 DEFAULT_VALIDITY = 7 * DAY  # Pass a longer validity for an autoscaler image that is used for longer.
-LONGEST_VALIDITY = 90 * DAY
+MAX_VALIDITY = 90 * DAY
 
 _PREFIX = "ringgossip1_"
 _ANY_VERSION_PREFIX = re.compile(r"ringgossip\d+_")
@@ -120,9 +120,9 @@ def make_token(
     Raises `UsageError` for invalid arguments, and `CredentialsError` if `folder` holds no authority.
     """
     prefix = _prefix_of(names)
-    if not 0 < validity <= LONGEST_VALIDITY:
+    if not 0 < validity <= MAX_VALIDITY:
         raise UsageError(
-            f"a token is valid for at most {LONGEST_VALIDITY / DAY:.0f} days: use a shorter --expires"
+            f"a token is valid for at most {MAX_VALIDITY / DAY:.0f} days: use a shorter --expires"
         )
     if not seeds:
         raise UsageError(
@@ -271,11 +271,11 @@ def join(token: Token, folder: Path, wall: float | None = None) -> NodeCertifica
         # The generation must increase even if the clock was set back.
         generation = max(int(wall), 0 if last is None else last.generation + 1)
         der = _certificate(token, held.key, min(generation, MAX_GENERATION))
-        write_whole(folder / NODE_KEY, private_pem(held.key), PRIVATE)
-        write_whole(folder / AUTHORITY_CERTIFICATE, pem_of(token.authority.der), PUBLIC)
+        write_atomic(folder / NODE_KEY, private_pem(held.key), PRIVATE)
+        write_atomic(folder / AUTHORITY_CERTIFICATE, pem_of(token.authority.der), PUBLIC)
         _write_terms(token, folder)
         # Write the certificate last: while it is missing or old, the next start repeats these steps.
-        write_whole(folder / NODE_CERTIFICATE, pem_of(der) + pem_of(token.grant.der), PUBLIC)
+        write_atomic(folder / NODE_CERTIFICATE, pem_of(der) + pem_of(token.grant.der), PUBLIC)
     except OSError as error:
         where = error.filename or folder
         raise CredentialsError(
@@ -309,7 +309,7 @@ def alone(folder: Path) -> Iterator[None]:
 
 def _write_terms(token: Token, folder: Path) -> None:
     payload = json.dumps({"seeds": token.seeds, "ephemeral": token.ephemeral})
-    write_whole(folder / _TERMS, payload.encode(), PUBLIC)
+    write_atomic(folder / _TERMS, payload.encode(), PUBLIC)
 
 
 def _held(folder: Path) -> _Held:
@@ -368,6 +368,6 @@ def _certificate(token: Token, key: Ed25519PrivateKey, generation: int) -> bytes
     ]
     issuer = x509.load_der_x509_certificate(grant.der).subject
     builder = certificate_builder(x509.Name(subject), issuer, key, grant.not_before, grant.not_after)
-    payload = msgpack.packb([key.sign(grant.joining_words(generation)), grant.der])
+    payload = msgpack.packb([key.sign(grant.join_signed_bytes(generation)), grant.der])
     builder = builder.add_extension(x509.UnrecognizedExtension(EXTENSION, payload), critical=False)
     return builder.sign(token.key, None).public_bytes(Encoding.DER)

@@ -28,11 +28,11 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from ringgossip.errors import CredentialsError
 from ringgossip.identity.certificate import AuthorityCertificate
-from ringgossip.identity.files import PRIVATE, PUBLIC, read_file, write_whole
+from ringgossip.identity.files import PRIVATE, PUBLIC, read_file, write_atomic
 
 FOLDER = "https"
 CERTIFICATE, KEY, TOKEN = "certificate.pem", "key.pem", "token"
-SHORTEST_TOKEN = 16  # characters
+MIN_TOKEN_LENGTH = 16  # characters
 _OURS = "ringgossip"
 _VALID = dt.timedelta(days=820)  # within Apple's limit: https://support.apple.com/103769
 _RENEW = dt.timedelta(days=60)
@@ -56,15 +56,15 @@ def load_web_identity(data: Path, authority: AuthorityCertificate, names: Sequen
     try:
         folder.mkdir(parents=True, exist_ok=True)
         if not (folder / TOKEN).exists():
-            write_whole(folder / TOKEN, f"{secrets.token_urlsafe(24)}\n".encode(), PRIVATE)
+            write_atomic(folder / TOKEN, f"{secrets.token_urlsafe(24)}\n".encode(), PRIVATE)
         if _is_due(folder, names):
             _make(folder, names)
     except OSError as error:
         raise CredentialsError(f"{folder} cannot be written: {error.strerror or error}") from error
     token = read_file(folder / TOKEN, secret=True, remedy=again).decode("ascii", "replace").strip()
-    if token and (len(token) < SHORTEST_TOKEN or not token.isascii() or not token.isprintable()):
+    if token and (len(token) < MIN_TOKEN_LENGTH or not token.isascii() or not token.isprintable()):
         raise CredentialsError(
-            f"{folder / TOKEN} must hold {SHORTEST_TOKEN} or more letters and digits, or nothing: {again}"
+            f"{folder / TOKEN} must hold {MIN_TOKEN_LENGTH} or more letters and digits, or nothing: {again}"
         )
     read_file(folder / KEY, secret=True, remedy=again)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -109,7 +109,7 @@ def _make(folder: Path, names: Iterable[str]) -> None:
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         key = ec.generate_private_key(ec.SECP256R1())  # Browsers do not accept Ed25519.
         pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-        write_whole(folder / KEY, pem, PRIVATE)
+        write_atomic(folder / KEY, pem, PRIVATE)
     subject = x509.Name([x509.NameAttribute(NameOID.ORGANIZATION_NAME, _OURS)])
     now = dt.datetime.now(dt.UTC)
     certificate = (
@@ -125,7 +125,7 @@ def _make(folder: Path, names: Iterable[str]) -> None:
         .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
         .sign(key, SHA256())
     )
-    write_whole(folder / CERTIFICATE, certificate.public_bytes(Encoding.PEM), PUBLIC)
+    write_atomic(folder / CERTIFICATE, certificate.public_bytes(Encoding.PEM), PUBLIC)
 
 
 def _alternatives(names: Iterable[str]) -> list[x509.GeneralName]:

@@ -468,7 +468,7 @@ class BulkChannel:
         self._acknowledge(head)
         if (done := self._reassembly.add(head, data, began)) is None:
             return
-        came: memoryview | Verdict | None = self._inbox.prove(head, done[0])
+        came: memoryview | Verdict | None = self._inbox.verify(head, done[0])
         if came is None and (came := self._inbox.borrow(head.total, lambda: self._closed)) is not None:
             came[: head.total] = done[0]
         if came is not None:
@@ -501,7 +501,7 @@ class BulkChannel:
                 connection.read_whole(sealed)
                 connection.arriving_since, ended = None, self._now()
                 with self._plain_buffer(head.total) as plain:
-                    verdict = self._inbox.prove(head, connection.open(sealed, plain))
+                    verdict = self._inbox.verify(head, connection.open(sealed, plain))
                     if verdict is None:  # Its request is unknown here: trio's thread decides.
                         buffer[: head.total], kept = plain, True
             finally:

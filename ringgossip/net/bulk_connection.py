@@ -35,7 +35,7 @@ def new_token_and_keys() -> tuple[bytes, bytes]:
 
 
 class BulkConnection:
-    """After `shake_hands`, one thread may send and one receive; any thread may `close`."""
+    """After `run_handshake`, one thread may send and one receive; any thread may `close`."""
 
     def __init__(
         self, sock: socket.socket, keys: bytes, cipher: Cipher, dialled: bool, segmented: bool
@@ -63,7 +63,7 @@ class BulkConnection:
         # Held during system calls, so that the descriptor is not closed and reused under them.
         self._sending, self._receiving = threading.Lock(), threading.Lock()
 
-    async def shake_hands(self) -> None:
+    async def run_handshake(self) -> None:
         """Prove that we have the key and hear the same; raises `OSError` or `PeerMisbehaved`."""
         await trio.lowlevel.checkpoint()
         self.socket.sendall(self.sealer.head(Head(0, 0, 0)))

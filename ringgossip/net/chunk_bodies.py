@@ -187,7 +187,7 @@ class _Order:
 # Several peers often want the same change of the same old version. Whoever got a chunk compressed can pass it
 # on as it came, also when the old version is gone here.
 
-_MOST_BYTES = 16 * 2**20
+_MAX_BYTES = 16 * 2**20
 
 _Key = tuple[bytes, int, bytes]  # root, index, and the hash of the older chunk that it is a patch of
 
@@ -237,7 +237,7 @@ class CompressedChunks:
             self._bytes += len(compressed) - len(self._known.pop(key, b""))
             self._known[key] = compressed
             self._used = True
-            while self._bytes > _MOST_BYTES:
+            while self._bytes > _MAX_BYTES:
                 self._bytes -= len(self._known.popitem(last=False)[1])
 
     def rest(self) -> bool:
@@ -268,7 +268,7 @@ class ChunkWriter(Protocol):
 
 
 # Far more than are ever under way; and so many are kept of an idle peer, in case something comes late.
-_MOST_ASKED = 16384
+_MAX_ASKED = 16384
 _ASKED_AT_REST = 64
 
 
@@ -344,7 +344,7 @@ class Inbox:
     def expect(self, question: GetChunks) -> None:
         """These chunks were asked for."""
         self._asked[question.request] = question
-        if len(self._asked) > _MOST_ASKED:
+        if len(self._asked) > _MAX_ASKED:
             del self._asked[next(iter(self._asked))]
 
     def borrow(self, length: int, closed: Callable[[], bool]) -> memoryview | None:
@@ -359,7 +359,7 @@ class Inbox:
         """A buffer is not needed after all; from any thread."""
         self._fast.give(buffer)
 
-    def prove(self, head: Head, body: memoryview) -> Verdict | None:
+    def verify(self, head: Head, body: memoryview) -> Verdict | None:
         """Verify and write a body, in a bulk connection's thread; None if it answers no request of ours."""
         question = self._asked.get(head.request)
         if question is None:

@@ -26,9 +26,9 @@ from ringgossip.wire.codec import UnknownMessage, decode, encode
 from ringgossip.wire.messages import DialMe, Message
 from ringgossip.wire.seal import BOOT_NONCE_BYTES, MAX_PACKET_BYTES, MAX_PLAINTEXT_BYTES, Opener, Sealer
 
-MOST_AT_ONCE = 256
+MAX_AT_ONCE = 256
 # The kernel's buffer is 1 MiB; beyond as much again of ours, losing is better than waiting.
-MOST_UNSENT = 512
+MAX_UNSENT = 512
 # Seconds by which the wall clock moves against the one that only counts; a clock that is tuned moves less.
 _JUMP = 0.5
 
@@ -50,7 +50,7 @@ class Datagrams:
         self._opener = opener
         self._resolver = resolver
         self._host = host
-        self._unsent: deque[tuple[bytes, tuple[str, int]]] = deque(maxlen=MOST_UNSENT)
+        self._unsent: deque[tuple[bytes, tuple[str, int]]] = deque(maxlen=MAX_UNSENT)
         self._has_unsent = trio.Event()
         self._clocks = _clock_offset()
         # One more than allowed, to see that a packet was longer.
@@ -67,7 +67,7 @@ class Datagrams:
     async def _receive(self) -> None:
         while True:
             await trio.lowlevel.wait_readable(self._socket)
-            for _ in range(MOST_AT_ONCE):
+            for _ in range(MAX_AT_ONCE):
                 try:
                     count, place = self._socket.recvfrom_into(self._buffer)
                 except BlockingIOError:
@@ -120,7 +120,7 @@ class Datagrams:
     def _notice_restoration(self) -> None:
         before, self._clocks = self._clocks, _clock_offset()
         if abs(self._clocks - before) > _JUMP:
-            self._sealer.begin_anew(boot_nonce())
+            self._sealer.reset(boot_nonce())
             self._host.count("clock_jumps")
 
     def _send_to(self, packet: bytes, host: str | OSError, port: int) -> None:
@@ -133,7 +133,7 @@ class Datagrams:
                 raise BlockingIOError  # Behind those that wait already.
             self._socket.sendto(packet, place)
         except BlockingIOError:
-            if len(self._unsent) == MOST_UNSENT:
+            if len(self._unsent) == MAX_UNSENT:
                 self._host.count("datagrams_unsent")
             self._unsent.append((packet, place))
             self._has_unsent.set()
@@ -149,7 +149,7 @@ class Datagrams:
         while True:
             await self._has_unsent.wait()
             await trio.lowlevel.wait_writable(self._socket)
-            waiting, self._unsent = self._unsent, deque(maxlen=MOST_UNSENT)
+            waiting, self._unsent = self._unsent, deque(maxlen=MAX_UNSENT)
             self._has_unsent = trio.Event()
             for packet, place in waiting:
                 self._send_to(packet, plain_address(place).host, place[1])

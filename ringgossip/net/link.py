@@ -43,14 +43,14 @@ from ringgossip.wire.messages import (
 )
 
 # A peer that reads nothing while so much waits for it is cut off at once, ...
-MOST_CONTROL_BYTES = 64 * 2**20
+MAX_CONTROL_BYTES = 64 * 2**20
 # ... with so much after a short pause, with anything after a long one.
 MUCH_CONTROL_BYTES = 8 * 2**20
 SHORT_PATIENCE = 5.0
 PATIENCE = 30.0
 
 _BATCH = 64 * 1024  # control bytes joined for one call of OpenSSL
-_MOST_UNSENT = 256 * 1024
+_MAX_UNSENT = 256 * 1024
 _FLUSH = 1.0  # seconds that a closed link has to send what is queued
 # Bytes of bodies over TLS after which a bulk connection is opened, if no transfer was announced before.
 BULK_AFTER = 2**20
@@ -124,7 +124,7 @@ class Link:
         self._black_holes = black_holes
         self._examining = False  # whether a stall is that of a black hole
         self._nursery: trio.Nursery | None = None
-        self.hear_of_bridge: Callable[[Link, Message], None] | None = None
+        self.on_relay_message: Callable[[Link, Message], None] | None = None
 
     # --- what others ask of it --------------------------------------------------------
 
@@ -162,8 +162,8 @@ class Link:
             self._sent_at = trio.current_time()
         self._control.append(frame)
         self._control_bytes += len(frame)
-        if self._control_bytes > MOST_CONTROL_BYTES:
-            self.break_off("it does not read what we send")
+        if self._control_bytes > MAX_CONTROL_BYTES:
+            self.abort("it does not read what we send")
 
     def flush(self) -> None:
         """Send what is queued at once if possible, since waking the sending task costs more than that."""
@@ -196,7 +196,7 @@ class Link:
             self._scope.deadline = trio.current_time() + _FLUSH
             self._bell.set()
 
-    def break_off(self, reason: str) -> None:
+    def abort(self, reason: str) -> None:
         """End it now."""
         if self.end_reason is None:
             self.end_reason = reason
@@ -207,9 +207,9 @@ class Link:
         if self._control or self._body is not None:
             waited = now - self._sent_at
             if waited > PATIENCE or (waited > SHORT_PATIENCE and self._control_bytes > MUCH_CONTROL_BYTES):
-                self.break_off("it does not read what we send")
+                self.abort("it does not read what we send")
         if self._arriving is not None and now - self._body_at > PATIENCE:
-            self.break_off("it stopped in the middle of a chunk")
+            self.abort("it stopped in the middle of a chunk")
         if -math.inf < self.requested_at < now - PATIENCE:
             self.requested_at = -math.inf
             set_keepalive(self.socket, KEEPALIVE_IDLE)
@@ -252,11 +252,11 @@ class Link:
 
     async def _examine(self, stalled: socket.socket) -> None:
         # Where bulk connections have carried full packets, a firewall may have dropped just this one.
-        worked = any(tcp_info(sock).bytes_acked > SMALLEST_PIECE for sock in self.sockets()[1:])
+        worked = any(tcp_info(sock).bytes_acked > MIN_PIECE for sock in self.sockets()[1:])
         if await is_black_hole(stalled, stalled if worked else self.socket):
             self._host.count("mtu_black_holes")
             self._black_holes.found(peer_host(stalled), trio.current_time())
-            self.break_off("large packets vanish on the way (path MTU black hole); trying smaller ones")
+            self.abort("large packets vanish on the way (path MTU black hole); trying smaller ones")
         self._examining = False
 
     # --- life ----------------------------------------------------------------------------
@@ -270,7 +270,7 @@ class Link:
                     nursery.start_soon(self._guarded, self._send)
                     nursery.start_soon(self._guarded, self._receive)
                     try:
-                        await trio.sleep_forever()  # until `break_off`
+                        await trio.sleep_forever()  # until `abort`
                     finally:
                         # What a thread of the bulk connection tells from now on is too late. A nursery
                         # takes no task once its last one has ended, which may be before `run` goes on.
@@ -286,7 +286,7 @@ class Link:
             self._body = None
             self._control.clear()
             self.streams.close()
-            self._stream.say_goodbye()
+            self._stream.send_close_notify()
             self._stream.close()
         return self.end_reason
 
@@ -298,7 +298,7 @@ class Link:
         except Exception as error:
             self._host.contain(f"the link to {self.certificate.name}", error)
             reason = "a bug of ringgossip ended it"
-        self.break_off(reason)
+        self.abort(reason)
 
     def explain(self, error: PeerMisbehaved | OSError) -> str:
         """Return why a connection ended; a peer that misbehaved is reported to the core."""
@@ -327,10 +327,12 @@ class Link:
             self._bodies_over_tls = 0
             self.streams.open(1)
 
-    async def open_beside(self) -> socket.socket | None:
+    async def open_parallel(self) -> socket.socket | None:
         """Open another connection the same way; None: it would gain nothing."""
         return (
-            None if self.way is None else await self.way.route.open_beside(self.way.dial, self._stream.socket)
+            None
+            if self.way is None
+            else await self.way.route.open_parallel(self.way.dial, self._stream.socket)
         )
 
     # --- sending ---------------------------------------------------------------------------
@@ -430,7 +432,7 @@ class Link:
         self._tell_sent(body, now, self._busy)
 
     def _limit_unsent(self) -> None:
-        wanted = min(_MOST_UNSENT, self.sending.piece())
+        wanted = min(_MAX_UNSENT, self.sending.piece())
         if not self._unsent / 2 <= wanted <= self._unsent * 2:
             self._unsent = wanted
             limit_unsent(self._stream.socket, wanted)
@@ -478,8 +480,8 @@ class Link:
             elif isinstance(message, RoundTrip):
                 self._round_trip(message, now)
             elif isinstance(message, (BridgeWanted, BridgeOffered)):
-                if self.hear_of_bridge is not None:
-                    self.hear_of_bridge(self, message)
+                if self.on_relay_message is not None:
+                    self.on_relay_message(self, message)
             else:
                 if isinstance(message, Interest) and message.wanted:
                     self.expect_bodies()
@@ -526,7 +528,7 @@ class Link:
         reader = self._reader
         early = reader.take_body()
         if self._arriving is None:
-            scrap = memoryview(bytearray(min(piece.length, SMALLEST_PIECE)))
+            scrap = memoryview(bytearray(min(piece.length, MIN_PIECE)))
             while reader.body_left:
                 count = await self._stream.receive_into(scrap[: reader.body_left])
                 if not count:
@@ -547,8 +549,8 @@ class Link:
 _SAMPLE = 0.05  # Shorter samples measure the scheduler, not the link.
 _PAUSE = 0.25  # A direction in which nothing moved for so long was idle, not slow.
 
-SMALLEST_PIECE = 16 * 1024
-LARGEST_PIECE = 1 << 20
+MIN_PIECE = 16 * 1024
+MAX_PIECE = 1 << 20
 PIECE_SECONDS = 0.010
 _LARGE_PIECE = 256 * 1024  # from which on larger ones cost hardly less
 _FIRST_PIECE = 64 * 1024  # While nothing was measured: 50 ms on 10 Mbit/s, for one sample.
@@ -593,4 +595,4 @@ class Meter:
         large = min(_LARGE_PIECE, int(self.line * PIECE_SECONDS))
         if not self.rate:
             return max(_FIRST_PIECE, large)
-        return min(LARGEST_PIECE, max(SMALLEST_PIECE, large, int(self.rate * PIECE_SECONDS)))
+        return min(MAX_PIECE, max(MIN_PIECE, large, int(self.rate * PIECE_SECONDS)))

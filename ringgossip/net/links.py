@@ -34,7 +34,7 @@ from ringgossip.net.path import BlackHoles, peer_host
 from ringgossip.net.ports import plain_address
 from ringgossip.net.routes import Ranking, Route, RouteDown
 from ringgossip.net.routes.direct import GREETING, DirectRoute, knock
-from ringgossip.net.routes.relay import LEG, Bridges
+from ringgossip.net.routes.relay import LEG, Relays
 from ringgossip.net.sockets import Resolver, receive_exactly
 from ringgossip.net.streams import StreamBudget
 from ringgossip.net.thread_pools import Workers
@@ -52,8 +52,8 @@ from ringgossip.wire.messages import GetChunks, Interest, Message, merged
 # the next minute. While all places are taken and somebody waits, a handshake that takes longer than a member
 # needs is cut off.
 
-MOST_HANDSHAKES = 32
-MOST_SOURCES = 1024
+MAX_HANDSHAKES = 32
+MAX_SOURCES = 1024
 FAILURES = 20.0  # in a row that a source may have
 FORGIVEN = 5.0  # failures a second: a member that was enrolled wrongly shares its address with good ones
 SUSPECT_HANDSHAKES = 4  # at a time, for a source that failed lately
@@ -83,7 +83,7 @@ class AcceptLimiter:
 
     async def wait_for_room(self) -> None:
         """Return when another handshake may begin; until then connections wait in the kernel's queue."""
-        while self._busy >= MOST_HANDSHAKES:
+        while self._busy >= MAX_HANDSHAKES:
             self._left = trio.Event()
             now = trio.current_time()
             scope, since = next(iter(self._under_way.items()), (None, now))
@@ -135,7 +135,7 @@ class AcceptLimiter:
         source = self._sources.get(host)
         if source is None:
             source = self._sources[host] = _Source(seen=now, slow_until=now)
-            if len(self._sources) > MOST_SOURCES:
+            if len(self._sources) > MAX_SOURCES:
                 self._sources.popitem(last=False)
         else:
             self._sources.move_to_end(host)
@@ -156,7 +156,7 @@ def _network(host: str) -> str:
 
 # --- the links --------------------------------------------------------------------------------
 
-MOST_DIALS = 64
+MAX_DIALS = 64
 _WATCH_INTERVAL = 2.0
 _WHEN_RESTING = 4  # times as long, since such wake-ups are most of what an idle peer costs
 _OFFER_POLL = 0.02
@@ -200,8 +200,8 @@ class Links:
         self._current: dict[PeerId, list[Link]] = {}
         self._limiter = AcceptLimiter()
         self._budget = StreamBudget(streams or Streams(), lambda: host.core.lag.slack > 0)
-        self._dials = trio.CapacityLimiter(MOST_DIALS)
-        self.bridges = Bridges(host, self.current, self._accept_bridged, nursery)
+        self._dials = trio.CapacityLimiter(MAX_DIALS)
+        self.bridges = Relays(host, self.current, self._accept_relayed, nursery)
         self._starved_told = -math.inf
         self._rest: trio.CancelScope | None = None  # of `watch`, while nothing moves
         self._framed: tuple[Message, bytes] | None = None
@@ -335,7 +335,7 @@ class Links:
                 elif web is not None:
                     opened = await self._handshaker.receive(sock, address, web.context)
                 else:
-                    opened = await self._handshaker.shake_hands(sock, address, server=True)
+                    opened = await self._handshaker.run_handshake(sock, address, server=True)
             welcome = not isinstance(opened, Refused)
         finally:
             if not welcome:
@@ -393,9 +393,9 @@ class Links:
             if not attached:
                 sock.close()
 
-    async def _accept_bridged(self, sock: socket.socket, address: Address) -> None:
+    async def _accept_relayed(self, sock: socket.socket, address: Address) -> None:
         """Somebody comes through a third member."""
-        opened = await self._handshaker.shake_hands(sock, address, server=True)
+        opened = await self._handshaker.run_handshake(sock, address, server=True)
         if isinstance(opened, Verified):
             await self._run_link(opened, address, bridged=True)
 
@@ -468,7 +468,7 @@ class Links:
                 self._way_failed(route, dial, reason, isinstance(error, RouteDown))
                 return Refused(reason, stranger=False)
             host = peer_host(sock)
-            opened = await self._handshaker.shake_hands(sock, dial.address, server=False)
+            opened = await self._handshaker.run_handshake(sock, dial.address, server=False)
         if isinstance(opened, Refused) and opened.lost_packets:
             self._black_holes.found(host, trio.current_time())
         if isinstance(opened, Verified):
@@ -501,7 +501,7 @@ class Links:
                 new = Way(route, way.dial, self._ranking.passed_over(route, way.dial))
                 self._nursery.start_soon(self._contained, there, self._run_link, opened, there, new)
                 return
-            opened.stream.say_goodbye()
+            opened.stream.send_close_notify()
             opened.stream.close()
 
     # --- links ----------------------------------------------------------------------------------------
@@ -517,7 +517,7 @@ class Links:
         )
         shared = self._host, self._inbox, outbox, self._budget, self._black_holes
         link = Link(number, opened.stream, opened.reader, certificate, address, way, *shared)
-        link.hear_of_bridge = self.bridges.hear
+        link.on_relay_message = self.bridges.hear
         link.bridged |= bridged
         self._links[number] = link
         self._current.setdefault(link.peer, []).append(link)
@@ -559,8 +559,8 @@ class Links:
                     resting &= not link.watch(now)
                 except Exception as error:
                     self._host.contain(f"the link to {link.certificate.name}", error)
-                    link.break_off("a bug of ringgossip ended it")
+                    link.abort("a bug of ringgossip ended it")
                 if expired(link.certificate, wall):
                     reason = f"the certificate of {link.certificate.name!r} has expired (is a clock wrong?)"
                     self._host.perform(self._host.core.outsider_refused(str(link.address), reason, now))
-                    link.break_off(reason)
+                    link.abort(reason)

@@ -96,12 +96,12 @@ KEPT = 60.0  # seconds; rented machines change addresses, name servers do not li
 KEPT_FAILURE = 5.0
 # ... and so many times as long as it took: names that do not answer must not occupy all threads.
 FAILURE_FACTOR = 10.0
-MOST_NAMES = 1024
-MOST_WAITING = 16  # datagrams for one name that is being asked for
+MAX_NAMES = 1024
+MAX_WAITING = 16  # datagrams for one name that is being asked for
 
 
 @lru_cache(maxsize=4096)
-@lru_cache(maxsize=MOST_NAMES)  # asked for every datagram
+@lru_cache(maxsize=MAX_NAMES)  # asked for every datagram
 def is_literal(host: str) -> bool:
     """Tell whether `host` is an IP address already, with no zone: zones are words that others choose.
 
@@ -155,11 +155,11 @@ class Resolver:
             return True
         waiting = self._waiting.get(host)
         if waiting is not None:
-            if len(waiting) >= MOST_WAITING:
+            if len(waiting) >= MAX_WAITING:
                 return False
             waiting.append(then)
             return True
-        if len(self._waiting) >= MOST_NAMES:
+        if len(self._waiting) >= MAX_NAMES:
             return False
         self._waiting[host] = [then]
         asked = trio.current_time()
@@ -177,7 +177,7 @@ class Resolver:
         kept = KEPT if isinstance(answer, str) else KEPT_FAILURE + FAILURE_FACTOR * (now - asked)
         self._known.pop(host, None)
         self._known[host] = (now + kept, answer)
-        if len(self._known) > MOST_NAMES:
+        if len(self._known) > MAX_NAMES:
             self._known.popitem(last=False)
         for then in self._waiting.pop(host, ()):
             then(answer)

@@ -86,11 +86,11 @@ class StreamsLink(Protocol):
 
     def spawn(self, work: Callable[..., Awaitable[None]], *arguments: object) -> bool: ...
 
-    def break_off(self, reason: str) -> None: ...
+    def abort(self, reason: str) -> None: ...
 
     def explain(self, error: PeerMisbehaved | OSError) -> str: ...
 
-    async def open_beside(self) -> socket.socket | None: ...
+    async def open_parallel(self) -> socket.socket | None: ...
 
     def body_left(self, body: Body, began: float, ended: float) -> None: ...
 
@@ -224,7 +224,7 @@ class LinkStreams:
         segmented = self.channel.segmented if self.channel else self._host.core.max_streams(link.peer) > 0
         try:
             with trio.fail_after(_OPEN_TIMEOUT):
-                sock = await link.open_beside()
+                sock = await link.open_parallel()
                 if sock is None:
                     self._open_at = math.inf
                     return
@@ -232,7 +232,7 @@ class LinkStreams:
                 cipher = quickest_cipher()
                 connection = BulkConnection(sock, keys, CIPHERS[cipher], True, segmented)
                 sock.send(MAGIC + (cipher.upper() if segmented else cipher) + token)
-                await connection.shake_hands()
+                await connection.run_handshake()
             if self._attach(connection):
                 sock = None
         except Exception as error:
@@ -263,7 +263,7 @@ class LinkStreams:
         self._reserve(1)
         try:
             connection = BulkConnection(sock, keys, CIPHERS[letter.lower()], False, letter.isupper())
-            await connection.shake_hands()
+            await connection.run_handshake()
             return self._attach(connection)
         finally:
             self._reserve(-1)
@@ -350,7 +350,7 @@ class LinkStreams:
             self._first_body_at = math.inf
             self._host.perform(self._host.core.bulk_failed(link.peer, reason, fatal, trio.current_time()))
         if fatal:
-            link.break_off(reason)
+            link.abort(reason)
 
     def sent(self, body: Body, began: float, ended: float) -> None:
         """The kernel has taken all of a body, or the body has a `problem`."""

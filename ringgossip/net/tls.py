@@ -28,7 +28,7 @@ from ringgossip.identity.credentials import (
     ALPN,
     Credentials,
     is_known,
-    knows_us_not,
+    rejected_server_name,
     server_name,
     why_refused,
 )
@@ -38,7 +38,7 @@ from ringgossip.net.tcp import tune
 from ringgossip.processes import close_in_children
 from ringgossip.wire.codec import MAX_FRAME_BYTES, FrameReader, UnknownMessage, decode, encode, pack_frame
 from ringgossip.wire.messages import Message
-from ringgossip.wire.proof import NONCE_BYTES, KeysUnknown, KeyTalk, NoSharedKey
+from ringgossip.wire.proof import NONCE_BYTES, KeyHandshake, KeysUnknown, NoSharedKey
 
 # --- the stream ----------------------------------------------------------------------------
 
@@ -145,7 +145,7 @@ class TlsStream:
         except OSError:
             return 0
 
-    def say_goodbye(self) -> None:
+    def send_close_notify(self) -> None:
         """Send the closing alert if the kernel takes it at once: then the end is no accident."""
         try:
             self.socket.unwrap()
@@ -176,7 +176,7 @@ class TlsStream:
 
 HANDSHAKE_TIMEOUT = 5.0
 _LAST_WORDS = 1.0  # seconds in which whoever is refused may hear it
-_MOST_FIRST_WORDS = 1024  # bytes of a frame, until the other side has proven itself
+_MAX_HANDSHAKE_FRAME = 1024  # bytes of a frame, until the other side has proven itself
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,7 +218,7 @@ class Handshaker:
             return ssl.ALERT_DESCRIPTION_UNRECOGNIZED_NAME
         return None
 
-    async def shake_hands(self, sock: socket.socket, address: Address, server: bool) -> Verified | Refused:
+    async def run_handshake(self, sock: socket.socket, address: Address, server: bool) -> Verified | Refused:
         """Return the verified connection, or why it was refused; `sock` is closed then.
 
         `address` is where the other side is, for the log.
@@ -274,10 +274,10 @@ class Handshaker:
         except PeerMisbehaved as error:
             return Refused(str(error), stranger=True, foreign=True)
         except OSError as error:
-            place = str(address) if knows_us_not(error) else ""
+            place = str(address) if rejected_server_name(error) else ""
             foreign = bool(place) or isinstance(error, ssl.SSLCertVerificationError)
             return Refused(self._why(error), _is_verdict(error), keyless=place, foreign=foreign)
-        return Verified(stream, FrameReader(_MOST_FIRST_WORDS), certificate)
+        return Verified(stream, FrameReader(_MAX_HANDSHAKE_FRAME), certificate)
 
     async def _exchange_proofs(self, verified: Verified, server: bool) -> Verified | Refused:
         """Prove a shared gossip key to each other.
@@ -288,7 +288,7 @@ class Handshaker:
         ours, theirs = self._credentials.certificate, verified.certificate
         nonce = secrets.token_bytes(NONCE_BYTES)
         cluster, keys = self._credentials.cluster, self._credentials.keys_with(theirs)
-        talk = KeyTalk(cluster, keys, ours.der, theirs.der, nonce)
+        talk = KeyHandshake(cluster, keys, ours.der, theirs.der, nonce)
         try:
             with trio.fail_after(HANDSHAKE_TIMEOUT):
                 if server:
@@ -322,7 +322,7 @@ async def _part(verified: Verified) -> None:
     """Say why this ends."""
     try:
         await _say(verified, KeysUnknown())
-        verified.stream.say_goodbye()
+        verified.stream.send_close_notify()
     except OSError:
         pass  # It knows already, or is gone.
 
@@ -394,7 +394,7 @@ class HttpsPort:
         try:
             if self.serve is not None:
                 await self.serve(stream, address)
-                stream.say_goodbye()
+                stream.send_close_notify()
         finally:
             stream.close()
 

@@ -21,7 +21,7 @@ from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed
 from ringgossip.log import log
 from ringgossip.node.engine import Engine
-from ringgossip.node.event_listeners import Audience
+from ringgossip.node.event_listeners import EventBus
 from ringgossip.processes import command
 
 _POLL_SECONDS: Final = 2.0  # catches changes that emit no event
@@ -39,10 +39,10 @@ Row = tuple[str | int, ...]  # origin, name, version, path; size and mtime if th
 class Collector:
     """The peer's handle on its collecting process."""
 
-    def __init__(self, settings: Collect, engine: Engine, audience: Audience) -> None:
+    def __init__(self, settings: Collect, engine: Engine, event_bus: EventBus) -> None:
         self._settings = settings
         self._engine = engine
-        self._audience = audience
+        self._event_bus = event_bus
         self._told: dict[str, Any] = {}
         self._reading = ""  # the source that the process is reading
         self._fatal = ""  # the fatal error that the process reported, if any
@@ -175,7 +175,7 @@ class Collector:
                     await orders.send_all(json.dumps({"sources": here}).encode() + b"\n")
                     sent = here
                 await trio.sleep(_DEBOUNCE)
-                await self._audience.changed(_POLL_SECONDS)
+                await self._event_bus.changed(_POLL_SECONDS)
 
     def _databases(self) -> list[tuple[str, Record]]:
         """Return (name, record) per source. Kept versions come last, because a game's first copy wins."""

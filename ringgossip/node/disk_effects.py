@@ -27,22 +27,22 @@ from ringgossip.protocol.core import (
     LINK,
     Abandon,
     BeginPartial,
+    CheckLocation,
     Drop,
     Effect,
     Evict,
     Finalise,
     FindPages,
-    LookAt,
     Persist,
     PersistCertificate,
     PersistSpent,
     Remember,
     Reserve,
     Send,
+    SendLocation,
     SendPages,
     SendPledges,
     Tell,
-    TellPlace,
     VerifyCopy,
     VerifyRecords,
 )
@@ -370,7 +370,7 @@ class DiskEffects:
 
     # --- shared storage ---------------------------------------------------------------------------
 
-    def tell_place(self, effect: TellPlace) -> None:
+    def send_location(self, effect: SendLocation) -> None:
         """Send a peer the path of our copy on the shared disk."""
         path = None if effect.record is None else self._store.path_of(effect.record)
         place = self._shared.place_of(path)
@@ -378,7 +378,7 @@ class DiskEffects:
         sendable = place.isprintable() and len(place.encode(errors="replace")) <= 4096
         self._perform([Send(effect.peer, Placed(effect.entry, place if sendable else ""), LINK)])
 
-    def look_at(self, effect: LookAt) -> None:
+    def look_at(self, effect: CheckLocation) -> None:
         """Check that another member's file on the shared disk is readable here and matches its record."""
         record = effect.record
 

@@ -40,13 +40,14 @@ from ringgossip.net.tls import HttpsPort
 from ringgossip.node.disk_effects import DiskEffects
 from ringgossip.node.faults import Faults
 from ringgossip.node.gossip_keys import change_keys, keep_keys, restore_keys
-from ringgossip.node.settings import facts_of, taken_over
+from ringgossip.node.settings import apply_reload, facts_of
 from ringgossip.node.shared_disk import SharedDisk
 from ringgossip.protocol.core import (
     DATAGRAM,
     Abandon,
     BeginPartial,
     ChangeKeys,
+    CheckLocation,
     CloseLink,
     Dial,
     DrainAnswered,
@@ -56,7 +57,6 @@ from ringgossip.protocol.core import (
     Finalise,
     FindPages,
     Knock,
-    LookAt,
     Persist,
     PersistCertificate,
     PersistSpent,
@@ -66,12 +66,12 @@ from ringgossip.protocol.core import (
     Reserve,
     Send,
     SendChunk,
+    SendLocation,
     SendPages,
     SendPledges,
     Stop,
     SyncAnswered,
     Tell,
-    TellPlace,
     VerifyCopy,
     VerifyRecords,
 )
@@ -132,11 +132,11 @@ class Engine:
         # A token node lacks the shared gossip key, so it uses no datagrams: all its messages go over links.
         self._joined = credentials.certificate.grant is not None
         nonce = boot_nonce()
-        self._notary = notary = CredentialsNotary(credentials)
-        kept = restore_keys(credentials.gossip_keys, store.data, notary)
+        self._signer = signer = CredentialsSigner(credentials)
+        kept = restore_keys(credentials.gossip_keys, store.data, signer)
         self._core = PeerCore(
             cluster=config.cluster,
-            notary=notary,
+            signer=signer,
             facts=self._facts(),
             seeds=tuple(seed for seed in config.seeds if seed != ports.address),
             settings=_within_open_files(settings_of(config)),
@@ -229,7 +229,9 @@ class Engine:
             name_of = core.membership.name_of
             routes.append(SshRoute(self.config.ssh, self.config.data, name_of, self._is_linked, nursery))
         routes.append(
-            RelayRoute(lambda: self.links.bridges, lambda: self.links.all(), core.may_bridge, core.is_bridge)
+            RelayRoute(
+                lambda: self.links.bridges, lambda: self.links.all(), core.can_use_relay, core.is_relay
+            )
         )
         return routes
 
@@ -275,7 +277,7 @@ class Engine:
 
     def reload(self, config: PeerConfig) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Apply a new configuration; return the keys applied, and the changed keys that need a restart."""
-        self.config, changed, waiting = taken_over(self.config, config)
+        self.config, changed, waiting = apply_reload(self.config, config)
         core, now = self._core, trio.current_time()
         me = core.membership.member(core.me)
         training = me is not None and me.facts.training
@@ -354,8 +356,8 @@ class Engine:
             Evict: disk.drop,
             VerifyCopy: disk.verify_copy,
             SendPledges: disk.send_pledges,
-            TellPlace: disk.tell_place,
-            LookAt: disk.look_at,
+            SendLocation: disk.send_location,
+            CheckLocation: disk.look_at,
             Published: self._answer,
             PublishRefused: self._answer,
             SyncAnswered: self._synced,
@@ -378,7 +380,7 @@ class Engine:
 
     def _change_keys(self, effect: ChangeKeys) -> None:
         """Update the key ring, which datagrams and links see at once, and persist it for the next start."""
-        ring, order = self._credentials.gossip_keys, self._notary.read_key_order(effect.order)
+        ring, order = self._credentials.gossip_keys, self._signer.read_key_order(effect.order)
         change_keys(ring, order, effect.step)
         text = ring.text()
         self.pools.index.submit(
@@ -456,8 +458,8 @@ class BufferedRandom:
 # --- certificates and signatures -----------------------------------------------------------
 
 
-class CredentialsNotary:
-    """The signer (`Notary`) of a real peer, backed by its credentials."""
+class CredentialsSigner:
+    """The signer (`Signer`) of a real peer, backed by its credentials."""
 
     def __init__(self, credentials: Credentials) -> None:
         self._credentials = credentials

@@ -10,14 +10,14 @@ import trio
 
 from ringgossip.events import Event, EventsMissed
 
-MOST_WAITING = 1000
+MAX_WAITING = 1000
 _CHECKPOINT_EVERY = 64
 
 
 class Listener:
     """An async iterator of events. It ends when the peer stops."""
 
-    def __init__(self, most: int = MOST_WAITING) -> None:
+    def __init__(self, most: int = MAX_WAITING) -> None:
         self._most = most
         self._events: deque[Event] = deque()
         self._missed = self._taken = 0
@@ -59,7 +59,7 @@ class Listener:
         return self._events.popleft()
 
 
-class Audience:
+class EventBus:
     """Broadcasts one peer's events to its listeners, and wakes the tasks that wait for any change."""
 
     def __init__(self) -> None:
@@ -70,7 +70,7 @@ class Audience:
 
     def tell(self, event: Event) -> None:
         """Deliver an event to all listeners, and wake the tasks that wait in `changed`."""
-        if not self._is_open and len(self._opening) < MOST_WAITING:
+        if not self._is_open and len(self._opening) < MAX_WAITING:
             self._opening.append(event)
         for listener in self._listeners:
             listener.put(event)

@@ -7,15 +7,15 @@ The file's first line is the authority's signed rotation order, in hex; the rest
 from pathlib import Path
 
 from ringgossip.errors import CredentialsError, PeerMisbehaved, UsageError
-from ringgossip.identity.files import PRIVATE, read_file, write_whole
+from ringgossip.identity.files import PRIVATE, read_file, write_atomic
 from ringgossip.identity.keyring import KeyOrder, KeyRing, key_id
 from ringgossip.log import log
-from ringgossip.protocol.core import KeyStep, Notary
+from ringgossip.protocol.core import KeyStep, Signer
 
 KEPT_KEYS = "gossip.keys"
 
 
-def restore_keys(ring: KeyRing, folder: Path, notary: Notary) -> tuple[bytes, KeyStep]:
+def restore_keys(ring: KeyRing, folder: Path, signer: Signer) -> tuple[bytes, KeyStep]:
     """Load the persisted keys into `ring`; return the last rotation order and the step that it reached.
 
     A damaged file is logged and ignored, because other members will send the order again.
@@ -25,7 +25,7 @@ def restore_keys(ring: KeyRing, folder: Path, notary: Notary) -> tuple[bytes, Ke
         return b"", KeyStep.END
     try:
         first, _, rest = read_file(path, secret=True, remedy="it is not used").decode("ascii").partition("\n")
-        order = notary.read_key_order(bytes.fromhex(first))
+        order = signer.read_key_order(bytes.fromhex(first))
         kept = KeyRing.parse(rest)
     except (CredentialsError, PeerMisbehaved, UsageError, ValueError) as error:
         log.warning("the gossip keys in %s cannot be read, other members will resend them: %s", path, error)
@@ -49,4 +49,4 @@ def change_keys(ring: KeyRing, order: KeyOrder, step: KeyStep) -> None:
 
 def keep_keys(text: str, order: KeyOrder, folder: Path) -> None:
     """Atomically write `order` and the serialised key ring `text`. Raises `OSError`."""
-    write_whole(folder / KEPT_KEYS, f"{order.packed.hex()}\n{text}".encode(), PRIVATE)
+    write_atomic(folder / KEPT_KEYS, f"{order.packed.hex()}\n{text}".encode(), PRIVATE)

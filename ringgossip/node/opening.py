@@ -27,7 +27,7 @@ from ringgossip.net.tls import HttpsPort
 from ringgossip.node.collecting import Collector
 from ringgossip.node.disk_forecast import sample_disk
 from ringgossip.node.engine import Engine, boot_of
-from ringgossip.node.event_listeners import Audience
+from ringgossip.node.event_listeners import EventBus
 from ringgossip.node.faults import first_of
 from ringgossip.node.housekeeping import Housekeeping, watch_sources
 from ringgossip.node.peer import Peer
@@ -71,7 +71,7 @@ class _StoreReports:
         for record, reason in self._lost:
             engine.copy_lost(record, reason)
 
-    async def tell_early_troubles(self) -> None:
+    async def emit_startup_errors(self) -> None:
         """Emit the storage errors found during startup, once the caller has had time to start listening."""
         await trio.sleep(_STARTUP_DELAY)
         if self._engine is not None:
@@ -113,7 +113,7 @@ async def _opened(config: PeerConfig | str | Path, embedded: bool) -> AsyncItera
                 # Members of a storage group read our files in place.
                 shared=settings.storage_group is not None,
                 whole=settings.collect.enabled,
-                on_trouble=reports.trouble,
+                on_problem=reports.trouble,
                 on_lost=reports.lost,
             )
         )
@@ -127,7 +127,7 @@ async def _opened(config: PeerConfig | str | Path, embedded: bool) -> AsyncItera
                     _open_https, settings, settings.chunks, credentials, warnings.append
                 )
             boot = await trio.to_thread.run_sync(boot_of, store)
-            audience = Audience()
+            event_bus = EventBus()
             engine = Engine(
                 settings,
                 credentials,
@@ -140,8 +140,8 @@ async def _opened(config: PeerConfig | str | Path, embedded: bool) -> AsyncItera
                 lambda event: peer.hear(event),
                 web,
             )
-            collector = Collector(settings.collect, engine, audience)
-            peer = Peer(engine, audience, collector)
+            collector = Collector(settings.collect, engine, event_bus)
+            peer = Peer(engine, event_bus, collector)
             for warning in warnings:
                 peer.warn(warning)
             failure: list[Exception] = []
@@ -159,7 +159,7 @@ async def _opened(config: PeerConfig | str | Path, embedded: bool) -> AsyncItera
                 )
                 for what, work in (
                     ("watching published files", partial(watch_sources, engine)),
-                    ("what opening found", reports.tell_early_troubles),
+                    ("what opening found", reports.emit_startup_errors),
                     ("housekeeping", chores.run),
                     ("shared folders", peer.share_folders),
                     ("collecting games", collector.run),
@@ -169,7 +169,7 @@ async def _opened(config: PeerConfig | str | Path, embedded: bool) -> AsyncItera
                 ):
                     kept = partial(engine.faults.keep_running, what, work)
                     nursery.start_soon(_guard_work, kept, failure, nursery.cancel_scope)
-                nursery.start_soon(_end_startup, audience)
+                nursery.start_soon(_end_startup, event_bus)
                 try:
                     yield peer
                 finally:
@@ -209,9 +209,9 @@ def _open_https(
     return HttpsPort(sock, address.host, web, credentials)
 
 
-async def _end_startup(audience: Audience) -> None:
+async def _end_startup(event_bus: EventBus) -> None:
     await trio.sleep(_STARTUP_SECONDS)
-    audience.opened()
+    event_bus.opened()
 
 
 async def _guard(

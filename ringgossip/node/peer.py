@@ -47,7 +47,7 @@ from ringgossip.node.collecting import Collector
 from ringgossip.node.contents import Contents
 from ringgossip.node.disk_forecast import DiskForecast
 from ringgossip.node.engine import Engine
-from ringgossip.node.event_listeners import Audience, Listener
+from ringgossip.node.event_listeners import EventBus, Listener
 from ringgossip.node.gc import collect_garbage
 from ringgossip.node.history import HistoryVerbs
 from ringgossip.node.offload import offload
@@ -61,20 +61,20 @@ from ringgossip.node.results import (
     Receipt,
     SyncResult,
     artifact_of,
-    breaker_shape,
-    copies_shape,
+    breaker_to_json,
+    copies_to_json,
     drain_result,
-    forwarding_shape,
-    found_shape,
-    kinds_shape,
-    limits_shape,
-    link_shape,
-    overview_shape,
-    plan_shape,
-    queue_shape,
-    reach_shape,
+    forwarding_to_json,
+    found_to_json,
+    kinds_to_json,
+    limits_to_json,
+    link_to_json,
+    overview_to_json,
+    plan_to_json,
+    queue_to_json,
+    reach_to_json,
+    route_text,
     sync_result,
-    way_text,
 )
 from ringgossip.node.share_records import ShareRecords
 from ringgossip.node.shared_folders import (
@@ -140,10 +140,10 @@ class _Outcomes:
 class Peer:
     """A running peer."""
 
-    def __init__(self, engine: Engine, audience: Audience, collector: Collector) -> None:
+    def __init__(self, engine: Engine, event_bus: EventBus, collector: Collector) -> None:
         self._engine = engine
         self._collector = collector
-        self._audience = audience
+        self._event_bus = event_bus
         self._outcomes = _Outcomes()
         self._tickets = count(1)
         self._publisher = Publisher(engine)
@@ -154,7 +154,7 @@ class Peer:
         self.contents = Contents(engine)
         self.predecessors = Predecessors(engine, self.contents)
         self.forecast = DiskForecast()
-        self._waiter = Waiter(engine, audience, self.contents, self._still_open)
+        self._waiter = Waiter(engine, event_bus, self.contents, self._still_open)
         self._history = HistoryVerbs(engine, self._publisher, self.contents, self._waiter)
         # The health check; `service/host.py` installs it.
         self.judge: Callable[[], Health] | None = None
@@ -271,23 +271,23 @@ class Peer:
         Queries the other members. An unresponsive member delays only the first call, by up to five seconds.
         """
         core = self._engine.core
-        self.say_trouble()
+        self.report_problem()
         if not self._closed:
             self._engine.perform(core.look(trio.current_time()))
             with trio.move_on_after(PATIENCE):
                 while core.reports.awaited() and not self._closed:
                     await trio.sleep(_REPORTS_POLL)
                     self._engine.perform(core.look(trio.current_time()))
-        return overview_shape(core, trio.current_time())
+        return overview_to_json(core, trio.current_time())
 
-    def say_trouble(self) -> None:
+    def report_problem(self) -> None:
         """Update the problem that this peer reports to members that query its status."""
         health, skipped = self.health_check(), len(self.skipped.files())
         text = "" if health.status == "healthy" else health.message
         if skipped and not text:
             files = "1 shared file is" if skipped == 1 else f"{skipped} shared files are"
             text = f"{files} not published: run `ringgossip status` on that node for the reasons"
-        self._engine.core.reports.say_trouble(text)
+        self._engine.core.reports.report_problem(text)
 
     @property
     def is_asked(self) -> bool:
@@ -307,7 +307,7 @@ class Peer:
             try:
                 next(steps)
             except StopIteration as done:
-                return found_shape(done.value)
+                return found_to_json(done.value)
             await trio.lowlevel.checkpoint()
 
     def explain(self, artifact: str, node: str) -> Explanation:
@@ -323,7 +323,7 @@ class Peer:
         # Describe the routes to the holders if `node` is this node, and otherwise the route to `node`.
         others = answer.holders if node == self.name else (node,)
         peers = [peer for name in others if (peer := core.membership.peer_named(name)) is not None]
-        routes = [text for peer in peers if (text := way_text(links.current(peer)))]
+        routes = [text for peer in peers if (text := route_text(links.current(peer)))]
         return replace(answer, sentence=" ".join([answer.sentence, *routes[:_MAX_ROUTES]]))
 
     def _artifact(self, record: Record) -> Artifact:
@@ -467,7 +467,7 @@ class Peer:
             left = deadline - trio.current_time()
             if left <= 0 or self._closed:
                 return
-            await self._audience.changed(min(left, _COPIES_POLL))
+            await self._event_bus.changed(min(left, _COPIES_POLL))
 
     def _receipt(
         self, answer: Published, copies: int, warnings: tuple[str, ...], snapshot_seconds: float = 0.0
@@ -699,11 +699,11 @@ class Peer:
                 await trio.sleep(_ECHO_RETRY)
                 self._still_open()
                 engine.perform(core.ask_reachability(True, trio.current_time()))
-        return [reach_shape(each, time.time() - trio.current_time()) for each in heard]
+        return [reach_to_json(each, time.time() - trio.current_time()) for each in heard]
 
     def breakers(self) -> tuple[BreakerShape, ...]:
         """Return every route to a peer that failed and has not worked since."""
-        return tuple(map(breaker_shape, self._engine.core.views.breaker_views(trio.current_time())))
+        return tuple(map(breaker_to_json, self._engine.core.views.breaker_views(trio.current_time())))
 
     @property
     def disk_use(self) -> DiskUse | None:
@@ -812,7 +812,7 @@ class Peer:
         now = trio.current_time()
         self._outcomes.note(event, now)
         self._outcomes.missing_seconds(self._missing(), now)
-        self._audience.tell(event)
+        self._event_bus.tell(event)
 
     @asynccontextmanager
     async def listen(self, *, opening: bool = False) -> AsyncIterator[Listener]:
@@ -820,11 +820,11 @@ class Peer:
 
         With `opening`, also yield the events emitted during startup, if the peer has only just started.
         """
-        listener = self._audience.add(opening)
+        listener = self._event_bus.add(opening)
         try:
             yield listener
         finally:
-            self._audience.remove(listener)
+            self._event_bus.remove(listener)
 
     # --- status and health ------------------------------------------------------------------------
 
@@ -857,7 +857,7 @@ class Peer:
             "sync": {
                 "strategy": self.config.strategy,
                 "interval_seconds": self.config.interval_seconds,
-                "plans": {kind: plan_shape(core.rules.plan(kind)) for kind in KINDS},
+                "plans": {kind: plan_to_json(core.rules.plan(kind)) for kind in KINDS},
                 "artifacts": core.views.listed_here()[0],
                 "held": len(core.inventory.versions()),
                 "missing": self._missing(),
@@ -869,19 +869,19 @@ class Peer:
                     None if outcomes.last_completed is None else now - outcomes.last_completed
                 ),
                 "budget": self.budget_spent() or None,
-                **copies_shape(core.repair.below(now)),
+                **copies_to_json(core.repair.below(now)),
                 "missing_seconds": outcomes.missing_seconds(self._missing(), now),
             },
             "members": {
                 state: sum(member.state == state for member in members)
                 for state in ("alive", "suspect", "dead", "left")
             },
-            "kinds": kinds_shape(members),
-            "links": [link_shape(link) for link in engine.links.all()],
+            "kinds": kinds_to_json(members),
+            "links": [link_to_json(link) for link in engine.links.all()],
             "breakers": [asdict(breaker) for breaker in self.breakers()],
-            "queue": queue_shape(core, now),
-            "forwarding": forwarding_shape(core, 0 if self._closed else engine.links.bridges.built),
-            "limits": limits_shape(core, now),
+            "queue": queue_to_json(core, now),
+            "forwarding": forwarding_to_json(core, 0 if self._closed else engine.links.bridges.built),
+            "limits": limits_to_json(core, now),
             "checking": dict(zip(("copies", "bytes"), self.checking, strict=True)),
             "memory": {"receiving_bytes": engine.receiving.used, "sending_bytes": engine.sending.used},
             "shared": self.skipped.shape(),
@@ -982,12 +982,12 @@ class Peer:
                     while not engine.links.flushed():
                         await trio.sleep(0.01)
             engine.stop(None)
-        self._audience.close()
+        self._event_bus.close()
 
     def _ended(self) -> None:
         """Mark the peer as closed after its engine has stopped on an error."""
         self._closed = True
-        self._audience.close()
+        self._event_bus.close()
 
 
 def _names(given: Iterable[str] | None, what: str) -> tuple[str, ...] | None:

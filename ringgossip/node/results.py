@@ -60,13 +60,13 @@ def artifact_of(view: ArtifactView, path: str | None) -> Artifact:
     ).noted(lost=view.lost, fallback=view.fallback)
 
 
-def breaker_shape(named: tuple[str, BreakerView]) -> BreakerShape:
+def breaker_to_json(named: tuple[str, BreakerView]) -> BreakerShape:
     """Convert a (peer name, circuit breaker view) pair into a `BreakerShape`."""
     name, view = named
     return BreakerShape(name, view.route, view.state, view.failures, round(view.seconds, 1), view.reason)
 
 
-def link_shape(link: "Link") -> dict[str, Any]:
+def link_to_json(link: "Link") -> dict[str, Any]:
     """Return a link as JSON. Rates are in bytes per second.
 
     `route` is the route by which we opened the link, and `failed` says why the routes tried before it failed.
@@ -89,7 +89,7 @@ def link_shape(link: "Link") -> dict[str, Any]:
     }
 
 
-def way_text(link: "Link | None") -> str:
+def route_text(link: "Link | None") -> str:
     """Return a sentence that names the route of a link and why others failed; empty for a direct link."""
     if link is None or link.way is None or link.way.route.name == "direct":
         return ""
@@ -97,7 +97,7 @@ def way_text(link: "Link | None") -> str:
     return f"{link.certificate.name} is reached by {link.way.route.name}{f' ({why})' if why else ''}."
 
 
-def plan_shape(plan: Plan) -> dict[str, Any]:
+def plan_to_json(plan: Plan) -> dict[str, Any]:
     """Return a kind's replication plan as JSON: interval, gossip fanout, and number of immediate copies."""
     if plan.interval == NEVER:
         return {"plan": plan.name}
@@ -109,7 +109,7 @@ def plan_shape(plan: Plan) -> dict[str, Any]:
     }
 
 
-def kinds_shape(members: Iterable[Member]) -> dict[str, dict[str, list[str]]]:
+def kinds_to_json(members: Iterable[Member]) -> dict[str, dict[str, list[str]]]:
     """Return the kinds that are unknown here or at other members, each with the nodes concerned."""
     unknown_here: dict[str, list[str]] = {}
     unknown_at: dict[str, list[str]] = {}
@@ -124,7 +124,7 @@ def kinds_shape(members: Iterable[Member]) -> dict[str, dict[str, list[str]]]:
     return {"unknown_here": unknown_here, "unknown_at": unknown_at}
 
 
-def forwarding_shape(core: "PeerCore", connections: int) -> dict[str, Any]:
+def forwarding_to_json(core: "PeerCore", connections: int) -> dict[str, Any]:
     """Return the relay status as JSON: relayed connections, bytes relayed today, and the limits."""
     bound = core.forwarding.settings
     return {
@@ -136,7 +136,7 @@ def forwarding_shape(core: "PeerCore", connections: int) -> dict[str, Any]:
     }
 
 
-def queue_shape(core: "PeerCore", now: float) -> dict[str, Any]:
+def queue_to_json(core: "PeerCore", now: float) -> dict[str, Any]:
     """Return the number of waiting downloads, and for the first ones the reason and next retry."""
     first = core.waiting.first(_MAX_WAITING, now)
     return {
@@ -154,7 +154,7 @@ def queue_shape(core: "PeerCore", now: float) -> dict[str, Any]:
     }
 
 
-def limits_shape(core: "PeerCore", now: float) -> list[dict[str, Any]]:
+def limits_to_json(core: "PeerCore", now: float) -> list[dict[str, Any]]:
     """Return the members and tokens that hit a rate limit or quota on this peer, most recent first."""
     name_of = core.membership.name_of
     return [
@@ -168,7 +168,7 @@ def limits_shape(core: "PeerCore", now: float) -> list[dict[str, Any]]:
     ]
 
 
-def overview_shape(core: "PeerCore", now: float) -> dict[str, Any]:
+def overview_to_json(core: "PeerCore", now: float) -> dict[str, Any]:
     """Return the cluster status that the cluster page and `ringgossip top` show."""
     seen = overview(core.survivors.recent_members(now), core.reports, now)
     arriving = [arrival for node in seen.nodes for arrival in node.arriving]
@@ -180,16 +180,16 @@ def overview_shape(core: "PeerCore", now: float) -> dict[str, Any]:
         "cluster": core.catalog.cluster,
         "node": core.name,
         "trouble": [{"node": node, "text": text} for node, text in troubles(seen.nodes)[:_MAX_PROBLEMS]],
-        "nodes": [_node_shape(node) for node in nodes[:_MAX_NODES]],
+        "nodes": [_node_to_json(node) for node in nodes[:_MAX_NODES]],
         "more_nodes": max(0, len(nodes) - _MAX_NODES),
-        "transfers": [_arrival_shape(arrival) for arrival in arriving[:_MAX_TRANSFERS]],
+        "transfers": [_arrival_to_json(arrival) for arrival in arriving[:_MAX_TRANSFERS]],
         "more_transfers": max(0, len(arriving) - _MAX_TRANSFERS),
-        "artifacts": _amounts_shape(starmap(Amount, core.reports.listed.at(now))),
+        "artifacts": _amounts_to_json(starmap(Amount, core.reports.listed.at(now))),
         "last_day": [{"received": came, "sent": left} for came, left in core.reports.last_day.hours()],
     }
 
 
-def _node_shape(node: NodeView) -> dict[str, Any]:
+def _node_to_json(node: NodeView) -> dict[str, Any]:
     facts = node.facts
     return {
         "name": node.name,
@@ -200,8 +200,8 @@ def _node_shape(node: NodeView) -> dict[str, Any]:
         "disk_used": None if facts.disk_used is None else round(facts.disk_used, 3),
         "disk_free": facts.disk_free,
         "reported": node.reported,
-        "held": _amounts_shape(node.held),
-        "lacked": _amounts_shape(node.lacked),
+        "held": _amounts_to_json(node.held),
+        "lacked": _amounts_to_json(node.lacked),
         "from": list(node.givers),
         "seconds_left": node.seconds_left,
         "receive_bytes_per_second": node.receiving,
@@ -211,7 +211,7 @@ def _node_shape(node: NodeView) -> dict[str, Any]:
     }
 
 
-def _arrival_shape(arrival: Arrival) -> dict[str, Any]:
+def _arrival_to_json(arrival: Arrival) -> dict[str, Any]:
     return {
         "artifact": arrival.artifact,
         "from": list(arrival.givers),
@@ -223,17 +223,17 @@ def _arrival_shape(arrival: Arrival) -> dict[str, Any]:
     }
 
 
-def _amounts_shape(amounts: Iterable[Amount]) -> list[dict[str, Any]]:
+def _amounts_to_json(amounts: Iterable[Amount]) -> list[dict[str, Any]]:
     return [asdict(amount) for amount in amounts]
 
 
-def found_shape(found: Found) -> dict[str, Any]:
+def found_to_json(found: Found) -> dict[str, Any]:
     """Return one page of search results. `count` and `bytes` cover all matches, not only this page."""
     artifacts = [artifact_of(view, None).as_dict() for view in found.artifacts]
     return {"artifacts": artifacts, "count": found.count, "bytes": found.bytes, "more": found.more}
 
 
-def copies_shape(below: Sequence[Short]) -> dict[str, Any]:
+def copies_to_json(below: Sequence[Short]) -> dict[str, Any]:
     """Return the number of under-replicated artifacts, the age of the oldest, and the ten most at risk."""
     return {
         "below_copies": len(below),
@@ -242,7 +242,7 @@ def copies_shape(below: Sequence[Short]) -> dict[str, Any]:
     }
 
 
-def member_shape(member: Member, breakers: Mapping[str, str] | None = None) -> dict[str, Any]:
+def member_to_json(member: Member, breakers: Mapping[str, str] | None = None) -> dict[str, Any]:
     """Return a member as JSON. `boot` rises with each restart, and `incarnation` with each refutation.
 
     `breakers` maps each currently failing route to that member to its circuit breaker's state.
@@ -273,7 +273,7 @@ def member_shape(member: Member, breakers: Mapping[str, str] | None = None) -> d
     }
 
 
-def reach_shape(heard: Heard, wall_offset: float) -> dict[str, Any]:
+def reach_to_json(heard: Heard, wall_offset: float) -> dict[str, Any]:
     """Return a member's dial-back report as JSON. `wall_offset` converts core time to Unix time."""
     clock = None if heard.clock is None else round(heard.clock[0] - heard.clock[1] - wall_offset, 1)
     return {
@@ -284,12 +284,12 @@ def reach_shape(heard: Heard, wall_offset: float) -> dict[str, Any]:
     }
 
 
-def explanation_shape(answer: Explanation) -> dict[str, Any]:
+def explanation_to_json(answer: Explanation) -> dict[str, Any]:
     """Return an `Explanation` as JSON. `limit` is in bytes per second."""
     return {**asdict(answer), "holders": list(answer.holders)}
 
 
-def transfer_shape(transfer: TransferView) -> dict[str, Any]:
+def transfer_to_json(transfer: TransferView) -> dict[str, Any]:
     """Return a download as JSON. `from` lists its sources; `done` and `total` are in bytes."""
     return {
         "artifact": transfer.artifact,
@@ -306,7 +306,7 @@ def transfer_shape(transfer: TransferView) -> dict[str, Any]:
     }
 
 
-def upload_shape(upload: UploadView) -> dict[str, Any]:
+def upload_to_json(upload: UploadView) -> dict[str, Any]:
     """Return the uploads to one node as JSON."""
     return {**asdict(upload), "artifacts": list(upload.artifacts)}
 

@@ -94,7 +94,7 @@ AT_ONCE = (
 _SILENT = ("origins", "notices")
 
 
-def taken_over(old: PeerConfig, new: PeerConfig) -> tuple[PeerConfig, tuple[str, ...], tuple[str, ...]]:
+def apply_reload(old: PeerConfig, new: PeerConfig) -> tuple[PeerConfig, tuple[str, ...], tuple[str, ...]]:
     """Return (configuration in effect, keys applied, changed keys that need a restart).
 
     Keys that need a restart keep their old values.

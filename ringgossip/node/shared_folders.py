@@ -81,7 +81,7 @@ class FoundFolders:
         self._chunk_size = KINDS[share.kind].chunk_size
         self._known: dict[str, tuple[int, Look]] = {}  # name -> (hash of its files' stats, signature)
 
-    def look_through(self, skipped: dict[str, str]) -> dict[str, Look]:
+    def scan_folder(self, skipped: dict[str, str]) -> dict[str, Look]:
         """Return name -> stat signature for every matching folder. Blocks.
 
         Adds name -> reason to `skipped` for folders that cannot be published. Raises `OSError` if the shared
@@ -158,7 +158,7 @@ def _is_marked(files: Mapping[Entry, os.stat_result]) -> bool:
 # --- shared folders ---------------------------------------------------------------------------
 
 FETCHING = ".ringgossip-fetching"  # staging subfolder for files that rsync has not finished
-LOOK_INTERVAL = 0.5
+POLL_INTERVAL = 0.5
 # Scanning 100,000 files is slow, so spend at most this fraction of the time on scans.
 _MAX_SCAN_DUTY = 0.1
 _RETRY_SECONDS = 5.0
@@ -289,12 +289,12 @@ class SharedFolder:
                 self._enqueue(self.finished(found, now), usual, tiny)
                 if self._records is not None:
                     self._records.withdraw_renamed(self._renames, nursery)
-                skipped.update(islice(self._refused.items(), MOST_SKIPPED))
+                skipped.update(islice(self._refused.items(), MAX_SKIPPED))
                 folder = self._share.folder
                 self._skipped.update(self, {str(folder / name): why for name, why in skipped.items()})
                 # Rescan as soon as a database's next snapshot is allowed.
                 due = [pacer.due - now for pacer in self._pacers.values() if pacer.due > now]
-                await trio.sleep(max(min([LOOK_INTERVAL, *due]), (now - started) / _MAX_SCAN_DUTY))
+                await trio.sleep(max(min([POLL_INTERVAL, *due]), (now - started) / _MAX_SCAN_DUTY))
 
     async def _first_scan(self, found: Mapping[str, Look], now: float) -> None:
         """Note which files existed at startup, and which of them are already published."""
@@ -336,8 +336,8 @@ class SharedFolder:
         """Scan the folder; return (name -> stat signature, skipped name -> reason). Blocks."""
         skipped: dict[str, str] = {}
         if self._folders is not None:
-            return self._folders.look_through(skipped), skipped
-        return dict(look_through(self._share, self._renamed, skipped)), skipped
+            return self._folders.scan_folder(skipped), skipped
+        return dict(scan_folder(self._share, self._renamed, skipped)), skipped
 
     def finished(self, found: Mapping[str, Look], now: float) -> list[str]:
         """Process one scan, and return the names that are ready to publish."""
@@ -497,7 +497,7 @@ def _reason(error: OSError | RuntimeError) -> str:
     return str(getattr(error, "strerror", None) or error)
 
 
-def look_through(
+def scan_folder(
     share: ShareFolder, renamed: dict[str, int] | None = None, skipped: dict[str, str] | None = None
 ) -> Iterator[tuple[str, Look]]:
     """Yield (name, stat signature) for every matching file. Blocks.
@@ -511,7 +511,7 @@ def look_through(
     pending = [""]
 
     def skip(name: str, why: str) -> None:
-        if skipped is not None and len(skipped) < MOST_SKIPPED:
+        if skipped is not None and len(skipped) < MAX_SKIPPED:
             skipped[name] = why
 
     while pending:
@@ -584,8 +584,8 @@ def _sidecar(path: str) -> Look:
 
 # --- skipped files --------------------------------------------------------------------------------
 
-MOST_SKIPPED = 1000  # tracked per `share:`
-MOST_LISTED = 100  # listed in `status` and in the log
+MAX_SKIPPED = 1000  # tracked per `share:`
+MAX_LISTED = 100  # listed in `status` and in the log
 
 
 class Skipped:
@@ -611,10 +611,10 @@ class Skipped:
         for path, why in now.items():
             if self._logged.get(path) == why:
                 continue
-            if path not in self._logged and len(self._logged) >= MOST_LISTED:
+            if path not in self._logged and len(self._logged) >= MAX_LISTED:
                 if not self._more:
                     log.warning(
-                        "more than %d shared files are not published: see `ringgossip status`", MOST_LISTED
+                        "more than %d shared files are not published: see `ringgossip status`", MAX_LISTED
                     )
                 self._more = True
                 return
@@ -628,7 +628,7 @@ class Skipped:
     def shape(self) -> dict[str, Any]:
         """Return the `shared` section of `status`: the number of skipped files, and the first few."""
         files = self.files()
-        listed = [{"path": path, "reason": why} for path, why in islice(files.items(), MOST_LISTED)]
+        listed = [{"path": path, "reason": why} for path, why in islice(files.items(), MAX_LISTED)]
         return {"skipped": len(files), "files": listed}
 
 
@@ -654,7 +654,7 @@ class Unshared:
         """Scan the folder; return a warning to log, or None. Blocks; raises `OSError`."""
         everything = replace(self._shares[0], match="*")
         found: dict[str, Look] = {}
-        for name, look in look_through(everything):
+        for name, look in scan_folder(everything):
             last = name.rpartition("/")[2]
             marks = last.startswith(".") or last.endswith(".writing")
             if not marks and not any(fnmatchcase(name, share.match) for share in self._shares):
@@ -706,7 +706,7 @@ async def warn_of_unshared(shares: Iterable[ShareFolder], workers: Workers) -> N
 # verified like any other artifact. A file counts as finished when two consecutive rsync runs leave it
 # unchanged; until then it stays in a staging folder.
 
-LOOK_SECONDS = 30.0  # between rsync runs
+POLL_SECONDS = 30.0  # between rsync runs
 _MAX_BACKOFF = 900.0  # after failures
 _PARTIAL = ".rsync-partial"  # holds interrupted transfers, which the next run resumes
 _SOME_FAILED = (23, 24)  # rsync exit codes: some files were unreadable, or vanished
@@ -748,10 +748,10 @@ class FetchedFolder:
 
     async def run(self) -> None:
         """Fetch new files until cancelled, with exponential backoff after failures."""
-        pause = LOOK_SECONDS
+        pause = POLL_SECONDS
         while True:
             why = await self._fetch()
-            pause = min(2 * pause, _MAX_BACKOFF) if why else LOOK_SECONDS
+            pause = min(2 * pause, _MAX_BACKOFF) if why else POLL_SECONDS
             self._skipped.update(self, {self._share.fetch: f"it cannot be fetched: {why}"} if why else {})
             await trio.sleep(pause)
 

@@ -14,7 +14,7 @@ from ringgossip.errors import TimedOut
 from ringgossip.log import log
 from ringgossip.node.contents import Contents
 from ringgossip.node.engine import Engine
-from ringgossip.node.event_listeners import Audience
+from ringgossip.node.event_listeners import EventBus
 from ringgossip.protocol.policy.eligibility import No
 
 FIRST_EXCHANGE = 10.0  # for this many seconds after startup, a wait first needs a catalog exchange
@@ -50,11 +50,11 @@ class Waiter:
     """Implements `wait_for` for one peer."""
 
     def __init__(
-        self, engine: Engine, audience: Audience, contents: Contents, still_open: Callable[[], None]
+        self, engine: Engine, event_bus: EventBus, contents: Contents, still_open: Callable[[], None]
     ) -> None:
         self._contents = contents
         self._engine = engine
-        self._audience = audience
+        self._event_bus = event_bus
         self._still_open = still_open
         self._caught_up = False
         self._warned = ""
@@ -98,7 +98,7 @@ class Waiter:
     async def pause(self, seconds: float) -> None:
         """Sleep until the next event, at most `seconds`; raise `PeerGone` if the peer is closed."""
         self._still_open()
-        await self._audience.changed(seconds)
+        await self._event_bus.changed(seconds)
 
     async def first_exchange(self, deadline: float) -> None:
         """Let a starting peer compare its catalog with a member's: the one on its disk may be stale."""

@@ -66,7 +66,7 @@ MANY = 16  # above this many missing links, `PACE` grows proportionally
 AGAIN = 30.0  # seconds before a link is requested again; `Dialing` keeps retrying meanwhile
 FEW = 4  # if more members than this join together, dialling waits until the joins stop
 QUIET = 1.0  # seconds without a join that end the wait
-LONGEST_HOLD = 6.0  # max seconds of that wait; the next one starts no sooner than this after it
+MAX_HOLD = 6.0  # max seconds of that wait; the next one starts no sooner than this after it
 BEFORE = 30  # a member whose boot number is this much lower than ours (usually seconds) is established
 AT_ONCE_OLD = 4  # pending overlay dials to established members
 
@@ -349,12 +349,12 @@ class Overlay:
             return
         self._old.pop(peer, None)
         # A flapping member counts once, and bursts in quick succession count as one.
-        if now > self._burst_grew + QUIET and now > self._burst_began + 2 * LONGEST_HOLD:
+        if now > self._burst_grew + QUIET and now > self._burst_began + 2 * MAX_HOLD:
             self._burst, self._burst_began = {}, now
         self._burst[peer], self._burst_grew = None, now
         self._next = min(self._next, now + 0.2 + 0.8 * self._rng.random())
         if len(self._burst) > FEW:
-            hold = min(now + QUIET, self._burst_began + LONGEST_HOLD)
+            hold = min(now + QUIET, self._burst_began + MAX_HOLD)
             self._next = max(self._next, hold + QUIET * self._rng.random())
 
     def wake(self, now: float) -> list[Effect | Notice]:

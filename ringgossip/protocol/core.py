@@ -34,9 +34,9 @@ results of slow effects come back as inputs of `PeerCore`:
     (an unknown file is a copy)  copy_found(record, now)
     (a source stays deleted)     source_deleted(record, now), repeated while we hold the version
     SendPledges(peer, copies)    (the driver checks the files, and sends the Pledged messages itself)
-    LookAt(record, place, peer)  looked(record, path or None, reason, now)
+    CheckLocation(record, place, peer)  looked(record, path or None, reason, now)
     VerifyCopy(record)           copy_verified(record, intact, now)
-    TellPlace(peer, entry, ...)  (the driver sends the Placed message itself)
+    SendLocation(peer, entry, ...)  (the driver sends the Placed message itself)
 
 User commands are answered by effects that carry the command's ticket:
 
@@ -283,7 +283,7 @@ class SendPledges:
 
 
 @frozen
-class TellPlace:
+class SendLocation:
     """Send `peer`, which shares our disk, the location of our copy; `record` is None if we have none."""
 
     peer: PeerId
@@ -292,7 +292,7 @@ class TellPlace:
 
 
 @frozen
-class LookAt:
+class CheckLocation:
     """Check whether `place`, a location on our shared disk that `peer` named, holds all of `record`."""
 
     record: Record
@@ -413,8 +413,8 @@ Effect = (
     | Evict
     | VerifyCopy
     | SendPledges
-    | TellPlace
-    | LookAt
+    | SendLocation
+    | CheckLocation
     | Published
     | PublishRefused
     | Remember
@@ -507,7 +507,7 @@ class OlderVersionKnown:
 
 
 @frozen
-class PulseHeard:
+class HeartbeatReceived:
     """A heartbeat in a ping or ack carried the sender's 8-byte catalog root."""
 
     peer: PeerId
@@ -523,14 +523,14 @@ class NeedCertificate:
 
 
 @frozen
-class CertificateHeard:
+class CertificateReceived:
     """A valid certificate arrived by gossip, and should be stored like a requested one."""
 
     certificate: "NodeCertificate"
 
 
 @frozen
-class LetGo:
+class RemoveCopy:
     """A copy is being removed: it expired, or it is beyond `keep` and `holders` pledged theirs."""
 
     record: Record
@@ -583,10 +583,10 @@ Notice = (
     | CardChanged
     | WantChanged
     | OlderVersionKnown
-    | PulseHeard
+    | HeartbeatReceived
     | NeedCertificate
-    | CertificateHeard
-    | LetGo
+    | CertificateReceived
+    | RemoveCopy
     | Expired
     | LimitHit
     | ReadableHere
@@ -600,7 +600,7 @@ NOTICES: frozenset[type] = frozenset(get_args(Notice))
 Out = list[Effect | Notice]
 
 
-class Notary(Protocol):
+class Signer(Protocol):
     """The signer, the state machines' interface to cryptography. The simulator uses a cheap fake."""
 
     @property

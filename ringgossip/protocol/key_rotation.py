@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 
 from ringgossip.identity import PeerId
 from ringgossip.identity.keyring import KeyOrder
-from ringgossip.protocol.core import LINK, NEVER, ChangeKeys, KeyStep, Notary, Out, Send
+from ringgossip.protocol.core import LINK, NEVER, ChangeKeys, KeyStep, Out, Send, Signer
 from ringgossip.wire.messages import NewGossipKey
 
 USE_AFTER = 10.0  # seconds; an order reaches all linked members in one or two
@@ -23,7 +23,7 @@ class KeyRotation:
 
     def __init__(
         self,
-        notary: Notary,
+        signer: Signer,
         kept: tuple[bytes, KeyStep],
         links: Callable[[], Sequence[PeerId]],
         hears: Callable[[PeerId], bool],
@@ -34,17 +34,17 @@ class KeyRotation:
 
         `hears` returns whether a member may be sent the key. `deaf` lists the members that cannot receive it.
         """
-        self._notary = notary
+        self._signer = signer
         self._links = links
         self._hears = hears
         self._deaf = deaf
         packed, self._step = kept
-        self._order = notary.read_key_order(packed) if packed else None
+        self._order = signer.read_key_order(packed) if packed else None
         self._due = now + USE_AFTER if packed and self._step is not KeyStep.END else NEVER
 
     def ordered(self, packed: bytes, sender: PeerId | None, now: float) -> Out:
         """Apply and forward an order; raise `PeerMisbehaved` unless the authority signed it."""
-        order = self._notary.read_key_order(packed)
+        order = self._signer.read_key_order(packed)
         if self._order is not None and order.number <= self._order.number:
             return []
         self._order, self._step, self._due = order, KeyStep.OPEN, now + USE_AFTER

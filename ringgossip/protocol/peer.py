@@ -64,7 +64,7 @@ from ringgossip.protocol.core import (
     NEVER,
     NOTICES,
     CardChanged,
-    CertificateHeard,
+    CertificateReceived,
     Choose,
     CloseLink,
     Draft,
@@ -73,7 +73,7 @@ from ringgossip.protocol.core import (
     Effect,
     Evict,
     Expired,
-    LetGo,
+    HeartbeatReceived,
     LimitHit,
     LinkId,
     Machine,
@@ -82,22 +82,22 @@ from ringgossip.protocol.core import (
     MemberUp,
     NeedCertificate,
     NeedLink,
-    Notary,
     OlderVersionKnown,
     Out,
     Persist,
     PersistCertificate,
     Published,
     PublishRefused,
-    PulseHeard,
     ReadableHere,
+    RemoveCopy,
     Restored,
     RouteFailed,
     RouteWorked,
     Send,
+    SendLocation,
+    Signer,
     Stop,
     Tell,
-    TellPlace,
     UnreadableHere,
     WantChanged,
 )
@@ -120,7 +120,7 @@ from ringgossip.protocol.membership.node_metadata import (
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.policy.persisted_flags import TRIES, PersistedFlags
 from ringgossip.protocol.policy.rules import DISK_STOPPED, OUR_DISK, Rules
-from ringgossip.protocol.rate_limits import TOO_MANY, Guests, LimitsHit, Strangers, Troubles
+from ringgossip.protocol.rate_limits import TOO_MANY, EventThrottle, LimitsHit, RefusalSummary, TokenAdmission
 from ringgossip.protocol.reachability import Reachability
 from ringgossip.protocol.replicas.expiry import Expiry
 from ringgossip.protocol.replicas.history import History
@@ -216,7 +216,7 @@ class PeerCore:
         self,
         *,
         cluster: str,
-        notary: Notary,
+        signer: Signer,
         facts: MemberFacts,
         seeds: tuple[Address, ...],
         settings: ProtocolSettings,
@@ -226,16 +226,16 @@ class PeerCore:
         rng: Draw,
         now: float,
     ) -> None:
-        self.me = notary.certificate.peer_id
-        self.name = name = notary.certificate.name
+        self.me = signer.certificate.peer_id
+        self.name = name = signer.certificate.name
         self.counters: dict[str, int] = {}
-        self._notary = notary
+        self._signer = signer
         self._settings = settings
         self._boot = boot
         self._nonce = nonce
-        self._troubles = Troubles()
+        self._troubles = EventThrottle()
         self.limits_hit = LimitsHit()
-        self._strangers = Strangers()
+        self._strangers = RefusalSummary()
         self._asked_certificates: dict[PeerId, float] = {}
 
         # The catalog, local copies, and per-artifact flags.
@@ -263,7 +263,7 @@ class PeerCore:
         )
         self.membership = membership = Membership(
             cluster,
-            notary,
+            signer,
             rules.facts(),
             seeds,
             boot,
@@ -289,7 +289,7 @@ class PeerCore:
         self.overlay = Overlay(settings.links, self.me, rng, membership.alive, dialing.linked, now, boot)
         unsent = self.unsent = Unsent(dialing.linked)
         self.reachability = Reachability(self.me, membership, dialing, rng)
-        self.clock = ClusterClock(notary.certificate.grant is None, membership, dialing)
+        self.clock = ClusterClock(signer.certificate.grant is None, membership, dialing)
 
         # Local and remote copies.
         self.serving = serving = Serving(
@@ -344,7 +344,7 @@ class PeerCore:
         self.admission = Admission(catalog, self.history.awaits)
         self.authorship = authorship = Authorship(
             cluster,
-            notary,
+            signer,
             restored.store,
             restored.fresh,
             catalog,
@@ -395,7 +395,7 @@ class PeerCore:
         transfer.substitute, rules.is_spared = self.survivors.substitute, placement.is_spared
         self.relaying = Relaying(
             cluster,
-            notary,
+            signer,
             boot,
             rng,
             inventory.versions,
@@ -428,7 +428,7 @@ class PeerCore:
         )
         self.requests = Requests(name, catalog, membership, dialing, placement, fetching, pending_offers)
         self.pushes = Pushes(name, settings.replicas.spread_within)
-        self.guests = Guests(
+        self.guests = TokenAdmission(
             catalog, dialing.peers, settings.links.most_links, settings.membership.joined_at_once
         )
         self.signals = Signals(name, catalog, membership, rules, self.anti_entropy, transfer, self.requests)
@@ -476,7 +476,7 @@ class PeerCore:
         )
 
         self.key_rotation = KeyRotation(
-            notary, restored.keys, dialing.peers, self._hears_keys, self._deaf_to_keys, now
+            signer, restored.keys, dialing.peers, self._hears_keys, self._deaf_to_keys, now
         )
 
         self._showing = Rollout(SHOWS_ITSELF, catalog, membership.members, restored.flags)
@@ -501,10 +501,10 @@ class PeerCore:
 
     def _restore(self, restored: Restored) -> None:
         """Load the state that was restored from disk."""
-        self.catalog.add_certificate(self._notary.certificate)
+        self.catalog.add_certificate(self._signer.certificate)
         for der in restored.certificates:
             try:
-                self.catalog.add_certificate(self._notary.read_certificate(der))
+                self.catalog.add_certificate(self._signer.read_certificate(der))
             except PeerMisbehaved:
                 self._count("certificates_not_restored")
         for record in restored.records:
@@ -557,7 +557,7 @@ class PeerCore:
 
     def _not_dialled_until(self, peer: PeerId, now: float) -> float:
         """Return when a peer may next be dialled. Its breaker does not apply if it is suspect or dead."""
-        if self._notary.certificate.grant is not None and not self._knows(peer, JOINED[CERTIFICATES]):
+        if self._signer.certificate.grant is not None and not self._knows(peer, JOINED[CERTIFICATES]):
             return NEVER  # its release would reject our token certificate
         until = self.breakers.held_until(peer, BY_DIALLING, now)
         if now < until and self._is_awaited(peer):
@@ -639,13 +639,13 @@ class PeerCore:
                 self.serving.limits_changed(notice.peer, now)
             case WantChanged():
                 return self._want_changed(notice, now)
-            case PulseHeard():
+            case HeartbeatReceived():
                 return self._compared(self.anti_entropy.heard_root(notice.peer, notice.root, now), now)
-            case CertificateHeard():
+            case CertificateReceived():
                 return self._certificate_arrived(notice.certificate, now)
             case NeedCertificate():
                 return self._ask_certificate(notice, now)
-            case LetGo():
+            case RemoveCopy():
                 return self._let_go(notice, now)
             case Expired():
                 record = notice.record
@@ -667,7 +667,7 @@ class PeerCore:
             if type(item) is Send:
                 effects.append(item)
                 continue
-            if type(item) is not PulseHeard:
+            if type(item) is not HeartbeatReceived:
                 return effects + self._settle(out[place:], now)
             if self.anti_entropy.agrees(item.peer, item.root, now):
                 continue
@@ -787,13 +787,13 @@ class PeerCore:
                 out.append(Send(peer, Certificates((proof.der,)), LINK))
                 out += self.dialing.hang_up(peer, _why_ended(proof))
                 out += self._link_gone(peer, now)
-        ours = self.catalog.ended(self._notary.certificate)
+        ours = self.catalog.ended(self._signer.certificate)
         return out if ours is None else out + self._outdated(ours)
 
     def _outdated(self, proof: "NodeCertificate") -> Out:
         """Handle the revocation of our own credentials: warn if retired, stop if the name was re-enrolled."""
         if proof.retires:
-            ours = self._notary.certificate
+            ours = self._signer.certificate
             # A token node's name is tied to its key, so it needs a new key to rejoin.
             ends = ours.grant is not None and proof.name == ours.name
             remedy = "without the folder `credentials` in its data it joins anew" if ends else ours.renewal
@@ -963,7 +963,7 @@ class PeerCore:
             self.relaying.dropped(record, now)
         return out
 
-    def _let_go(self, leaving: LetGo, now: float) -> Out:
+    def _let_go(self, leaving: RemoveCopy, now: float) -> Out:
         """Remove a copy that expired, or that is beyond this node's `keep`."""
         record = leaving.record
         names = tuple(sorted(map(self.membership.name_of, leaving.holders)))
@@ -1068,9 +1068,9 @@ class PeerCore:
     def start(self, now: float) -> list[Effect]:
         """Join the cluster, and start downloading the wanted versions that we lack."""
         self.retention_rules.changed(None, now)
-        proof = self.catalog.ended(self._notary.certificate)
+        proof = self.catalog.ended(self._signer.certificate)
         out: Out = [] if proof is None else self._outdated(proof)
-        out += [PersistCertificate(self._notary.certificate.der), *self.membership.start(now)]
+        out += [PersistCertificate(self._signer.certificate.der), *self.membership.start(now)]
         self.survivors.members_changed(now)
         for record in self.catalog.records():
             if not self.inventory.holds(record) and self.rules.wants_now(record, now):
@@ -1170,7 +1170,7 @@ class PeerCore:
         """Remove our copy now; without `force`, not while another node relies on it."""
         if not self.inventory.holds(record) or (not force and self.retention.is_relied_on(record, now)):
             return []
-        return self._settle([LetGo(record, reason, ())], now)
+        return self._settle([RemoveCopy(record, reason, ())], now)
 
     def look(self, now: float) -> list[Effect]:
         """Poll the other members for status reports, for the cluster overview."""
@@ -1231,7 +1231,7 @@ class PeerCore:
         self.survivors.members_changed(now)
         out += self.transfer.link_opened(peer, now)
         out += self.anti_entropy.link_opened(peer, now)
-        self.shared_storage.hurry(now)
+        self.shared_storage.expedite(now)
         out += self.unsent.link_opened(peer)
         out += self.offers.link_opened(peer)
         out += self.requests.link_opened(peer, now)
@@ -1307,15 +1307,15 @@ class PeerCore:
             source.rtt = rtt
         self.serving.link_measured(peer, rtt)
 
-    def may_bridge(self, peer: PeerId) -> bool:
+    def can_use_relay(self, peer: PeerId) -> bool:
         """Return whether a member is alive and can use relays (see `wire/messages.py`)."""
         member = self.membership.member(peer)
         return member is not None and member.state == "alive" and BRIDGES in member.facts.abilities
 
-    def is_bridge(self, peer: PeerId) -> bool:
+    def is_relay(self, peer: PeerId) -> bool:
         """Return whether a member is alive and acts as a relay for others."""
         member = self.membership.member(peer)
-        return self.may_bridge(peer) and member is not None and LEAF not in member.facts.abilities
+        return self.can_use_relay(peer) and member is not None and LEAF not in member.facts.abilities
 
     def may_forward(self, now: float) -> float:
         """Return the seconds until we may relay more traffic; `NEVER` if the budget is used up."""
@@ -1458,8 +1458,8 @@ class PeerCore:
                 # Reveal file locations only to peers that share our disk.
                 record = self.placement.held_version(message.entry)
                 exact = record is not None and entry_of(record) == message.entry
-                ours = exact and self.shared_storage.is_mate(sender)
-                return [TellPlace(sender, message.entry, record if ours else None)]
+                ours = exact and self.shared_storage.is_in_group(sender)
+                return [SendLocation(sender, message.entry, record if ours else None)]
             case ReportWanted() | Report():
                 return self.reports.receive(message, sender, now)
             case Placed():
@@ -1479,7 +1479,7 @@ class PeerCore:
         out, problem = Out(), ""
         for der in message.certificates:
             try:
-                certificate = self._notary.read_certificate(der)
+                certificate = self._signer.read_certificate(der)
             except PeerMisbehaved as error:
                 problem = problem or str(error)
                 continue
@@ -1566,7 +1566,7 @@ class PeerCore:
         Raise `UsageError` if it is not a retirement order from our cluster's authority.
         """
         try:
-            order = self._notary.read_certificate(der)
+            order = self._signer.read_certificate(der)
         except PeerMisbehaved as error:
             raise UsageError(f"this is not an order of the cluster's authority: {error}") from None
         if not order.retires:
@@ -1672,7 +1672,7 @@ class PeerCore:
         return self.release_copy(record, "its source was deleted", now)
 
     def looked(self, record: Record, path: str | None, reason: str, now: float) -> list[Effect]:
-        """Handle the result of `LookAt`, a check of a file on the shared disk."""
+        """Handle the result of `CheckLocation`, a check of a file on the shared disk."""
         return self._settle(self.shared_storage.looked(record, path, reason, now), now)
 
     def reserved(

@@ -152,7 +152,7 @@ class PeerQuota:
         self._spent.pop(member, None)
 
 
-class Troubles:
+class EventThrottle:
     """Throttles events: the first about a subject is emitted, then at most one per `pause` seconds.
 
     This keeps a misbehaving peer from flooding the log.
@@ -199,7 +199,7 @@ class LimitsHit:
         return [(*key, *hit) for key, hit in reversed(self._hits.items())]
 
 
-class Strangers:
+class RefusalSummary:
     """Summarizes refused unauthenticated peers in at most one event per 30 seconds.
 
     Anyone who can reach our port can cause any number of refusals, from forged addresses too. The first
@@ -250,16 +250,16 @@ PAUSE = 60.0  # seconds between admissions once a token has used up its immediat
 TOO_MANY = "nodes that join by it"
 
 
-class Guests:
+class TokenAdmission:
     """Admission control for token nodes."""
 
     def __init__(
-        self, catalog: Catalog, linked: Callable[[], Sequence[PeerId]], most_links: int, at_once: int
+        self, catalog: Catalog, linked: Callable[[], Sequence[PeerId]], max_links: int, at_once: int
     ) -> None:
         """`at_once` is the number of nodes per token that are admitted without delay."""
         self._catalog = catalog
         self._linked = linked
-        self._most_links = most_links
+        self._max_links = max_links
         self._at_once = at_once
         self._next: dict[str, float] = {}  # token -> earliest time of its next admission
 
@@ -280,7 +280,7 @@ class Guests:
     def may_link(self, certificate: "NodeCertificate") -> bool:
         """Return whether a link slot is available for this node."""
         linked = self._linked()
-        if certificate.grant is None or len(linked) < self._most_links // 2:
+        if certificate.grant is None or len(linked) < self._max_links // 2:
             return True
         known = map(self._catalog.certificate, linked)
-        return sum(one is not None and one.grant is not None for one in known) < self._most_links // 2
+        return sum(one is not None and one.grant is not None for one in known) < self._max_links // 2

@@ -23,9 +23,9 @@ _MAX_ADDRESSES = 4
 # Bytes in an `Echo` message other than its filler.
 ECHO_HEADER = 11
 FILLERS = (16, MAX_DATAGRAM_PLAINTEXT - ECHO_HEADER)
-# A member may request `MOST_KNOCKS` dial-backs per `KNOCKS_WITHIN` seconds.
-MOST_KNOCKS = 12
-KNOCKS_WITHIN = 60.0
+# A member may request `MAX_DIAL_BACKS` dial-backs per `DIAL_BACK_WINDOW` seconds.
+MAX_DIAL_BACKS = 12
+DIAL_BACK_WINDOW = 60.0
 _MAX_MEMBERS = 256
 
 
@@ -134,8 +134,8 @@ class Reachability:
             raise PeerMisbehaved(str(error)) from None
         if member is None or address not in member.facts.addresses:
             return [Send(sender, Knocked(wanted.request, "this address is not advertised", 0), LINK)]
-        recent = [at for at in self._knocks.pop(sender, []) if now - at < KNOCKS_WITHIN]
-        if len(recent) < MOST_KNOCKS:
+        recent = [at for at in self._knocks.pop(sender, []) if now - at < DIAL_BACK_WINDOW]
+        if len(recent) < MAX_DIAL_BACKS:
             recent.append(now)
         self._knocks[sender] = recent
         if len(self._knocks) > _MAX_MEMBERS:

@@ -31,12 +31,12 @@ from ringgossip.wire.messages import Arriving, Message, Report, ReportWanted
 PACE = 25  # requests per second; with fifty members, each is polled every two seconds
 PATIENCE = 5.0  # reply timeout in seconds; long enough for a busy machine
 STALE = 15.0  # seconds after which a report is discarded
-MOST_FAR = 64  # max unlinked members to poll; the most that fit in one request
+MAX_UNLINKED = 64  # max unlinked members to poll; the most that fit in one request
 _HELPERS = 2  # linked members asked to relay a report, until one is known to have a link
 _PASSED_AGAIN = 1.0  # max age in seconds of a cached report that is relayed
 _MAX_ARRIVING = 16
 _MAX_GIVERS = 4
-_LONGEST_TROUBLE = 500  # bytes
+_MAX_PROBLEM_BYTES = 500  # bytes
 _COUNTED_EACH_SECOND = 20_000  # versions summed per second; more would take a noticeable share of a core
 
 Sums = tuple[tuple[str, int, int], ...]  # (kind, count, bytes)
@@ -144,7 +144,7 @@ class Reports:
         """Return the members that support reports but have no link to us."""
         near = dict.fromkeys([self._me, *linked])
         others = (peer for peer in self._membership.alive() if peer not in near and self.answers(peer))
-        return list(islice(others, MOST_FAR))
+        return list(islice(others, MAX_UNLINKED))
 
     def awaited(self) -> bool:
         """Return whether a reply is pending, ignoring members that missed the previous poll."""
@@ -187,8 +187,12 @@ class Reports:
                 self._note(far, replace(message, of=b""), now)
             return []
         self._note(sender, message, now)
-        _, askers = self._asking.pop(sender, (now, {}))
-        return [self._passed(sender, message, asker) for asker in askers if self._dialing.linked(asker)]
+        _, requesters = self._asking.pop(sender, (now, {}))
+        return [
+            self._passed(sender, message, requester)
+            for requester in requesters
+            if self._dialing.linked(requester)
+        ]
 
     def _note(self, peer: PeerId, report: Report, now: float) -> None:
         self._heard[peer] = (now, report)
@@ -196,13 +200,15 @@ class Reports:
 
     # --- relaying ---------------------------------------------------------------------------------
 
-    def _help(self, asker: PeerId, keys: bytes, now: float) -> Out:
+    def _help(self, requester: PeerId, keys: bytes, now: float) -> Out:
         """Relay the reports of the linked members in `keys`; rate-limited per requester."""
         self._helped = {peer: at for peer, at in self._helped.items() if now < at + _PASSED_AGAIN / 2}
-        if not keys or asker in self._helped:
+        if not keys or requester in self._helped:
             return []
-        self._helped[asker] = now
-        linked = {_key(peer): peer for peer in self._dialing.peers() if peer != asker and self.answers(peer)}
+        self._helped[requester] = now
+        linked = {
+            _key(peer): peer for peer in self._dialing.peers() if peer != requester and self.answers(peer)
+        }
         out: Out = []
         for start in range(0, len(keys), 8):
             peer = linked.get(keys[start : start + 8])
@@ -210,17 +216,17 @@ class Reports:
                 continue
             heard_at, report = self._heard.get(peer, (-NEVER, None))
             if report is not None and now < heard_at + _PASSED_AGAIN:
-                out.append(self._passed(peer, report, asker))
+                out.append(self._passed(peer, report, requester))
                 continue
-            since, askers = self._asking.get(peer, (-NEVER, {}))
+            since, requesters = self._asking.get(peer, (-NEVER, {}))
             if now >= since + _PASSED_AGAIN:
                 since = now
                 out.append(Send(peer, ReportWanted(), LINK))
-            self._asking[peer] = (since, {**askers, asker: None})
+            self._asking[peer] = (since, {**requesters, requester: None})
         return out
 
-    def _passed(self, peer: PeerId, report: Report, asker: PeerId) -> Send:
-        return Send(asker, replace(report, of=_key(peer)), LINK)
+    def _passed(self, peer: PeerId, report: Report, requester: PeerId) -> Send:
+        return Send(requester, replace(report, of=_key(peer)), LINK)
 
     def is_asked(self, now: float) -> bool:
         """Return whether this node was polled recently."""
@@ -234,9 +240,9 @@ class Reports:
             self._own = (now, self._make(now))
         return self._own[1]
 
-    def say_trouble(self, text: str) -> None:
+    def report_problem(self, text: str) -> None:
         """Set the warning that our report shows to operators; empty clears it."""
-        text = text.encode()[:_LONGEST_TROUBLE].decode(errors="ignore")
+        text = text.encode()[:_MAX_PROBLEM_BYTES].decode(errors="ignore")
         if text != self._trouble:
             self._trouble, self._own = text, None
 

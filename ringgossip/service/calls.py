@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 import trio
 
 from ringgossip.errors import UsageError
-from ringgossip.node.results import explanation_shape, member_shape, transfer_shape, upload_shape
+from ringgossip.node.results import explanation_to_json, member_to_json, transfer_to_json, upload_to_json
 from ringgossip.protocol.requests.requests import ORPHANS
 
 if TYPE_CHECKING:
@@ -325,7 +325,7 @@ async def _members(peer: "Peer", given: Mapping[str, Any], talk: Conversation) -
     for breaker in peer.breakers():
         breakers.setdefault(breaker.peer, {})[breaker.route] = breaker.state
     for start in range(0, len(found), _PART):
-        part = [member_shape(member, breakers.get(member.name)) for member in found[start : start + _PART]]
+        part = [member_to_json(member, breakers.get(member.name)) for member in found[start : start + _PART]]
         await talk.send({"part": part})
 
 
@@ -333,14 +333,14 @@ async def _transfers(peer: "Peer", given: Mapping[str, Any], talk: Conversation)
     Arguments(given).end()
     found = peer.transfers()
     for start in range(0, len(found), _PART):
-        await talk.send({"part": [transfer_shape(transfer) for transfer in found[start : start + _PART]]})
+        await talk.send({"part": [transfer_to_json(transfer) for transfer in found[start : start + _PART]]})
 
 
 async def _uploads(peer: "Peer", given: Mapping[str, Any], talk: Conversation) -> None:
     Arguments(given).end()
     found = peer.uploads()
     for start in range(0, len(found), _PART):
-        await talk.send({"part": [upload_shape(upload) for upload in found[start : start + _PART]]})
+        await talk.send({"part": [upload_to_json(upload) for upload in found[start : start + _PART]]})
 
 
 async def _reachability(peer: "Peer", given: Mapping[str, Any], talk: Conversation) -> Any:
@@ -354,7 +354,7 @@ async def _explain(peer: "Peer", given: Mapping[str, Any], talk: Conversation) -
     arguments = Arguments(given)
     artifact, node = arguments.take("artifact", str), arguments.take("node", str)
     arguments.end()
-    return explanation_shape(peer.explain(artifact, node))
+    return explanation_to_json(peer.explain(artifact, node))
 
 
 async def _cluster(peer: "Peer", given: Mapping[str, Any], talk: Conversation) -> Any:

@@ -37,14 +37,14 @@ from ringgossip.errors import (
     UsageError,
 )
 from ringgossip.service.calls import CALLS, Arguments, Call, Conversation, Run
-from ringgossip.wire.control import MAX_REQUEST, STILL_AT_IT, Lines, pack, pack_error, unpack
+from ringgossip.wire.control import KEEPALIVE_SECONDS, MAX_REQUEST, Lines, pack, pack_error, unpack
 
 if TYPE_CHECKING:
     from ringgossip.node.peer import Peer
 
 # --- the socket -------------------------------------------------------------------------------
 
-MOST_CONNECTIONS = 64
+MAX_CONNECTIONS = 64
 _READ = 64 * 1024
 _SEND_TIMEOUT = 30.0  # Disconnect a program that reads nothing for this long, unless it is attached.
 
@@ -107,7 +107,7 @@ class _Server:
                 stream.socket.close()
                 continue
             connection = _Connection(stream, trio.CancelScope(), Lines(MAX_REQUEST))
-            if len(self._connections) >= MOST_CONNECTIONS and not self._evict_idle_connection():
+            if len(self._connections) >= MAX_CONNECTIONS and not self._evict_idle_connection():
                 nursery.start_soon(_turn_away, stream)
                 continue
             self._connections[connection] = None
@@ -230,7 +230,7 @@ class _Talk(Conversation):
         """Send periodic keepalives, and cancel `scope` when the client disconnects."""
         try:
             while True:
-                with trio.move_on_after(STILL_AT_IT):
+                with trio.move_on_after(KEEPALIVE_SECONDS):
                     await self.hung_up()
                     break
                 await self.send({"progress": {}})
@@ -250,7 +250,7 @@ class _Talk(Conversation):
 
 
 async def _turn_away(stream: trio.SocketStream) -> None:
-    busy = OperationFailed(f"{MOST_CONNECTIONS} control connections are busy: try again later")
+    busy = OperationFailed(f"{MAX_CONNECTIONS} control connections are busy: try again later")
     with trio.move_on_after(1.0):
         async with stream:
             try:
@@ -393,7 +393,7 @@ def _remove(path: Path) -> None:
 # The last program's connection stays open until the peer has stopped. When it closes, that program knows that
 # the data folder and the ports are free.
 
-MOST_ATTACHED = 1000
+MAX_ATTACHED = 1000
 _STANDALONE = "standalone"
 
 
@@ -431,8 +431,8 @@ class Attachments:
         """
         if self.all_detached.is_set():
             raise PeerGone("this peer is shutting down: open it again")
-        if len(self._attached) >= MOST_ATTACHED:
-            raise OperationFailed(f"the limit of {MOST_ATTACHED} programs per peer is reached")
+        if len(self._attached) >= MAX_ATTACHED:
+            raise OperationFailed(f"the limit of {MAX_ATTACHED} programs per peer is reached")
         self._attached[program] = None if connection is None else os.dup(connection.fileno())
 
     def detach(self, program: str) -> bool:
@@ -533,7 +533,7 @@ async def _cancel_on_exit(connection: "trio.socket.SocketType", scope: trio.Canc
 
 # --- log forwarding -------------------------------------------------------------------------------
 
-MOST_WAITING = 1000
+MAX_WAITING = 1000
 _MAX_TEXT = 16 * 1024
 
 _formatter = logging.Formatter()
@@ -544,14 +544,14 @@ class LogRecords(logging.Handler):
 
     def __init__(self) -> None:
         super().__init__()
-        self._waiting: deque[dict[str, Any]] = deque(maxlen=MOST_WAITING)
+        self._waiting: deque[dict[str, Any]] = deque(maxlen=MAX_WAITING)
         self._ready: trio.Event | None = None
         self._token: trio.lowlevel.TrioToken | None = None
 
     def emit(self, record: logging.LogRecord) -> None:
         """Buffer a record, and wake the reader."""
         try:
-            self._waiting.append(record_shape(record))
+            self._waiting.append(record_to_json(record))
             if self._token is not None:
                 self._token.run_sync_soon(self._wake, idempotent=True)
         except trio.RunFinishedError:
@@ -580,7 +580,7 @@ class LogRecords(logging.Handler):
         return taken
 
 
-def record_shape(record: logging.LogRecord) -> dict[str, Any]:
+def record_to_json(record: logging.LogRecord) -> dict[str, Any]:
     """Convert a log record to a JSON-compatible dict."""
     traceback = record.exc_text or (_formatter.formatException(record.exc_info) if record.exc_info else "")
     return {

@@ -264,7 +264,7 @@ class Watch:
             if turn % _FORGET_EVERY == 0:
                 self.tally.forget_all_but({member.name for member in self._peer.recent_members()})
             if self._peer.is_asked:
-                self._peer.say_trouble()
+                self._peer.report_problem()
             await trio.sleep(_REPORT_INTERVAL)
 
     def health(self) -> Health:

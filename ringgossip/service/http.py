@@ -28,7 +28,7 @@ from ringgossip.identity import Address
 from ringgossip.log import log
 
 MONITOR_PAGES = ("/health", "/metrics")
-MOST_CONNECTIONS = 32
+MAX_CONNECTIONS = 32
 _MAX_HEAD = 16 * 1024
 _MAX_BODY = 64 * 1024  # No request needs a body; a longer one closes the connection.
 _REQUEST_SECONDS = 10.0  # to receive a whole request, including the idle time before it
@@ -203,7 +203,7 @@ async def _accept(
                 except OSError:
                     await trio.sleep(0.1)
                     continue
-                if len(open_slots) >= MOST_CONNECTIONS:
+                if len(open_slots) >= MAX_CONNECTIONS:
                     # Evict the longest-idle connection, so that other clients cannot lock out a monitor.
                     longest = min(open_slots, key=open_slots.__getitem__)
                     del open_slots[longest]

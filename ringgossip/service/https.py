@@ -243,7 +243,7 @@ def _range_of(text: str, size: int) -> tuple[int, int] | None:
 
 # --- authentication -------------------------------------------------------------------------------
 
-MOST_CONNECTIONS = 64
+MAX_CONNECTIONS = 64
 _CONNECTION_SECONDS = 3600.0  # after this, the connection accepts no further request
 
 
@@ -276,7 +276,7 @@ class HttpsFiles:
 
     def _check_certificate(self, stream: TlsStream) -> tuple[bool, Page | None]:
         """Return (allowed, error page) for a new connection. With (False, None), the token decides."""
-        if self._busy > MOST_CONNECTIONS:
+        if self._busy > MAX_CONNECTIONS:
             return False, text_page("too many connections: try again soon", 503)
         try:
             member = self._port.member(stream)

@@ -1,7 +1,7 @@
 """Deterministic cluster simulation: many peers run the production protocol code in virtual time.
 
 `kernel` provides the event loop and seeded randomness, `net` and `disk` model the network and storage, and
-`notary` replaces cryptography with cheap signatures that are still verified. `node` drives one `PeerCore`,
+`signer` replaces cryptography with cheap signatures that are still verified. `node` drives one `PeerCore`,
 `faults` injects failures, `checks` verifies the promises, and `world` combines them in one process.
 
 To use it in your own tests (the README in simulations/ has an example):

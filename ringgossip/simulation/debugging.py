@@ -148,7 +148,7 @@ class Concerning(Trace):
 # Show why a promise broke, or when it became true, from the last events of the peers and artifacts that it
 # names. The seed runs twice: first to see what broke, then to trace the events that led there.
 
-MOST = 25
+MAX_LINES = 25
 
 # The event that each measure counts.
 _COUNTS = {
@@ -178,7 +178,7 @@ def explain(story: Story, seed: int, name: str, progress: Progress | None = None
     if promise.passed is not False and not (peers or artifacts or words):
         return Explanation(promise, (), [])
     until = float("inf") if promise.seconds is None else story.safety + promise.seconds
-    trace = Concerning(peers, artifacts, words, story.names, until, MOST)
+    trace = Concerning(peers, artifacts, words, story.names, until, MAX_LINES)
     run_story(story, seed, trace=trace, progress=progress)
     return Explanation(promise, (*peers, *artifacts, *words), trace.lines())
 

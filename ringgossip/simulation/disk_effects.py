@@ -14,12 +14,12 @@ from ringgossip.protocol.core import (
     Abandon,
     AcceptBody,
     BeginPartial,
+    CheckLocation,
     Drop,
     Effect,
     Evict,
     Finalise,
     FindPages,
-    LookAt,
     Persist,
     PersistCertificate,
     PersistSpent,
@@ -27,9 +27,9 @@ from ringgossip.protocol.core import (
     Reserve,
     Send,
     SendChunk,
+    SendLocation,
     SendPages,
     SendPledges,
-    TellPlace,
     VerifyCopy,
     VerifyRecords,
 )
@@ -39,7 +39,7 @@ from ringgossip.protocol.upload.compression import answers_to
 from ringgossip.simulation.disk import Disk
 from ringgossip.simulation.kernel import DISK, Kernel
 from ringgossip.simulation.net.links import Body, End, Links
-from ringgossip.simulation.notary import FakeNotary
+from ringgossip.simulation.signer import FakeSigner
 from ringgossip.simulation.specs import are_alike
 from ringgossip.wire.messages import NoChunks, Placed
 
@@ -50,19 +50,19 @@ _READY_SECONDS = 0.0005
 class DiskEffects:
     """Performs the disk effects of one peer's core."""
 
-    __slots__ = ("_before", "_core", "_give", "_index", "_kernel", "_look", "_sync_due", "disk", "notary")
+    __slots__ = ("_before", "_core", "_give", "_index", "_kernel", "_look", "_sync_due", "disk", "signer")
 
     def __init__(
         self,
         index: int,
         kernel: Kernel,
         disk: Disk,
-        notary: FakeNotary,
+        signer: FakeSigner,
         *,
         core: Callable[[], PeerCore],
         give: Callable[..., None],
         before: Callable[[Finalise | Drop | Evict], None],
-        look: Callable[[LookAt], str],
+        look: Callable[[CheckLocation], str],
     ) -> None:
         """`core` returns the running core, and `give` delivers an input to it.
 
@@ -72,7 +72,7 @@ class DiskEffects:
         self.disk = disk
         self._index = index
         self._kernel = kernel
-        self.notary = notary
+        self.signer = signer
         self._core = core
         self._give = give
         self._before = before
@@ -109,14 +109,14 @@ class DiskEffects:
 
     def _verify_records(self, effect: VerifyRecords) -> None:
         def answer(now: float) -> list[Effect]:
-            reasons = tuple(self.notary.verify_record(record, der) for record, der in effect.records)
+            reasons = tuple(self.signer.verify_record(record, der) for record, der in effect.records)
             return self._core().records_verified(effect.batch, reasons, now)
 
         self.later(_VERIFY_SECONDS * len(effect.records), answer)
 
     def _persist(self, effect: Persist) -> None:
         disk, record = self.disk, effect.record
-        if record.signer != self.notary.certificate.peer_id:
+        if record.signer != self.signer.certificate.peer_id:
             disk.put_record(record, ours=False)
             self.sync_soon()
             return
@@ -206,7 +206,7 @@ class DiskEffects:
         self._before(effect)
         disk, record = self.disk, effect.record
         if isinstance(effect, Drop):
-            disk.keep_spare(record, ours=record.signer == self.notary.certificate.peer_id)
+            disk.keep_spare(record, ours=record.signer == self.signer.certificate.peer_id)
         disk.drop(record)
 
     def _verify_copy(self, effect: VerifyCopy) -> None:
@@ -231,15 +231,15 @@ class DiskEffects:
 
     # --- shared storage ---------------------------------------------------------------------------
 
-    def _tell_place(self, effect: TellPlace) -> None:
+    def _send_location(self, effect: SendLocation) -> None:
         record = effect.record
         held = None if record is None else self.disk.holdings.get((record.key, record.sequence))
         # A shared disk has a folder for each node.
-        place = "" if held is None else f"{self.notary.certificate.name}/{held.path}"
+        place = "" if held is None else f"{self.signer.certificate.name}/{held.path}"
         answer: list[Effect] = [Send(effect.peer, Placed(effect.entry, place), LINK)]
         self.later(_READY_SECONDS, lambda now: answer)
 
-    def _look_at(self, effect: LookAt) -> None:
+    def _look_at(self, effect: CheckLocation) -> None:
         record = effect.record
 
         def answer(now: float) -> list[Effect]:
@@ -266,8 +266,8 @@ _PERFORM: dict[type, Callable[[DiskEffects, Any], None]] = {
     Evict: DiskEffects._drop,
     VerifyCopy: DiskEffects._verify_copy,
     SendPledges: DiskEffects._send_pledges,
-    TellPlace: DiskEffects._tell_place,
-    LookAt: DiskEffects._look_at,
+    SendLocation: DiskEffects._send_location,
+    CheckLocation: DiskEffects._look_at,
 }
 DISK_EFFECTS = tuple(_PERFORM)
 

@@ -48,7 +48,7 @@ def derive(seed: int, *labels: object) -> int:
 
 
 @contextmanager
-def garbage_seldom_collected() -> Iterator[None]:
+def reduced_gc() -> Iterator[None]:
     """Collect garbage less often than Python's default while the block runs."""
     usual = gc.get_threshold()
     gc.set_threshold(*_GC_THRESHOLDS)

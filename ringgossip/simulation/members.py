@@ -27,9 +27,9 @@ from ringgossip.protocol.core import (
     MemberDown,
     MemberUp,
     NeedLink,
-    Notary,
     Notice,
     Send,
+    Signer,
     Tell,
 )
 from ringgossip.protocol.membership.membership import Member, Membership
@@ -54,7 +54,7 @@ class MembersCore:
         self,
         *,
         cluster: str,
-        notary: Notary,
+        signer: Signer,
         facts: MemberFacts,
         seeds: tuple[Address, ...],
         settings: ProtocolSettings,
@@ -67,7 +67,7 @@ class MembersCore:
         self._hello = (boot, nonce)
         self.membership = Membership(
             cluster,
-            notary,
+            signer,
             facts,
             seeds,
             boot,
@@ -192,7 +192,7 @@ class MembersWorld(World):
     def _core(self, node: Node, spec: PeerSpec, boot: int, generator: Random, now: float) -> Any:
         return MembersCore(
             cluster=self.authority.cluster,
-            notary=node.notary,
+            signer=node.signer,
             facts=self.facts_of(node.index),
             seeds=self._seeds,
             settings=self.settings,

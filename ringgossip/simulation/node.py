@@ -19,6 +19,7 @@ from ringgossip.protocol.core import (
     DATAGRAM,
     AcceptBody,
     ChangeKeys,
+    CheckLocation,
     CloseLink,
     Dial,
     DiscardBody,
@@ -30,7 +31,6 @@ from ringgossip.protocol.core import (
     KeyStep,
     Knock,
     LinkId,
-    LookAt,
     Published,
     PublishRefused,
     Send,
@@ -47,7 +47,7 @@ from ringgossip.simulation.kernel import ALARM, OTHER, STREAM, TOLD, Clock, Kern
 from ringgossip.simulation.kernel import DATAGRAM as DATAGRAM_EVENT
 from ringgossip.simulation.net.links import CURRENT, Body, BrokenLimit, End, Links, Packet, Presence, Wire
 from ringgossip.simulation.net.network import Network
-from ringgossip.simulation.notary import FakeNotary
+from ringgossip.simulation.signer import FakeSigner
 from ringgossip.wire.codec import UnknownMessage, decode
 from ringgossip.wire.messages import TAGS, DialMe, Message
 
@@ -57,7 +57,7 @@ _MAX_WAKES_PER_INSTANT = 10_000  # more wake-ups than this at one instant indica
 _CALENDAR_INTERVAL = 30.0  # seconds between wall clock readings
 
 
-class Restless(AssertionError):
+class BusyLoop(AssertionError):
     """A peer keeps requesting wake-ups at the same instant: a busy loop."""
 
 
@@ -92,18 +92,45 @@ class Node:
     """One simulated machine and the peer process that runs on it."""
 
     __slots__ = (
-        "_booted_at", "_current", "_datagrams_waiting", "_free_at", "_inbox", "_ran", "_wakes", "_woken_at",
-        "answers", "bodies",
-        "catching", "caught", "clock", "core", "dialect", "disk", "disk_effects", "ended_keys", "home",
-        "index", "kernel", "keys", "name", "notary", "paused", "presence", "retired", "service", "shared",
-        "stopped", "stranger", "told",
+        "_booted_at",
+        "_current",
+        "_datagrams_waiting",
+        "_free_at",
+        "_inbox",
+        "_ran",
+        "_wakes",
+        "_woken_at",
+        "answers",
+        "bodies",
+        "catching",
+        "caught",
+        "clock",
+        "core",
+        "dialect",
+        "disk",
+        "disk_effects",
+        "ended_keys",
+        "home",
+        "index",
+        "kernel",
+        "keys",
+        "name",
+        "paused",
+        "presence",
+        "retired",
+        "service",
+        "shared",
+        "signer",
+        "stopped",
+        "stranger",
+        "told",
     )  # fmt: skip
 
-    def __init__(self, index: int, address: Address, notary: FakeNotary, disk: Disk, shared: Shared) -> None:
+    def __init__(self, index: int, address: Address, signer: FakeSigner, disk: Disk, shared: Shared) -> None:
         self.index = index
         self.home = address
-        self.notary = notary
-        self.name = notary.certificate.name
+        self.signer = signer
+        self.name = signer.certificate.name
         self.disk = disk
         self.shared = shared
         self.kernel = shared.kernel
@@ -133,7 +160,7 @@ class Node:
             index,
             self.kernel,
             disk,
-            notary,
+            signer,
             core=self._running,
             give=self.give,
             before=self._before,
@@ -146,7 +173,7 @@ class Node:
 
     @property
     def certificate(self) -> NodeCertificate:
-        return self.notary.certificate
+        return self.signer.certificate
 
     @property
     def running(self) -> bool:
@@ -284,7 +311,7 @@ class Node:
         self._wakes = self._wakes + 1 if now == self._woken_at else 0
         self._woken_at = now
         if self._wakes > _MAX_WAKES_PER_INSTANT:
-            raise Restless(f"{self.name} is in a busy loop of wake-ups at {now}")
+            raise BusyLoop(f"{self.name} is in a busy loop of wake-ups at {now}")
         if self.paused or self._inbox or self._free_at > now or self.kernel.trace is not None:
             self.give(ALARM, 0, core.wake)
         else:
@@ -336,7 +363,7 @@ class Node:
     def judge(self, certificate: NodeCertificate) -> str | None:
         """Return why the handshake rejects this certificate, or None if it is valid."""
         try:
-            self.notary.read_certificate(certificate.der)
+            self.signer.read_certificate(certificate.der)
         except PeerMisbehaved as error:
             return str(error)
         return "its certificate has expired" if expired(certificate, self.clock.wall()) else None
@@ -470,7 +497,7 @@ class Node:
         if lane is DATAGRAM:
             assert isinstance(to, Address), "a datagram goes to an address"
             carried, size = shared.wire.datagram(message, dialect)
-            packet = (self.notary.certificate.peer_id, self.keys[0], carried, TAGS[kind])
+            packet = (self.signer.certificate.peer_id, self.keys[0], carried, TAGS[kind])
             shared.network.send(self.index, to, packet, size)
             return
         assert not isinstance(to, Address), "a link message goes to a peer"
@@ -484,7 +511,7 @@ class Node:
         return sender, self.keys[0], carried, tag
 
     def _change_keys(self, effect: ChangeKeys) -> None:
-        key = self.notary.read_key_order(effect.order).key.hex()
+        key = self.signer.read_key_order(effect.order).key.hex()
         others = [each for each in self.keys if each != key]
         self.keys = [*others, key] if effect.step is KeyStep.OPEN else [key, *others]
         if effect.step is KeyStep.END:
@@ -511,7 +538,7 @@ class Node:
         if self.shared.checks is not None:
             self.shared.checks.before(self, effect)
 
-    def _look(self, effect: LookAt) -> str:
+    def _look(self, effect: CheckLocation) -> str:
         return self.shared.look(self, effect.record, effect.place)
 
 

@@ -38,12 +38,12 @@ from ringgossip.protocol.settings import ProtocolSettings, RuleSettings
 from ringgossip.simulation.checks.invariants import Changes, Checks, data_problems, problems, view_problems
 from ringgossip.simulation.disk import Disk
 from ringgossip.simulation.faults import Fault, FaultSchedule, fault_text
-from ringgossip.simulation.kernel import EPOCH, OTHER, VERB, Kernel, TraceLine, garbage_seldom_collected
+from ringgossip.simulation.kernel import EPOCH, OTHER, VERB, Kernel, TraceLine, reduced_gc
 from ringgossip.simulation.net.bandwidth import Pieces, carrier_of
 from ringgossip.simulation.net.links import DIALECTS, Links, Presence, Wire
 from ringgossip.simulation.net.network import Network, Weather
 from ringgossip.simulation.node import Node, Shared
-from ringgossip.simulation.notary import Authority, FakeNotary
+from ringgossip.simulation.signer import Authority, FakeSigner
 from ringgossip.simulation.specs import PeerSpec, Publication, changed_content, new_content
 
 # --- trace formatting -----------------------------------------------------------------------------
@@ -184,9 +184,9 @@ class World:
         assert self.kernel.add_owner() == index
         self.network.add(address, accepts=spec.accepts, udp_blocked=spec.udp_blocked or spec.joined)
         self.carrier.add(spec.up, spec.down)
-        node = Node(index, address, self._notary(spec), Disk(spec.disk), self._shared)
+        node = Node(index, address, self._signer(spec), Disk(spec.disk), self._shared)
         node.dialect = DIALECTS[spec.version]
-        node.notary.knows_tokens = not node.dialect.lacks
+        node.signer.knows_tokens = not node.dialect.lacks
         if spec.stranger:
             node.stranger = True
             node.keys = [f"{self.authority.cluster} of others"]
@@ -203,7 +203,7 @@ class World:
         found = next(publications, None) if len(value) == HASH_BYTES else None
         return None if found is None else f"content of {found.key.text}"
 
-    def _notary(self, spec: PeerSpec) -> FakeNotary:
+    def _signer(self, spec: PeerSpec) -> FakeSigner:
         if spec.stranger and not spec.certified:
             return Authority(self.authority.cluster, self.kernel.seed + 1).enroll(spec.name)
         life = spec.certificate_life
@@ -243,7 +243,7 @@ class World:
     def _core(self, node: Node, spec: PeerSpec, boot: int, generator: Random, now: float) -> PeerCore:
         core = PeerCore(
             cluster=self.authority.cluster,
-            notary=node.notary,
+            signer=node.signer,
             facts=self.facts_of(node.index),
             seeds=self._seeds,
             settings=spec.settings(self.settings),
@@ -344,7 +344,7 @@ class World:
         again = self.authority.enroll(
             node.name, node.certificate.generation + 1, may=spec.may, joined=spec.joined
         )
-        node.notary = node.disk_effects.notary = again
+        node.signer = node.disk_effects.signer = again
         node.retired = False
         self.restart(index)
 
@@ -481,7 +481,7 @@ class World:
 
     # --- time --------------------------------------------------------------------------------------------
 
-    @garbage_seldom_collected()
+    @reduced_gc()
     def run(self, seconds: float) -> None:
         """Advance virtual time."""
         self.kernel.run(self.now + seconds)

@@ -67,14 +67,14 @@ class Strays:
             if holdings.versions(record.key) or (place := _place(record, path)).size != record.size:
                 return None
             manifest, first = _manifest(place, record.root)
-            if manifest.root != record.root or not place.is_untouched(None) or holdings.versions(record.key):
+            if manifest.root != record.root or not place.is_unmodified(None) or holdings.versions(record.key):
                 return None
         except (OSError, ArtifactRefused):
             return None
         holdings.manifests.store(manifest)
         if sqlite_files.is_database(first):
             # all chunks but the first, which has the header
-            place.proven = bit_set((1 << manifest.chunk_count) - 2, manifest.chunk_count)
+            place.verified = bit_set((1 << manifest.chunk_count) - 2, manifest.chunk_count)
 
         def work(database: sqlite3.Connection) -> None:
             tables.put_holding(database, holdings.row(record, place))

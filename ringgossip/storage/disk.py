@@ -260,7 +260,7 @@ def begin_to_write(fd: int) -> None:
         _sync_file_range(fd, ctypes.c_int64(0), ctypes.c_int64(0), ctypes.c_uint(_SYNC_FILE_RANGE_WRITE))
 
 
-def is_open_here_alone(fd: int) -> bool:
+def is_sole_opener(fd: int) -> bool:
     """Return True only if no other descriptor or memory mapping refers to this file.
 
     Linux grants a write lease only in that case (fcntl(2), "Leases"). The lease is released at once. A
@@ -285,8 +285,8 @@ def exchange(one: Path, other: Path) -> bool:
     return not _renameat2(_AT_FDCWD, os.fsencode(one), _AT_FDCWD, os.fsencode(other), _RENAME_EXCHANGE)
 
 
-def is_known_who_reads(fd: int) -> bool:
-    """Return whether `is_open_here_alone` works on this file's file system."""
+def can_detect_openers(fd: int) -> bool:
+    """Return whether `is_sole_opener` works on this file's file system."""
     return hasattr(fcntl, "F_SETLEASE") and _file_system(fd) in _LOCAL_FILE_SYSTEMS
 
 

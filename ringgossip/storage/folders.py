@@ -47,10 +47,10 @@ from ringgossip.storage.disk import (
     Handle,
     Signature,
     begin_to_write,
+    can_detect_openers,
     clone,
     copy_range,
-    is_known_who_reads,
-    is_open_here_alone,
+    is_sole_opener,
     read_at,
     remove,
     set_mtime,
@@ -164,7 +164,7 @@ class FolderFiles:
             with contextlib.suppress(OSError):
                 fd = os.open(self.top / self.listing.entries[number].path, _READ)
                 try:
-                    if is_known_who_reads(fd) and not is_open_here_alone(fd):
+                    if can_detect_openers(fd) and not is_sole_opener(fd):
                         return True
                 finally:
                     os.close(fd)
@@ -271,13 +271,13 @@ class FolderFiles:
 
 @dataclass(frozen=True, slots=True)
 class OlderFolder:
-    """A locally stored version of a folder; `proven` is the bit set of its already verified chunks."""
+    """A locally stored version of a folder; `verified` is the bit set of its already verified chunks."""
 
     top: Path
     signature: Signature
     listing: Listing
     manifest: Manifest
-    proven: int
+    verified: int
 
     def same_files(self, listing: Listing, manifest: Manifest) -> Iterator[tuple[int, int, int, int]]:
         """Yield (file, first chunk, chunk count, first chunk in this version) for each unchanged file."""
@@ -365,7 +365,7 @@ class ArrivingFolder:
         assert self._files is not None
         return self._files.write_at(view, offset)
 
-    def look_for_listing(self, is_written: Callable[[int, int], bool]) -> None:
+    def apply_listing(self, is_written: Callable[[int, int], bool]) -> None:
         """Create the files once the listing has arrived. Raises `OSError`, and what `keep` raises.
 
         `is_written(first, count)` returns whether those chunks are verified and written.
@@ -455,7 +455,7 @@ class ArrivingFolder:
             except OSError:
                 remove(self._top / path)
                 break
-            reused[file] = first, count, ~(older.proven >> at) & ((1 << count) - 1)
+            reused[file] = first, count, ~(older.verified >> at) & ((1 << count) - 1)
         # Checked last, so that no write can fall between the check and the link.
         if reused and not ((found := look(older.top, older.listing)) and found.same_file(older.signature)):
             for file in reused:
@@ -510,7 +510,7 @@ class ArrivingFolder:
                 self._files.close()
 
 
-def early_of(part: Path) -> Path:
+def staging_path(part: Path) -> Path:
     """Return the path of the staging file of a partial folder."""
     return part.with_suffix(".early")
 

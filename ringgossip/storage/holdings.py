@@ -101,16 +101,16 @@ def damaged_slot(damaged: Record, successor: Record) -> ArtifactKey | None:
 class Holdings:
     """The table of stored copies (`Place`); all reads of them go through this class. Thread-safe."""
 
-    def __init__(self, layout: Layout, index: Index, on_trouble: Told, on_lost: Lost) -> None:
+    def __init__(self, layout: Layout, index: Index, on_problem: Told, on_lost: Lost) -> None:
         self.layout = layout
         self.index = index
         self.files = OpenFiles()
         self.manifests = ManifestCache(index, layout.index)
-        self.old_folders = OldFolders(layout, index, on_trouble)
+        self.old_folders = OldFolders(layout, index, on_problem)
         self.renaming = RLock()  # Held while we rename a place, so that `inspect` does not report it.
         # Called before a place's file is deleted; returns True if it took the file for reuse instead.
         self.reuse: Callable[[Place], bool] = lambda _: False
-        self._on_trouble = on_trouble
+        self._on_problem = on_problem
         self._on_lost = on_lost
         self._lock = RLock()
         self._contents: dict[bytes, list[Place]] = {}
@@ -423,7 +423,7 @@ class Holdings:
                 else:
                     self.old_folders.add(place)
             except OSError as problem:
-                self._on_trouble(str(trouble(problem, f"{place.path} cannot be deleted")))
+                self._on_problem(str(trouble(problem, f"{place.path} cannot be deleted")))
 
     def _forget(self, record: Record) -> None:
         """Delete a version's index rows. Call this after deleting the file, so a crash leaves no orphan."""
@@ -466,7 +466,7 @@ class Holdings:
             raise ChunkMissing(str(problem)) from None
 
     def _read_place(self, place: Place, index: int, view: memoryview) -> None:
-        proven = place.proven  # `inspect` replaces the set when the file changes.
+        verified = place.verified  # `inspect` replaces the set when the file changes.
         if place.own is not None and index not in place.own:
             assert place.base is not None
             if not self.places(place.base):
@@ -475,11 +475,11 @@ class Holdings:
         else:
             self.read_file(place, index, view)
             self.inspect(place, index)  # After the read, so that no write can fall between the two.
-        if place.proven is not proven or not place.is_proven(index):
+        if place.verified is not verified or not place.is_verified(index):
             if not self.matches(place.root, index, view):
                 return self.lose(place, f"{place.path} was changed: chunk {index} is not what was signed")
-            if proven is not None:
-                proven.add(index)
+            if verified is not None:
+                verified.add(index)
         return None
 
     def read_file(self, place: Place, index: int, view: memoryview) -> None:
@@ -509,7 +509,7 @@ class Holdings:
             self.lose(place, str(reason))
         if not place.complained:
             place.complained = True  # Report once, so that repeated requests do not flood the log.
-            self._on_trouble(str(reason))
+            self._on_problem(str(reason))
         raise reason from None
 
     def matches(self, root: bytes, index: int, view: memoryview) -> bool:
@@ -566,7 +566,7 @@ class Holdings:
         and `StoreError` if the disk fails for now.
         """
         with contextlib.suppress(OSError):
-            if place.kind is PlaceKind.USER or place.is_untouched(chunk):
+            if place.kind is PlaceKind.USER or place.is_unmodified(chunk):
                 return None
         with self.renaming:
             try:
@@ -578,7 +578,7 @@ class Holdings:
                 return self.lose(place, f"{place.path} was changed by another program (its {what})")
             if not found.same_file(place.signature):
                 self.files.reopen(place)
-                place.unproven().unsure, place.signature = True, found
+                place.unverified().unsure, place.signature = True, found
                 with self._lock:
                     self._unsure[place] = None
             place.looks = looks
@@ -588,7 +588,7 @@ class Holdings:
         """Return whether a place is known to be intact, without reading it."""
         try:
             self.inspect(place)
-            unchanged = place.kind is not PlaceKind.USER or place.is_untouched(None)
+            unchanged = place.kind is not PlaceKind.USER or place.is_unmodified(None)
         except (OSError, StoreError):
             return False
         if place.base is not None and not any(map(self.is_unchanged, self.places(place.base))):
@@ -603,11 +603,11 @@ class Holdings:
         self.inspect(place)
         if not place.unsure:
             return 0
-        proven = place.proven or place.unproven().proven
-        assert proven is not None
+        verified = place.verified or place.unverified().verified
+        assert verified is not None
         buffer, length = memoryview(bytearray(min(place.chunk_size, place.size))), 0
-        for index in proven.missing():
-            if place.forgotten or place.proven is not proven or length >= max(1, budget):
+        for index in verified.missing():
+            if place.forgotten or place.verified is not verified or length >= max(1, budget):
                 return length
             if place.own is None or index in place.own:
                 view = buffer[: chunk_length(index, place.size, place.chunk_size)]
@@ -615,7 +615,7 @@ class Holdings:
                 length += len(view)
         with self.renaming:
             self.inspect(place)
-            if place.proven is proven and not place.forgotten:
+            if place.verified is verified and not place.forgotten:
                 place.unsure = False
                 self.recognise(place)
         return length
@@ -652,7 +652,7 @@ class Holdings:
             # A user changing their own file is not a disk error; only `_on_lost` reports it.
             if lost and place.kind is not PlaceKind.USER:
                 reason = f"{reason}; {self.quarantine(place, lost[0][1])}"
-                self._on_trouble(reason)
+                self._on_problem(reason)
         if lost:
             for gone, records in lost:
                 if gone is not place:

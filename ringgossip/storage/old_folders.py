@@ -43,10 +43,10 @@ class _Old:
 class OldFolders:
     """The folders that wait to be deleted. Thread-safe."""
 
-    def __init__(self, layout: Layout, index: Index, on_trouble: Callable[[str], None]) -> None:
+    def __init__(self, layout: Layout, index: Index, on_problem: Callable[[str], None]) -> None:
         self._layout = layout
         self._index = index
-        self._on_trouble = on_trouble
+        self._on_problem = on_problem
         self._lock = Lock()
         self._waiting: dict[Path, _Old] = {}
 
@@ -99,7 +99,7 @@ class OldFolders:
             if link.is_symlink() and not link.exists():
                 link.unlink()
         except OSError as problem:
-            self._on_trouble(str(trouble(problem, f"{path} cannot be deleted")))
+            self._on_problem(str(trouble(problem, f"{path} cannot be deleted")))
             return
         self._index.call(partial(tables.drop_old_folder, path=self._layout.shown(path)))
 
@@ -126,7 +126,7 @@ class OldFolders:
             (target / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.move(top / name, target / name)
         names = ", ".join(foreign[:10]) + (f" and {len(foreign) - 10} more" if foreign[10:] else "")
-        self._on_trouble(f"{known_as} contained files that were not published ({names}): moved to {target}")
+        self._on_problem(f"{known_as} contained files that were not published ({names}): moved to {target}")
 
 
 def _foreign(top: Path, listing: Listing) -> Iterator[str]:

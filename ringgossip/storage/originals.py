@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from ringgossip.errors import OperationFailed, UsageError
-from ringgossip.storage.disk import Signature, is_known_who_reads
+from ringgossip.storage.disk import Signature, can_detect_openers
 from ringgossip.storage.sqlite_files import SIDECARS
 
 _PROC = Path("/proc")
@@ -113,7 +113,7 @@ def _writes(fdinfo: Path) -> bool:
 
 def _refuses_lease(path: Path) -> bool:
     with path.open("rb", buffering=0) as file:
-        if not is_known_who_reads(file.fileno()):
+        if not can_detect_openers(file.fileno()):
             return False
         try:
             fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)  # The default, SIGIO, would end this process.

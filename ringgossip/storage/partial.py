@@ -40,7 +40,7 @@ from ringgossip.storage.disk import (
     write_changed,
     written_ranges,
 )
-from ringgossip.storage.folders import ArrivingFolder, OlderFolder, early_of, look, remove_all
+from ringgossip.storage.folders import ArrivingFolder, OlderFolder, look, remove_all, staging_path
 from ringgossip.storage.index import Index, Pending
 from ringgossip.storage.places import BitSet, bit_set
 from ringgossip.storage.spares import Basis, IdleFile
@@ -157,7 +157,7 @@ class Partial:
 
             return index.call(work)
 
-        complete = path.is_dir() and (remembered is not None or early_of(path).exists())
+        complete = path.is_dir() and (remembered is not None or staging_path(path).exists())
         there = known.row.have if known is not None and complete else b""
         try:
             if not there:
@@ -280,13 +280,13 @@ class Partial:
         if self.folder is None or self.folder.known.is_set():
             return
         with self._syncing:  # Chunks that are being moved must not be recorded as synced.
-            self.folder.look_for_listing(self.has)
+            self.folder.apply_listing(self.has)
         with self._lock:
             while self.folder.linked:
-                first, count, unproven = self.folder.linked.pop()
+                first, count, unverified = self.folder.linked.pop()
                 for index in range(first, first + count):
                     self.written.add(index)
-                self._unhashed |= unproven << first
+                self._unhashed |= unverified << first
 
     def has(self, first: int, count: int) -> bool:
         """Return whether all of these chunks are written."""
@@ -412,13 +412,13 @@ class Keeper:
         partials: Callable[[], list[Partial]],
         index: Index,
         tidy: Callable[[], object],
-        on_trouble: Callable[[str], None],
+        on_problem: Callable[[str], None],
     ) -> None:
         """Start the thread. `tidy` is called every `TIDY_SECONDS` and may raise `StoreError`."""
         self._partials = partials
         self._index = index
         self._tidy = tidy
-        self._on_trouble = on_trouble
+        self._on_problem = on_problem
         self._wake = Condition()
         self._closed = False
         self._thread = Thread(target=self._run, name="ringgossip keeper", daemon=True)
@@ -452,10 +452,10 @@ class Keeper:
                 except ChunkMissing:
                     continue  # The download finished or was cancelled meanwhile.
                 except StoreError as problem:
-                    self._on_trouble(str(problem))
+                    self._on_problem(str(problem))
             if now >= tidied + TIDY_SECONDS:
                 tidied = now
                 try:
                     self._tidy()
                 except StoreError as problem:
-                    self._on_trouble(str(problem))
+                    self._on_problem(str(problem))

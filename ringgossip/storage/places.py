@@ -90,7 +90,7 @@ def bit_set(chunks: int, length: int) -> BitSet:
 class Place:
     """A file that stores the content `root`, and the versions (`records`) that it is the copy of.
 
-    `proven` holds the verified chunks, which are served without hashing; None means all, because this process
+    `verified` holds the chunks that are served without hashing; None means all, because this process
     wrote or hashed them. A user's file is hashed at every read. A place with `base` is a delta file: it
     stores only its `own` chunks, and the others come from the content `base`.
 
@@ -105,7 +105,7 @@ class Place:
     chunk_size: int
     pinned: bool = False
     records: list[Record] = field(default_factory=list)
-    proven: BitSet | None = None
+    verified: BitSet | None = None
     own: BitSet | None = None
     base: bytes | None = None
     unsure: bool = False
@@ -123,15 +123,15 @@ class Place:
     def size(self) -> int:
         return self.signature.size
 
-    def unproven(self) -> "Place":
+    def unverified(self) -> "Place":
         """Mark all chunks as unverified, as for files written by an earlier process."""
-        self.proven = BitSet(chunk_count(self.size, self.chunk_size))
+        self.verified = BitSet(chunk_count(self.size, self.chunk_size))
         return self
 
-    def is_proven(self, index: int) -> bool:
+    def is_verified(self, index: int) -> bool:
         if self.kind is PlaceKind.USER:
             return False
-        return self.proven is None or (index in self.proven and not (index == 0 and self.is_database))
+        return self.verified is None or (index in self.verified and not (index == 0 and self.is_database))
 
     @property
     def hashed(self) -> int:
@@ -139,9 +139,9 @@ class Place:
 
         A reader may have changed the header of a database, which `Holdings.matches` tolerates.
         """
-        if self.proven is None:
+        if self.verified is None:
             return (1 << chunk_count(self.size, self.chunk_size)) - 1
-        return self.proven.as_int() & ~int(self.is_database)
+        return self.verified.as_int() & ~int(self.is_database)
 
     def look(self) -> tuple[Signature | None, bytes]:
         """Return the current signature, None for another type of file, and `looks`. Raises `OSError`."""
@@ -155,7 +155,7 @@ class Place:
         files = [one for one, entry in zip(looks, self.listing.entries, strict=True) if entry.is_file]
         return signature(self.path, self.listing, files), b"".join(one.pack() for one in looks)
 
-    def is_untouched(self, chunk: int | None) -> bool:
+    def is_unmodified(self, chunk: int | None) -> bool:
         """Return whether the signature matches; of a folder that of `chunk`'s files. Raises `OSError`."""
         if self.listing is None or chunk is None:
             found, _ = self.look()

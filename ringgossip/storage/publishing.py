@@ -239,7 +239,7 @@ class Publishing:
                     same = Signature.of(os.fstat(source)).same_file(place.signature)
                 path = path.rename(path.with_suffix(".copy"))  # The suffix marks the copy as complete.
                 copy = Place(PlaceKind.CLONE, path, Signature.of(path.lstat()), place.root, place.chunk_size)
-                if not same or not self.holdings.add_copy(record, copy.unproven()):
+                if not same or not self.holdings.add_copy(record, copy.unverified()):
                     remove(path)
             except (OSError, StoreError):
                 _clear(path)  # The copy is only an optimisation.
@@ -250,7 +250,7 @@ class Publishing:
             found = look(path, listing)
             if found is not None and look(place.path, listing) == place.signature:
                 copy = Place(PlaceKind.CLONE, path, found, place.root, place.chunk_size, listing=listing)
-                if self.holdings.add_copy(record, copy.unproven()):
+                if self.holdings.add_copy(record, copy.unverified()):
                     return
         except OSError:
             pass  # The copy is only an optimisation.

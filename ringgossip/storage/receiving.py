@@ -59,13 +59,13 @@ class Receiving:
     """All partial downloads. Thread-safe, but the calls for one root must be sequential."""
 
     def __init__(
-        self, holdings: Holdings, space: Space, spares: Spares, on_trouble: Callable[[str], None]
+        self, holdings: Holdings, space: Space, spares: Spares, on_problem: Callable[[str], None]
     ) -> None:
         self._holdings = holdings
         self._layout = holdings.layout
         self._index = holdings.index
         self._space = space
-        self._on_trouble = on_trouble
+        self._on_problem = on_problem
         self._lock = RLock()
         self._open: dict[bytes, Partial] = {}
         self._plans: dict[bytes, Reuse] = {}
@@ -77,7 +77,7 @@ class Receiving:
             thin_superseded(holdings)
             spares.tidy()
 
-        self._keeper = Keeper(self._partials, self._index, tidy, on_trouble)
+        self._keeper = Keeper(self._partials, self._index, tidy, on_problem)
 
     def _partials(self) -> list[Partial]:
         with self._lock:
@@ -336,7 +336,7 @@ class Receiving:
     def _became_visible(self, record: Record, place: Place) -> None:
         if place.kind is PlaceKind.REPLICA:
             if place.listing is not None:
-                self.lead_to(record, place)
+                self.point_symlink(record, place)
             self._holdings.repaired(record)
 
     def _keep_visible(self, record: Record) -> None:
@@ -377,14 +377,14 @@ class Receiving:
         yield
         folders.sync(folder)
         if found.inode != partial.inode:  # It was copied to another file system.
-            return Place(kind, path, found, record.root, record.chunk_size).unproven(), before
+            return Place(kind, path, found, record.root, record.chunk_size).unverified(), before
         return Place(kind, path, signature, record.root, record.chunk_size), before
 
     def _make_folder_visible(self, record: Record, partial: Partial) -> tuple[Place, Place | None]:
         """Atomically rename a folder to `<name>@<sequence>`; return the same as `_make_visible`.
 
         The folder keeps that name, so a reader that opens its files one by one sees a single version.
-        `<name>` is a symlink to the newest version (`lead_to`).
+        `<name>` is a symlink to the newest version (`point_symlink`).
         """
         assert partial.folder is not None and partial.folder.files is not None
         path = self._layout.replica_path(*record.key, kept=record.sequence)
@@ -406,7 +406,7 @@ class Receiving:
             sync_folder(folder)
         place = Place(PlaceKind.KEPT, path, signature, record.root, record.chunk_size)
         if Signature.of(path.lstat()).inode != signature.inode:  # It was copied to another file system.
-            place.unproven().signature = look(path, listing) or signature
+            place.unverified().signature = look(path, listing) or signature
         place.listing = listing
         return place, self._make_newest(record, place) if self._is_newest(record) else None
 
@@ -421,7 +421,7 @@ class Receiving:
         exchanged = exchange(partial.path, path)
         moved = self._layout.set_aside(partial.path if exchanged else path, slot)
         if slot is None:
-            self._on_trouble(f"{path} was unknown to the index: moved to {moved}")
+            self._on_problem(f"{path} was unknown to the index: moved to {moved}")
         return exchanged
 
     def _make_newest(self, record: Record, place: Place) -> Place | None:
@@ -433,7 +433,7 @@ class Receiving:
         place.kind, place.pinned = PlaceKind.REPLICA, False
         return before
 
-    def lead_to(self, record: Record, place: Place) -> None:
+    def point_symlink(self, record: Record, place: Place) -> None:
         """Atomically point the symlink `<name>` at this version of a folder.
 
         No symlink is created if the file system does not support it, or another artifact uses that path.
@@ -555,7 +555,7 @@ class Receiving:
             self._layout.set_aside(path, slot, in_place=True)
         elif found.st_ino != orphan():
             moved = self._layout.set_aside(path, in_place=True)
-            self._on_trouble(f"{path} was unknown to the index: moved to {moved}")
+            self._on_problem(f"{path} was unknown to the index: moved to {moved}")
         return None
 
     def _has_replicas_in(self, folder: Path) -> bool:
@@ -609,7 +609,7 @@ class Receiving:
             try:
                 partial.sync(self._index)
             except StoreError as problem:
-                self._on_trouble(str(problem))
+                self._on_problem(str(problem))
             self._spares.put(partial.row(), partial.hashed)
         partial.close()
         if not keep:

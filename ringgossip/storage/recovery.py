@@ -18,7 +18,7 @@ from ringgossip.protocol.core import Restored
 from ringgossip.protocol.policy.persisted_flags import ASKED, EVICTED
 from ringgossip.storage import manifests, tables
 from ringgossip.storage.disk import ChunkChanged, Signature, remove
-from ringgossip.storage.folders import early_of, file_signatures, look, remove_all
+from ringgossip.storage.folders import file_signatures, look, remove_all, staging_path
 from ringgossip.storage.holdings import DAMAGED_SIZE, Holdings
 from ringgossip.storage.places import BitSet, Place, PlaceKind
 from ringgossip.storage.receiving import Receiving
@@ -35,11 +35,11 @@ from ringgossip.storage.sources import is_given_up
 _SAME_TIME: Final = 2 * 10**9  # nanoseconds
 
 
-def restore(holdings: Holdings, receiving: Receiving, on_trouble: Callable[[str], None]) -> Restored:
+def restore(holdings: Holdings, receiving: Receiving, on_problem: Callable[[str], None]) -> Restored:
     """Fill the table of places from the index and the disk."""
     ask = holdings.index.ask
     _finish_renames(holdings)
-    history = _restore_copies(holdings, on_trouble)
+    history = _restore_copies(holdings, on_problem)
     rows = [row for row in ask(tables.partials) if _is_there(holdings, row)]
     gone = [row.record.root for row in ask(tables.partials) if row not in rows]
 
@@ -55,7 +55,7 @@ def restore(holdings: Holdings, receiving: Receiving, on_trouble: Callable[[str]
     versions = {record: place for place in holdings.all_places() for record in place.records}
     for record, place in versions.items():
         if place.listing is not None and place.kind is PlaceKind.REPLICA:
-            receiving.lead_to(record, place)
+            receiving.point_symlink(record, place)
     return Restored(
         store=store,
         fresh=not ask(lambda database: tables.has_published(database, store)),
@@ -96,7 +96,7 @@ def _finish_renames(holdings: Holdings) -> None:
                 holdings.tidy(work)
 
 
-def _restore_copies(holdings: Holdings, on_trouble: Callable[[str], None]) -> frozenset[Record]:
+def _restore_copies(holdings: Holdings, on_problem: Callable[[str], None]) -> frozenset[Record]:
     """Register the copies that still exist; return the older versions that stay as history."""
     layout = holdings.layout
     lost: list[tables.HoldingRow] = []
@@ -121,7 +121,7 @@ def _restore_copies(holdings: Holdings, on_trouble: Callable[[str], None]) -> fr
             holdings.index.call(lambda database, moved=moved: tables.put_holding(database, moved))  # type: ignore[misc]
         holdings.link(row.record, place)
     for row in reversed(lost):
-        _quarantine(holdings, row, at, on_trouble)
+        _quarantine(holdings, row, at, on_problem)
         if row.place == PlaceKind.USER and is_given_up(row.record, row.path):
             holdings.tidy(partial(_evict, record=row.record))
     holdings.forget_rows(
@@ -152,7 +152,7 @@ def _evict(database: sqlite3.Connection, record: Record) -> None:
 
 
 def _quarantine(
-    holdings: Holdings, row: tables.HoldingRow, at: dict[Path, Place], on_trouble: Callable[[str], None]
+    holdings: Holdings, row: tables.HoldingRow, at: dict[Path, Place], on_problem: Callable[[str], None]
 ) -> None:
     """Handle a received copy that is still there, but was damaged or changed its size."""
     record, kind, path = row.record, PlaceKind(row.place), holdings.layout.found(row.path)
@@ -165,7 +165,7 @@ def _quarantine(
     place.listing = holdings.listing(record)
     outcome = holdings.quarantine(place, [record])
     if row.signature.size != DAMAGED_SIZE:
-        on_trouble(f"{path} was changed by another program; {outcome}")
+        on_problem(f"{path} was changed by another program; {outcome}")
 
 
 def _has_same_times(holdings: Holdings, row: tables.HoldingRow, path: Path, listing: Listing | None) -> bool:
@@ -205,7 +205,7 @@ def _place(holdings: Holdings, row: tables.HoldingRow) -> Place | None:
         if kind is PlaceKind.USER:
             place.unsure = found != row.signature
         else:
-            place.unproven().unsure = not found.same_file(row.signature)
+            place.unverified().unsure = not found.same_file(row.signature)
         if not place.unsure:
             break
     # A delta of another artifact may have registered this snapshot as its base already.
@@ -220,7 +220,7 @@ def _attach_base(holdings: Holdings, place: Place, row: tables.ChangesRow | None
     found = _signature_at(path)
     if found is None or found.size != row.signature.size:
         return None
-    base = Place(PlaceKind.SNAPSHOT, path, found, row.base, place.chunk_size).unproven()
+    base = Place(PlaceKind.SNAPSHOT, path, found, row.base, place.chunk_size).unverified()
     base.unsure = not found.same_file(row.signature)
     holdings.restore_base(base)
     place.base, place.own = row.base, BitSet(chunk_count(place.size, place.chunk_size), row.own)
@@ -274,7 +274,7 @@ def _clear_leftovers(holdings: Holdings, wanted: set[Path]) -> None:
     """
     layout = holdings.layout
     _clear_old_folders(holdings)
-    wanted |= {early_of(path) for path in wanted}
+    wanted |= {staging_path(path) for path in wanted}
     wanted |= {place.path for place in holdings.all_places()}
     for folder in (layout.partial, layout.snapshots, layout.published):
         with os.scandir(folder) as entries:

@@ -252,28 +252,30 @@ class Reuse:
                     yield (), (index,)
 
     def _copy_and_verify(self, buffer: memoryview) -> Generator[_Result, None, None]:
-        with closing(_Prover(self._partial)) as prover:
-            yield from self._pieces(prover, buffer)
+        with closing(_Verifier(self._partial)) as verifier:
+            yield from self._pieces(verifier, buffer)
 
-    def _find_files(self, folder: ArrivingFolder, prover: "_Prover", buffer: memoryview) -> Iterator[_Result]:
+    def _find_files(
+        self, folder: ArrivingFolder, verifier: "_Verifier", buffer: memoryview
+    ) -> Iterator[_Result]:
         """Copy the end of a folder first: without the listing, other chunks would be written twice."""
         end = self._partial.written.length - 2
         for run in self.runs:
             for at in range(max(0, end - run.first), run.count):
                 self._copy_run(run, at, 1, buffer)
-                prover.submit(run.first + at, 1)
-        yield from prover.rest()
+                verifier.submit(run.first + at, 1)
+        yield from verifier.rest()
         folder.known.wait(_LISTING_SECONDS)
 
     @property
     def _piece(self) -> int:
         return max(_PIECE, self._partial.record.chunk_size)
 
-    def _pieces(self, prover: "_Prover", buffer: memoryview) -> Iterator[_Result]:
+    def _pieces(self, verifier: "_Verifier", buffer: memoryview) -> Iterator[_Result]:
         """Copy piece by piece, yielding the verification results of earlier pieces."""
         per_piece = self._piece // self._partial.record.chunk_size
         if self._partial.folder is not None:
-            yield from self._find_files(self._partial.folder, prover, buffer)
+            yield from self._find_files(self._partial.folder, verifier, buffer)
         for run in self.runs:
             for start in range(0, run.count, per_piece):
                 count = min(per_piece, run.count - start)
@@ -282,9 +284,9 @@ class Reuse:
                     yield range(run.first + start, run.first + start + count), ()
                     continue
                 self._copy_run(run, start, count, buffer)
-                prover.submit(run.first + start, count)
-                yield from prover.proven()
-        yield from prover.rest()
+                verifier.submit(run.first + start, count)
+                yield from verifier.verified()
+        yield from verifier.rest()
 
     def close(self) -> None:
         for handle in self._opened:
@@ -373,7 +375,7 @@ def twin(path: Path | None, partial: Partial) -> int | None:
         os.close(fd)
 
 
-class _Prover:
+class _Verifier:
     """A thread that reads copied chunks back and hashes them, in parallel with the copying.
 
     If no thread can be started, the caller's thread does the hashing.
@@ -400,13 +402,13 @@ class _Prover:
         if self._thread is None:
             self._verify_next()
 
-    def proven(self) -> Iterator[_Result]:
+    def verified(self) -> Iterator[_Result]:
         """Yield the results that are ready; re-raises errors from the thread."""
         while not self._results.empty():
             yield self._next()
 
     def rest(self) -> Iterator[_Result]:
-        """Like `proven`, but wait for all results."""
+        """Like `verified`, but wait for all results."""
         while self._pending:
             yield self._next()
 
@@ -434,12 +436,12 @@ class _Prover:
         if job is None or self._closed:
             return False
         try:
-            self._results.put(self._prove(*job, self._buffer))
+            self._results.put(self._verify(*job, self._buffer))
         except Exception as problem:
             self._results.put(problem)
         return True
 
-    def _prove(self, first: int, count: int, buffer: memoryview) -> _Result:
+    def _verify(self, first: int, count: int, buffer: memoryview) -> _Result:
         partial = self._partial
         view = buffer[: partial.span(first, count)]
         got = partial.read_back(first, view)

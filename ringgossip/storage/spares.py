@@ -37,11 +37,11 @@ from ringgossip.storage import manifests, tables
 from ringgossip.storage.disk import (
     Signature,
     clone,
-    is_open_here_alone,
+    is_sole_opener,
     remove,
     sync_folder,
 )
-from ringgossip.storage.folders import early_of, remove_all
+from ringgossip.storage.folders import remove_all, staging_path
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.layout import Space
 from ringgossip.storage.places import BitSet, Place, PlaceKind, bit_set
@@ -222,7 +222,7 @@ class Spares:
             ours = stat.S_ISREG(found.st_mode) and Signature.of(found).inode == before.inode
             # Only a complete file can have been visible to readers.
             with self._reading:
-                in_use = _is_whole(before) and not is_open_here_alone(fd)
+                in_use = _is_whole(before) and not is_sole_opener(fd)
             if not ours or found.st_nlink != 1 or in_use:
                 raise StoreError(f"{path} is in use")
             trusted = idle.hashed if idle.is_unchanged(Signature.of(found)) else 0
@@ -314,7 +314,7 @@ class Spares:
         self._index.ask(work)
         with contextlib.suppress(OSError):
             remove_all(self._layout.part(root))
-            remove(early_of(self._layout.part(root)))
+            remove(staging_path(self._layout.part(root)))
 
 
 def same_chunks(manifest: Manifest, other: Manifest) -> BitSet:

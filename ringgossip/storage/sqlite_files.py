@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-from ringgossip.storage.disk import is_open_here_alone, remove
+from ringgossip.storage.disk import is_sole_opener, remove
 
 HEADER_BYTES: Final = 100
 SIDECARS: Final = ("-wal", "-shm", "-journal")
@@ -60,5 +60,5 @@ def discard_abandoned_writes(sidecars: Iterable[Path]) -> None:
     with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
         present = [path for path in sidecars if path.is_file()]
         files = [stack.enter_context(path.open("rb", buffering=0)).fileno() for path in present]
-        if any(os.fstat(fd).st_size for fd in files) and all(map(is_open_here_alone, files)):
+        if any(os.fstat(fd).st_size for fd in files) and all(map(is_sole_opener, files)):
             remove_sidecars(present)

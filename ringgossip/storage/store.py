@@ -65,7 +65,7 @@ def _ignore(*_: object) -> None:
 class Store:
     """Create one with `Store.open`. No data is lost if the process ends without `close`.
 
-    `on_trouble(reason)` is called for disk errors and damage, and `on_lost(record, reason)` for copies that
+    `on_problem(reason)` is called for disk errors and damage, and `on_lost(record, reason)` for copies that
     are gone. Both run in the thread that detected the problem.
     """
 
@@ -78,23 +78,23 @@ class Store:
         min_free_bytes: int,
         shared: bool,
         changes_from: int | None,
-        on_trouble: Callable[[str], None],
+        on_problem: Callable[[str], None],
         on_lost: Callable[[Record, str], None],
     ) -> None:
         self._layout = layout
         self._lock = lock
         self._index = index
         self._helper = helper
-        self._holdings = Holdings(layout, index, on_trouble, on_lost)
+        self._holdings = Holdings(layout, index, on_problem, on_lost)
         self._space = Space(layout.data, min_free_bytes)
         self._spares = Spares(self._holdings, self._space, in_place=not shared)
-        self._receiving = Receiving(self._holdings, self._space, self._spares, on_trouble)
+        self._receiving = Receiving(self._holdings, self._space, self._spares, on_problem)
         live = LiveDatabases(self._holdings, self._space, helper, changes_from, in_place=not shared)
         self._publishing = Publishing(self._holdings, live)
         self._scrubber = Scrubber(self._holdings)
         self._boot, self._boot_written = 0, True
         try:
-            self.restored: Restored = restore(self._holdings, self._receiving, on_trouble)
+            self.restored: Restored = restore(self._holdings, self._receiving, on_problem)
             self._strays = Strays(self._holdings)
             self._sources = Sources(self._holdings, self.restored.store)
         except BaseException as problem:
@@ -113,7 +113,7 @@ class Store:
         whole: bool = False,
         changes_from: int | None = CHANGES_FROM,
         helper: Callable[[], SnapshotHelper] = SnapshotHelper,
-        on_trouble: Callable[[str], None] = _ignore,
+        on_problem: Callable[[str], None] = _ignore,
         on_lost: Callable[[Record, str], None] = _ignore,
     ) -> "Store":
         """Lock and open the store in the folder `data`, creating it if needed.
@@ -143,7 +143,7 @@ class Store:
                         min_free_bytes,
                         shared,
                         None if shared or whole else changes_from,
-                        on_trouble,
+                        on_problem,
                         on_lost,
                     )
                 except BaseException:
@@ -157,7 +157,7 @@ class Store:
                 lost = f"{layout.index} is damaged ({problem}): moved to {moved}"
                 store = opened()
             if lost:
-                on_trouble(
+                on_problem(
                     f"{lost}; a new one is made. What this peer published before is learned from others, for "
                     f"{UNHEARD:g} s at most; then it publishes again, also alone. Each file in replicas/ is "
                     f"used again when its record comes back; snapshots are in {layout.damaged}"
@@ -528,7 +528,7 @@ class Store:
         """Hash the unknown file (see `may_adopt`), and adopt it if it is this version; return its path."""
         place = self._strays.adopt(record)
         if place is not None and place.listing is not None:
-            self._receiving.lead_to(record, place)
+            self._receiving.point_symlink(record, place)
         return None if place is None else place.path
 
     def trouble(self) -> str | None:

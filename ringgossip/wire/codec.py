@@ -85,26 +85,26 @@ class Shape:
     optional: bool = False
 
     @property
-    def most_values(self) -> int:
+    def max_values(self) -> int:
         """The maximum number of msgpack values in this field, including the field itself."""
         if isinstance(self.limits, Items):
-            return 1 + self.limits.max * self.parts[0].most_values
-        return 1 + sum(part.most_values for part in self.parts)
+            return 1 + self.limits.max * self.parts[0].max_values
+        return 1 + sum(part.max_values for part in self.parts)
 
     @property
-    def most_bytes(self) -> int:
+    def max_bytes(self) -> int:
         """The maximum encoded size in bytes, assuming the longest headers."""
         if isinstance(self.limits, Items):
-            return 5 + self.limits.max * self.parts[0].most_bytes
+            return 5 + self.limits.max * self.parts[0].max_bytes
         if isinstance(self.limits, Bytes | Text):
             return 5 + self.limits.max
-        return 9 + sum(part.most_bytes for part in self.parts)
+        return 9 + sum(part.max_bytes for part in self.parts)
 
     @property
-    def most_items(self) -> int:
+    def max_items(self) -> int:
         """The maximum length of any array in this field."""
         own = self.limits.max if isinstance(self.limits, Items) else len(self.parts)
-        return max([own, *(part.most_items for part in self.parts)])
+        return max([own, *(part.max_items for part in self.parts)])
 
 
 def shape_of(hint: Any, limits: Any = None) -> Shape:
@@ -182,9 +182,9 @@ class Decoder:
         shapes = shapes_of(message)
         self.name = message.__name__
         self.message = message
-        self.most_bytes = 8 + sum(shape.most_bytes for shape in shapes.values()) + SPARE_BYTES
-        self.most_values = 2 + sum(shape.most_values for shape in shapes.values()) + SPARE_VALUES
-        longest = max([0, *(shape.most_items for shape in shapes.values())])
+        self.max_bytes = 8 + sum(shape.max_bytes for shape in shapes.values()) + SPARE_BYTES
+        self.max_values = 2 + sum(shape.max_values for shape in shapes.values()) + SPARE_VALUES
+        longest = max([0, *(shape.max_items for shape in shapes.values())])
         self._longest = max(longest, 1 + len(shapes) + SPARE_VALUES)
         self._build = _compile(message, shapes)
 
@@ -192,9 +192,9 @@ class Decoder:
         """Return the message, or raise `PeerMisbehaved`."""
         size = len(data)
         if size > _SHORT_BYTES:
-            if size > self.most_bytes:
-                raise PeerMisbehaved(f"{self.name} of {size} bytes, at most {self.most_bytes} are allowed")
-            count_through(data, self.most_values, self.name)
+            if size > self.max_bytes:
+                raise PeerMisbehaved(f"{self.name} of {size} bytes, at most {self.max_bytes} are allowed")
+            count_through(data, self.max_values, self.name)
         try:
             # Explicit keywords: passing the limits as **kwargs takes longer than unpacking a probe.
             values = unpackb(data, use_list=False, max_array_len=self._longest, max_map_len=0, max_ext_len=0)
@@ -307,8 +307,8 @@ def _sizes() -> list[int]:
 _SIZES = _sizes()
 
 
-def count_through(data: bytes | memoryview, most_values: int, name: str) -> None:
-    """Raise `PeerMisbehaved` if `data` has more than `most_values` values or nests more than 6 deep.
+def count_through(data: bytes | memoryview, max_values: int, name: str) -> None:
+    """Raise `PeerMisbehaved` if `data` has more than `max_values` values or nests more than 6 deep.
 
     Uses constant memory. Detecting truncated input is left to the unpacker.
     """
@@ -332,8 +332,8 @@ def count_through(data: bytes | memoryview, most_values: int, name: str) -> None
             count = int.from_bytes(data[at + 1 : at + 1 + width], "big") if width else first & 0x0F
             at += 1 + width
             claimed += count
-            if claimed > most_values:
-                raise PeerMisbehaved(f"{name} has more than {most_values} values")
+            if claimed > max_values:
+                raise PeerMisbehaved(f"{name} has more than {max_values} values")
             outer.append(left)
             left = count
             if len(outer) > _MAX_DEPTH:

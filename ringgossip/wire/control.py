@@ -21,7 +21,7 @@ from ringgossip.errors import OperationFailed, PeerMisbehaved, RinggossipError
 MAX_REQUEST = 64 * 1024
 MAX_ANSWER = 4 * 1024 * 1024
 # Seconds between keepalives during a long call. A client may time out after missing several.
-STILL_AT_IT = 5.0
+KEEPALIVE_SECONDS = 5.0
 # Printed by `ringgossip link` before the peer's bytes, so that output from a login shell can be skipped.
 LINK_GREETING = b"ringgossip link\n"
 

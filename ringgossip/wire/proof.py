@@ -61,7 +61,7 @@ class NoSharedKey(Exception):
     """The peer has a valid certificate but shares no gossip key with us."""
 
 
-class KeyTalk:
+class KeyHandshake:
     """One side of the handshake. `ours` and `theirs` are DER certificates; `nonce` must be fresh."""
 
     def __init__(self, cluster: str, keys: KeyRing, ours: bytes, theirs: bytes, nonce: bytes) -> None:

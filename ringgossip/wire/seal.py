@@ -83,7 +83,7 @@ class Sealer:
         self._head = b""
         self._subkey: AESGCM | None = None
 
-    def begin_anew(self, boot_nonce: bytes) -> None:
+    def reset(self, boot_nonce: bytes) -> None:
         """Reset the counter and switch to `boot_nonce`, which must never have been used before."""
         self._who = self._peer_id + boot_nonce
         self._counter = 0

@@ -13,12 +13,12 @@ from waiting import until
 
 from ringgossip.cli import main
 from ringgossip.cli.doctor import (
+    check_clock,
+    check_data,
+    check_datagrams,
+    check_mapping,
+    check_reachability,
     file_system_of,
-    look_at_clock,
-    look_at_data,
-    look_at_datagrams,
-    look_at_mapping,
-    look_at_reachability,
 )
 from ringgossip.config import PeerConfig
 from ringgossip.identity import Address
@@ -189,28 +189,28 @@ def row(
 
 def test_unreachable_port_fails_only_if_advertised() -> None:
     closed = [row("alice", "nobody answers"), row("bob", None)]
-    [found] = look_at_reachability(closed, advertised=True)
+    [found] = check_reachability(closed, advertised=True)
     assert not found.ok and "10.0.0.1:7946 (alice: nobody answers)" in found.text
     assert "`advertise:`" in found.do
-    assert look_at_reachability(closed, advertised=False)[0].ok
-    assert look_at_reachability([*closed, row("carol")], advertised=True)[0].ok
-    assert look_at_reachability([], advertised=True)[0].ok is None
-    assert "too old" in look_at_reachability(None, advertised=True)[0].text
+    assert check_reachability(closed, advertised=False)[0].ok
+    assert check_reachability([*closed, row("carol")], advertised=True)[0].ok
+    assert check_reachability([], advertised=True)[0].ok is None
+    assert "too old" in check_reachability(None, advertised=True)[0].text
 
 
 def test_small_path_mtu_is_reported() -> None:
-    [found] = look_at_datagrams([row("alice"), row("bob", datagram=76)])
+    [found] = check_datagrams([row("alice"), row("bob", datagram=76)])
     assert not found.ok and "bob (76 bytes)" in found.text and "MTU" in found.do
-    [found] = look_at_datagrams([row("alice", datagram=0)])
+    [found] = check_datagrams([row("alice", datagram=0)])
     assert found.ok and "over TCP" in found.text
-    assert "by a token" in look_at_datagrams([row("alice", datagram=None)])[0].text
-    assert look_at_datagrams([])[0].ok is None
+    assert "by a token" in check_datagrams([row("alice", datagram=None)])[0].text
+    assert check_datagrams([])[0].ok is None
 
 
 def test_a_clock_is_wrong_if_most_others_show_another_time() -> None:
-    [found] = look_at_clock([row("alice", clock=180.0), row("bob", clock=181.0), row("carol", clock=-5.0)])
+    [found] = check_clock([row("alice", clock=180.0), row("bob", clock=181.0), row("carol", clock=-5.0)])
     assert not found.ok and found.text == "it is 3 min 00 s behind that of other nodes"
-    assert look_at_clock([row("alice", clock=1.0), row("bob", clock=500.0), row("carol", clock=-5.0)])[0].ok
+    assert check_clock([row("alice", clock=1.0), row("bob", clock=500.0), row("carol", clock=-5.0)])[0].ok
 
 
 # --- other file systems and providers -------------------------------------------------------------
@@ -236,7 +236,7 @@ def test_volatile_or_shared_file_system_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, more: dict[str, Any], do: str
 ) -> None:
     monkeypatch.setattr("ringgossip.cli.doctor.file_system_of", lambda folder: kind)
-    [found] = look_at_data(config_with(tmp_path, **more))
+    [found] = check_data(config_with(tmp_path, **more))
     assert found.ok is (do == "")
     assert found.do.startswith(do)
 
@@ -263,18 +263,18 @@ RUNPOD = {"RUNPOD_PUBLIC_IP": "203.0.113.9", "RUNPOD_TCP_PORT_7946": "17000"}
 
 
 def test_a_mapped_port_must_be_advertised(tmp_path: Path) -> None:
-    [found] = look_at_mapping(config_with(tmp_path), VAST)
+    [found] = check_mapping(config_with(tmp_path), VAST)
     assert not found.ok and found.do.startswith('set `advertise: ["203.0.113.7:40123"]`')
     told = config_with(tmp_path, advertise=(Address("203.0.113.7", 40123),))
-    [found] = look_at_mapping(told, VAST)
+    [found] = check_mapping(told, VAST)
     assert found.ok and "UDP is not" in found.text
-    [found] = look_at_mapping(told, VAST | {"VAST_UDP_PORT_7946": "40123"})
+    [found] = check_mapping(told, VAST | {"VAST_UDP_PORT_7946": "40123"})
     assert found.ok and "UDP too" in found.text
-    [found] = look_at_mapping(config_with(tmp_path), RUNPOD)
+    [found] = check_mapping(config_with(tmp_path), RUNPOD)
     assert not found.ok and "203.0.113.9:17000" in found.do
 
 
 def test_a_port_that_is_not_mapped_is_no_fault(tmp_path: Path) -> None:
-    [found] = look_at_mapping(config_with(tmp_path, listen=Address("0.0.0.0", 7950)), VAST)
+    [found] = check_mapping(config_with(tmp_path, listen=Address("0.0.0.0", 7950)), VAST)
     assert found.ok and "-p 7950:7950/udp" in found.text
-    assert look_at_mapping(config_with(tmp_path), {}) == []
+    assert check_mapping(config_with(tmp_path), {}) == []

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from ringgossip.cli.event_text import sentence
-from ringgossip.cli.output import count_only, cut, emit, note, say, say_json, table
+from ringgossip.cli.output import count_only, cut, emit, note, print_json, say, table
 from ringgossip.events import ArtifactWithdrawn
 from ringgossip.log import log
 from ringgossip.text import bytes_text, nodes_text, printable, printable_html, rate_text, seconds_text
@@ -114,5 +114,5 @@ def test_text_output_escapes_control_characters(
 def test_json_is_exact(capsys: pytest.CaptureFixture[str]) -> None:
     emit({"name": ODD}, True, lambda: "")
     assert json.loads(capsys.readouterr().out) == {"name": ODD}
-    say_json({"name": ODD})
+    print_json({"name": ODD})
     assert json.loads(capsys.readouterr().out) == {"name": ODD}

@@ -230,7 +230,7 @@ def test_interrupted_sweep_is_not_reported_as_failed(
     def interrupt(*_: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("ringgossip.cli.simulate.seeds.Teller.heard", interrupt)
+    monkeypatch.setattr("ringgossip.cli.simulate.seeds.ProgressPrinter.heard", interrupt)
     assert main(["simulate", str(strict), "--seeds", "0..1"]) == 130
     said = capsys.readouterr()
     assert said.out.rstrip().endswith("Every promise held in every seed that is finished.")

@@ -15,7 +15,7 @@ from tcp_only import TcpOnly
 from waiting import TIMEOUT, until
 
 from ringgossip.cli.demo.data import write_checkpoint
-from ringgossip.cli.demo.story import file_hash, look_into
+from ringgossip.cli.demo.story import file_hash, inspect_database
 
 MIB = 2**20
 # Rules that never stop it: what is shown here is how the store itself meets a full disk.
@@ -199,7 +199,7 @@ def test_readers_of_a_replica_keep_what_they_opened(cluster: Cluster, tmp_path: 
             assert last.fulfilled
             # A program that opens it now sees the new version, at the same path.
             assert reader.catalog()[first.artifact.text].path == path
-            assert look_into(Path(path)) == ("ok", count_committed(database))
+            assert inspect_database(Path(path)) == ("ok", count_committed(database))
         plain.seek(0)
         assert plain.read(100_000) == before
     assert opened.execute("SELECT count(*) FROM games").fetchone() == (committed[0],)

@@ -17,7 +17,7 @@ from games import add_games, count_committed, create_games_db, read_committed, s
 from remains import was_committed
 from waiting import TIMEOUT, until
 
-from ringgossip.cli.demo.story import look_into
+from ringgossip.cli.demo.story import inspect_database
 from ringgossip.client import Artifact
 
 # Each starts while its writer commits; a round of commits takes some milliseconds.
@@ -54,7 +54,7 @@ def test_every_copy_of_a_live_database_is_a_committed_moment(
         assert receipt.fulfilled, receipt
         for node in nodes[1:]:
             path = replica(node, receipt.artifact)
-            integrity, count = look_into(path)
+            integrity, count = inspect_database(path)
             assert integrity == "ok"
             assert was_committed(count, read_committed(log))
             assert mode_bytes(path) == b"\x01\x01"
@@ -98,7 +98,7 @@ os.kill(os.getpid(), 9)
     receipt = nodes[0].client.publish("games", database, copies=2, timeout=TIMEOUT)
     assert receipt.fulfilled, receipt
     path = replica(nodes[1], receipt.artifact)
-    integrity, count = look_into(path)
+    integrity, count = inspect_database(path)
     assert integrity == "ok"
     assert count == (40, 40)
     copied = sqlite3.connect(f"file:{path}?mode=ro", uri=True)

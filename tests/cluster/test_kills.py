@@ -14,7 +14,7 @@ from games import read_committed, start_writer, stop
 from remains import Remains, read_index, visible, was_committed
 
 from ringgossip.cli.demo.data import write_checkpoint
-from ringgossip.cli.demo.story import look_into
+from ringgossip.cli.demo.story import inspect_database
 from ringgossip.client import Artifact
 
 pytestmark = pytest.mark.slow
@@ -90,7 +90,7 @@ def test_twenty_kills_at_random_instants_lose_and_tear_nothing(cluster: Cluster,
         versions.check_visible(node)
         path = node.catalog()[GAMES].path
         assert path is not None
-        integrity, count = look_into(Path(path))
+        integrity, count = inspect_database(Path(path))
         assert integrity == "ok"
         assert was_committed(count, committed)
     # Else the kills came before anything was synced, and nothing was shown.

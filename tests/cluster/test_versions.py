@@ -16,7 +16,7 @@ from remains import read_index
 from waiting import TIMEOUT, until
 
 from ringgossip.cli.demo.data import write_checkpoint, write_npz
-from ringgossip.cli.demo.story import look_into
+from ringgossip.cli.demo.story import inspect_database
 from ringgossip.client import connect
 from ringgossip.errors import OperationFailed, PeerGone
 from ringgossip.identity.authority import enroll
@@ -94,7 +94,7 @@ def test_a_fresh_store_of_a_known_origin_undoes_no_history(
     for seed in (2, 3, 4):
         before = origin.client.publish("games", games(path, 50, seed), copies=2, timeout=TIMEOUT)
         assert before.fulfilled
-    large = look_into(path)[1]
+    large = inspect_database(path)[1]
     assert before.artifact.sequence == 3
     # The machine is imaged again: its store is gone, and its program starts with an empty database.
     origin.kill()
@@ -111,7 +111,7 @@ def test_a_fresh_store_of_a_known_origin_undoes_no_history(
         assert held.path is not None
         # What it lost is still there, whole, under its own name, and somebody was told.
         kept = Path(f"{held.path}@{before.artifact.sequence}")
-        assert look_into(kept) == ("ok", large)
+        assert inspect_database(kept) == ("ok", large)
         assert node.event("ArtifactShrank", artifact=after.artifact.text)
         assert node.logs("does not continue the version before it")
     # What others keep of it survives their restart, and many more versions.
@@ -121,7 +121,7 @@ def test_a_fresh_store_of_a_known_origin_undoes_no_history(
     others[0].start()
     everywhere(nodes, last.artifact)
     held = others[0].catalog()[last.artifact.text]
-    assert look_into(Path(f"{held.path}@{before.artifact.sequence}")) == ("ok", large)
+    assert inspect_database(Path(f"{held.path}@{before.artifact.sequence}")) == ("ok", large)
 
 
 def test_a_fresh_store_gets_its_own_artifacts_back(
@@ -233,6 +233,6 @@ def test_a_publisher_killed_at_any_instant_never_goes_back(cluster: Cluster, tmp
     for node in others:
         replica = node.catalog()[after.artifact.text].path
         assert replica is not None
-        assert look_into(Path(replica)) == ("ok", committed)
+        assert inspect_database(Path(replica)) == ("ok", committed)
     with sqlite3.connect(tmp_path / "g.db") as user:
         assert user.execute("PRAGMA journal_mode").fetchone() == ("wal",)

@@ -153,7 +153,7 @@ def test_rebuild_is_complete_and_since_skips_nothing(tmp_path: Path, deleted, ru
     for name in deleted:
         (folder / name).unlink() if name else shutil.rmtree(folder)
     with merger if running else Merger(folder) as merger:
-        merger.look_after_files()
+        merger.check_files()
         for each in filter(merger.is_due, sources):
             list(merger.merge(each))
         merger.settle()
@@ -183,7 +183,7 @@ def test_damage_inside_the_collected_database_is_not_blamed_on_games(tmp_path: P
     with Merger(folder) as merger:
         with pytest.raises(Exception, match="is damaged and will be rebuilt"):
             list(merger.merge(sources[1]))
-        merger.look_after_files()
+        merger.check_files()
         for each in filter(merger.is_due, sources):
             list(merger.merge(each))
     assert ids(folder) == {"g1", "g2"}

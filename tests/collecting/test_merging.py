@@ -29,7 +29,7 @@ def source(selfplay: Selfplay, origin: str = "node-1", version: int | None = Non
 def collect(folder: Path, *sources: Source, compare: bool = False) -> None:
     """Run all merges that are due, as after a start."""
     with Merger(folder, batch=3) as merger:
-        merger.look_after_files()
+        merger.check_files()
         for each, following in zip_longest(sources, sources[1:]):
             list(merger.merge(each, following))
         for each in sources if compare else ():
@@ -291,7 +291,7 @@ def test_a_database_that_was_deleted_is_built_again(tmp_path: Path) -> None:
         assert not merger.is_due(known)
         for path in folder.glob("hex8_2p.db*"):
             path.unlink()
-        merger.look_after_files()
+        merger.check_files()
         assert merger.is_due(known)
         list(merger.merge(known))
     assert set(games(folder)) == {"a"}
@@ -596,7 +596,7 @@ def test_nested_child_rows_are_collected_and_replaced_with_their_root(tmp_path: 
 
     def collected(*sources: tuple[str, Path]) -> list[Any]:
         with Merger(folder, Rules("episodes", ("env",)), batch=2) as merger:
-            merger.look_after_files()
+            merger.check_files()
             for name, path in sources:
                 for work in (merger.merge, merger.compare, merger.merge):
                     list(work(Source(name, "runs.db", next(versions), path)))

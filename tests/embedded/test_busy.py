@@ -13,7 +13,7 @@ from peers import PeerProcess, write_config
 from waiting import TIMEOUT, until
 
 import ringgossip
-from ringgossip.client.connection import who_has
+from ringgossip.client.connection import lock_holder
 
 BUSY = """
 import sys, threading, ringgossip
@@ -110,8 +110,8 @@ def test_a_peer_that_is_killed_again_and_again_loses_no_publication(
     assert host.hear() == "runs"
     for _ in range(3):
         time.sleep(chance.random() / 20)
-        until(lambda: who_has(str(tmp_path / "data")))
-        os.kill(int(who_has(str(tmp_path / "data"))), signal.SIGKILL)
+        until(lambda: lock_holder(str(tmp_path / "data")))
+        os.kill(int(lock_holder(str(tmp_path / "data"))), signal.SIGKILL)
     assert host.end() == (0, "10")
 
 
@@ -124,7 +124,7 @@ def test_programs_killed_at_any_instant_leave_no_process(
         time.sleep(chance.random())
         host.process.kill()
     until(lambda: not _serving(node))
-    assert not who_has(str(tmp_path / "data"))
+    assert not lock_holder(str(tmp_path / "data"))
 
 
 def _serving(node: Path) -> list[str]:

@@ -11,7 +11,7 @@ import pytest
 from waiting import until
 
 import ringgossip
-from ringgossip.client.connection import who_has
+from ringgossip.client.connection import lock_holder
 from ringgossip.embedded import attachment
 from ringgossip.errors import ConfigError, OperationFailed, PeerGone, StoreError
 
@@ -42,7 +42,7 @@ def test_a_killed_host_leaves_nothing_behind(node: Path, program: Callable[..., 
     host = program(HOST, node)
     pid = int(host.hear())
     host.process.kill()
-    until(lambda: not who_has(str(node.parent / "data")))
+    until(lambda: not lock_holder(str(node.parent / "data")))
     with ringgossip.run_in_thread(node) as peer:
         assert peer.status()["pid"] != pid
 
@@ -71,7 +71,7 @@ def test_a_killed_peer_is_started_again_for_a_program_that_asks_nothing(
     with ringgossip.run_in_thread(node) as peer:
         pid = peer.status()["pid"]
         os.kill(pid, signal.SIGKILL)
-        until(lambda: who_has(str(node.parent / "data")) not in ("", str(pid)))
+        until(lambda: lock_holder(str(node.parent / "data")) not in ("", str(pid)))
 
 
 def test_a_peer_that_stops_for_a_reason_says_it_and_stays_stopped(node: Path) -> None:

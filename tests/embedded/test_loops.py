@@ -12,7 +12,7 @@ import trio
 from waiting import TIMEOUT
 
 import ringgossip
-from ringgossip.client.connection import who_has
+from ringgossip.client.connection import lock_holder
 from ringgossip.errors import ArtifactRefused, OperationFailed, PeerGone, TimedOut
 from ringgossip.events import ArtifactAnnounced
 from ringgossip.results import Artifact, Health, Member, Receipt
@@ -115,7 +115,7 @@ def test_who_is_cancelled_while_the_peer_starts_leaves_none(node: Path) -> None:
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.05), ringgossip.open_peer(node):
                 raise AssertionError("it began within 0.05 s")
-        assert not who_has(str(node.parent / "data"))
+        assert not lock_holder(str(node.parent / "data"))
 
     asyncio.run(main())
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import ringgossip
-from ringgossip.client.connection import who_has
+from ringgossip.client.connection import lock_holder
 from ringgossip.embedded.attachment import find_python, module_path
 
 # Without a guard, as many write them: a child that imported it would start one more.
@@ -65,7 +65,7 @@ def test_a_program_has_its_peer(
     status, said = ran.end()
     assert status == 0 and set(said.split()) == {"True"} | ({"begins"} if code is SCRIPT else set())
     assert said.count("begins") <= 1
-    assert not who_has(str(tmp_path / "data")), "it is still there"
+    assert not lock_holder(str(tmp_path / "data")), "it is still there"
 
 
 def _healthy(node: Path) -> bool:

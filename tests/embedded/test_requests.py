@@ -14,10 +14,10 @@ from ringgossip.node.peer import Peer
 from ringgossip.node.results import (
     DrainResult,
     SyncResult,
-    explanation_shape,
-    member_shape,
-    transfer_shape,
-    upload_shape,
+    explanation_to_json,
+    member_to_json,
+    transfer_to_json,
+    upload_to_json,
 )
 from ringgossip.results import (
     Artifact,
@@ -70,11 +70,11 @@ def crossed(answer: Any) -> Any:
 
 def test_what_comes_back_is_what_the_peer_returned() -> None:
     no_facts = replace(MEMBER, facts=MemberFacts(()))
-    members = [crossed(member_shape(member)) for member in (MEMBER, no_facts)]
+    members = [crossed(member_to_json(member)) for member in (MEMBER, no_facts)]
     assert requests.members().read(None, members) == (MEMBER, no_facts)
-    assert requests.transfers().read(None, [crossed(transfer_shape(TRANSFER))]) == [TRANSFER]
-    assert requests.uploads().read(None, [crossed(upload_shape(UPLOAD))]) == [UPLOAD]
-    assert requests.explain("", "").read(crossed(explanation_shape(WHY)), []) == WHY
+    assert requests.transfers().read(None, [crossed(transfer_to_json(TRANSFER))]) == [TRANSFER]
+    assert requests.uploads().read(None, [crossed(upload_to_json(UPLOAD))]) == [UPLOAD]
+    assert requests.explain("", "").read(crossed(explanation_to_json(WHY)), []) == WHY
     assert requests.artifacts().read(None, [crossed(ARTIFACT.as_dict())]) == [ARTIFACT]
     assert requests.publish("", "").read(crossed(RECEIPT.as_dict()), []) == RECEIPT
     assert requests.rollback("", "", 1).read(crossed(RECEIPT.as_dict()), []) == RECEIPT

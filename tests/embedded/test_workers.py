@@ -11,7 +11,7 @@ from peers import PeerProcess
 from waiting import until
 
 import ringgossip
-from ringgossip.client.connection import who_has
+from ringgossip.client.connection import lock_holder
 from ringgossip.embedded import attachment
 from ringgossip.errors import PeerGone, StoreError
 from ringgossip.service.control_socket import Attachments
@@ -40,7 +40,7 @@ def test_eight_workers_share_one_peer_that_ends_with_the_last(
         worker.go_on()
         assert worker.hear() == "True"
         assert worker.end()[0] == 0
-    assert not who_has(str(node.parent / "data")), f"{pid} ended before the last worker did"
+    assert not lock_holder(str(node.parent / "data")), f"{pid} ended before the last worker did"
 
 
 def test_a_standalone_peer_is_used_and_left_running(node: Path) -> None:

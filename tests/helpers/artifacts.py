@@ -7,7 +7,7 @@ from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record, make_record
 from ringgossip.identity import PeerId
-from ringgossip.simulation.notary import Authority, FakeNotary
+from ringgossip.simulation.signer import Authority, FakeSigner
 
 CLUSTER = "ringrift"
 CHUNK = 65536
@@ -33,11 +33,11 @@ class Origin:
     store: bytes = b"store--1"
 
     def __post_init__(self) -> None:
-        self.notary: FakeNotary = self.authority.enroll(self.name)
+        self.signer: FakeSigner = self.authority.enroll(self.name)
 
     @property
     def peer_id(self) -> PeerId:
-        return self.notary.certificate.peer_id
+        return self.signer.certificate.peer_id
 
     def record(
         self, manifest: Manifest, name: str = "games.db", kind: str = "games", **changes: Any
@@ -56,6 +56,6 @@ class Origin:
             "metadata": {},
             "signer": self.peer_id,
             "cluster": CLUSTER,
-            "sign": self.notary.sign,
+            "sign": self.signer.sign,
         }
         return make_record(**{**fields, **changes})

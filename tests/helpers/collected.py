@@ -58,7 +58,7 @@ def source(path: Path, version: int = 1) -> Source:
 def collect(folder: Path, *sources: Source) -> None:
     """Collect all that is new or changed in these sources, one after the other; no game may be skipped."""
     with Merger(folder, batch=3) as merger:
-        merger.look_after_files()
+        merger.check_files()
         for each in sources:
             for work in (merger.merge, merger.compare, merger.merge):
                 list(work(each))

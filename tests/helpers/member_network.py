@@ -18,15 +18,15 @@ from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.protocol.core import (
     DATAGRAM,
     CardChanged,
-    CertificateHeard,
+    CertificateReceived,
     Dial,
+    HeartbeatReceived,
     LinkId,
     MemberDown,
     MemberReached,
     MemberUp,
     NeedCertificate,
     NeedLink,
-    PulseHeard,
     Send,
     Stop,
     Tell,
@@ -49,7 +49,7 @@ def certificate(name: str, generation: int = 1, key: str = "") -> NodeCertificat
 
 
 @dataclass(frozen=True)
-class FreeNotary:
+class FreeSigner:
     """A signer with cheap fake signatures that are still verified."""
 
     certificate: NodeCertificate
@@ -76,9 +76,9 @@ def card_of(
     **facts: Any,
 ) -> Card:
     """Return node metadata (`Card`) signed by the named peer."""
-    notary = FreeNotary(certificate(name, generation))
+    signer = FreeSigner(certificate(name, generation))
     said = MemberFacts(**{"addresses": (Address(f"{name}.example", 7946),), **facts})
-    return make_card(notary, CLUSTER, said, boot, nonce or name.encode().ljust(8, b"."), version)
+    return make_card(signer, CLUSTER, said, boot, nonce or name.encode().ljust(8, b"."), version)
 
 
 def pulse_of(card: Card, incarnation: int = 0, digest: int = 0, root: bytes = bytes(8)) -> bytes:
@@ -103,7 +103,7 @@ class Lab:
         said = MemberFacts(**{"addresses": (self.address,), **facts})
         self.certificates: dict[PeerId, NodeCertificate] = {}
         self.machine = Membership(
-            CLUSTER, FreeNotary(certificate("alice")), said, (), boot, b"alice...",
+            CLUSTER, FreeSigner(certificate("alice")), said, (), boot, b"alice...",
             settings.membership, settings.gossip, Random(7), self.certificates.get,
         )  # fmt: skip
         self.cards: dict[str, Card] = {}
@@ -228,7 +228,7 @@ class MemberNetwork:
         node.__dict__["facts"], node.__dict__["seeds"] = facts, seeds
         rng = Random(f"{node.number} {node.boot} {self.rng.getrandbits(32)}")
         return Membership(
-            CLUSTER, FreeNotary(node.certificate), facts, seeds, node.boot, node.nonce,
+            CLUSTER, FreeSigner(node.certificate), facts, seeds, node.boot, node.nonce,
             self.settings.membership, self.settings.gossip, rng,
             node.certificates.get,
         )  # fmt: skip
@@ -324,13 +324,13 @@ class MemberNetwork:
                     node.ups.append((self.now, peer))
                 case MemberDown(peer, left):
                     node.downs.append((self.now, peer, left))
-                case PulseHeard(peer, root):
+                case HeartbeatReceived(peer, root):
                     node.pulses.append((peer, root))
                 case NeedCertificate(signer, from_peer):
                     self._fetch_certificate(node, signer, from_peer)
                 case CardChanged() | MemberReached():
                     pass
-                case CertificateHeard(found):
+                case CertificateReceived(found):
                     node.certificates[found.peer_id] = found
                 case _:
                     raise AssertionError(f"unexpected {effect}")

@@ -204,7 +204,7 @@ class Puller:
             total += source.outstanding - sum(arriving)
         assert total <= self.transfer._settings.in_flight
         for pull in self.transfer.pulls():
-            if not pull.proven:
+            if not pull.verified:
                 continue
             waiting: dict[int, int] = {}
             for source in self.transfer.scheduler.sources.values():

@@ -80,7 +80,7 @@ class RecordingCore:
     def sent(self, length: int, now: float) -> list[Effect]:
         return self._note("sent", length)
 
-    def may_bridge(self, peer: PeerId) -> bool:
+    def can_use_relay(self, peer: PeerId) -> bool:
         return True
 
     def may_forward(self, now: float) -> float:

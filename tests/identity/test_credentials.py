@@ -121,7 +121,7 @@ def test_importing_identity_loads_no_cryptography() -> None:
 # --- TLS, with real sockets ----------------------------------------------------
 
 
-def shake_hands(
+def run_handshake(
     server: ssl.SSLContext,
     client: Callable[[socket.socket], object],
     look: Callable[[ssl.SSLSocket], object] = lambda tls: None,
@@ -186,7 +186,7 @@ def test_two_members_know_each_other_by_certificate(cluster) -> None:
     def details(who: Credentials) -> Callable[[ssl.SSLSocket], object]:
         return lambda tls: (who.peer_certificate(tls), tls.version(), tls.selected_alpn_protocol())
 
-    served, dialled = shake_hands(
+    served, dialled = run_handshake(
         alice.ssl_context(server=True), dial(bob.ssl_context(server=False), details(bob)), details(alice)
     )
     assert served == (bob.certificate, "TLSv1.3", "ringgossip/1")
@@ -197,7 +197,7 @@ def test_server_of_another_cluster_is_rejected(cluster, tmp_path: Path) -> None:
     create_cluster(tmp_path / "other", "ringrift")
     stranger = Credentials.load(enroll(tmp_path / "other", "alice"))
     bob = Credentials.load(cluster.bob)
-    served, dialled = shake_hands(stranger.ssl_context(server=True), dial(bob.ssl_context(server=False)))
+    served, dialled = run_handshake(stranger.ssl_context(server=True), dial(bob.ssl_context(server=False)))
     assert isinstance(served, OSError)
     assert isinstance(dialled, ssl.SSLCertVerificationError)
     assert "not of this cluster" in why_refused(dialled)
@@ -207,7 +207,7 @@ def test_client_of_another_cluster_is_rejected(cluster, tmp_path: Path) -> None:
     create_cluster(tmp_path / "other", "elsewhere")
     stranger = enroll(tmp_path / "other", "mallory")
     alice = Credentials.load(cluster.alice)
-    served, dialled = shake_hands(alice.ssl_context(server=True), dial(with_credentials(stranger)))
+    served, dialled = run_handshake(alice.ssl_context(server=True), dial(with_credentials(stranger)))
     assert isinstance(served, ssl.SSLCertVerificationError)
     assert "not of this cluster" in why_refused(served)
     assert isinstance(dialled, OSError)
@@ -217,7 +217,7 @@ def test_client_of_another_cluster_is_rejected(cluster, tmp_path: Path) -> None:
 def test_client_with_an_expired_certificate_is_rejected(cluster, tmp_path: Path) -> None:
     old = enroll(cluster.folder, "veteran", tmp_path / "veteran", validity=-60)
     alice = Credentials.load(cluster.alice)
-    served, dialled = shake_hands(alice.ssl_context(server=True), dial(with_credentials(old)))
+    served, dialled = run_handshake(alice.ssl_context(server=True), dial(with_credentials(old)))
     assert isinstance(served, ssl.SSLCertVerificationError)
     assert why_refused(served) == "its certificate has expired"
     assert isinstance(dialled, OSError)
@@ -225,7 +225,7 @@ def test_client_with_an_expired_certificate_is_rejected(cluster, tmp_path: Path)
 
 def test_client_without_a_certificate_is_rejected(cluster) -> None:
     alice = Credentials.load(cluster.alice)
-    served, dialled = shake_hands(alice.ssl_context(server=True), dial(anonymous()))
+    served, dialled = run_handshake(alice.ssl_context(server=True), dial(anonymous()))
     assert isinstance(served, ssl.SSLError)
     assert why_refused(served) == "it showed no certificate"
     assert isinstance(dialled, OSError)
@@ -252,7 +252,7 @@ def test_certificate_signed_by_a_member_is_rejected(cluster, tmp_path: Path) -> 
     (tmp_path / "node.key").write_bytes(private_pem(mallory))
     folder = tmp_path
     alice = Credentials.load(cluster.alice)
-    served, _ = shake_hands(alice.ssl_context(server=True), dial(with_credentials(folder)))
+    served, _ = run_handshake(alice.ssl_context(server=True), dial(with_credentials(folder)))
     assert isinstance(served, ssl.SSLCertVerificationError)
 
 
@@ -264,7 +264,7 @@ def test_plain_text_client_is_reported_as_not_tls(cluster, greeting: bytes) -> N
         sock.sendall(greeting)
         return sock.recv(100)
 
-    served, _ = shake_hands(alice.ssl_context(server=True), shout)
+    served, _ = run_handshake(alice.ssl_context(server=True), shout)
     assert isinstance(served, ssl.SSLError)
     assert "not TLS" in why_refused(served)
 
@@ -287,7 +287,7 @@ def test_tls_1_2_is_rejected(cluster) -> None:
     alice = Credentials.load(cluster.alice)
     context = with_credentials(cluster.bob)
     context.maximum_version = ssl.TLSVersion.TLSv1_2
-    served, _ = shake_hands(alice.ssl_context(server=True), dial(context))
+    served, _ = run_handshake(alice.ssl_context(server=True), dial(context))
     assert isinstance(served, ssl.SSLError)
     assert why_refused(served) == "it offered an older TLS than 1.3"
 
@@ -296,7 +296,7 @@ def test_a_member_that_speaks_another_protocol_is_refused(cluster) -> None:
     alice = Credentials.load(cluster.alice)
     context = with_credentials(cluster.bob)
     context.set_alpn_protocols(["http/1.1"])
-    served, _ = shake_hands(alice.ssl_context(server=True), dial(context), alice.peer_certificate)
+    served, _ = run_handshake(alice.ssl_context(server=True), dial(context), alice.peer_certificate)
     assert isinstance(served, PeerMisbehaved)
     assert "ringgossip/1" in str(served)
 
@@ -305,7 +305,7 @@ def test_link_is_refused_once_its_certificate_expires(cluster) -> None:
     alice, bob = Credentials.load(cluster.alice), Credentials.load(cluster.bob)
     later: NodeCertificate = bob.certificate
 
-    served, _ = shake_hands(
+    served, _ = run_handshake(
         alice.ssl_context(server=True),
         dial(bob.ssl_context(server=False)),
         lambda tls: alice.peer_certificate(tls, wall_now=later.not_after + 1.0),

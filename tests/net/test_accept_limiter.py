@@ -4,7 +4,7 @@ import pytest
 import trio
 import trio.testing
 
-from ringgossip.net.links import LONG_ENOUGH, MOST_HANDSHAKES, SUSPECT_HANDSHAKES, AcceptLimiter
+from ringgossip.net.links import LONG_ENOUGH, MAX_HANDSHAKES, SUSPECT_HANDSHAKES, AcceptLimiter
 
 EVIL, MEMBERS = "198.51.100.1", "203.0.113.7"
 
@@ -16,7 +16,7 @@ def limiter() -> AcceptLimiter:
 
 def knock_in_silence(limiter: AcceptLimiter, host: str, now: float) -> int:
     """Try to start the maximum number of handshakes from `host`; return how many were admitted."""
-    return sum(limiter.enter(host, now) for _ in range(MOST_HANDSHAKES))
+    return sum(limiter.enter(host, now) for _ in range(MAX_HANDSHAKES))
 
 
 def test_fifty_members_behind_one_address_join_at_once(limiter: AcceptLimiter) -> None:
@@ -30,7 +30,7 @@ def test_silent_source_gets_few_slots_for_a_minute(limiter: AcceptLimiter) -> No
         limiter.leave(EVIL, False, now=10.0)
     # By then its failures have expired, but the penalty for a silent handshake has not.
     assert knock_in_silence(limiter, EVIL, now=30.0) == SUSPECT_HANDSHAKES
-    assert all(limiter.enter(MEMBERS, now=30.0) for _ in range(MOST_HANDSHAKES - SUSPECT_HANDSHAKES))
+    assert all(limiter.enter(MEMBERS, now=30.0) for _ in range(MAX_HANDSHAKES - SUSPECT_HANDSHAKES))
 
 
 def test_penalty_for_a_silent_source_expires(limiter: AcceptLimiter) -> None:
@@ -69,7 +69,7 @@ async def test_slowest_handshake_is_cancelled_when_others_wait(
         limiter.leave(host, False, trio.current_time())
 
     async with trio.open_nursery() as nursery:
-        for number in range(MOST_HANDSHAKES):
+        for number in range(MAX_HANDSHAKES):
             nursery.start_soon(silent, number, f"198.51.100.{number}")
             await trio.sleep(0.01)
         before = trio.current_time()

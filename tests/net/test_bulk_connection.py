@@ -290,7 +290,7 @@ async def test_a_bulk_connection_is_not_blamed_where_the_whole_link_ends(nodes, 
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         await link_with_bulk(alice, bob)
         [link] = bob.links.all()
-        link.break_off("the test ends it")
+        link.abort("the test ends it")
         await alice.core.until("link_broken")
         assert not alice.core.told("bulk_failed") and not bob.core.told("bulk_failed")
 

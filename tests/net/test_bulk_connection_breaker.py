@@ -62,7 +62,7 @@ async def test_breaker_opens_after_five_consecutive_failures(
             if breaks:
                 await until_async(lambda: sum(map(failed, (alice, bob))) != before)
                 for link in bob._engine.links.all():
-                    link.break_off("the test breaks it")
+                    link.abort("the test breaks it")
                 await until_async(lambda: bob._engine.links.all() and alice._engine.links.all())
 
         with trio.fail_after(TIMEOUT):
@@ -80,7 +80,7 @@ async def test_breaker_opens_after_five_consecutive_failures(
             while True:
                 number += 1
                 for link in blocked._engine.links.all():
-                    link.break_off("the test breaks it")
+                    link.abort("the test breaks it")
                 await until_async(lambda: blocked._engine.links.all())
                 await round_of(number, breaks=False)
                 [link] = blocked._engine.links.all()

@@ -6,7 +6,7 @@ import sys
 import pytest
 import trio
 
-from ringgossip.cli.doctor import look_at_paths
+from ringgossip.cli.doctor import check_paths
 from ringgossip.identity import Address
 from ringgossip.net import path
 from ringgossip.net.path import BlackHoles, has_small_mss, is_black_hole
@@ -57,7 +57,7 @@ async def test_whichever_side_found_it_new_connections_have_small_packets(finder
         with await route.open(dial) as link, server.accept()[0] as accepted:
             assert has_small_mss(link) and has_small_mss(accepted)
             holes["acceptor"].expire(trio.current_time() + 1000)
-            with await route.open_beside(dial, link), server.accept()[0] as bulk:
+            with await route.open_parallel(dial, link), server.accept()[0] as bulk:
                 assert has_small_mss(bulk)
         with await DirectRoute(Literal()).open(dial) as other:
             assert not has_small_mss(other)
@@ -66,11 +66,11 @@ async def test_whichever_side_found_it_new_connections_have_small_packets(finder
 def test_doctor_names_loss_without_bbr_and_black_holes() -> None:
     def findings(**changes: object) -> list:
         link = {"peer": "far", "congestion": "cubic", "no_bbr": "the kernel refuses BBR", "loss": 0.001}
-        return look_at_paths({"links": [link | {"rtt_seconds": 0.1} | changes]})
+        return check_paths({"links": [link | {"rtt_seconds": 0.1} | changes]})
 
     [finding] = findings()
     assert finding.ok is False and "far (0.10% at 100 ms)" in finding.text and "tcp_bbr" in finding.do
     assert findings(no_bbr=None) == findings(loss=None) == findings(rtt_seconds=0.002) == []
     [finding] = findings(loss=0.0, mtu_black_hole=True)
     assert "MTU" in finding.text and "tcp_mtu_probing" in finding.text
-    assert look_at_paths({"links": [{"peer": "of an older release"}]}) == []
+    assert check_paths({"links": [{"peer": "of an older release"}]}) == []

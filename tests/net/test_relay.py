@@ -49,7 +49,7 @@ async def test_member_that_cannot_relay_refuses_at_once(nodes, monkeypatch) -> N
             with monkeypatch.context() as patch:
                 patch.setattr(bob.core, "may_forward", lambda now: NEVER)
                 assert not await ask(alice, bob, carol), "his budget is spent"
-            monkeypatch.setattr(bridges, "MOST_OF_ONE", 0)
+            monkeypatch.setattr(bridges, "MAX_PER_MEMBER", 0)
             assert not await ask(alice, bob, carol), "she has too many"
         assert not bob.core.told("packet_refused")
 

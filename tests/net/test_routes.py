@@ -24,7 +24,7 @@ class Detour:
         self._rank = rank
 
     rests = False
-    longest_pause = 900.0
+    max_cooldown = 900.0
 
     def rank(self, dial: Dial) -> int | None:
         return self._rank
@@ -38,7 +38,7 @@ class Detour:
             raise OSError(self.to)
         return await connect(self.to)
 
-    async def open_beside(self, dial: Dial, first: socket.socket) -> socket.socket | None:
+    async def open_parallel(self, dial: Dial, first: socket.socket) -> socket.socket | None:
         return None
 
 
@@ -81,7 +81,7 @@ def test_route_that_is_down_is_last_for_every_peer() -> None:
 
 
 def test_route_failure_state_is_bounded(monkeypatch) -> None:
-    monkeypatch.setattr(routes, "_MOST", 10)
+    monkeypatch.setattr(routes, "_MAX_BREAKERS", 10)
     cheap = Detour("cheap", 1)
     ranks = Ranking([cheap, Detour("dear", 2)])
     for port in range(1, 30):

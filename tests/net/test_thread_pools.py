@@ -13,10 +13,10 @@ from waiting import TIMEOUT, until_async
 from ringgossip.errors import OperationFailed
 from ringgossip.identity import Address
 from ringgossip.net.chunk_bodies import SPARE_BYTES, BufferPool
-from ringgossip.net.link import LARGEST_PIECE, SMALLEST_PIECE, Meter
-from ringgossip.net.links import FAILURES, MOST_HANDSHAKES, AcceptLimiter
+from ringgossip.net.link import MAX_PIECE, MIN_PIECE, Meter
+from ringgossip.net.links import FAILURES, MAX_HANDSHAKES, AcceptLimiter
 from ringgossip.net.ports import open_ports
-from ringgossip.net.sockets import FAILURE_FACTOR, KEPT_FAILURE, MOST_WAITING, Resolver
+from ringgossip.net.sockets import FAILURE_FACTOR, KEPT_FAILURE, MAX_WAITING, Resolver
 from ringgossip.net.tcp import tcp_info
 from ringgossip.net.thread_pools import PAUSE, Batches, Mailbox, Workers, one_by_one
 
@@ -200,8 +200,8 @@ def test_the_accept_limiter_stops_a_source_that_fails_and_forgives_it() -> None:
 def test_members_behind_one_address_all_get_in() -> None:
     limiter = AcceptLimiter()
     for _ in range(10):
-        assert all(limiter.enter("10.0.0.1", 0.0) for _ in range(MOST_HANDSHAKES))
-        for _ in range(MOST_HANDSHAKES):
+        assert all(limiter.enter("10.0.0.1", 0.0) for _ in range(MAX_HANDSHAKES))
+        for _ in range(MAX_HANDSHAKES):
             limiter.leave("10.0.0.1", welcome=True, now=0.0)
 
 
@@ -210,8 +210,8 @@ def test_pieces_are_ten_milliseconds_within_their_limits() -> None:
     for meter, rate in ((slow, 1e6), (fast, 1e9)):
         meter.begin(0.0)
         meter.moved(int(rate), 1.0)
-    assert slow.piece() == SMALLEST_PIECE
-    assert fast.piece() == LARGEST_PIECE
+    assert slow.piece() == MIN_PIECE
+    assert fast.piece() == MAX_PIECE
     assert Meter().piece() == 64 * 1024
 
 
@@ -220,7 +220,7 @@ def test_pieces_are_large_on_a_fast_link_when_cpu_bound() -> None:
     meter.begin(0.0)
     meter.moved(10_000, 1.0)
     meter.line = 1e5  # the kernel reports a slow link too
-    assert meter.piece() == SMALLEST_PIECE
+    assert meter.piece() == MIN_PIECE
     meter.line = 1e9
     assert meter.piece() == 256 * 1024
 
@@ -255,10 +255,10 @@ async def test_waiters_for_one_name_are_bounded(mailbox) -> None:
     stuck = threading.Event()
     resolver = Resolver(workers, lambda host: "127.0.0.1" if stuck.wait(TIMEOUT) else "")
     answers: list[object] = []
-    taken = [resolver.resolve("slow.example", answers.append) for _ in range(MOST_WAITING + 3)]
-    assert taken == [True] * MOST_WAITING + [False] * 3
+    taken = [resolver.resolve("slow.example", answers.append) for _ in range(MAX_WAITING + 3)]
+    assert taken == [True] * MAX_WAITING + [False] * 3
     stuck.set()
-    await until_async(lambda: len(answers) >= MOST_WAITING)
+    await until_async(lambda: len(answers) >= MAX_WAITING)
     assert set(answers) == {"127.0.0.1"}
     assert resolver.known("slow.example") == "127.0.0.1"
     workers.close()

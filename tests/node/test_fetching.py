@@ -28,7 +28,7 @@ pytestmark = pytest.mark.skipif(
 def sshd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Sshd]:
     made = Sshd(tmp_path / "sshd")
     monkeypatch.setenv("PATH", f"{made.bin}:{os.environ['PATH']}")
-    monkeypatch.setattr(shared_folders, "LOOK_SECONDS", 0.2)
+    monkeypatch.setattr(shared_folders, "POLL_SECONDS", 0.2)
     try:
         yield made
     finally:

@@ -34,7 +34,7 @@ from ringgossip.identity import Address
 from ringgossip.identity.authority import create_cluster, enroll
 from ringgossip.kinds import KINDS
 from ringgossip.net.links import Links
-from ringgossip.node.event_listeners import Audience, Listener
+from ringgossip.node.event_listeners import EventBus, Listener
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
 from ringgossip.protocol.catalog.authorship import ALONE
@@ -100,7 +100,7 @@ async def test_published_model_is_replicated_byte_for_byte(config, tmp_path) -> 
 
 
 async def test_status_names_a_member_that_reached_a_limit(config, tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr("ringgossip.protocol.replicas.replica_map._MOST_IN_BOOK", 0)
+    monkeypatch.setattr("ringgossip.protocol.replicas.replica_map._MAX_PER_PEER", 0)
     async with two_peers(config) as (alice, bob):
         assert bob.status()["limits"] == []
         await alice.publish("models", model(tmp_path, 1000))
@@ -252,13 +252,13 @@ async def test_slow_listener_drops_the_oldest_events_and_gets_their_count() -> N
 
 
 async def test_opening_listener_also_gets_events_from_startup() -> None:
-    audience = Audience()
-    audience.tell(PeerJoined("bob", ""))
-    late, whole = audience.add(), audience.add(opening=True)
-    audience.opened()
-    after = audience.add(opening=True)
-    audience.tell(PeerJoined("carol", ""))
-    audience.close()
+    event_bus = EventBus()
+    event_bus.tell(PeerJoined("bob", ""))
+    late, whole = event_bus.add(), event_bus.add(opening=True)
+    event_bus.opened()
+    after = event_bus.add(opening=True)
+    event_bus.tell(PeerJoined("carol", ""))
+    event_bus.close()
     assert [event.name async for event in whole] == ["bob", "carol"]
     assert [event.name async for event in late] == [event.name async for event in after] == ["carol"]
 

@@ -71,7 +71,7 @@ async def test_inputs_recorded_from_real_peers_replay_identically(nodes, tmp_pat
                     database.execute(
                         "INSERT INTO games VALUES (?, 'completed', randomblob(9000))", [f"later {round_}"]
                     )
-            bob._engine.links.all()[0].break_off("cut by the test")
+            bob._engine.links.all()[0].abort("cut by the test")
             with trio.fail_after(TIMEOUT):
                 async with await trio.open_tcp_stream("127.0.0.1", alice.address.port) as stranger:
                     await stranger.send_all(b"hello\n")

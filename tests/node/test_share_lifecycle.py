@@ -32,7 +32,7 @@ def shared(tmp_path: Path) -> Path:
 @pytest.fixture
 def start(nodes: Any, tmp_path: Path, shared: Path, monkeypatch: pytest.MonkeyPatch) -> Start:
     """Start a peer; `share` has the keys of its shared folder."""
-    monkeypatch.setattr(shared_folders, "LOOK_INTERVAL", 0.02)
+    monkeypatch.setattr(shared_folders, "POLL_INTERVAL", 0.02)
     monkeypatch.setattr("ringgossip.protocol.catalog.authorship.ALONE", 0.1)
 
     def start(name: str, seed: Peer | None = None, share: dict[str, Any] | None = None, **keys: Any) -> Any:

@@ -30,13 +30,13 @@ from ringgossip.node.publisher import OwnNames
 from ringgossip.node.renames import Renames
 from ringgossip.node.share_records import ShareRecords
 from ringgossip.node.shared_folders import (
-    MOST_LISTED,
+    MAX_LISTED,
     SharedFolder,
     Skipped,
     by_folder,
-    look_through,
+    scan_folder,
 )
-from ringgossip.simulation.notary import Authority
+from ringgossip.simulation.signer import Authority
 from ringgossip.storage.disk import Signature
 from ringgossip.storage.store import Store
 from ringgossip.storage.tables import PublishedRow
@@ -61,7 +61,7 @@ def test_rename_into_place_skips_the_settle_time_but_chmod_does_not(
     folder = SharedFolder(ShareFolder(kind="models", folder=tmp_path, match="*.pth"), None, None, None)
 
     def look(now: float) -> list[str]:
-        return folder.finished(dict(look_through(folder._share, folder._renamed)), now)
+        return folder.finished(dict(scan_folder(folder._share, folder._renamed)), now)
 
     (tmp_path / "written.pth").write_bytes(b"half")
     (tmp_path / "whole.tmp").write_bytes(b"all")
@@ -100,9 +100,9 @@ def test_a_commit_to_a_database_behind_a_link_is_seen(tmp_path: Path) -> None:
     (tmp_path / "latest.db").symlink_to("run7/games.db")
     share = ShareFolder(kind="games", folder=tmp_path, match="latest.db")
     with closing(create_games_db(tmp_path / "run7" / "games.db", "wal")) as database:
-        before = dict(look_through(share))
+        before = dict(scan_folder(share))
         database.execute("INSERT INTO schema_metadata VALUES ('a', 'b')")
-        assert before.keys() == {"latest.db"} and dict(look_through(share)) != before
+        assert before.keys() == {"latest.db"} and dict(scan_folder(share)) != before
 
 
 @pytest.mark.trio
@@ -144,7 +144,7 @@ def test_links_out_of_the_folder_and_sidecars_are_not_seen(tmp_path) -> None:
     (shared / "games.pth-wal").write_bytes(b"x")
     skipped = {}
     share = ShareFolder(kind="models", folder=shared, match="*.pth*")
-    found = look_through(share, skipped=skipped)
+    found = scan_folder(share, skipped=skipped)
     assert sorted(name for name, _ in found) == ["best.pth", "deep/inside.pth"]
     assert skipped == {
         "stolen.pth": "it is a link that leads out of the shared folder",
@@ -249,7 +249,7 @@ async def test_publication_is_retried_after_a_disk_error(configs, tmp_path, monk
 
 
 @pytest.mark.trio
-@pytest.mark.parametrize("hung", ["look_through", "prepare"])
+@pytest.mark.parametrize("hung", ["scan_folder", "prepare"])
 async def test_hung_file_server_blocks_no_other_folder(configs, tmp_path, monkeypatch, hung) -> None:
     away, shared = tmp_path / "away", tmp_path / "shared"
     for folder in (away, shared):
@@ -257,7 +257,7 @@ async def test_hung_file_server_blocks_no_other_folder(configs, tmp_path, monkey
     for number in range(8):
         (away / f"{number}.pth").write_bytes(os.urandom(1000))
     answers = threading.Event()
-    owner = shared_folders if hung == "look_through" else Store
+    owner = shared_folders if hung == "scan_folder" else Store
     real, waiting = getattr(owner, hung), []
 
     def hangs(*given):
@@ -448,7 +448,7 @@ async def names(
     )
     signed = ORIGIN.record(MANIFEST, "a.pth", "models", **{**RECORD, **record})
     catalog = Catalog(CLUSTER)
-    catalog.add_certificate(ORIGIN.notary.certificate)
+    catalog.add_certificate(ORIGIN.signer.certificate)
     catalog.admit(signed)
     if retired:
         catalog.add_certificate(Authority(CLUSTER).retire("alice"))
@@ -488,11 +488,11 @@ def test_skipped_file_is_logged_once_per_reason_and_occurrence(
 def test_many_skipped_files_do_not_flood_the_log(caplog: pytest.LogCaptureFixture) -> None:
     skipped = Skipped()
     with caplog.at_level(logging.WARNING):
-        for count in (5 * MOST_LISTED, 6 * MOST_LISTED):
+        for count in (5 * MAX_LISTED, 6 * MAX_LISTED):
             skipped.update("share", {str(number): "x" for number in range(count)})
-    assert len(caplog.records) == MOST_LISTED + 1
+    assert len(caplog.records) == MAX_LISTED + 1
     assert caplog.messages[-1] == "more than 100 shared files are not published: see `ringgossip status`"
-    assert (skipped.shape()["skipped"], len(skipped.shape()["files"])) == (6 * MOST_LISTED, MOST_LISTED)
+    assert (skipped.shape()["skipped"], len(skipped.shape()["files"])) == (6 * MAX_LISTED, MAX_LISTED)
 
 
 # --- unshared ------------------------------------------------------------------------------

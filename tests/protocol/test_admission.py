@@ -12,7 +12,7 @@ from ringgossip.content.record import Record
 from ringgossip.events import OriginEquivocated
 from ringgossip.protocol.catalog.admission import Admission, Admitted
 from ringgossip.protocol.core import Effect, LimitHit, NeedCertificate, Notice, Tell, VerifyRecords
-from ringgossip.simulation.notary import Authority
+from ringgossip.simulation.signer import Authority
 
 AUTHORITY = Authority(CLUSTER)
 ALICE, BOB = Origin("alice", AUTHORITY), Origin("bob", AUTHORITY)
@@ -22,7 +22,7 @@ BRINGER = peer(9)
 def door(*known: Origin) -> tuple[Admission, Catalog]:
     catalog = Catalog(CLUSTER)
     for origin in known:
-        catalog.add_certificate(origin.notary.certificate)
+        catalog.add_certificate(origin.signer.certificate)
     return Admission(catalog), catalog
 
 
@@ -30,7 +30,7 @@ def check(admission: Admission, effects: list[Effect | Notice]) -> list[Admitted
     """Run the requested signature checks, as the worker threads would."""
     return [
         admission.records_verified(
-            effect.batch, tuple(ALICE.notary.verify_record(record, der) for record, der in effect.records)
+            effect.batch, tuple(ALICE.signer.verify_record(record, der) for record, der in effect.records)
         )
         for effect in effects
         if isinstance(effect, VerifyRecords)
@@ -62,7 +62,7 @@ def test_malformed_record_does_not_affect_its_batch() -> None:
 
 def test_record_signed_with_another_nodes_key_is_refused() -> None:
     admission, catalog = door(ALICE, BOB)
-    forged = ALICE.record(manifest_of(1), sign=BOB.notary.sign)
+    forged = ALICE.record(manifest_of(1), sign=BOB.signer.sign)
     posing = BOB.record(manifest_of(1), origin="alice")
     offered = admission.offer((forged.packed, posing.packed), BRINGER)
     (admitted,) = check(admission, offered.effects)
@@ -74,14 +74,14 @@ def test_record_signed_with_another_nodes_key_is_refused() -> None:
 def test_forged_record_does_not_block_the_genuine_one() -> None:
     admission, catalog = door(BOB)
     true = ALICE.record(manifest_of(1))
-    false = ALICE.record(manifest_of(1), sign=BOB.notary.sign)
+    false = ALICE.record(manifest_of(1), sign=BOB.signer.sign)
     admission.offer((false.packed,), peer(8))
     admission.offer((true.packed,), BRINGER)
-    catalog.add_certificate(ALICE.notary.certificate)
-    check(admission, admission.certificate_arrived(ALICE.notary.certificate))
+    catalog.add_certificate(ALICE.signer.certificate)
+    check(admission, admission.certificate_arrived(ALICE.signer.certificate))
     assert catalog.get(true.key) == true
 
-    later, changes = ALICE.record(manifest_of(2), sequence=2), {"sequence": 2, "sign": BOB.notary.sign}
+    later, changes = ALICE.record(manifest_of(2), sequence=2), {"sequence": 2, "sign": BOB.signer.sign}
     checking = admission.offer((ALICE.record(manifest_of(2), **changes).packed,), peer(8)).effects
     checking += admission.offer((later.packed,), BRINGER).effects
     check(admission, checking)
@@ -93,7 +93,7 @@ def test_sender_of_invalid_records_cannot_fill_the_verification_queue(monkeypatc
     monkeypatch.setattr("ringgossip.protocol.catalog.admission._MAX_CHECKING", 4)
     monkeypatch.setattr("ringgossip.protocol.catalog.admission._MAX_PER_SENDER", 2)
     admission, catalog = door(ALICE, BOB)
-    false = [ALICE.record(manifest_of(1), f"f{n}", sign=BOB.notary.sign).packed for n in range(9)]
+    false = [ALICE.record(manifest_of(1), f"f{n}", sign=BOB.signer.sign).packed for n in range(9)]
     hit, *checking = admission.offer(tuple(false), peer(8)).effects
     assert isinstance(hit, LimitHit) and hit.member == peer(8)
     true = ALICE.record(manifest_of(1))
@@ -105,7 +105,7 @@ def test_sender_of_invalid_records_cannot_fill_the_verification_queue(monkeypatc
 
 def test_origin_limit_is_charged_to_the_origin_not_the_sender() -> None:
     catalog = Catalog(CLUSTER, CatalogLimits(records_per_origin=2))
-    catalog.add_certificate(ALICE.notary.certificate)
+    catalog.add_certificate(ALICE.signer.certificate)
     admission = Admission(catalog)
     records = [ALICE.record(manifest_of(1), f"f{n}") for n in range(6)]
     (admitted,) = check(admission, admission.offer(tuple(one.packed for one in records), BRINGER).effects)
@@ -122,8 +122,8 @@ def test_record_waits_for_certificate_and_requests_it_from_each_sender() -> None
         offered = admission.offer((record.packed,), bringer)
         assert offered.effects == [NeedCertificate(ALICE.peer_id, bringer)]
     assert admission.waiting() == 1
-    catalog.add_certificate(ALICE.notary.certificate)
-    check(admission, admission.certificate_arrived(ALICE.notary.certificate))
+    catalog.add_certificate(ALICE.signer.certificate)
+    check(admission, admission.certificate_arrived(ALICE.signer.certificate))
     assert catalog.get(record.key) == record
     assert admission.waiting() == 0
 
@@ -139,8 +139,8 @@ def test_unknown_signers_cannot_crowd_out_valid_records() -> None:
     check(admission, admission.offer((record.packed,), BRINGER).effects)
     assert catalog.get(record.key) == record
     admission.offer((waits.packed,), BRINGER)
-    catalog.add_certificate(BOB.notary.certificate)
-    check(admission, admission.certificate_arrived(BOB.notary.certificate))
+    catalog.add_certificate(BOB.signer.certificate)
+    check(admission, admission.certificate_arrived(BOB.signer.certificate))
     assert catalog.get(waits.key) == waits
 
 
@@ -177,8 +177,8 @@ def test_catalog_is_independent_of_arrival_order(seed: int) -> None:
         while todo:
             item = todo.pop(rng.randrange(len(todo)))
             if isinstance(item, Origin):
-                catalog.add_certificate(item.notary.certificate)
-                check(admission, admission.certificate_arrived(item.notary.certificate))
+                catalog.add_certificate(item.signer.certificate)
+                check(admission, admission.certificate_arrived(item.signer.certificate))
             else:
                 check(admission, admission.offer((item.packed,), BRINGER).effects)
         assert admission.waiting() == 0

@@ -14,7 +14,7 @@ from ringgossip.identity import PeerId
 from ringgossip.protocol.catalog.anti_entropy import AntiEntropy, Out
 from ringgossip.protocol.core import LimitHit, LinkId, NeedLink, Send
 from ringgossip.protocol.settings import AntiEntropySettings
-from ringgossip.simulation.notary import Authority
+from ringgossip.simulation.signer import Authority
 from ringgossip.wire.messages import CatalogRoot, Certificates, DigestStep, Records, RecordsWanted
 
 A, B = peer(1), peer(2)
@@ -34,7 +34,7 @@ class Side:
     def __init__(self, seed: int, records: list[int], origins: list[int]) -> None:
         self.catalog = Catalog(CLUSTER)
         for number in origins:
-            self.catalog.add_certificate(ORIGINS[number].notary.certificate)
+            self.catalog.add_certificate(ORIGINS[number].signer.certificate)
         for number in records:
             self.catalog.admit(RECORDS[number])
         self.machine = AntiEntropy(AntiEntropySettings(), self.catalog, Random(seed), 0.0)

@@ -19,12 +19,12 @@ class Desk:
     def __init__(self, fresh: bool = False, limits: CatalogLimits | None = None) -> None:
         self.origin = Origin()
         self.catalog = Catalog(CLUSTER, limits)
-        self.catalog.add_certificate(self.origin.notary.certificate)
+        self.catalog.add_certificate(self.origin.signer.certificate)
         self.inventory = Inventory()
         self.alone = True
         self.author = Authorship(
             CLUSTER,
-            self.origin.notary,
+            self.origin.signer,
             b"store--1",
             fresh,
             self.catalog,
@@ -131,10 +131,10 @@ def test_record_signed_with_another_certificate_of_ours_is_superseded() -> None:
     desk = Desk()
     ours, _ = desk.persist(desk.author.publish(desk.draft(1), 0.0))
     other = Origin()
-    other.notary = other.authority.enroll("alice", generation=2)
+    other.signer = other.authority.enroll("alice", generation=2)
     # Same name and store, but not our current certificate.
     stolen = other.record(manifest_of(9, "evil"), "m.pth", "models", sequence=7)
-    desk.catalog.add_certificate(other.notary.certificate)
+    desk.catalog.add_certificate(other.signer.certificate)
     desk.catalog.admit(stolen)
     again, _ = desk.persist(desk.author.met(stolen, ours, 5.0))
     assert (again.sequence, again.root) == (8, ours.root)

@@ -6,7 +6,7 @@ import pytest
 
 from ringgossip.config.settings import Budget
 from ringgossip.protocol.core import PersistSpent, Spent
-from ringgossip.protocol.upload.budget import Account, left, spend, turn_page
+from ringgossip.protocol.upload.budget import Account, left, roll_over, spend
 
 
 def day(text: str) -> int:
@@ -35,7 +35,7 @@ def test_remaining_budget_is_never_negative() -> None:
 
 def test_clock_going_back_does_not_refund_budget() -> None:
     spent = spend(Spent(), 80, day("2026-03-02"))
-    assert turn_page(spent, day("2026-02-27")) is spent
+    assert roll_over(spent, day("2026-02-27")) is spent
     assert left(Budget(send_bytes_per_day=100), spent, day("2026-02-27")) == 20
 
 

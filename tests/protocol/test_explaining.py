@@ -67,12 +67,12 @@ def answers(world: World) -> list[tuple[str, int, Explanation]]:
 def agree(world: World, arrived: bool = True) -> list[Explanation]:
     """Assert that the explanations match the disks; with `arrived`, also that no wanted copy is pending."""
     found = []
-    for asker, index, answer in answers(world):
+    for requester, index, answer in answers(world):
         node = world.nodes[index]
         key = ArtifactKey.parse(answer.artifact)
         record = core(world, running(world)[0]).catalog.get(key)
         assert record is not None
-        about = f"{asker} of {answer.artifact}: {answer.sentence}"
+        about = f"{requester} of {answer.artifact}: {answer.sentence}"
         assert answer.held == node.disk.holds(key, record.sequence), about
         if arrived and answer.wanted and not answer.hindrance and node.core is not None:
             assert answer.held, about

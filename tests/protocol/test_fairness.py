@@ -52,8 +52,8 @@ class Uplink:
         now = 0.0
         while now < seconds:
             for who in self.wishes:
-                asker = self.machine._askers[who]
-                if len(asker.queue) < 8:
+                requester = self.machine._requesters[who]
+                if len(requester.queue) < 8:
                     self._take(self._ask(who, now))
             self._take(self.machine.wake(now))
             if not self._queue:

@@ -6,7 +6,7 @@ import msgpack
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from member_network import CLUSTER, FreeNotary, Lab, card_of, certificate
+from member_network import CLUSTER, FreeSigner, Lab, card_of, certificate
 
 from ringgossip.errors import PeerMisbehaved, UsageError
 from ringgossip.events import PeerProtocolError
@@ -15,7 +15,7 @@ from ringgossip.protocol.core import NeedCertificate, Tell
 from ringgossip.protocol.membership.node_metadata import MAX_BOOT, MemberFacts, fault_of, make_card, read_card
 from ringgossip.wire.messages import Gossip
 
-NOTARY = FreeNotary(certificate("carol"))
+SIGNER = FreeSigner(certificate("carol"))
 FACTS = MemberFacts(
     (Address("203.0.113.7", 40123), Address("::1", 7946)),
     "training", True, "vast", "nfs-1", 0.75, True, 15.0, "1.0",
@@ -23,31 +23,31 @@ FACTS = MemberFacts(
 
 
 def test_metadata_round_trip() -> None:
-    card = make_card(NOTARY, CLUSTER, FACTS, 17, b"n" * 8, 3)
-    assert (card.name, card.peer, card.boot, card.version) == ("carol", NOTARY.certificate.peer_id, 17, 3)
+    card = make_card(SIGNER, CLUSTER, FACTS, 17, b"n" * 8, 3)
+    assert (card.name, card.peer, card.boot, card.version) == ("carol", SIGNER.certificate.peer_id, 17, 3)
     assert read_card(bytes(card.packed)).facts == FACTS
-    assert fault_of(card, NOTARY.certificate, NOTARY, CLUSTER) is None
+    assert fault_of(card, SIGNER.certificate, SIGNER, CLUSTER) is None
 
 
 def test_metadata_is_bound_to_one_member_and_cluster() -> None:
-    card = make_card(NOTARY, CLUSTER, FACTS, 17, b"n" * 8, 3)
-    assert "certificate" in (fault_of(card, certificate("dave"), NOTARY, CLUSTER) or "")
-    assert "signed" in (fault_of(card, NOTARY.certificate, NOTARY, "other") or "")
+    card = make_card(SIGNER, CLUSTER, FACTS, 17, b"n" * 8, 3)
+    assert "certificate" in (fault_of(card, certificate("dave"), SIGNER, CLUSTER) or "")
+    assert "signed" in (fault_of(card, SIGNER.certificate, SIGNER, "other") or "")
     changed = read_card(card.packed.replace(b"training", b"selfplay"))
-    assert "signed" in (fault_of(changed, NOTARY.certificate, NOTARY, CLUSTER) or "")
+    assert "signed" in (fault_of(changed, SIGNER.certificate, SIGNER, CLUSTER) or "")
 
 
 def test_unknown_fields_are_ignored_but_signed() -> None:
-    card = make_card(NOTARY, CLUSTER, FACTS, 17, b"n" * 8, 3)
+    card = make_card(SIGNER, CLUSTER, FACTS, 17, b"n" * 8, 3)
     body = msgpack.packb([*msgpack.unpackb(card.packed[64:]), ["a word", "kind:maps"], "a host", "more"])
-    newer = read_card(NOTARY.sign(b"ringgossip card 1\0" + CLUSTER.encode() + b"\0" + body) + body)
+    newer = read_card(SIGNER.sign(b"ringgossip card 1\0" + CLUSTER.encode() + b"\0" + body) + body)
     assert newer.facts == replace(FACTS, abilities=frozenset({"a word", "kind:maps"}), host="a host")
-    assert fault_of(newer, NOTARY.certificate, NOTARY, CLUSTER) is None
+    assert fault_of(newer, SIGNER.certificate, SIGNER, CLUSTER) is None
 
 
 def test_metadata_without_abilities_keeps_the_original_format() -> None:
     def fields(facts: MemberFacts) -> list[object]:
-        card = make_card(NOTARY, CLUSTER, facts, 17, b"n" * 8, 3)
+        card = make_card(SIGNER, CLUSTER, facts, 17, b"n" * 8, 3)
         assert card.facts == facts
         return msgpack.unpackb(card.packed[64:])
 
@@ -61,9 +61,9 @@ def test_metadata_without_abilities_keeps_the_original_format() -> None:
 def test_oversized_or_invalid_metadata_is_a_usage_error() -> None:
     many = tuple(Address("h" * 250, port) for port in range(5))
     with pytest.raises(UsageError, match="at most 1200"):
-        make_card(NOTARY, CLUSTER, MemberFacts(many), 1, b"n" * 8, 1)
+        make_card(SIGNER, CLUSTER, MemberFacts(many), 1, b"n" * 8, 1)
     with pytest.raises(UsageError, match="refuse"):
-        make_card(NOTARY, CLUSTER, MemberFacts((), disk_used=1.5), 1, b"n" * 8, 1)
+        make_card(SIGNER, CLUSTER, MemberFacts((), disk_used=1.5), 1, b"n" * 8, 1)
 
 
 @pytest.mark.parametrize(
@@ -73,7 +73,7 @@ def test_oversized_or_invalid_metadata_is_a_usage_error() -> None:
      (11, 1.1), (11, float("nan")), (13, float("inf")), (13, -1.0), (13, 1)],
 )  # fmt: skip
 def test_invalid_field_is_refused(field: int, value: object) -> None:
-    fields = msgpack.unpackb(make_card(NOTARY, CLUSTER, FACTS, 17, b"n" * 8, 3).packed[64:])
+    fields = msgpack.unpackb(make_card(SIGNER, CLUSTER, FACTS, 17, b"n" * 8, 3).packed[64:])
     fields[field] = value
     with pytest.raises(PeerMisbehaved):
         read_card(bytes(64) + msgpack.packb(fields))
@@ -86,7 +86,7 @@ def test_random_bytes_are_refused(data: bytes) -> None:
 
 
 def test_requested_timeout_is_capped_at_a_minute() -> None:
-    assert make_card(NOTARY, CLUSTER, MemberFacts((), patience=900.0), 1, b"n" * 8, 1).facts.patience == 60.0
+    assert make_card(SIGNER, CLUSTER, MemberFacts((), patience=900.0), 1, b"n" * 8, 1).facts.patience == 60.0
 
 
 def test_forged_metadata_is_ignored_and_reported_once() -> None:

@@ -24,10 +24,10 @@ from ringgossip.protocol.core import (
     LINK,
     NEVER,
     Dial,
+    HeartbeatReceived,
     MemberDown,
     MemberUp,
     NeedLink,
-    PulseHeard,
     Send,
     Stop,
     Tell,
@@ -97,7 +97,7 @@ def test_catalog_root_is_piggybacked_on_pings_and_acks() -> None:
     bob = lab.cards["bob"]
     lab.machine.catalog_changed(lambda: b"our root" + bytes(24))
     out = lab.hear(Ping(3, lab.card.key, pulse_of(bob, root=b"his root"), b""), bob, 0.1)
-    assert PulseHeard(bob.peer, b"his root") in out
+    assert HeartbeatReceived(bob.peer, b"his root") in out
     assert PULSE.unpack(messages(out, Ack)[0].pulse)[4] == b"our root"
 
 
@@ -483,13 +483,13 @@ def test_forged_clone_is_ignored() -> None:
 def test_seeds_are_dialled_and_tried_again_within_a_second_but_never_ourselves() -> None:
     from random import Random
 
-    from member_network import CLUSTER, FreeNotary
+    from member_network import CLUSTER, FreeSigner
 
     from ringgossip.protocol.membership.membership import Membership
 
     own, seed = Address("alice.example", 7946), Address("seed.example", 7946)
     machine = Membership(
-        CLUSTER, FreeNotary(certificate("alice")), MemberFacts((own,)), (own, seed), 1000, b"alice...",
+        CLUSTER, FreeSigner(certificate("alice")), MemberFacts((own,)), (own, seed), 1000, b"alice...",
         MembershipSettings(), GossipSettings(), Random(1), lambda peer: None,
     )  # fmt: skip
     dial, knock = machine.start(0.0)
@@ -636,7 +636,7 @@ def test_gossip_slows_down_during_mass_join() -> None:
     def next_round(count: int) -> float:
         gossiper = Lab(*(f"n{number}" for number in range(count))).machine._gossiper
         gossiper.wake(1.0)
-        gossiper.hurry(1.0)
+        gossiper.expedite(1.0)
         return gossiper.due - 1.0
 
     assert next_round(60) > 5 * next_round(3)

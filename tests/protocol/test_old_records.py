@@ -21,7 +21,7 @@ def idle_calls(count: int, lifetime: int) -> int:
     world = World([PeerSpec(name, "training", rules=RuleSettings(copies=1)) for name in "ab"], check=False)
     gone, life = Origin("gone", world.authority), Life(1000 * (EPOCH - 2 * DAY), lifetime=lifetime)
     for node in world.nodes:
-        node.disk.put_certificate(gone.notary.certificate.der)
+        node.disk.put_certificate(gone.signer.certificate.der)
     for number in range(count):
         record = gone.record(
             manifest_of(1, str(number)), f"{number}.db", cluster=world.authority.cluster, life=life

@@ -6,7 +6,7 @@ from ringgossip.content.chunks import hash_bytes
 from ringgossip.identity import PeerId
 from ringgossip.protocol.connections import (
     AT_ONCE_OLD,
-    LONGEST_HOLD,
+    MAX_HOLD,
     PATIENCE,
     QUIET,
     Overlay,
@@ -110,7 +110,7 @@ def test_continuous_joins_delay_dialing_only_up_to_a_limit() -> None:
         machine.member_up(MANY[number], BOOT, number * 0.1)
         if machine.wake(number * 0.1):
             break
-    assert LONGEST_HOLD <= number * 0.1 <= LONGEST_HOLD + 2 * QUIET
+    assert MAX_HOLD <= number * 0.1 <= MAX_HOLD + 2 * QUIET
 
 
 def first_link(comers: list[tuple[float, PeerId]]) -> float:
@@ -133,7 +133,7 @@ def test_one_restarting_member_is_not_a_join_burst() -> None:
 
 def test_repeated_join_bursts_do_not_block_dialing() -> None:
     comers = [(1.0 + 1.001 * burst, peer) for burst in range(60) for peer in MANY[1:9]]
-    assert first_link(comers) <= 1.0 + LONGEST_HOLD + 2 * QUIET
+    assert first_link(comers) <= 1.0 + MAX_HOLD + 2 * QUIET
 
 
 def test_unreachable_old_members_do_not_block_links_to_new_ones() -> None:

@@ -111,9 +111,9 @@ def test_lost_ephemeral_node_is_not_a_problem() -> None:
     assert troubles([ill, NodeView("c", "dead")])[1] == ("b", "the disk: full")
 
 
-def look(world: World, asker: int) -> Overview:
-    peer = core(world, asker)
-    world.nodes[asker].give(3, 0, peer.look)
+def look(world: World, requester: int) -> Overview:
+    peer = core(world, requester)
+    world.nodes[requester].give(3, 0, peer.look)
     world.run(0.5)
     return overview(peer.membership.members(), peer.reports, world.now)
 

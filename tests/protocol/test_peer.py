@@ -94,7 +94,7 @@ def signed_by(world: World, index: int, manifest: Manifest, name: str, **changes
     """Sign a record with that node's key, as if the node were compromised or buggy."""
     node = world.nodes[index]
     liar = Origin(node.name)
-    liar.notary = node.notary
+    liar.signer = node.signer
     cluster = core(world, index).catalog.cluster
     return liar.record(manifest, name, "npz", cluster=cluster, **changes)
 
@@ -193,7 +193,7 @@ def test_invalid_certificate_does_not_drop_records_waiting_for_a_valid_one() -> 
     world = together(2)
     stranger = Origin("carol", world.authority)
     record = stranger.record(manifest_of(1), cluster=core(world, 1).catalog.cluster)
-    bring(world, 1, Records((record.packed,)), Certificates((stranger.notary.certificate.der, b"false")))
+    bring(world, 1, Records((record.packed,)), Certificates((stranger.signer.certificate.der, b"false")))
     assert core(world, 1).catalog.get(record.key) == record
     assert told(world, 1, PeerProtocolError) != []
 

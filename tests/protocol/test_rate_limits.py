@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from ringgossip.cli.event_text import sentence
 from ringgossip.events import PeerProtocolError, StrangerRefused
 from ringgossip.protocol.core import NEVER, LimitHit, Tell
-from ringgossip.protocol.rate_limits import LimitsHit, Strangers, TokenBucket, Troubles
+from ringgossip.protocol.rate_limits import EventThrottle, LimitsHit, RefusalSummary, TokenBucket
 
 STEPS = st.lists(
     st.tuples(st.floats(0, 3), st.integers(1, 5000)), min_size=1, max_size=40
@@ -87,21 +87,21 @@ def test_a_changed_rate_keeps_the_debt() -> None:
 
 
 def test_repeated_warning_is_rate_limited() -> None:
-    troubles, event = Troubles(), StrangerRefused("10.0.0.1:5", "plain text")
+    troubles, event = EventThrottle(), StrangerRefused("10.0.0.1:5", "plain text")
     assert troubles.tell("10.0.0.1", event, 0.0) == [Tell(event)]
     assert troubles.tell("10.0.0.1", event, 29.9) == []
     assert troubles.tell("10.0.0.1", event, 30.0) == [Tell(event)]
 
 
 def test_warnings_are_limited_per_subject_and_type() -> None:
-    troubles = Troubles()
+    troubles = EventThrottle()
     for subject in ("a", "b"):
         for event in (StrangerRefused(subject, "x"), PeerProtocolError(subject, "x")):
             assert troubles.tell(subject, event, 0.0) == [Tell(event)]
 
 
 def test_a_flood_from_many_subjects_is_bounded_in_memory_and_in_the_log() -> None:
-    troubles, told = Troubles(), 0
+    troubles, told = EventThrottle(), 0
     for number in range(20_000):
         event = PeerProtocolError(str(number), "x")
         told += len(troubles.tell(str(number), event, number / 1000))
@@ -110,7 +110,7 @@ def test_a_flood_from_many_subjects_is_bounded_in_memory_and_in_the_log() -> Non
 
 
 def test_first_unauthenticated_peer_is_reported_and_the_rest_summarized() -> None:
-    strangers = Strangers()
+    strangers = RefusalSummary()
     first = StrangerRefused("10.0.0.1:5", "plain text", 1, 1)
     assert strangers.refused("10.0.0.1:5", "plain text", 100.0) == [Tell(first)]
     assert strangers.next_wakeup() == NEVER

@@ -6,10 +6,10 @@ from cores import core, quiet, world_of
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.protocol.core import LINK, Knock, Send
 from ringgossip.protocol.reachability import (
+    DIAL_BACK_WINDOW,
     ECHO_HEADER,
     FILLERS,
-    KNOCKS_WITHIN,
-    MOST_KNOCKS,
+    MAX_DIAL_BACKS,
     Heard,
     answer_to,
     datagram_size,
@@ -87,10 +87,10 @@ def test_dial_back_is_rate_limited_and_only_to_the_requester() -> None:
         reach.receive(KnockWanted(1, "no address", TOKEN), other.me, own, 0.0)
 
     wanted = KnockWanted(2, str(own), TOKEN)
-    out = [reach.receive(wanted, other.me, own, float(second))[0] for second in range(MOST_KNOCKS + 2)]
-    assert [type(effect) for effect in out] == [Knock] * MOST_KNOCKS + [Send] * 2
+    out = [reach.receive(wanted, other.me, own, float(second))[0] for second in range(MAX_DIAL_BACKS + 2)]
+    assert [type(effect) for effect in out] == [Knock] * MAX_DIAL_BACKS + [Send] * 2
     assert out[0] == Knock(own, other.me, 2, TOKEN)
-    [later] = reach.receive(wanted, other.me, own, KNOCKS_WITHIN + MOST_KNOCKS)
+    [later] = reach.receive(wanted, other.me, own, DIAL_BACK_WINDOW + MAX_DIAL_BACKS)
     assert type(later) is Knock
 
 

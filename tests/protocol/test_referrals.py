@@ -83,9 +83,9 @@ def test_disconnected_recipient_does_not_count_as_a_copy() -> None:
 
 
 def test_older_peers_and_small_requests_are_not_referred() -> None:
-    for content, askers in ((manifest_of(1, chunk=LARGE), [*PEERS[:2], OLD]), (manifest_of(1), PEERS)):
+    for content, requesters in ((manifest_of(1, chunk=LARGE), [*PEERS[:2], OLD]), (manifest_of(1), PEERS)):
         machine = holder(content)
-        assert [ask(machine, who, content.root, 0.0)[0] for who in askers] == [1] * len(askers)
+        assert [ask(machine, who, content.root, 0.0)[0] for who in requesters] == [1] * len(requesters)
 
 
 def test_origin_uploads_about_two_copies_of_a_small_file() -> None:

@@ -15,13 +15,13 @@ from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.replicas import replica_map
 from ringgossip.protocol.replicas.replica_map import PASS_BURST, PASS_RATE, Relaying, entry_of
 from ringgossip.results import Member
-from ringgossip.simulation.notary import Authority
+from ringgossip.simulation.signer import Authority
 from ringgossip.wire.codec import encode
 from ringgossip.wire.messages import Holding, HoldingsList, Interest, Relayed
 
 AUTHORITY = Authority(CLUSTER)
-NOTARIES = {name: AUTHORITY.enroll(name) for name in ("alice", "bob", "mia", "mallory")}
-NAMES = {notary.certificate.peer_id: name for name, notary in NOTARIES.items()}
+SIGNERS = {name: AUTHORITY.enroll(name) for name in ("alice", "bob", "mia", "mallory")}
+NAMES = {signer.certificate.peer_id: name for name, signer in SIGNERS.items()}
 ALICE, BOB, MIA, MALLORY = NAMES
 ORIGIN = Origin("alice", AUTHORITY)
 
@@ -30,7 +30,7 @@ class Someone:
     """One member. `alice` is the origin and `bob` a holder; each is linked only to the relay `mia`."""
 
     def __init__(self, name: str, *links: PeerId, boot: int = 7) -> None:
-        self.me = NOTARIES[name].certificate.peer_id
+        self.me = SIGNERS[name].certificate.peer_id
         self.holds: list[Record] = []
         self.booked: list[bytes] = []
         self.counted: list[PeerId] = []
@@ -38,7 +38,7 @@ class Someone:
         self.boots = dict.fromkeys(NAMES, 7) | {self.me: boot}
         self.machine = Relaying(
             CLUSTER,
-            NOTARIES[name],
+            SIGNERS[name],
             boot,
             Random(1),
             lambda: self.holds,
@@ -46,7 +46,7 @@ class Someone:
             lambda peer: peer in self.links,
             lambda peer: Member(peer, NAMES[peer], "alive", self.boots[peer], 0, MemberFacts(())),
             lambda known: next((peer for peer, its in NAMES.items() if its == known), None),
-            lambda peer: NOTARIES[NAMES[peer]].certificate,
+            lambda peer: SIGNERS[NAMES[peer]].certificate,
             lambda peer: self.booked,
             lambda: self.counted,
             0.0,
@@ -136,9 +136,9 @@ def test_relayed_message_other_than_holdings_is_rejected() -> None:
     alice, bob, _ = three()
     body = encode(Interest(bytes(32), True))
     signed = bob.machine._signed(BOB, ALICE, 7, 7, 50, body)
-    assert alice.hear(Relayed(BOB, ALICE, 7, 50, body, NOTARIES["bob"].sign(signed)), MIA) == ([], None)
+    assert alice.hear(Relayed(BOB, ALICE, 7, 50, body, SIGNERS["bob"].sign(signed)), MIA) == ([], None)
     garbage = bob.machine._signed(BOB, ALICE, 7, 7, 51, b"\xc1")
-    assert alice.hear(Relayed(BOB, ALICE, 7, 51, b"\xc1", NOTARIES["bob"].sign(garbage)), MIA) == ([], None)
+    assert alice.hear(Relayed(BOB, ALICE, 7, 51, b"\xc1", SIGNERS["bob"].sign(garbage)), MIA) == ([], None)
 
 
 def test_relaying_is_rate_limited_per_sender() -> None:
@@ -176,7 +176,7 @@ def test_unsolicited_list_is_ignored() -> None:
     alice, bob, _ = three()
     body = encode(HoldingsList(True, True, entry_of(record("best.pth"))))
     signed = bob.machine._signed(BOB, ALICE, 7, 7, 1, body)
-    assert alice.hear(Relayed(BOB, ALICE, 7, 1, body, NOTARIES["bob"].sign(signed)), MIA) == ([], None)
+    assert alice.hear(Relayed(BOB, ALICE, 7, 1, body, SIGNERS["bob"].sign(signed)), MIA) == ([], None)
 
 
 def test_empty_holder_is_silent_but_queried_if_still_counted() -> None:
@@ -225,7 +225,7 @@ def test_stale_entry_from_closed_link_is_eventually_removed() -> None:
 def test_excess_silent_holders_are_queried_a_few_per_round(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(replica_map, "MOST_HOLDERS", 1)
+    monkeypatch.setattr(replica_map, "MAX_HOLDERS", 1)
     monkeypatch.setattr(replica_map, "_FEW", 1)
     alice = Someone("alice", MIA)
     alice.counted = [BOB, MALLORY]

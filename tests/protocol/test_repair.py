@@ -13,7 +13,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import LINK, Effect, Notice, Send
 from ringgossip.protocol.replicas.repair import Repair
 from ringgossip.protocol.settings import ReplicaSettings, RuleSettings
-from ringgossip.simulation.notary import Authority
+from ringgossip.simulation.signer import Authority
 from ringgossip.simulation.world import PeerSpec, World
 from ringgossip.strategies import PLANS, Plan
 from ringgossip.wire.messages import News
@@ -238,7 +238,7 @@ class Refusers:
     def all_visible(self) -> list[Record]:
         return [self.record]
 
-    def answers_for(self, record: Record) -> bool:
+    def is_responsible_for(self, record: Record) -> bool:
         return True
 
     def copies(self, record: Record) -> int:
@@ -250,7 +250,7 @@ class Refusers:
     def wanted(self, record: Record) -> int:
         return 1
 
-    def most_copies(self, kind: str) -> int:
+    def max_copies(self, kind: str) -> int:
         return 1
 
     def plan(self, kind: str) -> Plan:

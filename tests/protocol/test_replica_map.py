@@ -247,7 +247,7 @@ def test_lost_update_is_detected_by_the_next() -> None:
 
 
 def test_full_table_still_matches_the_digest(monkeypatch: MonkeyPatch) -> None:
-    monkeypatch.setattr("ringgossip.protocol.replicas.replica_map._MOST_IN_BOOK", 3)
+    monkeypatch.setattr("ringgossip.protocol.replicas.replica_map._MAX_PER_PEER", 3)
     one, other = Keeper("a", 1, RECORDS[:6]), Keeper("b", 2, [])
     talk(one, other, one.replica_map.link_opened(other.me, 0.0), 0.0)
     assert sum(one.me in other.replica_map.holders(record) for record in RECORDS) == 3

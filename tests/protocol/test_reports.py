@@ -13,13 +13,13 @@ from ringgossip.wire.messages import Report
 EVERYTHING = RuleSettings(want=tuple(KINDS))
 
 
-def look(world: World, asker: int = 0) -> dict[str, Report]:
+def look(world: World, requester: int = 0) -> dict[str, Report]:
     """Request reports from all members and return those that the requester has afterwards."""
-    node = world.nodes[asker]
-    node.give(3, 0, core(world, asker).look)
+    node = world.nodes[requester]
+    node.give(3, 0, core(world, requester).look)
     world.run(0.5)
-    known = core(world, asker).reports.known(world.now)
-    return {core(world, asker).membership.name_of(peer): report for peer, report in known.items()}
+    known = core(world, requester).reports.known(world.now)
+    return {core(world, requester).membership.name_of(peer): report for peer, report in known.items()}
 
 
 def test_reports_list_holdings_and_transfers() -> None:
@@ -89,8 +89,8 @@ def test_reports_between_nat_peers_are_relayed() -> None:
     assert not left.dialing.linked(right.me)
     world.publish(0, "models", "a.pth", size=100_000)
     world.run(10.0)
-    for asker in (2, 3):
-        found = look(world, asker)
+    for requester in (2, 3):
+        found = look(world, requester)
         assert set(found) == {"open", "also", "left", "right"}
         assert all(report.held == (("models", 1, 100_000),) for report in found.values())
         assert not any(report.of for report in found.values())
@@ -100,11 +100,11 @@ def test_reports_between_nat_peers_are_relayed() -> None:
 
 def test_problem_text_is_reported_and_truncated() -> None:
     world = world_of(*[PeerSpec(f"p{n}") for n in range(3)])
-    core(world, 1).reports.say_trouble("the disk: full")
-    core(world, 2).reports.say_trouble("\u00fc" * 1000)
+    core(world, 1).reports.report_problem("the disk: full")
+    core(world, 2).reports.report_problem("\u00fc" * 1000)
     found = look(world)
     assert found["p1"].trouble == "the disk: full" and found["p2"].trouble == "\u00fc" * 250
-    core(world, 1).reports.say_trouble("")
+    core(world, 1).reports.report_problem("")
     world.run(2.0)
     assert look(world)["p1"].trouble == ""
 

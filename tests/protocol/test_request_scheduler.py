@@ -7,7 +7,7 @@ from ringgossip.identity import PeerId
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.download.chunk_picker import full_set
 from ringgossip.protocol.download.pull import ALL, Phase, Pull
-from ringgossip.protocol.download.request_scheduler import LateChunks, leave_to_pullers, look_for_late
+from ringgossip.protocol.download.request_scheduler import LateChunks, find_late_chunks, leave_to_pullers
 from ringgossip.protocol.download.sources import Ask, Source
 
 COUNT = 20
@@ -84,7 +84,7 @@ def a_pull(*asked: tuple[float, dict[int, float]]) -> tuple[Pull, list[Source]]:
 
 
 def late(pull: Pull, sources: list[Source], now: float) -> LateChunks:
-    return look_for_late(pull, sources, now, PAUSE, PATIENCE, ASKED_OF)
+    return find_late_chunks(pull, sources, now, PAUSE, PATIENCE, ASKED_OF)
 
 
 def test_queued_chunk_is_late_sooner_than_started_chunk() -> None:

@@ -242,7 +242,7 @@ def test_partners_are_drawn_by_weight() -> None:
 
 def test_membership_churn_does_not_starve_the_catalog_scan() -> None:
     origin, catalog = Origin(), Catalog(CLUSTER)
-    catalog.add_certificate(origin.notary.certificate)
+    catalog.add_certificate(origin.signer.certificate)
     for number in range(30):
         catalog.admit(origin.record(manifest_of(1), f"{number}"))
     me = peer(0)

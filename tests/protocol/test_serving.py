@@ -203,7 +203,7 @@ def test_a_chunk_named_twice_in_one_request_is_sent_once() -> None:
     machine = serving(RECORD)
     out = hear(machine, A, GetChunks(1, RECORD.root, (5, 5, 5)))
     assert serve(machine, out, 9) == [(A, 5)]
-    assert machine._askers[A].granted_bytes == 0
+    assert machine._requesters[A].granted_bytes == 0
 
 
 def test_cancelled_chunk_is_not_sent() -> None:
@@ -318,4 +318,4 @@ def test_the_send_limit_holds_and_everything_is_sent_in_the_end(counts: list[int
         sends += [e for e in out if isinstance(e, SendChunk)]
         assert sent <= rate * now + rate * 0.1 + 65536
     assert sent == sum(counts) * 65536
-    assert all(asker.granted_bytes == 0 for asker in machine._askers.values())
+    assert all(requester.granted_bytes == 0 for requester in machine._requesters.values())

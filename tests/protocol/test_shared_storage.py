@@ -8,7 +8,7 @@ from cores import KB, core, holders, sync, told, world_of
 from ringgossip.content.record import ArtifactKey
 from ringgossip.events import ArtifactShown, StorageTrouble
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.core import TellPlace
+from ringgossip.protocol.core import SendLocation
 from ringgossip.protocol.replicas.replica_map import entry_of
 from ringgossip.protocol.replicas.shared_storage import Shown
 from ringgossip.protocol.settings import RuleSettings
@@ -225,8 +225,8 @@ def test_file_locations_are_sent_only_within_the_group() -> None:
     assert record is not None
     node, question = world.nodes[1], PlaceWanted(entry_of(record))
     for index, told_where in ((2, record), (3, None)):
-        asker = world.nodes[index].certificate.peer_id
-        link = node.link_to(asker)
+        requester = world.nodes[index].certificate.peer_id
+        link = node.link_to(requester)
         assert link is not None
-        [effect] = core(world, 1).receive(question, asker, link.number, node.clock())  # type: ignore[arg-type]
-        assert isinstance(effect, TellPlace) and effect.record == told_where
+        [effect] = core(world, 1).receive(question, requester, link.number, node.clock())  # type: ignore[arg-type]
+        assert isinstance(effect, SendLocation) and effect.record == told_where

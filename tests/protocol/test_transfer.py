@@ -623,7 +623,7 @@ def test_write_error_parks_the_download_and_late_bodies_are_discarded() -> None:
     assert puller.see(puller.transfer.body_arrives(*third, 65536, 0.0)) == [DiscardBody(*third, 65536)]
     puller.wake(10.0)
     puller.check()
-    assert puller.pull.proven
+    assert puller.pull.verified
 
 
 def test_late_duplicate_body_does_not_prevent_completion() -> None:

@@ -8,7 +8,7 @@ from artifacts import peer
 
 from ringgossip.identity import PeerId
 from ringgossip.protocol.rate_limits import TokenBucket
-from ringgossip.protocol.upload.upload_queue import Asker, ConcurrencyLimit, UploadQueue, Wanted
+from ringgossip.protocol.upload.upload_queue import ConcurrencyLimit, Requester, UploadQueue, Wanted
 
 ROOT = b"r" * 32
 CHUNK = 65536
@@ -16,20 +16,20 @@ MIB = 2**20
 A, B, C = peer(1), peer(2), peer(3)
 
 
-def asker(who: PeerId, *indices: int, rank: int = 1, length: int = CHUNK) -> Asker:
+def requester(who: PeerId, *indices: int, rank: int = 1, length: int = CHUNK) -> Requester:
     free = TokenBucket(None, 0.0)
-    return Asker(who, free, free, queue=[Wanted(1, ROOT, index, length, rank) for index in indices])
+    return Requester(who, free, free, queue=[Wanted(1, ROOT, index, length, rank) for index in indices])
 
 
 def a_queue(seed: int = 1, weights: dict[PeerId, float] | None = None) -> UploadQueue:
     return UploadQueue(5.0, lambda who: (weights or {}).get(who, 1.0), Random(seed))
 
 
-def serve(queue: UploadQueue, askers: list[Asker], count: int) -> list[tuple[PeerId, int]]:
+def serve(queue: UploadQueue, requesters: list[Requester], count: int) -> list[tuple[PeerId, int]]:
     """Serve `count` chunks instantly, one at a time; return (peer, index) for each."""
     done = []
     for _ in range(count):
-        found = queue.take([each for each in askers if each.queue], 0.0)
+        found = queue.take([each for each in requesters if each.queue], 0.0)
         assert found is not None
         one, wanted = found
         queue.granted(one, wanted, 64, 0.0)
@@ -42,33 +42,35 @@ def serve(queue: UploadQueue, askers: list[Asker], count: int) -> list[tuple[Pee
 
 
 def test_least_sent_chunk_breaks_ties_between_requesters() -> None:
-    a, b, c = asker(A, 0, 1, 2), asker(B, 0, 1, 2), asker(C, 0, 1, 2)
+    a, b, c = requester(A, 0, 1, 2), requester(B, 0, 1, 2), requester(C, 0, 1, 2)
     chunks = [index for _, index in serve(a_queue(), [a, b, c], 9)]
     assert [sorted(chunks[start : start + 3]) for start in (0, 3, 6)] == [[0, 1, 2]] * 3
 
 
 def test_ties_are_broken_randomly() -> None:
-    runs = [serve(a_queue(seed), [asker(A, 0), asker(B, 0), asker(C, 0)], 1) for seed in range(300)]
+    runs = [
+        serve(a_queue(seed), [requester(A, 0), requester(B, 0), requester(C, 0)], 1) for seed in range(300)
+    ]
     first = Counter(run[0][0] for run in runs)
     assert all(70 <= first[who] <= 130 for who in (A, B, C))
 
 
 def test_rare_chunk_advantage_is_at_most_one_chunk() -> None:
     queue = a_queue()
-    a, b = asker(A, *range(32)), asker(B, *[0] * 32)
+    a, b = requester(A, *range(32)), requester(B, *[0] * 32)
     for _ in range(40):
         serve(queue, [a, b], 1)
         assert abs(a.given - b.given) <= CHUNK
 
 
 def test_weights_hold_although_rare_chunks_go_first() -> None:
-    a, b = asker(A, *[0] * 60), asker(B, *range(60))
+    a, b = requester(A, *[0] * 60), requester(B, *range(60))
     given = Counter(who for who, _ in serve(a_queue(weights={A: 2.0}), [a, b], 60))
     assert 39 <= given[A] <= 41
 
 
 def test_only_chunks_of_the_same_content_are_compared() -> None:
-    a = asker(A, 3, 3)
+    a = requester(A, 3, 3)
     # another, larger artifact: this index does not exist in the first
     a.queue.append(Wanted(2, b"s" * 32, 900, CHUNK, 1))
     assert serve(a_queue(), [a], 2) == [(A, 3), (A, 3)]
@@ -79,7 +81,7 @@ def test_only_chunks_of_the_same_content_are_compared() -> None:
 
 def test_checkpoint_upload_is_exclusive_and_never_waits() -> None:
     queue = a_queue()
-    games, model = asker(A, 0, 1), asker(B, 0, rank=0)
+    games, model = requester(A, 0, 1), requester(B, 0, rank=0)
     one, wanted = queue.take([games], 0.0) or pytest.fail("nobody is served")
     queue.granted(one, wanted, None, 0.0)
     one, wanted = queue.take([games, model], 0.1) or pytest.fail("it waits for games")
@@ -98,8 +100,8 @@ def test_starved_requesters_get_at_most_a_ninth_after_five_seconds(
     readers: int, of_models: int, of_games: int
 ) -> None:
     queue, now, sent = a_queue(), 0.0, Counter[int]()
-    model = asker(A, 0, rank=0, length=of_models)
-    games = [asker(peer(10 + number), 0, length=of_games) for number in range(readers)]
+    model = requester(A, 0, rank=0, length=of_models)
+    games = [requester(peer(10 + number), 0, length=of_games) for number in range(readers)]
     began = 0.0
     while now < 300.0:
         one, wanted = queue.take([model, *games], now) or pytest.fail("the uplink is idle")
@@ -118,10 +120,10 @@ def test_starved_requesters_get_at_most_a_ninth_after_five_seconds(
 
 
 class Uplink:
-    """A model uplink that keeps every slot busy, limited by `rate` in total and `most_each` per chunk."""
+    """A model uplink that keeps every slot busy, limited by `rate` in total and `max_each` per chunk."""
 
-    def __init__(self, limit: ConcurrencyLimit, rate: float, most_each: float) -> None:
-        self.limit, self.rate, self.most_each = limit, rate, most_each
+    def __init__(self, limit: ConcurrencyLimit, rate: float, max_each: float) -> None:
+        self.limit, self.rate, self.max_each = limit, rate, max_each
         self.now = 0.0
         self.count = 0
         self.queue: list[tuple[PeerId, int, int]] = []
@@ -134,13 +136,13 @@ class Uplink:
                 self.count += 1
                 self.limit.granted(key, MIB, 1, self.now)
                 self.queue.append(key)
-            self.now += MIB / min(self.rate, self.most_each * len(self.queue))
+            self.now += MIB / min(self.rate, self.max_each * len(self.queue))
             self.limit.settled(self.queue.pop(0))
             self.limit.sent(MIB, self.now)
 
 
 def test_slow_uplink_sends_one_chunk_at_a_time() -> None:
-    uplink = Uplink(ConcurrencyLimit(), rate=2.0 * MIB, most_each=2.0 * MIB)
+    uplink = Uplink(ConcurrencyLimit(), rate=2.0 * MIB, max_each=2.0 * MIB)
     uplink.turn(200.0)
     alone = 0
     for _ in range(200):
@@ -151,12 +153,12 @@ def test_slow_uplink_sends_one_chunk_at_a_time() -> None:
 
 def test_concurrency_grows_while_throughput_grows() -> None:
     limit = ConcurrencyLimit()
-    Uplink(limit, rate=16.0 * MIB, most_each=1.0 * MIB).turn(60.0)
+    Uplink(limit, rate=16.0 * MIB, max_each=1.0 * MIB).turn(60.0)
     assert limit.rate > 15.0 * MIB
 
 
 def test_fifty_milliseconds_of_data_stay_in_flight() -> None:
-    uplink = Uplink(ConcurrencyLimit(), rate=200.0 * MIB, most_each=200.0 * MIB)
+    uplink = Uplink(ConcurrencyLimit(), rate=200.0 * MIB, max_each=200.0 * MIB)
     uplink.turn(0.9)
     assert 190 * MIB < uplink.limit.rate < 210 * MIB
     assert 9 <= len(uplink.queue) <= 10
@@ -164,7 +166,7 @@ def test_fifty_milliseconds_of_data_stay_in_flight() -> None:
 
 def test_very_slow_receiver_does_not_block_others() -> None:
     limit = ConcurrencyLimit()
-    uplink = Uplink(limit, rate=10.0 * MIB, most_each=10.0 * MIB)
+    uplink = Uplink(limit, rate=10.0 * MIB, max_each=10.0 * MIB)
     uplink.turn(0.95)
     now = uplink.now
     limit.granted((B, 1, 0), MIB, 1, now)
@@ -183,6 +185,6 @@ def test_a_chunk_in_slow_start_on_a_long_link_does_not_keep_the_uplink_idle() ->
 
     assert granted_at_once(ConcurrencyLimit(), 0.0, rtt=0.0) == 1
     assert granted_at_once(ConcurrencyLimit(), 0.0, rtt=0.1) == 4
-    thin = Uplink(ConcurrencyLimit(), rate=2.0 * MIB, most_each=2.0 * MIB)
+    thin = Uplink(ConcurrencyLimit(), rate=2.0 * MIB, max_each=2.0 * MIB)
     thin.turn(0.9)
     assert granted_at_once(thin.limit, thin.now, rtt=0.1) == 1

@@ -22,9 +22,9 @@ class Author:
         self.alice, self.bob = Origin("alice"), Origin("bob")
         self.catalog, self.inventory = Catalog(CLUSTER), Inventory()
         for origin in (self.alice, self.bob):
-            self.catalog.add_certificate(origin.notary.certificate)
+            self.catalog.add_certificate(origin.signer.certificate)
         self.machine = Authorship(
-            CLUSTER, self.alice.notary, b"store--1", False, self.catalog, self.inventory, lambda: True, 0.0
+            CLUSTER, self.alice.signer, b"store--1", False, self.catalog, self.inventory, lambda: True, 0.0
         )
         if informed:
             self.machine.exchange_completed(0.0)

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.policy.eligibility import Candidate, No
-from ringgossip.protocol.policy.wanting import Census, Wanted, rendezvous, row_of
+from ringgossip.protocol.policy.wanting import Census, Wanted, rendezvous, wanted_kinds
 
 ALL = tuple(KINDS)
 KEYS = [hash_bytes(b"%d" % index) for index in range(2000)]
@@ -42,7 +42,7 @@ def why(kind: str, member: Candidate, *others: Candidate, origin: str = "away", 
     ],
 )
 def test_role_sets_default_kinds_and_want_overrides_them(facts: dict[str, Any], row: tuple[str, ...]) -> None:
-    assert row_of(peer("a", **facts)) == row
+    assert wanted_kinds(peer("a", **facts)) == row
 
 
 TRAINERS = [peer(f"train-{index}", role="training") for index in range(3)]

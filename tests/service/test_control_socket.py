@@ -18,7 +18,7 @@ from ringgossip.config import PeerConfig
 from ringgossip.node.peer import Peer
 from ringgossip.service.calls import CALLS, _ProgressReporter
 from ringgossip.service.control_socket import (
-    MOST_CONNECTIONS,
+    MAX_CONNECTIONS,
     HangUp,
     _Connection,
     _Talk,
@@ -71,10 +71,10 @@ async def opened(config: PeerConfig) -> AsyncIterator[Peer]:
 @pytest.mark.trio
 async def test_one_connection_asks_many_questions(config: Make) -> None:
     async with opened(config()) as peer:
-        asker = await program(peer.config.data)
+        requester = await program(peer.config.data)
         for _ in range(3):
-            assert (await asker.ask("status"))["result"]["node"] == "alice"
-        [part, end] = [await asker.ask("members"), await asker.hear()]
+            assert (await requester.ask("status"))["result"]["node"] == "alice"
+        [part, end] = [await requester.ask("members"), await requester.hear()]
         assert [entry["name"] for entry in part["part"]] == ["alice"]
         assert end == {"result": None}
 
@@ -101,9 +101,9 @@ async def test_a_wrong_call_is_answered_with_what_is_wrong(
     config: Make, call: object, arguments: dict[str, Any], text: str
 ) -> None:
     async with opened(config()) as peer:
-        asker = await program(peer.config.data)
-        assert text in (await asker.ask(call, **arguments))["error"]["text"]
-        assert "result" in await asker.ask("status")
+        requester = await program(peer.config.data)
+        assert text in (await requester.ask(call, **arguments))["error"]["text"]
+        assert "result" in await requester.ask("status")
 
 
 @pytest.mark.parametrize(
@@ -112,19 +112,19 @@ async def test_a_wrong_call_is_answered_with_what_is_wrong(
 @pytest.mark.trio
 async def test_nonsense_is_hung_up_on_and_others_are_still_answered(config: Make, sent: bytes) -> None:
     async with opened(config()) as peer:
-        vandal, asker = await program(peer.config.data), await program(peer.config.data)
+        vandal, requester = await program(peer.config.data), await program(peer.config.data)
         await vandal.stream.send_all(sent)
         try:
             assert await vandal.hear() == {}
         except trio.BrokenResourceError:
             pass
-        assert "result" in await asker.ask("status")
+        assert "result" in await requester.ask("status")
 
 
 @pytest.mark.trio
 async def test_an_idle_connection_makes_room_for_a_new_one(config: Make) -> None:
     async with opened(config()) as peer:
-        programs = [await program(peer.config.data) for _ in range(MOST_CONNECTIONS)]
+        programs = [await program(peer.config.data) for _ in range(MAX_CONNECTIONS)]
         for each in programs:
             await each.ask("health_check")
         newcomer = await program(peer.config.data)
@@ -136,7 +136,7 @@ async def test_an_idle_connection_makes_room_for_a_new_one(config: Make) -> None
 @pytest.mark.trio
 async def test_busy_connections_are_bounded_and_a_hang_up_ends_its_call(config: Make) -> None:
     async with opened(config()) as peer:
-        programs = [await program(peer.config.data) for _ in range(MOST_CONNECTIONS)]
+        programs = [await program(peer.config.data) for _ in range(MAX_CONNECTIONS)]
         for each in programs:
             await each.say("wait_for", kind="models", name="never.pth", timeout=600)
         await trio.sleep(0.2)
@@ -192,9 +192,9 @@ async def odd_program(data: Path) -> AsyncIterator[Program]:
 
 @pytest.mark.trio
 async def test_a_long_list_comes_in_parts(tmp_path: Path) -> None:
-    async with odd_program(tmp_path) as asker:
-        await asker.say("artifacts")
-        parts = [await asker.hear() for _ in range(4)]
+    async with odd_program(tmp_path) as requester:
+        await requester.say("artifacts")
+        parts = [await requester.hear() for _ in range(4)]
         assert [len(message.get("part", ())) for message in parts] == [200, 200, 50, 0]
         assert parts[-1] == {"result": None}
 
@@ -202,28 +202,28 @@ async def test_a_long_list_comes_in_parts(tmp_path: Path) -> None:
 @pytest.mark.trio
 async def test_a_program_that_takes_no_answer_does_not_keep_the_peer_from_closing(tmp_path: Path) -> None:
     with trio.fail_after(TIMEOUT):
-        async with odd_program(tmp_path) as asker:
-            await asker.stream.send_all(b'{"call": "artifacts"}\n' * 500)
+        async with odd_program(tmp_path) as requester:
+            await requester.stream.send_all(b'{"call": "artifacts"}\n' * 500)
             await trio.testing.wait_all_tasks_blocked(0.05)
 
 
 @pytest.mark.trio
 async def test_a_bug_in_one_call_is_told_and_the_peer_goes_on(tmp_path: Path) -> None:
-    async with odd_program(tmp_path) as asker:
-        error = (await asker.ask("status"))["error"]
+    async with odd_program(tmp_path) as requester:
+        error = (await requester.ask("status"))["error"]
         assert error["kind"] == "OperationFailed"
         assert "a bug in status: ZeroDivisionError: a bug" in error["text"]
-        assert "part" in await asker.ask("artifacts")
+        assert "part" in await requester.ask("artifacts")
 
 
 @pytest.mark.trio
 async def test_listening_says_that_it_listens_and_then_tells(config: Make) -> None:
     async with opened(config()) as peer:
-        asker = await program(peer.config.data)
-        assert await asker.ask("listen") == {"progress": {}}
+        requester = await program(peer.config.data)
+        assert await requester.ask("listen") == {"progress": {}}
         stranger = await trio.open_tcp_stream(peer.address.host, peer.address.port)
         await stranger.send_all(b"GET / HTTP/1.1\r\n\r\n")
-        [event] = (await asker.hear())["part"]
+        [event] = (await requester.hear())["part"]
         assert (event["event"], event["reason"]) == ("StrangerRefused", "it spoke plain HTTP, not TLS")
 
 

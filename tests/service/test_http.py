@@ -11,7 +11,7 @@ from waiting import TIMEOUT
 
 from ringgossip.errors import OperationFailed
 from ringgossip.identity import Address
-from ringgossip.service.http import MOST_CONNECTIONS, Feed, Page, Query, json_page, serving_pages, text_page
+from ringgossip.service.http import MAX_CONNECTIONS, Feed, Page, Query, json_page, serving_pages, text_page
 
 pytestmark = pytest.mark.trio
 
@@ -127,7 +127,7 @@ async def test_a_silent_connection_is_hung_up_on(autojump_clock: trio.testing.Mo
 
 async def test_whoever_holds_all_places_makes_room_for_one_more() -> None:
     async with served() as address:
-        silent = [await trio.open_tcp_stream(address.host, address.port) for _ in range(MOST_CONNECTIONS)]
+        silent = [await trio.open_tcp_stream(address.host, address.port) for _ in range(MAX_CONNECTIONS)]
         await trio.testing.wait_all_tasks_blocked(0.05)
         for _ in range(3):
             assert b"200 " in await ask(address, get("/health"))
@@ -144,7 +144,7 @@ async def test_whoever_asks_again_and_again_is_not_the_one_who_goes() -> None:
     async with served() as address:
         busy = await trio.open_tcp_stream(address.host, address.port)
         others = []
-        for _ in range(2 * MOST_CONNECTIONS):
+        for _ in range(2 * MAX_CONNECTIONS):
             others.append(await trio.open_tcp_stream(address.host, address.port))
             await busy.send_all(get("/health"))
             assert b"200 " in await busy.receive_some(1000)

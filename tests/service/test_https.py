@@ -363,7 +363,7 @@ async def test_without_a_token_only_members_are_let_in(config: Make, enrolled: P
 
 
 async def test_who_comes_into_a_crowd_is_told_to_come_again(config: Make, monkeypatch) -> None:
-    monkeypatch.setattr("ringgossip.service.https.MOST_CONNECTIONS", 0)
+    monkeypatch.setattr("ringgossip.service.https.MAX_CONNECTIONS", 0)
     async with open_peer(config(chunks=ANY)) as peer:
         status, _, body = await Visitor(peer).ask("/")
         assert (status, body) == (503, b"too many connections: try again soon\n")

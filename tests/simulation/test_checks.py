@@ -15,7 +15,7 @@ from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.checks.invariants import Checks, PromiseBroken
 from ringgossip.simulation.disk import Disk, DiskTimes
 from ringgossip.simulation.kernel import Kernel
-from ringgossip.simulation.notary import Authority, FakeNotary
+from ringgossip.simulation.signer import Authority, FakeSigner
 from ringgossip.simulation.specs import PeerSpec, new_content
 from ringgossip.simulation.world import World
 from ringgossip.wire.messages import GetChunks
@@ -31,7 +31,7 @@ class Witness:
     """The parts of a node that checks look at."""
 
     index: int
-    notary: FakeNotary
+    signer: FakeSigner
     kernel: Kernel = KERNEL
     disk: Disk = field(default_factory=lambda: Disk(DiskTimes()))
     core: Any = None
@@ -42,7 +42,7 @@ class Witness:
 
     @property
     def certificate(self) -> Any:
-        return self.notary.certificate
+        return self.signer.certificate
 
 
 @dataclass

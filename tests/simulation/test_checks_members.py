@@ -9,7 +9,7 @@ from ringgossip.events import ArtifactAnnounced, PeerLost, PeerRecovered, PeerSu
 from ringgossip.protocol.catalog.anti_entropy import _Walking
 from ringgossip.protocol.core import SendChunk
 from ringgossip.simulation.checks.invariants import PromiseBroken, Quiet
-from ringgossip.simulation.checks.periodic import MOST, BoundChecks, MemberChecks, Tables, find_tables
+from ringgossip.simulation.checks.periodic import MAX_SIZES, BoundChecks, MemberChecks, Tables, find_tables
 from ringgossip.simulation.faults.builtin import Partition
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
@@ -137,20 +137,20 @@ def test_s5_a_table_that_nobody_named_is_found_and_may_not_grow_without_reason(w
     assert core is not None
     world.publish(0, "models", "best.pth", size=1_000_000)
     world.run(5.0)
-    checks.look_at_everything()
+    checks.check_all_tables()
     core.repair.strangers_seen = dict.fromkeys(range(64))  # type: ignore[attr-defined]
     world.crash(1)  # what was found of another core is not looked at any more
     fresh = BoundChecks(world, world.checks)
-    fresh.look_at_everything()
+    fresh.check_all_tables()
     core.repair.strangers_seen |= dict.fromkeys(range(1000))  # type: ignore[attr-defined]
-    broken("S5", fresh.look_at_everything)
+    broken("S5", fresh.check_all_tables)
 
 
 def test_every_table_that_has_a_limit_of_its_own_is_there(world: World) -> None:
     assert world.nodes[0].core is not None
     found = find_tables(world.nodes[0].core)
-    assert len(found) > 60 and set(MOST) <= set(found)
-    some = {"dialing._links", "serving._askers", "rumors._hot", "replica_map._books", "overlay._seen"}
+    assert len(found) > 60 and set(MAX_SIZES) <= set(found)
+    some = {"dialing._links", "serving._requesters", "rumors._hot", "replica_map._books", "overlay._seen"}
     assert some <= set(found)
 
 
@@ -166,9 +166,9 @@ def test_a_table_whose_holder_is_gone_is_no_table_any_more(world: World) -> None
 def test_s5_a_table_in_the_entries_of_another_may_not_grow_without_reason_either(world: World) -> None:
     checks, node = BoundChecks(world, world.checks), world.nodes[0]
     assert node.core is not None
-    [one, *_] = node.core.serving._askers.values()
+    [one, *_] = node.core.serving._requesters.values()
     one.interests |= dict.fromkeys((bytes([number]) for number in range(100)), None)
-    broken("S5", lambda: checks.look_inside(node, node.core, 64))
-    checks.look_inside(node, node.core, 128)
+    broken("S5", lambda: checks.check_nested_tables(node, node.core, 64))
+    checks.check_nested_tables(node, node.core, 128)
     node.core.flags._tables["asked"] |= dict.fromkeys(range(1000), 1)  # type: ignore[arg-type]
-    broken("S5", lambda: checks.look_inside(node, node.core, 128))
+    broken("S5", lambda: checks.check_nested_tables(node, node.core, 128))

@@ -48,7 +48,7 @@ def test_a_rule_of_receiving_that_is_forgotten_is_seen(story: str, code: str, mo
 def test_a_receive_that_is_forgotten_is_seen(monkeypatch: Patch) -> None:
     for room in (rules, wanting, eligibility):
         monkeypatch.setattr(room, "may_receive", without("kind"))
-    monkeypatch.setattr(wanting, "row_of", lambda peer: ("games", "models", "npz"))
+    monkeypatch.setattr(wanting, "wanted_kinds", lambda peer: ("games", "models", "npz"))
     assert failure("subscriptions") == "S4"
 
 

@@ -7,7 +7,7 @@ import pytest
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record, make_record
 from ringgossip.simulation.disk import Disk, DiskTimes
-from ringgossip.simulation.notary import Authority
+from ringgossip.simulation.signer import Authority
 from ringgossip.simulation.specs import changed_content, new_content
 
 ORIGIN = Authority("test").enroll("origin")

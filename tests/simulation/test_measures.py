@@ -165,7 +165,7 @@ def test_calls_of_sync_are_judged_by_their_answers() -> None:
     for ticket, (errors, seconds) in enumerate((((), 2.0), (("p-3 is away",), 7.0))):
         requests.syncs.append((1, ticket, asked, AT + 1))
         world.nodes[1].answers[ticket] = SyncReport((), errors, seconds)
-    requests.most_pulls = 2
+    requests.peak_pulls = 2
     for node in world.nodes[1:]:
         node.disk.holdings.clear()
     found = measure(world, History(), members, requests, {})

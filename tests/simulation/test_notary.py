@@ -3,7 +3,7 @@
 import pytest
 
 from ringgossip.errors import PeerMisbehaved
-from ringgossip.simulation.notary import Authority
+from ringgossip.simulation.signer import Authority
 
 AUTHORITY = Authority("ringrift")
 ALICE, BOB = AUTHORITY.enroll("alice"), AUTHORITY.enroll("bob")

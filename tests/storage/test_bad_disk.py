@@ -67,7 +67,7 @@ def test_scrubber_reports_an_unreadable_replica_as_lost(
     told: list[str] = []
     lost: list[str] = []
     with Store.open(
-        tmp_path / "data", on_trouble=told.append, on_lost=lambda record, _: lost.append(record.name)
+        tmp_path / "data", on_problem=told.append, on_lost=lambda record, _: lost.append(record.name)
     ) as store:
         receive(store, content(MIB), "net.bin")
         monkeypatch.setattr(holdings, "read_at", failing_once(holdings.read_at, errno.EIO))
@@ -135,7 +135,7 @@ def test_transient_read_error_does_not_withdraw_a_source(
     path.write_bytes(content(MIB))
     monkeypatch.setattr("ringgossip.storage.publishing.clone", lambda *_: False)
     with Store.open(
-        tmp_path / "data", on_lost=lambda *told: lost.append(told), on_trouble=trouble.append
+        tmp_path / "data", on_lost=lambda *told: lost.append(told), on_problem=trouble.append
     ) as store:
         record = publish(store, path)
         for _ in range(3):
@@ -179,10 +179,10 @@ def test_large_index_is_rebuilt_after_a_query_hits_damage(
         # Startup does not read this table. A later query hits the damage, and the next start rebuilds.
         with Store.open(tmp_path / "data") as store, pytest.raises(StoreError, match="restart the peer"):
             store.find_pages([(0, 0, bytes(32))])
-    with Store.open(tmp_path / "data", on_trouble=told.append) as store:
+    with Store.open(tmp_path / "data", on_problem=told.append) as store:
         [damaged] = told
         assert "moved to" in damaged and store.restored.store != born and not store.restored.records
-    with Store.open(tmp_path / "data", on_trouble=told.append):
+    with Store.open(tmp_path / "data", on_problem=told.append):
         assert len(told) == 1
 
 
@@ -236,7 +236,7 @@ def test_replica_replaced_by_a_directory_is_downloaded_again(tmp_path: Path) -> 
 
 def test_stale_file_handle_is_reopened(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     told: list[str] = []
-    with Store.open(tmp_path, on_trouble=told.append) as store:
+    with Store.open(tmp_path, on_problem=told.append) as store:
         record, _ = receive(store, content(MIB))
         monkeypatch.setattr(holdings, "read_at", failing_once(holdings.read_at, errno.ESTALE))
         assert bytes(store.read_chunk(record.root, 0)) == content(MIB) and told == []
@@ -244,7 +244,7 @@ def test_stale_file_handle_is_reopened(tmp_path: Path, monkeypatch: pytest.Monke
 
 def test_replica_without_read_permission_is_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     told: list[str] = []
-    with Store.open(tmp_path, on_trouble=told.append) as store:
+    with Store.open(tmp_path, on_problem=told.append) as store:
         record, path = receive(store, content(MIB))
         monkeypatch.setattr(holdings, "read_at", failing_once(holdings.read_at, errno.EACCES))
         with pytest.raises(ChunkChanged, match="permission denied; check its owner and mode; it stays"):

@@ -25,7 +25,7 @@ from ringgossip.content.folders import read_listing
 from ringgossip.content.record import Record, unpack_record
 from ringgossip.storage import partial, spares
 from ringgossip.storage.disk import Handle, write_at
-from ringgossip.storage.folders import FolderFiles, early_of
+from ringgossip.storage.folders import FolderFiles, staging_path
 from ringgossip.storage.receiving import Receiving
 from ringgossip.storage.store import Store
 
@@ -152,7 +152,7 @@ def spoil_unsynced(data: Path) -> None:
             listing = read_listing(listings[record.root], record.size, CHUNK)
             file = FolderFiles(path, listing, os.O_RDWR | os.O_CREAT)
             file.linked.update(number for number in range(len(listing.entries)) if file.has_links(number))
-        elif (path := early_of(path) if path.is_dir() else path).exists():
+        elif (path := staging_path(path) if path.is_dir() else path).exists():
             file = os.open(path, os.O_RDWR)
         else:
             continue
@@ -168,7 +168,7 @@ def check(data: Path, log: Path, resumed: list[int]) -> None:
         what, name, sequence = line.split()
         promised[what, name] = int(sequence)
     told: list[str] = []
-    with Store.open(data, on_trouble=told.append) as store:
+    with Store.open(data, on_problem=told.append) as store:
         assert told == []
         held: dict[str, Record] = {}
         for record in store.restored.holdings:

@@ -17,7 +17,7 @@ from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.storage import folders, layout, old_folders
-from ringgossip.storage.disk import Handle, is_known_who_reads
+from ringgossip.storage.disk import Handle, can_detect_openers
 from ringgossip.storage.folders import FolderFiles
 from ringgossip.storage.store import Store
 
@@ -181,7 +181,7 @@ def test_reader_of_the_older_version_is_not_disturbed(
         # The old folder is kept for as long as a reader has one of its files open.
         monkeypatch.setattr(old_folders, "LINGER_LAST", 0)
         with (first / "a.bin").open("rb") as file:
-            if is_known_who_reads(file.fileno()):  # Linux with a local file system
+            if can_detect_openers(file.fileno()):  # Linux with a local file system
                 two._holdings.old_folders.delete_due()
                 assert tree(first) == before
         two._holdings.old_folders.delete_due()

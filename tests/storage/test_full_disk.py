@@ -60,7 +60,7 @@ def on_small_disk(where: Path, size: int, play: Callable[[Path], None]) -> None:
 def test_transfer_stops_on_a_full_disk_and_resumes(tmp_path: Path) -> None:
     def play(disk: Path) -> None:
         told: list[str] = []
-        with Store.open(disk / "data", min_free_bytes=0, on_trouble=told.append) as store:
+        with Store.open(disk / "data", min_free_bytes=0, on_problem=told.append) as store:
             small, _ = receive(store, content(MIB), "small.bin")
             data = content(8 * MIB, seed=1)
             manifest = manifest_of(data)
@@ -163,7 +163,7 @@ def test_local_socket_works_on_a_full_disk(tmp_path: Path, depth: int) -> None:
 def test_replicas_can_be_on_a_separate_disk(tmp_path: Path) -> None:
     def play(disk: Path) -> None:
         told: list[str] = []
-        with Store.open(disk.parent, min_free_bytes=0, on_trouble=told.append) as store:
+        with Store.open(disk.parent, min_free_bytes=0, on_problem=told.append) as store:
             receive(store, content(3 * MIB))
             record, path = receive(store, content(3 * MIB, 1), sequence=2, keep_predecessor=True)
             assert path.read_bytes() == read_all(store, record) == content(3 * MIB, 1)

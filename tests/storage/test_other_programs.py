@@ -33,7 +33,7 @@ class Receiver:
 
     def open(self) -> None:
         self.store = Store.open(
-            self.data, on_trouble=self.log.append, on_lost=lambda record, _: self.held.remove(record)
+            self.data, on_problem=self.log.append, on_lost=lambda record, _: self.held.remove(record)
         )
         self.held: list[Record] = list(self.store.restored.holdings)
 

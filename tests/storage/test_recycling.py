@@ -10,7 +10,7 @@ from games import RandomWriter, large_games
 from stores import flip, publish, read_all
 
 from ringgossip.errors import ArtifactRefused
-from ringgossip.storage.disk import ChunkChanged, is_known_who_reads
+from ringgossip.storage.disk import ChunkChanged, can_detect_openers
 from ringgossip.storage.layout import Space
 from ringgossip.storage.snapshots.helper import SnapshotHelper
 from ringgossip.storage.store import Store
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.linux
 def _a_disk_that_allows_it(tmp_path, monkeypatch):
     monkeypatch.setattr(Space, "is_plenty", lambda _: True)
     with (tmp_path / "probe").open("w") as file:
-        if not is_known_who_reads(file.fileno()):
+        if not can_detect_openers(file.fileno()):
             pytest.skip("this file system does not know who reads a file")
 
 

@@ -212,7 +212,7 @@ def test_a_spare_outlives_a_restart_and_its_chunks_are_verified_before_use(
         path = store.finalise(record)
         assert sum(written) == 3 * 4096
         place = store._holdings.version(record)
-        assert place is not None and place.proven is None
+        assert place is not None and place.verified is None
         assert path.read_bytes() == read_all(store, record) == THIRD
 
 

@@ -27,7 +27,7 @@ def told() -> list[str]:
 
 @pytest.fixture
 def store(tmp_path: Path, told: list[str]) -> Iterator[Store]:
-    with Store.open(tmp_path / "data", on_trouble=told.append) as opened:
+    with Store.open(tmp_path / "data", on_problem=told.append) as opened:
         yield opened
 
 
@@ -129,7 +129,7 @@ def test_damaged_index_is_moved_aside_and_replicas_are_reverified(tmp_path: Path
         record, path = receive(first, data)
         number = first.restored.store
     (tmp_path / "index.db").write_bytes((tmp_path / "index.db").read_bytes()[:5000])
-    with Store.open(tmp_path, on_trouble=told.append) as second:
+    with Store.open(tmp_path, on_problem=told.append) as second:
         assert "is damaged" in told[0]
         assert second.restored.store != number and second.restored.fresh and not second.restored.holdings
         assert list((tmp_path / "damaged").iterdir())
@@ -146,7 +146,7 @@ def test_two_replicas_of_one_content_are_both_good_when_the_index_is_lost(
     with Store.open(tmp_path) as first:
         paths = [receive(first, data, name)[1] for name in ("a.bin", "b.bin")]
     (tmp_path / "index.db").unlink()
-    with Store.open(tmp_path, on_trouble=told.append) as second:
+    with Store.open(tmp_path, on_problem=told.append) as second:
         for name, path in zip(("a.bin", "b.bin"), paths, strict=True):
             record = record_of(manifest_of(data), name)
             assert fill(second, record, manifest_of(data), data) == []
@@ -178,7 +178,7 @@ def test_unknown_file_of_the_same_size_is_moved_aside(store: Store, told: list[s
 def test_index_that_is_not_a_database_is_moved_aside(tmp_path: Path, told: list[str]) -> None:
     Store.open(tmp_path).close()
     (tmp_path / "index.db").write_bytes(b"no database" * 1000)
-    with Store.open(tmp_path, on_trouble=told.append):
+    with Store.open(tmp_path, on_problem=told.append):
         assert (tmp_path / "damaged" / "index.db").read_bytes().startswith(b"no database")
     [line] = told
     assert "is damaged (file is not a database): moved to" in line
@@ -248,7 +248,7 @@ def test_file_changed_in_place_is_withdrawn_before_serving_bad_data(tmp_path: Pa
     path.write_bytes(content(2 * MIB))
     with Store.open(
         tmp_path / "data",
-        on_trouble=trouble.append,
+        on_problem=trouble.append,
         on_lost=lambda record, reason: lost.append((record, reason)),
     ) as store:
         record = publish(store, path)
@@ -554,7 +554,7 @@ def test_a_damaged_replica_is_found_when_it_is_read_and_repaired_from_its_good_c
     with Store.open(tmp_path) as first:
         record, path = receive(first, content(2 * MIB))
     flip(path, MIB + 1)
-    with Store.open(tmp_path, on_trouble=told.append, on_lost=lambda *what: lost.append(what)) as second:
+    with Store.open(tmp_path, on_problem=told.append, on_lost=lambda *what: lost.append(what)) as second:
         assert second.restored.holdings == (record,)
         assert bytes(second.read_chunk(record.root, 0)) == content(2 * MIB)[:MIB]
         with pytest.raises(ChunkChanged):

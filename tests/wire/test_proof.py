@@ -5,21 +5,21 @@ import pytest
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity.keyring import KeyRing
 from ringgossip.wire.messages import DialMe, KeyProven, KeysOffered, KeysUnknown
-from ringgossip.wire.proof import KeyTalk, NoSharedKey
+from ringgossip.wire.proof import KeyHandshake, NoSharedKey
 
 OLD, NEW, OTHER = (bytes([n]) * 32 for n in (1, 2, 3))
 ALICE, BOB, CAROL = b"certificate of alice", b"certificate of bob", b"certificate of carol"
 
 
-def dialler(*keys: bytes, cluster: str = "c") -> KeyTalk:
-    return KeyTalk(cluster, KeyRing(keys), ALICE, BOB, b"a" * 32)
+def dialler(*keys: bytes, cluster: str = "c") -> KeyHandshake:
+    return KeyHandshake(cluster, KeyRing(keys), ALICE, BOB, b"a" * 32)
 
 
-def acceptor(*keys: bytes, them: bytes = ALICE, nonce: bytes = b"b" * 32) -> KeyTalk:
-    return KeyTalk("c", KeyRing(keys), BOB, them, nonce)
+def acceptor(*keys: bytes, them: bytes = ALICE, nonce: bytes = b"b" * 32) -> KeyHandshake:
+    return KeyHandshake("c", KeyRing(keys), BOB, them, nonce)
 
 
-def talk(alice: KeyTalk, bob: KeyTalk) -> bytes:
+def talk(alice: KeyHandshake, bob: KeyHandshake) -> bytes:
     """Let both say everything; return the id of the key that both have proven."""
     proof = bob.prove(alice.offer())
     bob.check(alice.answer(proof))

@@ -101,7 +101,7 @@ def whole_databases(
             problems.append(f"{name} has none")
             continue
         try:
-            result, count = look_into(Path(path))
+            result, count = inspect_database(Path(path))
         except sqlite3.Error as error:
             problems.append(f"{name}: {error}")
             continue
@@ -146,7 +146,7 @@ def _rows(path: Path, query: str) -> list[tuple[Any, ...]]:
         database.close()
 
 
-def look_into(path: Path) -> tuple[str, tuple[int, int]]:
+def inspect_database(path: Path) -> tuple[str, tuple[int, int]]:
     """Return the result of `PRAGMA integrity_check`, and (total games, completed games)."""
     # No immutable=1: a replica must be readable by an ordinary SQLite client.
     database = sqlite3.connect(f"file:{path}?mode=ro", uri=True)

@@ -347,7 +347,7 @@ _PAUSE = 30.0  # seconds between progress lines when standard error is not a ter
 _REFRESH = 0.25
 
 
-class Teller(Progress):
+class ProgressPrinter(Progress):
     """Shows a sweep's progress on standard error: a live line on a terminal, else periodic lines."""
 
     def __init__(self, runs: int, again: str, what: str = "seeds") -> None:
@@ -415,7 +415,7 @@ def run_many(
 ) -> int:
     """Run a range of seeds."""
     began = monotonic()
-    teller = Teller(len(seeds), again)
+    teller = ProgressPrinter(len(seeds), again)
     with engine(engine_name, jobs, scheduler) as executor:
         batch = sweep(
             story, seeds, executor,

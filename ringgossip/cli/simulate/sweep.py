@@ -14,7 +14,7 @@ from typing import IO, Any
 
 import ringgossip
 from ringgossip.cli.output import emit, note, table
-from ringgossip.cli.simulate.seeds import INTERRUPTED, Teller
+from ringgossip.cli.simulate.seeds import INTERRUPTED, ProgressPrinter
 from ringgossip.config.checks import did_you_mean
 from ringgossip.config.yaml_nodes import read_text
 from ringgossip.errors import ConfigError, UsageError
@@ -216,7 +216,7 @@ def run(
         finished &= set(product(range(len(cases)), seeds))
         if finished:
             note(f"{len(finished)} of {len(cases) * len(seeds)} runs are in {csv_path} already")
-        teller = Teller(len(cases) * len(seeds) - len(finished), "", "runs")
+        teller = ProgressPrinter(len(cases) * len(seeds) - len(finished), "", "runs")
 
         def heard(batch: Batch, outcome: Outcome) -> None:
             results.add(cases[batch.number].values, outcome)

@@ -16,7 +16,7 @@ _PAUSE = 10.0  # seconds between progress lines when standard error is not a ter
 _REFRESH = 0.2
 
 
-class Teller:
+class ProgressPrinter:
     """Shows the studies' progress on standard error: a live line on a terminal, else periodic lines."""
 
     def __init__(self) -> None:
@@ -56,7 +56,7 @@ def run(
     studies = [read_own(Path(name)) for name in own]
     if len(own) < len(names) or not names:
         studies += read_studies([name for name in names if name not in own])
-    teller = Teller()
+    teller = ProgressPrinter()
     with engine(engine_name, jobs, scheduler) as executor:
         table = run_truth(studies, quick, executor, teller)
     teller.end()

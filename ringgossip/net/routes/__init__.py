@@ -15,7 +15,7 @@ from ringgossip.protocol.core import Dial
 # Whatever it goes through, both sides verify each other on the socket that it returns, so a way needs to be
 # neither trusted nor encrypted.
 
-LONGEST_PAUSE = 900.0  # seconds
+MAX_COOLDOWN = 900.0  # seconds
 
 
 class RouteDown(OSError):
@@ -36,7 +36,7 @@ class Route(Protocol):
         ...
 
     @property
-    def longest_pause(self) -> float:
+    def max_cooldown(self) -> float:
         """For how many seconds a failure counts at most, however many came before it."""
         ...
 
@@ -55,7 +55,7 @@ class Route(Protocol):
         """
         ...
 
-    async def open_beside(self, dial: Dial, first: socket.socket) -> socket.socket | None:
+    async def open_parallel(self, dial: Dial, first: socket.socket) -> socket.socket | None:
         """Open another connection to whoever answered on `first`; None: it would gain nothing."""
         ...
 
@@ -70,7 +70,7 @@ class Route(Protocol):
 # dialled, the core decides (`protocol/breakers.py`).
 
 FIRST_PAUSE = 60.0  # seconds; doubles with each failure in a row
-_MOST = 4096  # breakers; the oldest goes
+_MAX_BREAKERS = 4096  # breakers; the oldest goes
 
 
 @dataclass(slots=True)
@@ -148,12 +148,12 @@ class Ranking:
             return False
         key = (route.name, None if itself else route.place(dial))
         breaker = self._breakers.pop(key, None)
-        longest = route.longest_pause
+        longest = route.max_cooldown
         pause = min(FIRST_PAUSE, longest) if breaker is None else breaker.pause
         if breaker is None or now >= breaker.until:
             self._breakers[key] = _Breaker(now + pause, min(2 * pause, longest), reason)
         else:
             self._breakers[key] = breaker
-        if len(self._breakers) > _MOST:
+        if len(self._breakers) > _MAX_BREAKERS:
             self._breakers.popitem(last=False)
         return breaker is None

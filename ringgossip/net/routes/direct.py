@@ -8,7 +8,7 @@ import trio
 from ringgossip.identity import Address, PeerId
 from ringgossip.net.bulk_connection import MAGIC, TOKEN_BYTES
 from ringgossip.net.path import SMALL_MSS, BlackHoles, has_small_mss
-from ringgossip.net.routes import LONGEST_PAUSE
+from ringgossip.net.routes import MAX_COOLDOWN
 from ringgossip.net.sockets import Finder, connect, receive_exactly
 from ringgossip.protocol.core import Dial
 from ringgossip.protocol.reachability import answer_to
@@ -23,7 +23,7 @@ class DirectRoute:
 
     name = "direct"
     rests = False
-    longest_pause = LONGEST_PAUSE
+    max_cooldown = MAX_COOLDOWN
 
     def __init__(self, resolver: Finder, black_holes: BlackHoles | None = None) -> None:
         self._resolver = resolver
@@ -46,7 +46,7 @@ class DirectRoute:
         except trio.TooSlowError:
             raise OSError("nobody answers") from None
 
-    async def open_beside(self, dial: Dial, first: socket.socket) -> socket.socket:
+    async def open_parallel(self, dial: Dial, first: socket.socket) -> socket.socket:
         """Connect to the very address that answered: a name may have several."""
         return await connect(Address(*first.getpeername()[:2]), SMALL_MSS * has_small_mss(first))
 
@@ -61,7 +61,7 @@ class HttpsRoute:
 
     name = "https"
     rests = False
-    longest_pause = LONGEST_PAUSE
+    max_cooldown = MAX_COOLDOWN
 
     def __init__(self, direct: DirectRoute, port_of: Callable[[PeerId], int | None]) -> None:
         """`port_of`: the number of a member's HTTPS port, if it has one."""
@@ -87,9 +87,9 @@ class HttpsRoute:
             raise OSError("it has no HTTPS port any more")
         return await self._direct.open(Dial(address, dial.peer))
 
-    async def open_beside(self, dial: Dial, first: socket.socket) -> socket.socket:
+    async def open_parallel(self, dial: Dial, first: socket.socket) -> socket.socket:
         """Connect to the very address that answered."""
-        return await self._direct.open_beside(dial, first)
+        return await self._direct.open_parallel(dial, first)
 
 
 # --- knocking ---------------------------------------------------------------------------------

@@ -12,7 +12,7 @@ import trio
 
 from ringgossip.config.settings import Proxy
 from ringgossip.identity import Address
-from ringgossip.net.routes import LONGEST_PAUSE, RouteDown
+from ringgossip.net.routes import MAX_COOLDOWN, RouteDown
 from ringgossip.net.routes.direct import CONNECT_TIMEOUT
 from ringgossip.net.sockets import Finder, connect, receive_exactly
 from ringgossip.protocol.core import Dial
@@ -50,7 +50,7 @@ class ProxyRoute:
 
     name = "proxy"
     rests = False
-    longest_pause = LONGEST_PAUSE
+    max_cooldown = MAX_COOLDOWN
 
     def __init__(self, proxy: Proxy, resolver: Finder) -> None:
         self._proxy = proxy
@@ -87,7 +87,7 @@ class ProxyRoute:
             raise
         return sock
 
-    async def open_beside(self, dial: Dial, first: socket.socket) -> socket.socket:
+    async def open_parallel(self, dial: Dial, first: socket.socket) -> socket.socket:
         """Go the same way once more."""
         return await self.open(dial)
 

@@ -32,10 +32,10 @@ from ringgossip.wire.messages import BridgeOffered, BridgeWanted, Message
 
 # Where a bulk connection names its cipher this stands.
 LEG = MAGIC + b"="
-MOST = 64  # bridges that others have through us, and of those that one member asked for:
-MOST_OF_ONE = 8
-_MOST_ASKED = 4 * MOST  # with those that we refuse, which takes a moment too
-_MOST_OFFERS = 32  # to us, that are not links yet
+MAX_RELAYED = 64  # bridges that others have through us, and of those that one member asked for:
+MAX_PER_MEMBER = 8
+_MAX_ASKED = 4 * MAX_RELAYED  # with those that we refuse, which takes a moment too
+_MAX_OFFERS = 32  # to us, that are not links yet
 _READY = b"!"
 _PATIENCE = 10.0  # seconds for one leg
 _ASKED = 3  # members, one after the other
@@ -52,7 +52,7 @@ class _Arrival:
     sock: socket.socket | None = None
 
 
-class Bridges:
+class Relays:
     """Those of one peer: it asks for some, is offered some, and is one for others."""
 
     def __init__(
@@ -102,7 +102,7 @@ class Bridges:
             raise OSError("nobody answers") from None
 
     async def _open_leg(self, link: Link, token: bytes) -> socket.socket:
-        sock = await link.open_beside()
+        sock = await link.open_parallel()
         if sock is None:
             raise OSError("no second connection leads there")
         sock.send(LEG + token)
@@ -132,10 +132,10 @@ class Bridges:
     def hear(self, link: Link, message: Message) -> None:
         """A member wants a bridge, or offers one."""
         if isinstance(message, BridgeWanted):
-            if sum(self._through_us.values()) < _MOST_ASKED:
+            if sum(self._through_us.values()) < _MAX_ASKED:
                 self._through_us[link.peer] = self._through_us.get(link.peer, 0) + 1
-                self._nursery.start_soon(self._contained, self._be_bridge, link, message)
-        elif isinstance(message, BridgeOffered) and self._offers < _MOST_OFFERS:
+                self._nursery.start_soon(self._contained, self._serve_relay, link, message)
+        elif isinstance(message, BridgeOffered) and self._offers < _MAX_OFFERS:
             self._offers += 1
             self._nursery.start_soon(self._contained, self._take, link, message)
 
@@ -158,9 +158,11 @@ class Bridges:
         # No address of ours or of anybody's: port 0 is none.
         await self._accept(sock, Address(link.address.host, 0))
 
-    async def _be_bridge(self, link: Link, message: Message) -> None:
+    async def _serve_relay(self, link: Link, message: Message) -> None:
         assert isinstance(message, BridgeWanted)
-        has_room = self._through_us[link.peer] <= MOST_OF_ONE and sum(self._through_us.values()) <= MOST
+        has_room = (
+            self._through_us[link.peer] <= MAX_PER_MEMBER and sum(self._through_us.values()) <= MAX_RELAYED
+        )
         try:
             # The first leg is taken in any case: its end says no at once.
             with await self._leg(link, message.token) as near:
@@ -184,7 +186,7 @@ class Bridges:
 
     def _may(self, peer: PeerId) -> bool:
         core = self._host.core
-        return core.may_bridge(peer) and core.may_forward(trio.current_time()) < NEVER
+        return core.can_use_relay(peer) and core.may_forward(trio.current_time()) < NEVER
 
     async def _join(self, near: socket.socket, far: socket.socket) -> None:
         for sock in (near, far):
@@ -238,17 +240,17 @@ class RelayRoute:
 
     name = "relay"
     rests = True
-    longest_pause = 30.0  # it costs others little to say no, and may be all that is left
+    max_cooldown = 30.0  # it costs others little to say no, and may be all that is left
 
     def __init__(
         self,
-        bridges: Callable[[], Bridges],
+        bridges: Callable[[], Relays],
         links: Callable[[], list[Link]],
         able: Callable[[PeerId], bool],
         connects: Callable[[PeerId], bool],
     ) -> None:
         """`able`: whether a member is there and knows what a bridge is; `connects`: whether it is one."""
-        self._bridges = bridges
+        self._relays = bridges
         self._links = links
         self._able = able
         self._connects = connects
@@ -273,8 +275,8 @@ class RelayRoute:
     async def open(self, dial: Dial) -> socket.socket:
         """Ask a few members, one after the other."""
         assert dial.peer is not None
-        return await self._bridges().ask(dial.peer, self._helpers(dial.peer))
+        return await self._relays().ask(dial.peer, self._helpers(dial.peer))
 
-    async def open_beside(self, dial: Dial, first: socket.socket) -> None:
+    async def open_parallel(self, dial: Dial, first: socket.socket) -> None:
         """One connection through somebody else is enough."""
         return

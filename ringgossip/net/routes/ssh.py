@@ -15,14 +15,14 @@ import trio
 
 from ringgossip.config.settings import SshHost
 from ringgossip.identity import PeerId
-from ringgossip.net.routes import LONGEST_PAUSE, RouteDown
+from ringgossip.net.routes import MAX_COOLDOWN, RouteDown
 from ringgossip.protocol.core import Dial
 from ringgossip.wire.control import LINK_GREETING
 
 PATIENCE = 25.0  # seconds until the greeting: logging in takes a while at some providers
 _GRACE = 1.0  # seconds in which ssh may send our last words
 _AT_ONCE = 4  # processes that log in at the same time
-_MOST_SAID = 64 * 1024
+_MAX_OUTPUT = 64 * 1024
 _OPTIONS = (
     *("-T", "-a", "-x"),
     *("-o", "BatchMode=yes"),
@@ -57,7 +57,7 @@ class SshRoute:
 
     name = "ssh"
     rests = True
-    longest_pause = LONGEST_PAUSE
+    max_cooldown = MAX_COOLDOWN
 
     def __init__(
         self,
@@ -128,7 +128,7 @@ class SshRoute:
         except OSError as error:
             raise RouteDown(f"cannot start ssh: {error.strerror or error}") from None
 
-    async def open_beside(self, dial: Dial, first: socket.socket) -> None:
+    async def open_parallel(self, dial: Dial, first: socket.socket) -> None:
         """Bodies would be encrypted twice all the same."""
         return
 
@@ -148,7 +148,7 @@ class _Process:
         try:
             async with process.stderr:
                 async for text in process.stderr:
-                    self._said = (self._said + text)[-_MOST_SAID:]
+                    self._said = (self._said + text)[-_MAX_OUTPUT:]
             await process.wait()
         finally:
             with trio.move_on_after(_GRACE, shield=True):

@@ -170,7 +170,7 @@ class AntiEntropy:
             out.append(NeedLink(peer))
         return out
 
-    def hurry(self, now: float) -> Out:
+    def expedite(self, now: float) -> Out:
         """Send our root to all linked peers now, so that those that differ start a comparison."""
         self._pause_until = now
         return [Send(peer, CatalogRoot(self._catalog.root), LINK) for peer in self._linked]

@@ -27,11 +27,11 @@ from ringgossip.protocol.catalog.rollback import was_rolled_back
 from ringgossip.protocol.core import (
     NEVER,
     Draft,
-    Notary,
     Out,
     Persist,
     Published,
     PublishRefused,
+    Signer,
 )
 from ringgossip.protocol.replicas.inventory import Inventory
 
@@ -55,7 +55,7 @@ class Authorship:
     def __init__(
         self,
         cluster: str,
-        notary: Notary,
+        signer: Signer,
         store: bytes,
         fresh: bool,
         catalog: Catalog,
@@ -67,7 +67,7 @@ class Authorship:
         """`wall` converts `now` to Unix seconds."""
         self._wall = wall
         self._cluster = cluster
-        self._notary = notary
+        self._signer = signer
         self._store = store
         self._catalog = catalog
         self._inventory = inventory
@@ -94,7 +94,7 @@ class Authorship:
             return self.wake(now)
         if not draft.life.published_at:
             draft = replace(draft, life=draft.life._replace(published_at=int(1000 * self._wall(now))))
-        key = ArtifactKey(draft.kind, self._notary.certificate.name, draft.name)
+        key = ArtifactKey(draft.kind, self._signer.certificate.name, draft.name)
         queue = self._queues.setdefault(key, _PublishQueue())
         queue.waiting.append(draft)
         return self._write_next(key, queue)
@@ -113,7 +113,7 @@ class Authorship:
         With `expired`, holders also remove their replicas.
         """
         known = self._catalog.get(key)
-        if key.origin != self._notary.certificate.name:
+        if key.origin != self._signer.certificate.name:
             reason = f"only {key.origin} may withdraw {key.text}; if it is gone, `ringgossip retire` it"
             return [PublishRefused(ticket, reason)]
         if known is None:
@@ -134,15 +134,15 @@ class Authorship:
             if known is not None and self._same(known, draft):
                 out.append(Published(draft.ticket, known, unchanged=True))
                 continue
-            order = self._catalog.ended(self._notary.certificate)
+            order = self._catalog.ended(self._signer.certificate)
             if order is not None and order.retires:
-                renewal = self._notary.certificate.renewal
+                renewal = self._signer.certificate.renewal
                 reason = f"the authority has revoked the credentials of {key.origin}: {renewal}"
                 out.append(PublishRefused(draft.ticket, reason))
                 continue
-            if not draft.withdrawn and not allows(self._notary.certificate.may, draft.kind, draft.name):
-                may = ", ".join(self._notary.certificate.may or ())
-                renewal = self._notary.certificate.renewal
+            if not draft.withdrawn and not allows(self._signer.certificate.may, draft.kind, draft.name):
+                may = ", ".join(self._signer.certificate.may or ())
+                renewal = self._signer.certificate.renewal
                 reason = f"{key.origin} may publish only {may}: {renewal}, with other rights (--may)"
                 out.append(PublishRefused(draft.ticket, reason))
                 continue
@@ -155,7 +155,7 @@ class Authorship:
                 stamp = known.stamp
             elif self._is_leftover(key, draft.life):
                 stamp = LEFTOVER_STAMP
-            if not self._catalog.would_follow(key, stamp, self._notary.certificate.generation):
+            if not self._catalog.would_follow(key, stamp, self._signer.certificate.generation):
                 # The counters are exhausted, which only deliberate misuse of our key can cause.
                 remedy = f"`ringgossip revoke` {key.origin}, and enroll it again"
                 reason = f"{key.text} has run out of sequence numbers: {remedy}"
@@ -176,9 +176,9 @@ class Authorship:
                     chunk_size=draft.chunk_size,
                     root=draft.root,
                     metadata=draft.metadata,
-                    signer=self._notary.certificate.peer_id,
+                    signer=self._signer.certificate.peer_id,
                     cluster=self._cluster,
-                    sign=self._notary.sign,
+                    sign=self._signer.sign,
                     withdrawn=draft.withdrawn,
                     above=known if last else None,
                     life=draft.life,
@@ -256,7 +256,7 @@ class Authorship:
         credentials and `record` has older ones: anyone with a copy of our disk has both the old credentials
         and our store id.
         """
-        me = self._notary.certificate.peer_id
+        me = self._signer.certificate.peer_id
         copied = ours is not None and ours.signer == me != record.signer
         if ours is None or ours.store != self._store or (record.store == self._store and not copied):
             return []

@@ -260,7 +260,7 @@ class Pull:
     # --- holders -------------------------------------------------------------------
 
     @property
-    def proven(self) -> bool:
+    def verified(self) -> bool:
         """Whether the manifest is verified, which makes it safe to allocate chunk sets."""
         return self.phase is Phase.PULLING
 
@@ -295,7 +295,7 @@ class Pull:
             self.partial_holders += 1
             self._neighbours = None
         more = 0
-        if self.proven:
+        if self.verified:
             more = without(set_of(index for index in indices if index < self.count), before)
         self.holders[peer] = before | more
         self.availability.add(more)
@@ -307,7 +307,7 @@ class Pull:
             return
         if not indices:
             self.drop_holder(peer)
-        elif self.proven:
+        elif self.verified:
             known = full_set(self.count) if before == ALL else before
             self.set_holder(peer, without(known, set_of(index for index in indices if index < self.count)))
 
@@ -345,7 +345,7 @@ class Pull:
 
     def offered(self) -> bool:
         """Return whether any linked peer has something that we still need."""
-        if not self.proven:
+        if not self.verified:
             return bool(self.holders)
         return any(holding == ALL or holding & self.needed for holding in self.holders.values())
 

@@ -456,7 +456,7 @@ class RequestScheduler:
             if pull.bytes_twice <= _MAX_DUPLICATES * pull.bytes_received:
                 queued = min(queued, settings.very_late if pull.bytes_twice else settings.second_ask)
             queued = max(pause, queued) + 2 * self._lag.patience
-            found = look_for_late(pull, self.engaged.values(), now, queued, patience, settings.asked_of)
+            found = find_late_chunks(pull, self.engaged.values(), now, queued, patience, settings.asked_of)
             self._found_late[pull.root] = found
         # Nothing becomes late before then, except through new requests or announcements (`_scan_by`).
         self._look_at = min(self._look_at, max(now + pause, found.due))
@@ -474,7 +474,7 @@ class RequestScheduler:
         """Return the seconds between scans for chunks to hedge."""
         return min(1.0, max(self._settings.look_again, self._lag.slack, 0.25 * pull.usual))
 
-    def look_soon(self, pull: Pull, now: float) -> None:
+    def schedule_hedge_scan(self, pull: Pull, now: float) -> None:
         """Schedule a hedging scan after the usual pause, because a peer announced more chunks."""
         self._scan_by(max(now, self._looked_at + self._pause(pull)))
 
@@ -681,7 +681,7 @@ class LateChunks:
         return indices
 
 
-def look_for_late(
+def find_late_chunks(
     pull: Pull, sources: Iterable[Source], now: float, queued_for: float, patience: float, asked_of: int
 ) -> LateChunks:
     """Find the chunks to hedge.

@@ -26,7 +26,7 @@ _WINDOW_ROUNDS = 4
 # During TCP slow start the measured rate is too low, so assume this rate (bytes/s) for 10 round trips.
 _SLOW_START_ROUNDS, _ASSUMED_RATE = 10, 64e6
 FIRST_DOUBT = 5.0  # seconds of distrust after a wrong chunk; doubles with each one
-LONGEST_DOUBT = 300.0
+MAX_DOUBT = 300.0
 _REFERRED = 3.0  # seconds for which we follow a holder's redirect before evaluating it
 _REFERRED_BLINDLY = 1.0  # the same, if we have no link to any of the peers that it named
 _REFERRED_ROUNDS = 7  # A redirect is too slow if the rest would take more than this many periods.
@@ -129,7 +129,7 @@ class Source:
     def lied(self, now: float) -> None:
         """Record wrong data. The distrust expires with exponential backoff, as its disk may be repaired."""
         self.strikes += 1
-        self.doubted_until = now + min(LONGEST_DOUBT, FIRST_DOUBT * 2 ** min(self.strikes - 1, 16))
+        self.doubted_until = now + min(MAX_DOUBT, FIRST_DOUBT * 2 ** min(self.strikes - 1, 16))
 
     def answered(self, ask: Ask, item: int) -> bool:
         """Remove one item from a request; return whether it was outstanding (not late or unknown)."""
@@ -303,7 +303,7 @@ class HolderSearch:
                     out += self._announce(pull, [giver])  # It replies with what it has.
         return out
 
-    def tell_end(self, pull: Pull) -> Out:
+    def withdraw_interest(self, pull: Pull) -> Out:
         """Withdraw our `Interest` from every peer that has it."""
         told, pull.told = pull.told or {}, None
         return [Send(peer, Interest(pull.root, False), LINK) for peer in told]

@@ -319,15 +319,15 @@ class Transfer:
         """
         if (pull.record.size, pull.record.chunk_size) == (record.size, record.chunk_size):
             return False
-        unproven = pull.phase is Phase.MANIFEST and pull.builder is not None and not pull.builder.begun
-        return unproven and now >= pull.last_progress + self._settings.look_interval
+        unverified = pull.phase is Phase.MANIFEST and pull.builder is not None and not pull.builder.begun
+        return unverified and now >= pull.last_progress + self._settings.look_interval
 
     def _drop(self, pull: Pull, keep: bool, now: float) -> Out:
         return self._stop(pull, keep, now) + self._advance(now)
 
     def _stop(self, pull: Pull, keep: bool, now: float) -> Out:
         out: Out = [Abandon(pull.root, keep)]
-        out += self._search.tell_end(pull)
+        out += self._search.withdraw_interest(pull)
         out += self.scheduler.cancel(pull.root)
         self._end(pull)
         if pull.newer is not None:
@@ -378,7 +378,7 @@ class Transfer:
             return []
         record = pull.record
         for peer, chunks in pull.holders.items():
-            useful = not pull.proven or chunks & pull.needed
+            useful = not pull.verified or chunks & pull.needed
             if useful and self._may_serve(peer, now, record):
                 return []
         holders = [peer for peer in self._holders(record) if self._is_likely(peer, record)]
@@ -515,7 +515,7 @@ class Transfer:
         pull = self._keys.get(record.key)
         if pull is None or pull.record != record:
             return []
-        out = self._search.tell_end(pull)
+        out = self._search.withdraw_interest(pull)
         out += self._backoff.over(record.key)
         self.scheduler.limit(record.key, None)
         newer = pull.newer
@@ -688,7 +688,7 @@ class Transfer:
         elif message.state == 0:
             pull.drop_holder(giver.peer)
             return self._declined(pull, now)
-        elif not pull.proven:
+        elif not pull.verified:
             pull.hear_some(giver.peer, 0)
         elif message.offset % 8 == 0 and message.offset < pull.count:
             chunks = int.from_bytes(message.bitmap, "little") << message.offset
@@ -700,8 +700,8 @@ class Transfer:
 
         If every chunk is already requested, it can only get hedges, so other sources need no rescheduling.
         """
-        self.scheduler.look_soon(pull, now)
-        return self.scheduler.refill(source, now, alone=pull.proven and not pull.needed)
+        self.scheduler.schedule_hedge_scan(pull, now)
+        return self.scheduler.refill(source, now, alone=pull.verified and not pull.needed)
 
     def _heard_page(self, giver: Source, message: Page, now: float) -> Out:
         ask = giver.asks.get(message.request)
@@ -771,7 +771,12 @@ class Transfer:
                 if source.cancelled and source.cancelled.pop((request, index), None) is not None:
                     self.scheduler.charge(source, ask.root, expected, now)
                 self.scheduler.refund(source, ask.root, expected - length)
-                if pull is not None and pull.proven and pull.manifest is not None and index not in pull.have:
+                if (
+                    pull is not None
+                    and pull.verified
+                    and pull.manifest is not None
+                    and index not in pull.have
+                ):
                     hash_ = pull.manifest.chunk_hash(index)
                     others = self.scheduler.begins(source, ask, index, pull, now)
                     return [AcceptBody(peer, request, ask.root, index, length, hash_), *others]
@@ -933,7 +938,7 @@ class Transfer:
             pull.phase not in ASKING
             or now < pull.last_progress + self._settings.look_interval
             or (
-                pull.proven
+                pull.verified
                 and any(self._alive(peer) and has & ~pull.have.as_int() for peer, has in pull.holders.items())
             )
         )

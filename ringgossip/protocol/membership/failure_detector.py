@@ -184,7 +184,7 @@ class Prober:
 
     # --- our own probes ---------------------------------------------------------------------------
 
-    def hurry(self, key: bytes, now: float) -> None:
+    def expedite(self, key: bytes, now: float) -> None:
         """Probe this member next, without waiting for the period to end if no probe is in flight."""
         if key not in self._urgent and len(self._urgent) < _MAX_URGENT:
             self._urgent.append(key)
@@ -330,14 +330,14 @@ class Prober:
 
     # --- indirect probes for other members --------------------------------------------------------
 
-    def help(self, request: PingRequest, asker: PeerId, source: Address | LinkId, now: float) -> Out:
-        """Ping a member on behalf of `asker`."""
+    def help(self, request: PingRequest, requester: PeerId, source: Address | LinkId, now: float) -> Out:
+        """Ping a member on behalf of `requester`."""
         standing = self._member_table.by_key.get(request.target)
         muted = request.target in self._member_table.muted
         if standing is None or muted or len(self._relays) >= _MAX_RELAYS:
-            return [_reply(asker, source, Nack(request.number))]
+            return [_reply(requester, source, Nack(request.number))]
         number = self.next_number()
-        self._relays[number] = (asker, source, request.number, request.target)
+        self._relays[number] = (requester, source, request.number, request.target)
         self._deadlines.set(("nack", number), now + self._settings.probe_timeout * self._settings.nack_after)
         ping = self._broadcaster.ping(number, standing)
         out: Out = [*self._routes.send(standing, ping)]
@@ -353,14 +353,14 @@ class Prober:
         del self._relays[number]
         self._deadlines.cancel(("nack", number))
         self._deadlines.cancel(("relay", number))
-        asker, source, theirs, _ = relay
-        return [_reply(asker, source, Vouch(theirs, pulse))]
+        requester, source, theirs, _ = relay
+        return [_reply(requester, source, Vouch(theirs, pulse))]
 
     def nack_due(self, number: int, now: float) -> Out:
         """Send the requester a nack, and wait one more probe interval for the target's ack."""
-        asker, source, theirs, _ = self._relays[number]
+        requester, source, theirs, _ = self._relays[number]
         self._deadlines.set(("relay", number), now + self._settings.probe_interval)
-        return [_reply(asker, source, Nack(theirs))]
+        return [_reply(requester, source, Nack(theirs))]
 
     def relay_over(self, number: int) -> None:
         """Drop an indirect probe that got no ack."""

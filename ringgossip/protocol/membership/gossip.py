@@ -339,7 +339,7 @@ class Gossiper:
         """Stop gossiping."""
         self.due = NEVER
 
-    def hurry(self, now: float) -> None:
+    def expedite(self, now: float) -> None:
         """Schedule a round soon, because a new broadcast was queued."""
         settings = self._settings
         if settings.forward:

@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 from ringgossip.events import ClonedIdentity
 from ringgossip.identity import Address
-from ringgossip.protocol.core import DATAGRAM, Notary, Out, Send, Stop, Tell
+from ringgossip.protocol.core import DATAGRAM, Out, Send, Signer, Stop, Tell
 from ringgossip.protocol.membership.failure_detector import LocalHealth
 from ringgossip.protocol.membership.gossip import Broadcaster
 from ringgossip.protocol.membership.member_table import (
@@ -42,16 +42,16 @@ class LocalNode:
         "_health",
         "_member_table",
         "_next_number",
-        "_notary",
         "_outbid",
         "_rival",
+        "_signer",
         "dirty",
     )  # fmt: skip
 
     def __init__(
         self,
         cluster: str,
-        notary: Notary,
+        signer: Signer,
         member_table: MemberTable,
         broadcaster: Broadcaster,
         health: LocalHealth,
@@ -59,7 +59,7 @@ class LocalNode:
         next_number: Callable[[], int],
     ) -> None:
         self._cluster = cluster
-        self._notary = notary
+        self._signer = signer
         self._member_table = member_table
         self._broadcaster = broadcaster
         self._health = health
@@ -92,7 +92,7 @@ class LocalNode:
 
     def _new_card(self, facts: MemberFacts, boot: int, incarnation: int, now: float) -> None:
         old = self.card
-        card = make_card(self._notary, self._cluster, facts, boot, old.nonce, old.version + 1)
+        card = make_card(self._signer, self._cluster, facts, boot, old.nonce, old.version + 1)
         self._become(standing_of(card, incarnation, ALIVE), now)
         self._broadcaster.introduce(card, b"")
 
@@ -126,7 +126,7 @@ class LocalNode:
         mine = self.card
         if card.nonce == mine.nonce or card.age <= mine.age:
             return []
-        if fault_of(card, self._notary.certificate, self._notary, self._cluster) is not None:
+        if fault_of(card, self._signer.certificate, self._signer, self._cluster) is not None:
             return []
         if live_at is not None:
             return self._give_way(live_at)
@@ -159,7 +159,7 @@ class LocalNode:
     def _give_way(self, where: str) -> Out:
         self.dirty = True
         remedy = "enroll one of the two under a name of its own"
-        if self._notary.certificate.grant is not None:
+        if self._signer.certificate.grant is not None:
             remedy = "remove the folder `credentials` from the data of one of the two, and start it again"
         at = where or "an unknown address"
         reason = f"another machine runs with this node's key, at {at}: {remedy}"

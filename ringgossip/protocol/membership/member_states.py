@@ -25,15 +25,15 @@ from ringgossip.identity.certificate import NodeCertificate, expired
 from ringgossip.protocol.core import (
     NEVER,
     CardChanged,
-    CertificateHeard,
+    CertificateReceived,
     Draw,
     LimitHit,
     MemberDown,
     MemberReached,
     MemberUp,
     NeedCertificate,
-    Notary,
     Out,
+    Signer,
     Stop,
     Tell,
 )
@@ -87,11 +87,11 @@ class MemberStates:
         "_deadlines",
         "_learned",
         "_member_table",
-        "_notary",
         "_read",
         "_rng",
         "_routes",
         "_settings",
+        "_signer",
         "_superseded",
         "_suspicions",
         "back_at",
@@ -104,7 +104,7 @@ class MemberStates:
     def __init__(
         self,
         cluster: str,
-        notary: Notary,
+        signer: Signer,
         member_table: MemberTable,
         routes: Routes,
         broadcaster: Broadcaster,
@@ -116,7 +116,7 @@ class MemberStates:
     ) -> None:
         self.ended = ended  # returns the certificate that revoked the given one, or None if it is valid
         self._cluster = cluster
-        self._notary = notary
+        self._signer = signer
         self._member_table = member_table
         self._routes = routes
         self._broadcaster = broadcaster
@@ -276,7 +276,7 @@ class MemberStates:
         certificate = self.certificate_of(card.peer)
         if certificate is None:
             return self._park(card, stated, origin)
-        fault = fault_of(card, certificate, self._notary, self._cluster)
+        fault = fault_of(card, certificate, self._signer, self._cluster)
         if fault is not None:
             return self.complain(origin.peer, fault, now)
         if known is None and not self._member_table.has_room(card.joined):
@@ -328,7 +328,7 @@ class MemberStates:
 
     def _generation(self, peer: PeerId) -> int:
         if peer[:8] == self._member_table.me:
-            return self._notary.certificate.generation
+            return self._signer.certificate.generation
         certificate = self.certificate_of(peer)
         return certificate.generation if certificate is not None else 0
 
@@ -360,7 +360,7 @@ class MemberStates:
             if der in self._read:
                 continue
             try:
-                certificate = self._notary.read_certificate(der)
+                certificate = self._signer.read_certificate(der)
             except PeerMisbehaved as error:
                 out += self.complain(sender, str(error), now)
                 continue
@@ -369,7 +369,7 @@ class MemberStates:
                 del self._read[next(iter(self._read))]
             if self.certificate_of(certificate.peer_id) is None:
                 out += self.certificate_arrived(certificate, now)
-                out.append(CertificateHeard(certificate))
+                out.append(CertificateReceived(certificate))
         return out
 
     def complain(self, peer: PeerId, reason: str, now: float) -> Out:

@@ -24,13 +24,13 @@ from ringgossip.protocol.core import (
     NEVER,
     Choose,
     Draw,
+    HeartbeatReceived,
     LinkId,
     MemberDown,
     MemberReached,
-    Notary,
     Out,
-    PulseHeard,
     Send,
+    Signer,
     Stop,
     Tell,
 )
@@ -109,7 +109,7 @@ class Membership:
     def __init__(
         self,
         cluster: str,
-        notary: Notary,
+        signer: Signer,
         facts: MemberFacts,
         seeds: tuple[Address, ...],
         boot: int,
@@ -124,7 +124,7 @@ class Membership:
 
         `ended` returns the certificate that revoked a given one, or None if it is valid.
         """
-        card = make_card(notary, cluster, facts, boot, nonce, 1)
+        card = make_card(signer, cluster, facts, boot, nonce, 1)
         me = standing_of(card, 0, ALIVE)
         self.me = card.peer
         self._member_table = MemberTable(card, settings.most_members)
@@ -146,11 +146,11 @@ class Membership:
             settings, self._member_table, self._routes, self._broadcaster, self._health, self._deadlines, rng
         )
         self._states = MemberStates(
-            cluster, notary, self._member_table, self._routes, self._broadcaster, self._deadlines, settings,
+            cluster, signer, self._member_table, self._routes, self._broadcaster, self._deadlines, settings,
             certificates, rng, ended,
         )  # fmt: skip
         self._local_node = LocalNode(
-            cluster, notary, self._member_table, self._broadcaster, self._health, self._deadlines,
+            cluster, signer, self._member_table, self._broadcaster, self._health, self._deadlines,
             self._prober.next_number,
         )  # fmt: skip
         self._seeds = Seeds(
@@ -360,7 +360,7 @@ class Membership:
         self._routes.linked.pop(key, None)
         standing = self._table.get(key)
         if standing is not None and standing.state < DEAD:
-            self._prober.hurry(key, now)
+            self._prober.expedite(key, now)
         elif standing is None:
             # A seed that has no room for us closes the link before it sends its metadata.
             self._seeds.lost(key, now)
@@ -412,7 +412,7 @@ class Membership:
         self._states.dirty = self._local_node.dirty = False
         self._alive = None
         if self._broadcaster.has_news:
-            self._gossiper.hurry(now)
+            self._gossiper.expedite(now)
         for item in out:
             if isinstance(item, MemberDown):
                 self._seeds.lost(item.peer[:8], now)
@@ -522,7 +522,7 @@ class Membership:
         else:
             out += self._push_pull.differ(standing, now)
         if root != NO_ROOT:
-            out.append(PulseHeard(sender, root))
+            out.append(HeartbeatReceived(sender, root))
         return standing
 
     # --- timers -----------------------------------------------------------------------------------

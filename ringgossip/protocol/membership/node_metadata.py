@@ -25,13 +25,13 @@ from typing import Any
 
 import msgpack
 
-from ringgossip.config.settings import LONGEST_PATIENCE, Streams
+from ringgossip.config.settings import MAX_PATIENCE, Streams
 from ringgossip.content.chunks import can_compress, hash_tagged
 from ringgossip.errors import PeerMisbehaved, UsageError
 from ringgossip.identity import PEER_ID_BYTES, Address, PeerId
 from ringgossip.identity.certificate import SIGNATURE_BYTES, NodeCertificate
 from ringgossip.kinds import FIRST_KINDS, KINDS, added_kinds
-from ringgossip.protocol.core import Notary
+from ringgossip.protocol.core import Signer
 from ringgossip.results import MemberFacts as MemberFacts
 
 # --- abilities --------------------------------------------------------------------------------
@@ -156,10 +156,10 @@ class Card:
 
 
 def make_card(
-    notary: Notary, cluster: str, facts: MemberFacts, boot: int, nonce: bytes, version: int
+    signer: Signer, cluster: str, facts: MemberFacts, boot: int, nonce: bytes, version: int
 ) -> Card:
     """Build and sign this node's metadata. Raise `UsageError` if it is invalid or too large."""
-    ours = notary.certificate
+    ours = signer.certificate
     if not 0 <= boot <= MAX_BOOT or not 0 <= version <= MAX_VERSION or len(nonce) != NONCE_BYTES:
         raise UsageError(f"cannot sign node metadata: invalid boot {boot}, version {version} or nonce")
     addresses = [[address.host, address.port] for address in facts.addresses]
@@ -174,7 +174,7 @@ def make_card(
          facts.provider, facts.storage_group, disk, facts.training, float(facts.patience), facts.software,
          facts.state, refuses, facts.wants, facts.disk_free, *more]
     )  # fmt: skip
-    packed = notary.sign(_signed(cluster, body)) + body
+    packed = signer.sign(_signed(cluster, body)) + body
     if len(packed) > MAX_CARD_BYTES:
         raise UsageError(
             f"this node's metadata is {len(packed)} bytes, at most {MAX_CARD_BYTES} are "
@@ -226,7 +226,7 @@ def read_card(packed: bytes) -> Card:
         raise PeerMisbehaved("its metadata has an invalid field")
     facts = MemberFacts(
         tuple(_read_address(address) for address in addresses), role, ephemeral, provider, group, disk,
-        training, min(patience, LONGEST_PATIENCE), software, state,
+        training, min(patience, MAX_PATIENCE), software, state,
         _read_refusals(refuses), None if wants is None else tuple(kind for kind in KINDS if kind in wants),
         free, frozenset(abilities), host,
     )  # fmt: skip
@@ -237,14 +237,14 @@ def read_card(packed: bytes) -> Card:
     )
 
 
-def fault_of(card: Card, certificate: NodeCertificate, notary: Notary, cluster: str) -> str | None:
+def fault_of(card: Card, certificate: NodeCertificate, signer: Signer, cluster: str) -> str | None:
     """Verify `card` against `certificate`; return the problem, or None. Takes about 100 us."""
     if certificate.peer_id != card.peer or certificate.name != card.name:
         return f"the metadata of {card.name!r} does not match its certificate"
     if card.joined != (certificate.grant is not None):
         return f"the metadata and certificate of {card.name!r} disagree on whether it joined by a token"
     signature, body = card.packed[:SIGNATURE_BYTES], card.packed[SIGNATURE_BYTES:]
-    if not notary.verify(certificate, signature, _signed(cluster, body)):
+    if not signer.verify(certificate, signature, _signed(cluster, body)):
         return f"the metadata of {card.name!r} is not signed by that node"
     return None
 

@@ -44,7 +44,7 @@ from ringgossip.protocol.policy.eligibility import (
     taken,
 )
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
-from ringgossip.protocol.policy.wanting import Census, Wanted, row_of
+from ringgossip.protocol.policy.wanting import Census, Wanted, wanted_kinds
 from ringgossip.protocol.policy.weights import Turns, Weighing, is_pushed, plan_for, push_targets, rank_of
 from ringgossip.protocol.settings import ReplicaSettings, RuleSettings
 from ringgossip.results import Member
@@ -169,7 +169,7 @@ class Rules:
             self._facts,
             state=self.settings.state,
             refuses=tuple((kind, refuses[kind]) for kind in kinds if kind in refuses),
-            wants=tuple(kind for kind in KINDS if kind in kinds and kind in row_of(me)),
+            wants=tuple(kind for kind in KINDS if kind in kinds and kind in wanted_kinds(me)),
         )
 
     def change_facts(self, facts: MemberFacts) -> None:
@@ -463,7 +463,7 @@ class Rules:
         out = Out()
         for peer in self._alive():
             candidate = None if peer == self.me else self.candidate(peer)
-            if candidate is None or kind not in row_of(candidate):
+            if candidate is None or kind not in wanted_kinds(candidate):
                 continue
             verdict = may_receive(candidate, kind)
             code = verdict.code if isinstance(verdict, No) else ""

@@ -38,7 +38,7 @@ class Wanted:
         return True
 
 
-def row_of(peer: Candidate) -> tuple[str, ...]:
+def wanted_kinds(peer: Candidate) -> tuple[str, ...]:
     """Return the kinds that a peer pulls automatically: its `want:`, or else its role's defaults."""
     if peer.want is not None:
         return peer.want
@@ -51,7 +51,7 @@ def row_of(peer: Candidate) -> tuple[str, ...]:
 
 def is_spot(peer: Candidate, kind: str) -> bool:
     """Return whether a peer is ephemeral and would hold live databases of this kind only as a backup."""
-    return peer.ephemeral and KINDS[kind].live and kind not in row_of(peer)
+    return peer.ephemeral and KINDS[kind].live and kind not in wanted_kinds(peer)
 
 
 def _why_taken(peer: Candidate) -> str:
@@ -59,7 +59,7 @@ def _why_taken(peer: Candidate) -> str:
     # Metadata lists the resulting kinds whether or not `want:` was set, and omits kinds that the node does
     # not know. So compare with the role's defaults.
     refuses = peer.refuses or {}
-    usual = [kind for kind in row_of(replace(peer, want=None)) if refuses.get(kind) != "unknown_kind"]
+    usual = [kind for kind in wanted_kinds(replace(peer, want=None)) if refuses.get(kind) != "unknown_kind"]
     if peer.want is None or list(peer.want) == usual:
         if "training" in peer.role:
             return "as a training node it takes"
@@ -109,7 +109,7 @@ class Census:
         order = sorted(self._members.values(), key=lambda member: member.peer)
         self._by_name = {member.name: member for member in order}
         eligible = [member for member in order if may_receive(member, kind)]
-        self._takers = [member for member in eligible if kind in row_of(member)]
+        self._takers = [member for member in eligible if kind in wanted_kinds(member)]
         self._taken = {member.place for member in self._takers}
         self._chosen: dict[tuple[bytes, str], Sequence[Candidate]] = {}  # cache; the same for every version
         self._by_role: dict[PeerId, Wanted] = {}  # cache; the same for every artifact
@@ -188,7 +188,7 @@ class Census:
             return No("storage_group", f"{own.name} reads the disk of {origin}, where the file is stored")
         if asked:
             return Wanted("asked", f"{own.name} was asked to get it, by a user there or another peer")
-        if self.kind in row_of(own):
+        if self.kind in wanted_kinds(own):
             if (puller := self._puller(own, key)) is not own:
                 return No("storage_group", f"{puller.name} pulls it to the disk that {own.name} shares")
             if me not in self._by_role:

@@ -13,7 +13,7 @@ from typing import Final
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.protocol.cluster_clock import MAX_SKEW, ClusterClock
-from ringgossip.protocol.core import NEVER, Expired, LetGo, Out, Remember
+from ringgossip.protocol.core import NEVER, Expired, Out, Remember, RemoveCopy
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.rules import OUR_DISK, Rules
 from ringgossip.protocol.replicas.inventory import Inventory
@@ -135,7 +135,7 @@ class Expiry:
             self._sweep_at = now + _SWEEP_DELAY / 10
         # Oldest first: removing the visible version first would make its predecessor the only one.
         expired.sort(key=lambda record: record.sequence)
-        return out + [LetGo(record, "it has expired", ()) for record in expired[:_BATCH]]
+        return out + [RemoveCopy(record, "it has expired", ()) for record in expired[:_BATCH]]
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""

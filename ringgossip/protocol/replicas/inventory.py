@@ -22,7 +22,7 @@ from ringgossip.identity import PeerId
 from ringgossip.protocol.core import NEVER, Drop, Effect, Notice
 from ringgossip.protocol.download.chunk_picker import ChunkSet
 
-MOST_SUPERSEDED = 2
+MAX_SUPERSEDED = 2
 LEASE = 600.0
 _RECHECK = 5.0
 
@@ -257,7 +257,7 @@ class Versions:
         for key in keys:
             held = self.held(key)
             passing = [record for record in self._superseded.get(key, ()) if record not in held]
-            pulled = [record for record in passing if self._is_pulled(record.root)][-MOST_SUPERSEDED:]
+            pulled = [record for record in passing if self._is_pulled(record.root)][-MAX_SUPERSEDED:]
             gone += [record for record in passing if record not in pulled]
             if pulled:
                 self._check(key, now + _RECHECK)

@@ -20,7 +20,7 @@ from ringgossip.protocol.core import Out, Remember
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.policy.wanting import row_of
+from ringgossip.protocol.policy.wanting import wanted_kinds
 from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.text import bytes_text, seconds_text
@@ -169,7 +169,7 @@ class KeepRules:
         """Apply the rules to what this node would hold if it pulled everything that it wants."""
         coming = {record.key: record for record in self._versions.all_visible() if record.kind == kind}
         records = list(self._catalog.records(kind))
-        if kind in row_of(self._rules.myself()):
+        if kind in wanted_kinds(self._rules.myself()):
             alive = frozenset(self._membership.alive())
             for record in records:
                 listed = not self._catalog.unlisted(record)

@@ -171,7 +171,7 @@ class Placement:
             places[candidate.place] = None
         return min(self.wanted(record), len(places))
 
-    def most_copies(self, kind: str) -> int:
+    def max_copies(self, kind: str) -> int:
         """Return how many other failure domains could hold a copy if all known members were alive."""
         me, places = self._rules.myself(), dict[object, None]()
         for member in self._membership.members():
@@ -193,7 +193,7 @@ class Placement:
         places = [candidate.place for candidate in candidates if candidate and candidate.place not in mine]
         return len(dict.fromkeys(places)) >= max(1, self._rules.settings.copies_of(record.kind))
 
-    def answers_for(self, record: Record) -> bool:
+    def is_responsible_for(self, record: Record) -> bool:
         """Return whether this peer is responsible for repairing this version's copy count."""
         newest = self._catalog.get(record.key)
         if newest is None or self._versions.visible(record.key) != record or self.current(newest) != record:

@@ -147,7 +147,7 @@ class Repair:
         """Count the copies of one version; return its item if it has too few."""
         placement, key = self._placement, record.key
         item = self._items.get(key)
-        if not placement.answers_for(record):
+        if not placement.is_responsible_for(record):
             self._items.pop(key, None)
             return None
         copies = placement.copies(record)
@@ -236,7 +236,7 @@ class Repair:
         patience = self._settings.alarm_after * self._interval()
         for kind in KINDS:
             # Expect no more copies than the cluster can hold, but always at least one other copy.
-            most = max(1, self._placement.most_copies(kind)) if self._items else 0
+            most = max(1, self._placement.max_copies(kind)) if self._items else 0
             ages = [now - item.since for item in self._short(kind, most)]
             if ages and max(ages) >= patience and kind not in self._alarmed:
                 out.append(Tell(CopiesMissing(kind, len(ages), max(ages))))

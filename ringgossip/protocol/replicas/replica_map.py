@@ -24,7 +24,7 @@ from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.protocol.catalog.rollback import source_of
-from ringgossip.protocol.core import LINK, NEVER, Draw, LimitHit, LinkId, Notary, Out, Send
+from ringgossip.protocol.core import LINK, NEVER, Draw, LimitHit, LinkId, Out, Send, Signer
 from ringgossip.protocol.download.chunk_picker import bits_of
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.results import Member
@@ -37,7 +37,7 @@ ENTRY = 72
 PART = 1000  # entries in one message: 72 kB
 _MAX_PEERS = 8192
 _MAX_VERSIONS = 2_000_000
-_MOST_IN_BOOK = 500_000  # per peer, so that one that invents holdings cannot fill the map
+_MAX_PER_PEER = 500_000  # per peer, so that one that invents holdings cannot fill the map
 _MAX_BACKOFF = 8  # maximum multiple of the digest interval while nothing changes
 LIST_PAUSE = 5.0  # minimum seconds between two full lists for the same peer
 GATHER = 1.0  # seconds for which non-urgent updates are batched
@@ -243,7 +243,7 @@ class ReplicaMap:
     def _overfull(self, peer: PeerId) -> Out:
         """Return a `LimitHit` if a peer has announced more copies than the per-peer limit."""
         book = self._book(peer)
-        over = book.left_out and book.count - book.left_out >= _MOST_IN_BOOK
+        over = book.left_out and book.count - book.left_out >= _MAX_PER_PEER
         return [LimitHit(peer, "copies that it says it holds")] if over else []
 
     def _compare(self, message: Holding | HoldingsDigest, sender: PeerId, now: float) -> Out:
@@ -289,7 +289,7 @@ class ReplicaMap:
         bit = 1 << book.slot
         holders = self._versions.get(entry)
         if holders is None:
-            if len(self._versions) >= _MAX_VERSIONS or book.count - book.left_out >= _MOST_IN_BOOK:
+            if len(self._versions) >= _MAX_VERSIONS or book.count - book.left_out >= _MAX_PER_PEER:
                 book.left_out += 1
                 book.count += 1
                 book.xor ^= fingerprint(entry)
@@ -413,8 +413,8 @@ def _parts(entries: list[bytes]) -> list[list[bytes]]:
 # from a counted holder that has long been silent. Late messages are rejected by their sequence number, and
 # messages for an earlier boot by the signature. A relay rate-limits each sender.
 
-MOST_TOLD = 10_000  # entries that one holder may report to one origin by relay: 720 kB
-MOST_HOLDERS = 1024
+MAX_REPORTED = 10_000  # entries that one holder may report to one origin by relay: 720 kB
+MAX_HOLDERS = 1024
 _GAP = 0.25  # minimum seconds between two updates for the same origin
 _CHOICE = 8  # a random relay is drawn from this many best candidates
 # A relay's token bucket per sender: bytes per second, burst size, and the minimum cost of a message.
@@ -446,7 +446,7 @@ class Relaying:
     def __init__(
         self,
         cluster: str,
-        notary: Notary,
+        signer: Signer,
         boot: int,
         rng: Draw,
         held: Callable[[], Sequence[Record]],
@@ -461,8 +461,8 @@ class Relaying:
         interval: float = 30.0,
     ) -> None:
         self._cluster = cluster
-        self._notary = notary
-        self._me = notary.certificate.peer_id
+        self._signer = signer
+        self._me = signer.certificate.peer_id
         self._boot = boot
         self._rng = rng
         self._held = held
@@ -512,7 +512,7 @@ class Relaying:
         if origin is None or not self._is_unlinked(origin):
             return
         news = self._news.setdefault(origin, {})
-        if len(news) < MOST_TOLD:  # the full list covers any overflow
+        if len(news) < MAX_REPORTED:  # the full list covers any overflow
             news[entry_of(record)] = here
         self._news_at.setdefault(origin, now)
 
@@ -575,7 +575,7 @@ class Relaying:
                 elif now >= max(told.heard_at + _SILENT * self._interval, told.asked_at + self._interval):
                     out += self._ask(holder, told, now)
         # With more holders than table slots, query a few per round, or they would all evict each other.
-        room = max(_FEW, MOST_HOLDERS - len(self._told))
+        room = max(_FEW, MAX_HOLDERS - len(self._told))
         start = int(self._rng.random() * len(unknown)) if len(unknown) > room else 0
         for holder in (unknown[start:] + unknown[:start])[:room]:
             out += self._ask(holder, self._book(holder), now)
@@ -585,7 +585,7 @@ class Relaying:
         found: dict[str, list[bytes]] = {}
         for record in self._held():
             entries = found.setdefault(record.origin, [])
-            if len(entries) < MOST_TOLD:
+            if len(entries) < MAX_REPORTED:
                 entries.append(entry_of(record))
         return {origin: list(dict.fromkeys(entries)) for origin, entries in found.items()}
 
@@ -613,7 +613,7 @@ class Relaying:
             self._number += 1
             body = encode(message)
             signed = self._signed(self._me, to, member.boot, self._boot, self._number, body)
-            word = Relayed(self._me, to, self._boot, self._number, body, self._notary.sign(signed))
+            word = Relayed(self._me, to, self._boot, self._number, body, self._signer.sign(signed))
             out += [Send(relay, word, LINK) for relay in relays]
         return out
 
@@ -674,11 +674,11 @@ class Relaying:
         if certificate is None or ourselves is None or order <= self._heard.get(author, (-1, -1)):
             return False
         signed = self._signed(author, self._me, ourselves.boot, *order, message.body)
-        if not self._notary.verify(certificate, message.signature, signed):
+        if not self._signer.verify(certificate, message.signature, signed):
             return False
         self._heard.pop(author, None)
         self._heard[author] = order
-        if len(self._heard) > MOST_HOLDERS:
+        if len(self._heard) > MAX_HOLDERS:
             del self._heard[next(iter(self._heard))]
         return True
 
@@ -690,14 +690,14 @@ class Relaying:
     def _book(self, author: PeerId) -> _Reported:
         told = self._told.pop(author, None) or _Reported()
         self._told[author] = told
-        if len(self._told) > MOST_HOLDERS:
+        if len(self._told) > MAX_HOLDERS:
             del self._told[next(iter(self._told))]
         return told
 
     def _receive_update(self, author: PeerId, word: Holding, now: float) -> Holding:
         told = self._heard_from(author, now)
         for entry in entries_of(word.added):
-            if entry not in told.entries and len(told.entries) < MOST_TOLD:
+            if entry not in told.entries and len(told.entries) < MAX_REPORTED:
                 told.entries[entry] = None
                 told.xor ^= fingerprint(entry)
         for entry in entries_of(word.dropped):
@@ -721,7 +721,7 @@ class Relaying:
         told = self._heard_from(author, now)
         if word.first and told.asked:
             told.asked, told.coming = False, {}
-        if told.coming is None or len(told.coming) > MOST_TOLD:
+        if told.coming is None or len(told.coming) > MAX_REPORTED:
             return None
         for entry in entries_of(word.entries):
             told.coming[entry] = None

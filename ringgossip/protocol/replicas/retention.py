@@ -19,7 +19,7 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.connections import Dialing
-from ringgossip.protocol.core import LINK, NEVER, Draw, Effect, LetGo, NeedLink, Out, Send, SendPledges
+from ringgossip.protocol.core import LINK, NEVER, Draw, Effect, NeedLink, Out, RemoveCopy, Send, SendPledges
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.keep_rules import KeepRules
@@ -33,7 +33,7 @@ _SOON = 2.0  # seconds until the next scan after `keep:` changed
 _TIMEOUT = 10.0  # seconds that holders have to answer
 _MAX_PENDING = 200  # evictions waiting for pledges at one time
 _DIALED = 3  # holders to connect to, if none is linked
-_MOST_PLEDGES = 100_000
+_MAX_PLEDGES = 100_000
 
 
 @dataclass(slots=True, eq=False)
@@ -153,7 +153,7 @@ class Retention:
             if entry in self._leaving or entry in self._pledges or self.awaits_collector(record):
                 continue
             if self._is_disposable(record.key):
-                out.append(LetGo(record, reason, ()))
+                out.append(RemoveCopy(record, reason, ()))
                 continue
             exact = self._versions.visible(record.key) != record
             known = self._replica_map.holders(record) if exact else self._replica_map.confirmed(record)
@@ -217,7 +217,7 @@ class Retention:
         ours = entry_of(held)
         if ours in self._leaving and now < self._leaving[ours].until:
             return None
-        if ours not in self._pledges and len(self._pledges) >= _MOST_PLEDGES:
+        if ours not in self._pledges and len(self._pledges) >= _MAX_PLEDGES:
             return None
         self._pledges[ours] = now + self._settings.pledge
         return held
@@ -232,7 +232,7 @@ class Retention:
         if not leaving.needs_one and not self._placement.enough(leaving.record, leaving.pledged):
             return []
         del self._leaving[entry]
-        return [LetGo(leaving.record, leaving.reason, tuple(leaving.pledged))]
+        return [RemoveCopy(leaving.record, leaving.reason, tuple(leaving.pledged))]
 
 
 def pledge_answers(effect: SendPledges, intact: Iterable[bool]) -> list[Effect]:

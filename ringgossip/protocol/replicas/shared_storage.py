@@ -23,8 +23,8 @@ from ringgossip.protocol.connections import Dialing
 from ringgossip.protocol.core import (
     LINK,
     NEVER,
+    CheckLocation,
     Draw,
-    LookAt,
     Out,
     ReadableHere,
     Send,
@@ -105,22 +105,22 @@ class SharedStorage:
         """Return whether this peer is in a storage group."""
         return self._rules.storage_group is not None
 
-    def is_mate(self, peer: PeerId) -> bool:
+    def is_in_group(self, peer: PeerId) -> bool:
         """Return whether a member claims to be in our storage group."""
         candidate = self._rules.candidate(peer) if self.shares() else None
         return candidate is not None and candidate.storage_group == self._rules.storage_group
 
-    def mate_with(self, record: Record) -> PeerId | None:
+    def group_holder(self, record: Record) -> PeerId | None:
         """Return a linked member of our storage group that holds this exact version."""
         if not self.shares():
             return None
-        mates = [peer for peer in self._replica_map.holders(record) if self.is_mate(peer)]
+        mates = [peer for peer in self._replica_map.holders(record) if self.is_in_group(peer)]
         return min((peer for peer in mates if self._dialing.linked(peer)), default=None)
 
     def concerned(self, record: Record) -> list[PeerId]:
         """Return the peers to notify immediately of our copy: its origin, and our storage group."""
         origin = self._membership.peer_named(record.origin)
-        mates = [peer for peer in self._dialing.peers() if self.is_mate(peer)] if self.shares() else []
+        mates = [peer for peer in self._dialing.peers() if self.is_in_group(peer)] if self.shares() else []
         return mates if origin is None or origin in mates else [origin, *mates]
 
     def _may_show(self, record: Record) -> bool:
@@ -165,14 +165,14 @@ class SharedStorage:
 
     def entered(self, record: Record, now: float) -> Out:
         """Handle a new catalog record, whose holder may have announced its copy already."""
-        if self.mate_with(record) is not None and self._would_show(record):
+        if self.group_holder(record) is not None and self._would_show(record):
             return self._consider(record, now)
         return []
 
     def copied(self, holder: PeerId, entries: list[bytes], now: float) -> Out:
         """Handle copies that a member has confirmed."""
         out: Out = []
-        for entry in entries if self.is_mate(holder) else ():
+        for entry in entries if self.is_in_group(holder) else ():
             record = self._catalog.with_key_hash(entry[:32])
             if record is not None and entry_of(record) == entry and self._would_show(record):
                 out += self._consider(record, now)
@@ -186,7 +186,7 @@ class SharedStorage:
         self._queue[record.key] = record
         return self._ask(now)
 
-    def hurry(self, now: float) -> None:
+    def expedite(self, now: float) -> None:
         """Schedule a full scan soon, because a member joined or its node metadata changed."""
         self._scan, self._scan_at = None, min(self._scan_at, now + _FIRST)
 
@@ -210,7 +210,7 @@ class SharedStorage:
         while self._queue and len(self._open) < _MAX_IN_FLIGHT:
             key = next(iter(self._queue))
             record = self._queue.pop(key)
-            mate = self.mate_with(record)
+            mate = self.group_holder(record)
             if mate is not None and self._may_show(record):
                 self._open[key] = _Lookup(record, mate, "", now + _REPLY_TIMEOUT)
                 out.append(Send(mate, PlaceWanted(entry_of(record)), LINK))
@@ -225,7 +225,7 @@ class SharedStorage:
             return self._ended(found, "its file lies on another disk", now)
         # No timeout for the disk check.
         found.place, found.until = place, NEVER
-        return [LookAt(found.record, place, mate)]
+        return [CheckLocation(found.record, place, mate)]
 
     def looked(self, record: Record, path: str | None, reason: str, now: float) -> Out:
         """Handle the driver's check: the file is intact at `path`, or `path` is None and `reason` says why.
@@ -311,7 +311,7 @@ class SharedStorage:
             if record is None:
                 self._scan, self._scan_at = None, self._next_cycle(now)
                 return out
-            if self.mate_with(record) is None and self._overdue(record, now):
+            if self.group_holder(record) is None and self._overdue(record, now):
                 out += self._give_up(record)
             else:
                 out += self._consider(record, now)
@@ -331,7 +331,7 @@ class SharedStorage:
                 self._hide(key)
                 continue
             self._open[key] = _Lookup(shown.record, shown.via, place, NEVER)
-            out.append(LookAt(shown.record, place, shown.via))
+            out.append(CheckLocation(shown.record, place, shown.via))
         return out
 
     def next_wakeup(self) -> float:

@@ -143,7 +143,7 @@ class Fetching:
         """Fetch a version; return a code (`present`, a refusal, or empty if started) and effects."""
         if self._shared_storage.shows(record):
             return "present", []
-        if self._shared_storage.mate_with(record) is None or self._shared_storage.is_unreadable(record):
+        if self._shared_storage.group_holder(record) is None or self._shared_storage.is_unreadable(record):
             return self.pull(record, priority, limit, now)
         return "", self._shared_storage.ask(record, now)
 

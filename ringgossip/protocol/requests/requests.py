@@ -579,7 +579,7 @@ class Signals:
 
     def _catch_up(self, now: float) -> Out:
         """After a recovery, compare catalogs and pull immediately, skipping any backoff."""
-        out = self._anti_entropy.hurry(now)
+        out = self._anti_entropy.expedite(now)
         for record in self._catalog.records():
             if self._rules.wants_now(record, now):
                 out += self._transfer.want(record, now)

@@ -31,7 +31,7 @@ class Account:
     @property
     def spent(self) -> Spent:
         """What has left, as of the last day we know."""
-        return turn_page(self._spent, self._day)
+        return roll_over(self._spent, self._day)
 
     def left(self) -> int | None:
         """Return how many bytes may leave; None: as many as you like."""
@@ -46,7 +46,7 @@ class Account:
         if budget == self.budget:
             return []
         self.budget, self._told = budget, False
-        return self.tell_if_spent()
+        return self.emit_if_spent()
 
     def day_changed(self, day: int) -> list[Effect | Notice]:
         """The world says which day it is."""
@@ -57,11 +57,11 @@ class Account:
             # the next day must not be that one.
             self._spent = replace(self._spent, day=day)
         else:
-            self._spent = turn_page(self._spent, day)
+            self._spent = roll_over(self._spent, day)
             self._told = False
         self._day = day
         out: list[Effect | Notice] = [PersistSpent(self._spent)] if self._limited else []
-        return out + self.tell_if_spent()
+        return out + self.emit_if_spent()
 
     @property
     def _smallest(self) -> int:
@@ -80,13 +80,13 @@ class Account:
         self._unwritten += amount
         out: list[Effect | Notice] = []
         over = self.left() == 0
-        out += self.tell_if_spent()
+        out += self.emit_if_spent()
         if over or self._unwritten >= min(_WRITE_EVERY, self._smallest // _PARTS):
             self._unwritten = 0
             out.append(PersistSpent(self._spent))
         return out
 
-    def tell_if_spent(self) -> list[Effect | Notice]:
+    def emit_if_spent(self) -> list[Effect | Notice]:
         """Tell that nothing may leave any more: once, and again when somebody asks after a restart."""
         if self._told or self.left() != 0:
             return []
@@ -105,7 +105,7 @@ class Account:
 # --- the account, day by day -----------------------------------------------------
 
 
-def turn_page(spent: Spent, day: int) -> Spent:
+def roll_over(spent: Spent, day: int) -> Spent:
     """Return the account as it stands on `day`: a new day starts at 0, so does a new month.
 
     A clock that goes back gives nothing back: the account stays on its day.
@@ -117,7 +117,7 @@ def turn_page(spent: Spent, day: int) -> Spent:
 
 def spend(spent: Spent, amount: int, day: int) -> Spent:
     """Return the account after `amount` bytes left on `day`."""
-    now = turn_page(spent, day)
+    now = roll_over(spent, day)
     return Spent(now.day, now.today + amount, now.this_month + amount)
 
 
@@ -125,7 +125,7 @@ def left(budget: Budget, spent: Spent, day: int) -> int | None:
     """Return how many bytes may still leave on `day`, 0 or more; None: as many as you like."""
     if budget.send_bytes_per_day is None and budget.send_bytes_per_month is None:
         return None  # asked for every chunk
-    now = turn_page(spent, day)
+    now = roll_over(spent, day)
     limits = (
         (budget.send_bytes_per_day, now.today),
         (budget.send_bytes_per_month, now.this_month),
@@ -137,7 +137,7 @@ def spent_until(budget: Budget, spent: Spent, day: int) -> str:
     """Say until when nothing more may leave; empty while something may."""
     if left(budget, spent, day) != 0:
         return ""
-    now = turn_page(spent, day)
+    now = roll_over(spent, day)
     month = budget.send_bytes_per_month
     nights = 1
     if month is not None and now.this_month >= month:

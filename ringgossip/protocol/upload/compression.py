@@ -33,8 +33,8 @@ _SAMPLE_SECONDS = 1.0  # unless it had to wait so long for the line
 _PAUSE = 0.25  # seconds
 _FIRST_REST = 32  # chunks that are sent as they are after one that did not shrink
 _FIRST_REST_OF_PATCHES = 1  # beside a layer that is all new lies one that has hardly changed
-_LONGEST_REST = 1024
-_MOST_CONTENTS = 1024
+_MAX_COOLDOWN = 1024
+_MAX_CONTENTS = 1024
 _WORTH_IT = 0.9  # of their length that chunks travel as, on average
 
 
@@ -128,7 +128,7 @@ class Compression:
         gain = self._gains.get(content)
         if gain is None:
             gain = self._gains[content] = _Gain(_FIRST_REST_OF_PATCHES if has_base else _FIRST_REST)
-            if len(self._gains) > _MOST_CONTENTS:
+            if len(self._gains) > _MAX_CONTENTS:
                 self._gains.popitem(last=False)
         tried = gain.resting == 0 and gain.trial not in self._granted and rate < FASTER_THAN_US
         if tried and gain.rest:
@@ -154,7 +154,7 @@ class Compression:
                 # Others became shorter: this one may be new altogether, as the end of a file that grew.
                 gain.share = 0.75 * gain.share + 0.25
             elif not gain.resting:  # chunks that were tried together count once
-                gain.rest = min(_LONGEST_REST, 2 * gain.rest or gain.first_rest)
+                gain.rest = min(_MAX_COOLDOWN, 2 * gain.rest or gain.first_rest)
                 gain.share, gain.resting = 1.0, gain.rest
         return length - granted.expected, granted.length - length
 

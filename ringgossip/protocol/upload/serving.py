@@ -35,7 +35,14 @@ from ringgossip.protocol.settings import UploadSettings
 from ringgossip.protocol.timers import Lag
 from ringgossip.protocol.upload.budget import Account
 from ringgossip.protocol.upload.compression import Compression, least_gain
-from ringgossip.protocol.upload.upload_queue import CRITICAL, Asker, Referrals, UploadQueue, Wanted, order_of
+from ringgossip.protocol.upload.upload_queue import (
+    CRITICAL,
+    Referrals,
+    Requester,
+    UploadQueue,
+    Wanted,
+    order_of,
+)
 from ringgossip.wire.messages import (
     Busy,
     CancelChunks,
@@ -55,7 +62,7 @@ from ringgossip.wire.messages import (
 # Only those hear it who asked to (`download/sources.py` keeps them few) and may lack one of the chunks. What
 # comes within a short time is told together, and that time is longer where processors are short.
 
-_MOST = 1024  # chunks named by one message
+_MAX_INDICES = 1024  # chunks named by one message
 
 
 class Progress:
@@ -113,8 +120,8 @@ class Progress:
         news, self._news, self._told_at, self.due = self._news, {}, now, NEVER
         for root, indices in news.items():
             known = self._elsewhere.get(root, {})
-            for start in range(0, len(indices), _MOST):
-                message = HaveMore(root, tuple(indices[start : start + _MOST]))
+            for start in range(0, len(indices), _MAX_INDICES):
+                message = HaveMore(root, tuple(indices[start : start + _MAX_INDICES]))
                 chunks = set_of(message.indices)
                 lacking = (peer for peer in self.interested(root) if known.get(peer, 0) & chunks != chunks)
                 out += [Send(peer, message, LINK) for peer in lacking]
@@ -159,10 +166,10 @@ class Serving:
         # What is granted will be sent, so nothing is before its time; only late wake-ups are made up for.
         self._bucket = TokenBucket(rate, now, _BURST_SECONDS)
         self._queue = UploadQueue(settings.starving, weight_of, rng)
-        self._askers: dict[PeerId, Asker] = {}
-        self._waiting: dict[PeerId, Asker] = {}  # among them all whose queue is not empty
+        self._requesters: dict[PeerId, Requester] = {}
+        self._waiting: dict[PeerId, Requester] = {}  # among them all whose queue is not empty
         self._progress = Progress(settings.progress_interval, self._lag, inventory.elsewhere)
-        self._referrals = Referrals(refers, self._askers.__contains__)
+        self._referrals = Referrals(refers, self._requesters.__contains__)
         self._draining: dict[bytes, int] = {}  # root -> its place, below 0
         self._grant_at = NEVER
         self.chunk_bytes_not_sent = 0  # since chunks were compressed
@@ -173,23 +180,23 @@ class Serving:
         """Somebody may ask now."""
         pages = TokenBucket(self._settings.page_bytes_per_second, now, burst_seconds=1.0)
         bucket = TokenBucket(self._limit_of(peer), now)
-        self._askers[peer] = Asker(peer, pages, bucket, sample_start=now)
+        self._requesters[peer] = Requester(peer, pages, bucket, sample_start=now)
         return []
 
     def link_measured(self, peer: PeerId, rtt: float) -> None:
         """Record the round-trip time of a peer's link."""
-        if (asker := self._askers.get(peer)) is not None:
-            asker.rtt = rtt
+        if (requester := self._requesters.get(peer)) is not None:
+            requester.rtt = rtt
 
     def link_broken(self, peer: PeerId, now: float) -> Out:
         """Forget what it asked for."""
-        asker = self._askers.pop(peer, None)
+        requester = self._requesters.pop(peer, None)
         self._waiting.pop(peer, None)
-        if asker is not None:
-            for request, index in asker.granted:
+        if requester is not None:
+            for request, index in requester.granted:
                 self._queue.settled(peer, request, index)
                 self._compression.forget((peer, request, index))
-            for root in asker.interests:
+            for root in requester.interests:
                 self._lose_interest(root, peer)
         return self._grant(now)
 
@@ -201,32 +208,32 @@ class Serving:
 
     def receive(self, message: Message, sender: PeerId, source: Address | LinkId, now: float) -> Out:
         """Handle what pullers say."""
-        asker = self._askers.get(sender)
-        if asker is None:
+        requester = self._requesters.get(sender)
+        if requester is None:
             return []
         match message:
             case Interest():
-                return self._heard_interest(asker, message)
+                return self._heard_interest(requester, message)
             case GetPages():
-                return self._heard_get_pages(asker, message, now)
+                return self._heard_get_pages(requester, message, now)
             case GetChunks():
-                return self._heard_get_chunks(asker, message, now) + self._grant(now)
+                return self._heard_get_chunks(requester, message, now) + self._grant(now)
             case CancelChunks():
-                return self._heard_cancel(asker, message) + self._grant(now)
+                return self._heard_cancel(requester, message) + self._grant(now)
         return []
 
-    def _heard_interest(self, asker: Asker, message: Interest) -> Out:
+    def _heard_interest(self, requester: Requester, message: Interest) -> Out:
         root = message.root
         if not message.wanted:
-            asker.interests.pop(root, None)
-            asker.sent.pop(root, None)
-            self._lose_interest(root, asker.peer)
+            requester.interests.pop(root, None)
+            requester.sent.pop(root, None)
+            self._lose_interest(root, requester.peer)
             return []
-        if len(asker.interests) >= self._settings.interests and root not in asker.interests:
+        if len(requester.interests) >= self._settings.interests and root not in requester.interests:
             return []
-        asker.interests[root] = None
-        self._progress.add(root, asker.peer)
-        return self._have(root, asker.peer)
+        requester.interests[root] = None
+        self._progress.add(root, requester.peer)
+        return self._have(root, requester.peer)
 
     def _have(self, root: bytes, peer: PeerId) -> Out:
         known = self._inventory.available(root)
@@ -241,45 +248,47 @@ class Serving:
             for start in range(0, len(bitmap), _BITMAP)
         ]
 
-    def _heard_get_pages(self, asker: Asker, message: GetPages, now: float) -> Out:
+    def _heard_get_pages(self, requester: Requester, message: GetPages, now: float) -> Out:
         known = self._inventory.available(message.root)
         if known is None or len(message.levels) != len(message.indices):
-            return [Send(asker.peer, NoChunks(message.request, message.root, (), "no manifest here"), LINK)]
-        if not asker.pages.may_take(now):
-            return [Send(asker.peer, Busy(message.request, self._settings.retry_after), LINK)]
+            return [
+                Send(requester.peer, NoChunks(message.request, message.root, (), "no manifest here"), LINK)
+            ]
+        if not requester.pages.may_take(now):
+            return [Send(requester.peer, Busy(message.request, self._settings.retry_after), LINK)]
         pages = tuple(dict.fromkeys(zip(message.levels, message.indices, strict=True)))
         bases = _bases(tuple(zip(message.levels, message.indices, strict=True)), message.bases)
         record = known[0]
         largest = min(PAGE_BYTES, chunk_count(record.size, record.chunk_size) * HASH_BYTES)
-        asker.pages.take(largest * len(pages), now)
+        requester.pages.take(largest * len(pages), now)
         few = min(largest, _FEW_CHANGES)
         self._bucket.take(largest * (len(pages) - len(bases)) + few * len(bases), now)
         known_there = tuple(bases.get(page, b"") for page in pages) if bases else ()
-        return [SendPages(asker.peer, message.request, message.root, pages, known_there)]
+        return [SendPages(requester.peer, message.request, message.root, pages, known_there)]
 
-    def _heard_get_chunks(self, asker: Asker, message: GetChunks, now: float) -> Out:
+    def _heard_get_chunks(self, requester: Requester, message: GetChunks, now: float) -> Out:
         known = self._inventory.available(message.root)
         if known is None:
-            return [Send(asker.peer, NoChunks(message.request, message.root, (), "not here"), LINK)]
+            return [Send(requester.peer, NoChunks(message.request, message.root, (), "not here"), LINK)]
         settings = self._settings
         if message.priority != CRITICAL and self.account.left() == 0:
             spent = Busy(message.request, settings.spent_retry, self.account.spent_until())
-            return [Send(asker.peer, spent, LINK), *self.account.tell_if_spent()]
+            return [Send(requester.peer, spent, LINK), *self.account.emit_if_spent()]
         waiting = sum(len(other.queue) for other in self._waiting.values())
         indices = tuple(dict.fromkeys(message.indices))
         more = len(indices)
-        if len(asker.queue) + more > settings.queue or waiting + more > settings.total_queue:
-            busy = Send(asker.peer, Busy(message.request, settings.retry_after), LINK)
-            own = len(asker.queue) + more > settings.queue
-            return [busy, LimitHit(asker.peer, "chunks that it waits for")] if own else [busy]
+        if len(requester.queue) + more > settings.queue or waiting + more > settings.total_queue:
+            busy = Send(requester.peer, Busy(message.request, settings.retry_after), LINK)
+            own = len(requester.queue) + more > settings.queue
+            return [busy, LimitHit(requester.peer, "chunks that it waits for")] if own else [busy]
         record, chunks = known
         count = chunk_count(record.size, record.chunk_size)
         rank = kind_rank(record.kind)
-        if not asker.queue:
-            self._queue.join(asker)
-            self._waiting[asker.peer] = asker
-            if not asker.granted and now > asker.left_at + _PAUSE:
-                asker.throughput.begin(now)
+        if not requester.queue:
+            self._queue.join(requester)
+            self._waiting[requester.peer] = requester
+            if not requester.granted and now > requester.left_at + _PAUSE:
+                requester.throughput.begin(now)
         absent = []
         bases = _bases(message.indices, message.bases)
         for index in indices:
@@ -291,18 +300,22 @@ class Serving:
             wanted.drained = self._place_in_drain(wanted)
             wanted.compressed, wanted.base = message.compressed, bases.get(index, b"")
             wanted.referred = message.referred
-            if asker.queue and asker.queue[-1].order > wanted.order:
-                insort(asker.queue, wanted, key=order_of)
+            if requester.queue and requester.queue[-1].order > wanted.order:
+                insort(requester.queue, wanted, key=order_of)
             else:
-                asker.queue.append(wanted)
+                requester.queue.append(wanted)
         if not absent:
             return []
-        return [Send(asker.peer, NoChunks(message.request, message.root, tuple(absent), "not here"), LINK)]
+        return [
+            Send(requester.peer, NoChunks(message.request, message.root, tuple(absent), "not here"), LINK)
+        ]
 
-    def _heard_cancel(self, asker: Asker, message: CancelChunks) -> Out:
+    def _heard_cancel(self, requester: Requester, message: CancelChunks) -> Out:
         gone = set(message.indices)
-        asker.queue = [
-            wanted for wanted in asker.queue if wanted.request != message.request or wanted.index not in gone
+        requester.queue = [
+            wanted
+            for wanted in requester.queue
+            if wanted.request != message.request or wanted.index not in gone
         ]
         return []
 
@@ -314,15 +327,15 @@ class Serving:
         self._grant_at = NEVER
         while True:
             ready = []
-            for asker in list(self._waiting.values()):
-                if not asker.queue:
-                    del self._waiting[asker.peer]
-                elif not self._has_room(asker):
+            for requester in list(self._waiting.values()):
+                if not requester.queue:
+                    del self._waiting[requester.peer]
+                elif not self._has_room(requester):
                     continue
-                elif asker.bucket.may_take(now):
-                    ready.append(asker)
+                elif requester.bucket.may_take(now):
+                    ready.append(requester)
                 else:
-                    self._grant_at = min(self._grant_at, asker.bucket.ready_at(now))
+                    self._grant_at = min(self._grant_at, requester.bucket.ready_at(now))
             if not ready:
                 return out
             if not self._bucket.may_take(now):
@@ -332,28 +345,28 @@ class Serving:
             if found is None:
                 self._grant_at = min(self._grant_at, self._queue.again_at)
                 return out
-            asker, wanted = found
+            requester, wanted = found
             known = self._inventory.available(wanted.root)
             if known is None:
                 refusal = NoChunks(wanted.request, wanted.root, (wanted.index,), "no longer here")
-                out.append(Send(asker.peer, refusal, LINK))
+                out.append(Send(requester.peer, refusal, LINK))
                 continue
             chunks = chunk_count(known[0].size, known[0].chunk_size)
-            spent, others = self._referrals.refer(asker.peer, wanted, chunks, now)
+            spent, others = self._referrals.refer(requester.peer, wanted, chunks, now)
             if spent:
-                out += _refer(asker, wanted, spent, others)
+                out += _refer(requester, wanted, spent, others)
                 continue
-            self._referrals.given(asker.peer, wanted, known[0], known[1] is None, now)
-            if not asker.granted and now > asker.left_at:
-                asker.sample_start, asker.sample_bytes = now, 0
+            self._referrals.given(requester.peer, wanted, known[0], known[1] is None, now)
+            if not requester.granted and now > requester.left_at:
+                requester.sample_start, requester.sample_bytes = now, 0
             place = wanted.request, wanted.index
-            before, _ = asker.granted.get(place, (0, b""))
-            asker.granted[place] = before + wanted.length, wanted.root
-            asker.granted_bytes += wanted.length
-            rate = self._rate_to(asker)
+            before, _ = requester.granted.get(place, (0, b""))
+            requester.granted[place] = before + wanted.length, wanted.root
+            requester.granted_bytes += wanted.length
+            rate = self._rate_to(requester)
             least = least_gain(rate, metered=self.account.left() is not None)
             compress, length = self._compression.grant(
-                (asker.peer, *place),
+                (requester.peer, *place),
                 wanted.root,
                 wanted.length,
                 wanted.compressed,
@@ -362,17 +375,17 @@ class Serving:
                 least,
             )
             swarm = wanted.root in self._progress
-            self._queue.granted(asker, wanted, chunks if swarm else None, now, length / wanted.length)
-            chunk = asker.peer, wanted.request, wanted.root, wanted.index, wanted.length
+            self._queue.granted(requester, wanted, chunks if swarm else None, now, length / wanted.length)
+            chunk = requester.peer, wanted.request, wanted.root, wanted.index, wanted.length
             out.append(SendChunk(*chunk, True, wanted.base, least) if compress else SendChunk(*chunk))
-            out += self._charge(asker, length, now)
+            out += self._charge(requester, length, now)
             if self.account.left() == 0:
                 out += self._turn_away()
 
-    def _charge(self, asker: Asker, length: int, now: float) -> Out:
+    def _charge(self, requester: Requester, length: int, now: float) -> Out:
         """So many bytes leave; fewer than 0: not as many as were expected."""
         self._bucket.take(length, now)
-        asker.bucket.take(length, now)
+        requester.bucket.take(length, now)
         return self.account.take(length)
 
     def may_send(self, now: float) -> float:
@@ -384,9 +397,9 @@ class Serving:
         self._bucket.take(length, now)
         return self.account.take(length)
 
-    def _rate_to(self, asker: Asker) -> float:
+    def _rate_to(self, requester: Requester) -> float:
         """Return how many bytes a second this peer can be sent, 0 while that is unknown."""
-        rates = (asker.line.rate, asker.bucket.rate, self._bucket.rate)
+        rates = (requester.line.rate, requester.bucket.rate, self._bucket.rate)
         return min((rate for rate in rates if rate), default=0.0)
 
     def give_first(self, roots: Sequence[bytes], now: float) -> Out:
@@ -398,10 +411,10 @@ class Serving:
         if places == self._draining:
             return []
         self._draining = places
-        for asker in self._askers.values():
-            for wanted in asker.queue:
+        for requester in self._requesters.values():
+            for wanted in requester.queue:
                 wanted.drained = self._place_in_drain(wanted)
-            asker.queue.sort(key=order_of)
+            requester.queue.sort(key=order_of)
         return self._grant(now)
 
     def _place_in_drain(self, wanted: Wanted) -> int:
@@ -410,46 +423,46 @@ class Serving:
     def _turn_away(self) -> Out:
         """The byte budget has left: what is not critical is to be had elsewhere, or later."""
         out: Out = []
-        for asker in self._askers.values():
-            requests = sorted({wanted.request for wanted in asker.queue if wanted.priority != CRITICAL})
-            asker.queue = [wanted for wanted in asker.queue if wanted.priority == CRITICAL]
+        for requester in self._requesters.values():
+            requests = sorted({wanted.request for wanted in requester.queue if wanted.priority != CRITICAL})
+            requester.queue = [wanted for wanted in requester.queue if wanted.priority == CRITICAL]
             retry, reason = self._settings.spent_retry, self.account.spent_until()
-            out += [Send(asker.peer, Busy(request, retry, reason), LINK) for request in requests]
+            out += [Send(requester.peer, Busy(request, retry, reason), LINK) for request in requests]
         return out
 
-    def _has_room(self, asker: Asker) -> bool:
+    def _has_room(self, requester: Requester) -> bool:
         settings = self._settings
-        if len(asker.granted) < settings.ahead_least:
+        if len(requester.granted) < settings.ahead_least:
             return True
-        ahead = asker.rate * (settings.ahead_seconds + self._lag.slack)
-        return asker.granted_bytes < min(settings.ahead_most, ahead)
+        ahead = requester.rate * (settings.ahead_seconds + self._lag.slack)
+        return requester.granted_bytes < min(settings.ahead_most, ahead)
 
     def chunk_sent(
         self, peer: PeerId, request: int, index: int, length: int, now: float, seconds: float = 0.0
     ) -> Out:
         """A body left us entirely, `length` bytes; the line took `seconds` for them."""
-        asker = self._askers.get(peer)
-        if asker is None:
+        requester = self._requesters.get(peer)
+        if requester is None:
             return self._grant(now)
         more, saved = self._compression.left((peer, request, index), length)
         self.chunk_bytes_not_sent += saved
-        out = self._charge(asker, more, now) if more else []
-        asker.line.moved(length, seconds, now, self._lag.slack > 0)
-        _, root = asker.granted.get((request, index), (0, b""))
-        asker.sent[root] = asker.sent.pop(root, 0) + length + saved
-        if len(asker.sent) > _LAST_SENT:
-            del asker.sent[next(iter(asker.sent))]
-        self._settle(asker, request, index)
+        out = self._charge(requester, more, now) if more else []
+        requester.line.moved(length, seconds, now, self._lag.slack > 0)
+        _, root = requester.granted.get((request, index), (0, b""))
+        requester.sent[root] = requester.sent.pop(root, 0) + length + saved
+        if len(requester.sent) > _LAST_SENT:
+            del requester.sent[next(iter(requester.sent))]
+        self._settle(requester, request, index)
         # What is under way, and how fast it goes, is counted in whole chunks.
         self._queue.sent(peer, length + saved, now)
-        asker.left_at = now
-        asker.throughput.moved(length + saved, now)
-        asker.sample_bytes += length + saved
-        seconds = now - asker.sample_start
+        requester.left_at = now
+        requester.throughput.moved(length + saved, now)
+        requester.sample_bytes += length + saved
+        seconds = now - requester.sample_start
         if seconds >= 0.05:
-            sample = asker.sample_bytes / seconds
-            asker.rate = sample if not asker.rate else 0.5 * (asker.rate + sample)
-            asker.sample_start, asker.sample_bytes = now, 0
+            sample = requester.sample_bytes / seconds
+            requester.rate = sample if not requester.rate else 0.5 * (requester.rate + sample)
+            requester.sample_start, requester.sample_bytes = now, 0
         return out + self._grant(now)
 
     def chunk_unreadable(self, peer: PeerId, request: int, root: bytes, index: int, now: float) -> Out:
@@ -457,17 +470,17 @@ class Serving:
 
         Why is for our own log: it names paths of this machine, which are nobody else's business.
         """
-        asker = self._askers.get(peer)
-        if asker is not None:
-            self._settle(asker, request, index)
+        requester = self._requesters.get(peer)
+        if requester is not None:
+            self._settle(requester, request, index)
         refusal = Send(peer, NoChunks(request, root, (index,), "it cannot be read here"), LINK)
         return [refusal, *self._grant(now)]
 
-    def _settle(self, asker: Asker, request: int, index: int) -> None:
-        length, _ = asker.granted.pop((request, index), (0, b""))
-        asker.granted_bytes -= length
-        self._queue.settled(asker.peer, request, index)
-        self._compression.forget((asker.peer, request, index))
+    def _settle(self, requester: Requester, request: int, index: int) -> None:
+        length, _ = requester.granted.pop((request, index), (0, b""))
+        requester.granted_bytes -= length
+        self._queue.settled(requester.peer, request, index)
+        self._compression.forget((requester.peer, request, index))
 
     # --- progress -----------------------------------------------------------------------------
 
@@ -490,35 +503,39 @@ class Serving:
             return []
         self._progress.forget(root)
         out = self._tell_interested(root)
-        for asker in self._askers.values():
-            requests = sorted({wanted.request for wanted in asker.queue if wanted.root == root})
-            asker.queue = [wanted for wanted in asker.queue if wanted.root != root]
+        for requester in self._requesters.values():
+            requests = sorted({wanted.request for wanted in requester.queue if wanted.root == root})
+            requester.queue = [wanted for wanted in requester.queue if wanted.root != root]
             for request in requests:
-                out.append(Send(asker.peer, NoChunks(request, root, (), "no longer here"), LINK))
+                out.append(Send(requester.peer, NoChunks(request, root, (), "no longer here"), LINK))
         return out
 
     def uploads(self, now: float) -> list[tuple[PeerId, list[bytes], float]]:
         """Return who is being served: which roots, and how many bytes a second."""
         return [
-            (asker.peer, roots, asker.throughput.rate(asker.granted_bytes, now))
-            for asker in self._askers.values()
-            if (roots := asker.pulled())
+            (requester.peer, roots, requester.throughput.rate(requester.granted_bytes, now))
+            for requester in self._requesters.values()
+            if (roots := requester.pulled())
         ]
 
     def backlog(self, peer: PeerId) -> int:
         """Return how many bytes a peer has requested that have not left yet."""
-        asker = self._askers.get(peer)
-        return 0 if asker is None else asker.granted_bytes + sum(wanted.length for wanted in asker.queue)
+        requester = self._requesters.get(peer)
+        return (
+            0
+            if requester is None
+            else requester.granted_bytes + sum(wanted.length for wanted in requester.queue)
+        )
 
     def sent_to(self, peer: PeerId, root: bytes) -> int:
         """Return how many bytes of a content a peer has been sent, if that was lately."""
-        asker = self._askers.get(peer)
-        return 0 if asker is None else asker.sent.get(root, 0)
+        requester = self._requesters.get(peer)
+        return 0 if requester is None else requester.sent.get(root, 0)
 
     def is_pulled(self, root: bytes) -> bool:
         """Tell whether a linked peer pulls this root now."""
         return root in self._progress or any(
-            wanted.root == root for asker in self._waiting.values() for wanted in asker.queue
+            wanted.root == root for requester in self._waiting.values() for wanted in requester.queue
         )
 
     def wake(self, now: float) -> Out:
@@ -534,8 +551,8 @@ class Serving:
         """Change the limits of sending, in total and to each peer."""
         self.set_send_rate(total, now)
         out = self.account.change(budget)
-        for asker in self._askers.values():
-            asker.bucket.set_rate(self._limit_of(asker.peer), now)
+        for requester in self._requesters.values():
+            requester.bucket.set_rate(self._limit_of(requester.peer), now)
         return out + self._grant(now)
 
     def set_send_rate(self, rate: float | None, now: float) -> None:
@@ -544,22 +561,22 @@ class Serving:
 
     def limits_changed(self, peer: PeerId, now: float) -> None:
         """A peer's card says another provider, perhaps."""
-        asker = self._askers.get(peer)
-        if asker is not None:
-            asker.bucket.set_rate(self._limit_of(peer), now)
+        requester = self._requesters.get(peer)
+        if requester is not None:
+            requester.bucket.set_rate(self._limit_of(peer), now)
 
 
-def _refer(asker: Asker, wanted: Wanted, spent: list[int], others: list[PeerId]) -> Out:
+def _refer(requester: Requester, wanted: Wanted, spent: list[int], others: list[PeerId]) -> Out:
     """Answer every request of this asker that names one of these chunks."""
     requests, queue = {wanted.request: None}, []
-    for each in asker.queue:
+    for each in requester.queue:
         if each.root == wanted.root and each.index in spent:
             requests[each.request] = None
         else:
             queue.append(each)
-    asker.queue = queue
+    requester.queue = queue
     said = (wanted.root, tuple(spent), "others have it from here", b"".join(others))
-    return [Send(asker.peer, NoChunks(request, *said), LINK) for request in requests]
+    return [Send(requester.peer, NoChunks(request, *said), LINK) for request in requests]
 
 
 def _bases(places: Sequence[_Place], joined: bytes) -> dict[_Place, bytes]:

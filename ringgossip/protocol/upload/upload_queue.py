@@ -118,7 +118,7 @@ def order_of(wanted: Wanted) -> int:
 
 
 @dataclass(slots=True)
-class Asker:
+class Requester:
     """A linked peer as one who asks; its queue is in the order in which it is served."""
 
     peer: PeerId
@@ -158,67 +158,71 @@ class UploadQueue:
         self._sent: dict[bytes, bytearray] = {}  # root -> how often each chunk was sent, at most 255
         self.again_at = NEVER  # when `take`, which found nobody, may find somebody although nothing ended
 
-    def join(self, asker: Asker) -> None:
+    def join(self, requester: Requester) -> None:
         """It asks again. It has saved nothing up meanwhile, or it could starve the others."""
-        asker.given = max(asker.given, self._reached)
+        requester.given = max(requester.given, self._reached)
 
-    def take(self, ready: Sequence[Asker], now: float, slack: float = 0.0) -> tuple[Asker, Wanted] | None:
+    def take(
+        self, ready: Sequence[Requester], now: float, slack: float = 0.0
+    ) -> tuple[Requester, Wanted] | None:
         """Return who of these is next and what it gets, which leaves its queue; None: nobody now.
 
         `slack`: seconds for which we may not get to grant more.
         """
         self.again_at = NEVER
-        level = min(asker.queue[0].level for asker in ready)
+        level = min(requester.queue[0].level for requester in ready)
         if (overtaken := self._overtaken(ready, now)) is not None:
-            asker, place = overtaken
-        elif self._limit.allows(level, now, slack, max(asker.rtt for asker in ready)):
-            first = [asker for asker in ready if asker.queue[0].level == level]
+            requester, place = overtaken
+        elif self._limit.allows(level, now, slack, max(requester.rtt for requester in ready)):
+            first = [requester for requester in ready if requester.queue[0].level == level]
             # Of what a drain brings to safety half of two copies is none: one after the other has it.
-            asker, place = (min(first, key=lambda one: one.peer), 0) if level < 0 else self._fairest(first)
+            requester, place = (
+                (min(first, key=lambda one: one.peer), 0) if level < 0 else self._fairest(first)
+            )
             if level == _LAST:
-                asker.served_at = now
+                requester.served_at = now
         else:
             self.again_at = self._limit.again_at
             return None
-        return asker, asker.queue.pop(place)
+        return requester, requester.queue.pop(place)
 
-    def _overtaken(self, ready: Sequence[Asker], now: float) -> tuple[Asker, int] | None:
+    def _overtaken(self, ready: Sequence[Requester], now: float) -> tuple[Requester, int] | None:
         """Return who waited too long behind what is urgent, and the place of what it gets."""
         if not self._urgent_bytes:
             return None
         found = None
-        for asker in ready:
-            if not asker.queue[-1].rank or (found is not None and found[0].given <= asker.given):
+        for requester in ready:
+            if not requester.queue[-1].rank or (found is not None and found[0].given <= requester.given):
                 continue
-            place = next(place for place, wanted in enumerate(asker.queue) if wanted.rank)
-            wanted = asker.queue[place]
-            waited = now - max(wanted.asked_at, asker.served_at)
+            place = next(place for place, wanted in enumerate(requester.queue) if wanted.rank)
+            wanted = requester.queue[place]
+            waited = now - max(wanted.asked_at, requester.served_at)
             if waited >= self._starving and self._urgent_bytes >= _SHARE * wanted.length:
-                found = asker, place
+                found = requester, place
         return found
 
-    def _fairest(self, askers: Sequence[Asker]) -> tuple[Asker, int]:
+    def _fairest(self, requesters: Sequence[Requester]) -> tuple[Requester, int]:
         """Return who is next of those who are as urgent, and the place of what it gets."""
-        if len(askers) == 1:
-            return askers[0], self._rarest(askers[0].queue)[1]
-        least = min(asker.given for asker in askers)
+        if len(requesters) == 1:
+            return requesters[0], self._rarest(requesters[0].queue)[1]
+        least = min(requester.given for requester in requesters)
         level = [
-            asker
-            for asker in askers
-            if asker.given == least or asker.given - self._cost(asker, asker.queue[0]) < least
+            requester
+            for requester in requesters
+            if requester.given == least or requester.given - self._cost(requester, requester.queue[0]) < least
         ]
         start = self._rng.getrandbits(16) * len(level) >> 16 if len(level) > 1 else 0
         best, place, fewest = level[start], 0, 256
-        for asker in (*level[start:], *level[:start]):
-            times, rarest = self._rarest(asker.queue)
+        for requester in (*level[start:], *level[:start]):
+            times, rarest = self._rarest(requester.queue)
             if times < fewest:
-                fewest, best, place = times, asker, rarest
+                fewest, best, place = times, requester, rarest
             if not times:
                 break
         return best, place
 
-    def _cost(self, asker: Asker, wanted: Wanted) -> float:
-        return wanted.length / (wanted.share * self._weight_of(asker.peer))
+    def _cost(self, requester: Requester, wanted: Wanted) -> float:
+        return wanted.length / (wanted.share * self._weight_of(requester.peer))
 
     def _rarest(self, queue: Sequence[Wanted]) -> tuple[int, int]:
         """Return how often the chunk was sent that should leave next, and its place.
@@ -239,13 +243,13 @@ class UploadQueue:
         return fewest, best
 
     def granted(
-        self, asker: Asker, wanted: Wanted, chunks: int | None, now: float, share: float = 1.0
+        self, requester: Requester, wanted: Wanted, chunks: int | None, now: float, share: float = 1.0
     ) -> None:
         """A chunk goes out, this `share` of it. `chunks`: how many its content has, if several pull it."""
-        self._limit.granted((asker.peer, wanted.request, wanted.index), wanted.length, wanted.level, now)
+        self._limit.granted((requester.peer, wanted.request, wanted.index), wanted.length, wanted.level, now)
         self._urgent_bytes = self._urgent_bytes + wanted.length if wanted.level < _LAST else 0
-        self._reached = max(self._reached, asker.given)
-        asker.given += share * self._cost(asker, wanted)
+        self._reached = max(self._reached, requester.given)
+        requester.given += share * self._cost(requester, wanted)
         if chunks is not None:
             sent = self._sent.get(wanted.root)
             if sent is None:
@@ -273,7 +277,7 @@ _ROUNDS, _ASSUMED_RATE = 4, 12.5e6
 _ENOUGH = 1.4  # times as much must leave, or twice as many were not worth it
 _FIRST = 1.0  # seconds of giving before the first try: what is short needs none
 _REST = 8.0  # seconds until the next try; doubles while tries bring nothing
-_LONGEST_REST = 240.0
+_MAX_COOLDOWN = 240.0
 _STALE = 1.5  # times what all that is under way takes at the best rate that was seen
 _STALE_LEAST = 0.1  # seconds
 _STALE_UNKNOWN = 10.0  # seconds, until the first chunk has left
@@ -372,7 +376,7 @@ class ConcurrencyLimit:
         if self._before and self.rate < _ENOUGH * self._before:
             self.places, self._before = max(1, self.places // 2), 0.0
             rest = max(self._rest, _SELDOM * seconds)
-            self._try_at, self._rest = now + rest, min(_LONGEST_REST, 2 * rest)
+            self._try_at, self._rest = now + rest, min(_MAX_COOLDOWN, 2 * rest)
         elif self._before or (held and now >= self._try_at):
             self._rest = _REST if self._before else self._rest
             self.places, self._before = 2 * self.places, self.rate
@@ -396,9 +400,9 @@ _NAMED = 64  # chunks in one referral: more the wire does not allow
 _TIMES = 2  # that a peer is referred for a short content
 _SHORT = 2**18  # bytes
 _FEW_CHUNKS = 32  # from so many on neighbours hear of a pull at once (`DownloadSettings.swarm_at_once`)
-_MOST_CHUNKS = 4096  # of one content
+_MAX_CHUNKS = 4096  # of one content
 _KEPT = 60.0  # seconds after the last question
-_MOST = 64  # contents
+_MAX_CONTENTS = 64  # contents
 
 
 @dataclass(slots=True)
@@ -422,14 +426,14 @@ class Referrals:
 
     def given(self, peer: PeerId, wanted: Wanted, record: Record, complete: bool, now: float) -> None:
         """This chunk of a record leaves us; `complete`: we have all of its chunks."""
-        if min(record.size, record.chunk_size) < _SHORT or record.size > _MOST_CHUNKS * record.chunk_size:
+        if min(record.size, record.chunk_size) < _SHORT or record.size > _MAX_CHUNKS * record.chunk_size:
             return
         spread = self._spreads.pop(wanted.root, None)
         if spread is None or now > spread.at + _KEPT:
             spread = _Spread(now, complete)
         spread.at = now
         self._spreads[wanted.root] = spread
-        if len(self._spreads) > _MOST:
+        if len(self._spreads) > _MAX_CONTENTS:
             del self._spreads[next(iter(self._spreads))]
         spread.pullers[peer] = None
         takers = spread.given.setdefault(wanted.index, [])

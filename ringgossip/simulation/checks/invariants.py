@@ -369,10 +369,10 @@ def _catalogs(nodes: list[Node]) -> list[str]:
         assert node.core is not None
         catalog = node.core.catalog
         sets.setdefault("", {}).setdefault(catalog.root, []).append(node)
-        folders = [folders_of(kind) for kind in catalog.kinds] if node.notary.knows_tokens else []
+        folders = [folders_of(kind) for kind in catalog.kinds] if node.signer.knows_tokens else []
         for kind in (*catalog.kinds[len(FIRST_KINDS) :], *folders):  # compared among peers that know the kind
             sets.setdefault(kind, {}).setdefault(catalog.added_root(kind), []).append(node)
-        for set_ in JOINED.values() if node.notary.knows_tokens else ():
+        for set_ in JOINED.values() if node.signer.knows_tokens else ():
             sets.setdefault(set_, {}).setdefault(catalog.added_root(set_), []).append(node)
     differing = [list(roots.values()) for roots in sets.values() if len(roots) > 1]
     return [f"L1: catalogs differ: {_missing(alike)}" for alike in differing]
@@ -458,7 +458,7 @@ def view_problems(world: Cluster) -> list[str]:
         digest = node.core.membership.state_digest
         if judged.get(digest):
             continue
-        names = everybody if node.notary.knows_tokens else enrolled
+        names = everybody if node.signer.knows_tokens else enrolled
         seen = sorted(member.name for member in node.core.membership.members() if member.state == "alive")
         judged[digest] = seen == names
         if seen != names:

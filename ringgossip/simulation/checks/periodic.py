@@ -37,7 +37,7 @@ from ringgossip.wire.messages import GetChunks
 
 _CONTAINERS = (dict, list, deque, set)
 _MAX_DEPTH = 4
-_NOT_OURS = ("_notary",)  # the simulated signer holds every certificate of the cluster
+_NOT_OURS = ("_signer",)  # the simulated signer holds every certificate of the cluster
 
 
 @cache
@@ -57,7 +57,7 @@ def names_of(thing: object) -> Sequence[str]:
 
 
 def find_tables(core: object) -> list[str]:
-    """Return the shortest attribute path, such as `serving._askers`, to each table of a core."""
+    """Return the shortest attribute path, such as `serving._requesters`, to each table of a core."""
     found: list[str] = []
     seen: dict[int, None] = {id(core): None}
     level: list[tuple[str, object]] = [("", core)]
@@ -158,11 +158,11 @@ class Tables:
 # Grants and requests are checked in every step that makes one; tables and rates periodically. A table may
 # grow beyond the number of peers and versions only if it is listed here with its own limit.
 
-_LARGEST_CHUNK = 16 * 2**20
+_MAX_CHUNK = 16 * 2**20
 
 # Max datagrams per peer and second. An idle peer sends 2. A busy one gossips to three others at most every 20
 # ms, and answers every probe.
-MOST_PACKETS = 60
+MAX_PACKETS = 60
 PACKETS_EACH_MEMBER = 25
 
 Size = Callable[[Any], int]
@@ -179,7 +179,7 @@ _TABLES: tuple[tuple[str, str, Limit], ...] = (
     ("links", "dialing._links", lambda core: 2 * _links(core)),
     ("rumors", "rumors._hot", lambda core: core._settings.rumors.hot),
     ("records being checked", "admission._checked", lambda core: 20_000),
-    ("requesters", "serving._askers", lambda core: 2 * _links(core)),
+    ("requesters", "serving._requesters", lambda core: 2 * _links(core)),
     ("holder sets", "replica_map._books", lambda core: 8192),
     ("relayed holders", "relaying._told", lambda core: 1024),
     ("relayed message numbers", "relaying._heard", lambda core: 1024),
@@ -194,7 +194,7 @@ _COUNTED: tuple[tuple[str, Size, Limit], ...] = (
     ("records awaiting a certificate", lambda core: core.admission._awaiting_count, lambda core: 4096),
     (
         "chunks queued for upload",
-        lambda core: sum([len(asker.queue) for asker in core.serving._waiting.values()]),
+        lambda core: sum([len(requester.queue) for requester in core.serving._waiting.values()]),
         lambda core: core._settings.upload.total_queue,
     ),
     (
@@ -211,17 +211,17 @@ def _sizes_of(core: Any) -> list[int]:
 
 
 # Limits of the tables that remote peers can fill, by path.
-MOST = {
+MAX_SIZES = {
     "offers._early": 10_000, "offers._offerers": 10_000, "offers._listed": 4096, "_asked_certificates": 4096,
     "_troubles._told": 256, "limits_hit._hits": 256,
     "_strangers._hosts": 1000, "admission._checked": 20_000, "transfer._hopeless": 10_000,
     "transfer.scheduler._strikes": 4096, "retention._pledges": 100_000,
 }  # fmt: skip
 # Limits of nested tables, which hold requested or queued chunks.
-MOST_INSIDE = {
+MAX_NESTED_SIZES = {
     "transfer._pulls[].asked": 4096, "transfer._keys[].asked": 4096,
     "transfer.scheduler.sources[].asks": 1024, "transfer.scheduler.sources[].cancelled": 64,
-    "serving._askers[].queue": 8192, "serving._askers[].granted": 1024,
+    "serving._requesters[].queue": 8192, "serving._requesters[].granted": 1024,
     "serving._waiting[].queue": 8192, "serving._waiting[].granted": 1024,
     "transfer.scheduler.engaged[].asks": 1024, "transfer.scheduler.engaged[].cancelled": 64,
     "serving._referrals._spreads[].given": 4096,
@@ -254,7 +254,7 @@ class BoundChecks:
             return
         settings = core._settings.upload
         waiting = node.bodies.granted_to(effect.peer)
-        if len(waiting) > settings.ahead_least and sum(waiting) > settings.ahead_most + _LARGEST_CHUNK:
+        if len(waiting) > settings.ahead_least and sum(waiting) > settings.ahead_most + _MAX_CHUNK:
             self._checks.fail("S5", node, f"granted {len(waiting)} chunks to one link, {sum(waiting)} bytes")
 
     def _asked(self, node: Node, effect: Send) -> None:
@@ -264,11 +264,11 @@ class BoundChecks:
     def in_flight(self, node: Node, outstanding: int) -> None:
         """Check that the bytes requested but not yet stored stay within the in-flight budget."""
         assert node.core is not None
-        most = node.core._settings.download.in_flight + _LARGEST_CHUNK
+        most = node.core._settings.download.in_flight + _MAX_CHUNK
         if outstanding > most:
             self._checks.fail("S5", node, f"has {outstanding} bytes in flight, at most {most} are allowed")
 
-    def look_at_everything(self) -> None:
+    def check_all_tables(self) -> None:
         """Check the size of every table of every peer."""
         world = self._world
         usual = _BASE_ENTRIES + _ENTRIES_PER_ITEM * (len(world.nodes) + len(world.publications))
@@ -278,19 +278,19 @@ class BoundChecks:
             if self._tables.largest(node.index, node.core) <= usual:
                 continue
             for path, size in self._tables.sizes(node.index, node.core):
-                if size > usual and size > MOST.get(path, 0):
-                    most = max(usual, MOST.get(path, 0))
+                if size > usual and size > MAX_SIZES.get(path, 0):
+                    most = max(usual, MAX_SIZES.get(path, 0))
                     self._checks.fail("S5", node, f"has {size} entries in {path}, at most {most} are allowed")
 
         # Nested tables are slow to scan, so check only one peer each time.
         node = world.nodes[self._looks // _FULL_SCAN_EVERY % len(world.nodes)]
         if node.core is not None:
-            self.look_inside(node, node.core, usual)
+            self.check_nested_tables(node, node.core, usual)
 
-    def look_inside(self, node: Node, core: PeerCore, usual: int) -> None:
+    def check_nested_tables(self, node: Node, core: PeerCore, usual: int) -> None:
         """Check the sizes of a core's nested tables."""
         for path, size in self._tables.inside(node.index, core).items():
-            most = max(usual, MOST_INSIDE.get(path, 0))
+            most = max(usual, MAX_NESTED_SIZES.get(path, 0))
             if size > most:
                 self._checks.fail("S5", node, f"has {size} entries in {path}, at most {most} are allowed")
 
@@ -305,10 +305,10 @@ class BoundChecks:
         """Check table sizes, and the packet rates since the last call."""
         self._looks += 1
         if self._looks % _FULL_SCAN_EVERY == 0:
-            self.look_at_everything()
+            self.check_all_tables()
         network, now = self._world.network, self._world.now
         seconds = now - self._looked_at
-        most = (MOST_PACKETS + PACKETS_EACH_MEMBER * len(self._world.nodes)) * (seconds + 1.0)
+        most = (MAX_PACKETS + PACKETS_EACH_MEMBER * len(self._world.nodes)) * (seconds + 1.0)
         for node in self._world.nodes:
             if node.core is None:
                 continue

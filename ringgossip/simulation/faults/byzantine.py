@@ -17,7 +17,7 @@ from ringgossip.protocol.membership.member_table import DEAD, SUSPECT
 from ringgossip.simulation.faults import End, Fault
 from ringgossip.simulation.faults.builtin import below
 from ringgossip.simulation.node import Node
-from ringgossip.simulation.notary import FakeNotary
+from ringgossip.simulation.signer import FakeSigner
 from ringgossip.simulation.world import World
 from ringgossip.wire.codec import encode
 from ringgossip.wire.messages import (
@@ -195,9 +195,9 @@ class FalseAuthor(Fault):
 
     def begin(self, world: World) -> End:
         node = world.nodes[self.peer]
-        notary = node.notary if self.other is None else world.nodes[self.other].notary
+        signer = node.signer if self.other is None else world.nodes[self.other].signer
         node.shared.lies = True
-        certificate = notary.certificate
+        certificate = signer.certificate
         world.checks.liars[certificate.name] = world.checks.forgetful[certificate.name] = None
         generator = world.kernel.generator("false author", self.peer, self.at)
         forged_records: dict[str, bytes] = {}
@@ -209,7 +209,7 @@ class FalseAuthor(Fault):
             for record in () if node.core is None else tuple(node.core.catalog.listed(self.kind)):
                 true = record.origin != node.name if self.other is None else record.origin == certificate.name
                 if true and record.name not in forged_records:
-                    forged_records[record.name] = _usurped(record, notary, generator).packed
+                    forged_records[record.name] = _usurped(record, signer, generator).packed
             for victim in world.nodes:
                 if forged_records and victim is not node and not victim.stranger:
                     _on_link(node, victim, Records(tuple(forged_records.values())))
@@ -223,14 +223,14 @@ class FalseAuthor(Fault):
         return end
 
 
-def _usurped(record: Record, notary: FakeNotary, generator: Random) -> Record:
+def _usurped(record: Record, signer: FakeSigner, generator: Random) -> Record:
     """Return a record that claims to be the last possible version, with content that does not exist."""
-    certificate = notary.certificate
+    certificate = signer.certificate
     return make_record(
         kind=record.kind, origin=certificate.name, name=record.name, sequence=MAX_SEQUENCE, stamp=MAX_STAMP,
         store=b"false...", size=record.size, chunk_size=record.chunk_size,
         root=generator.getrandbits(256).to_bytes(32, "big"), metadata=record.metadata,
-        signer=certificate.peer_id, cluster=certificate.cluster, sign=notary.sign,
+        signer=certificate.peer_id, cluster=certificate.cluster, sign=signer.sign,
     )  # fmt: skip
 
 

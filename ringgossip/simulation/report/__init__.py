@@ -10,10 +10,10 @@ from ringgossip.simulation.stories.story import MEASURES
 from ringgossip.text import printable_html as escape
 
 STEPS = 120
-MOST_PEERS = 60  # max rows in a heat map, to keep it readable
-MOST_BARS = 20
-MOST_ARTIFACTS = 24
-MOST_LINKS = 10
+MAX_PEERS = 60  # max rows in a heat map, to keep it readable
+MAX_BARS = 20
+MAX_ARTIFACTS = 24
+MAX_LINKS = 10
 _BINS = 36
 _MARKS = {"suspected": "suspected", "lost": "lost", "left": "left", "recovered": "back", "restarted": "back"}
 
@@ -61,7 +61,7 @@ def histogram(reports: Sequence[RunReport]) -> str:
 
 def copies(timeline: Timeline) -> str:
     series = []
-    for one in timeline.publications[:MOST_ARTIFACTS]:
+    for one in timeline.publications[:MAX_ARTIFACTS]:
         points: list[Point] = [(one.at, 1.0)]
         for number, (at, _) in enumerate(one.copies):
             points += [(at, 1.0 + number), (at, 2.0 + number)]
@@ -76,7 +76,7 @@ def copies(timeline: Timeline) -> str:
 def held(timeline: Timeline) -> str:
     if not timeline.publications:
         return ""
-    names = timeline.peers[:MOST_PEERS]
+    names = timeline.peers[:MAX_PEERS]
     steps = 96
     place = {name: number for number, name in enumerate(names)}
     gained = [[0] * (steps + 1) for _ in names]
@@ -106,7 +106,7 @@ def membership(timeline: Timeline) -> str:
         if style is not None:
             hint = f"{one.about} {one.what}, says {one.by}, at {one.at:.2f} s"
             about.setdefault(one.about, []).append((one.at, style, hint))
-    rows = [(name, about[name]) for name in timeline.peers if name in about][:MOST_PEERS]
+    rows = [(name, about[name]) for name in timeline.peers if name in about][:MAX_PEERS]
     faults = [(bar.text, bar.begin, bar.end) for bar in timeline.faults[:200]]
     if not rows and not faults:
         return ""
@@ -119,14 +119,14 @@ def use_of_lines(timeline: Timeline) -> tuple[str, float]:
 
     An unlimited uplink is measured against the highest rate of any peer.
     """
-    return _use_map(timeline, uses(timeline)[:MOST_PEERS], "uplink")
+    return _use_map(timeline, uses(timeline)[:MAX_PEERS], "uplink")
 
 
 def use_of_downlinks(timeline: Timeline) -> tuple[str, float]:
     """Like `use_of_lines` for downlinks; empty if no downlink has a limit."""
     if all(limit is None for limit in timeline.downlinks):
         return "", 0.0
-    return _use_map(timeline, uses(timeline, down=True)[:MOST_PEERS], "downlink")
+    return _use_map(timeline, uses(timeline, down=True)[:MAX_PEERS], "downlink")
 
 
 def _use_map(timeline: Timeline, found: Sequence[Use], line: str) -> tuple[str, float]:
@@ -142,7 +142,7 @@ def _use_map(timeline: Timeline, found: Sequence[Use], line: str) -> tuple[str, 
 
 
 def busiest(timeline: Timeline) -> str:
-    found = sorted(uses(timeline), key=_busy)[:MOST_BARS]
+    found = sorted(uses(timeline), key=_busy)[:MAX_BARS]
     rows: list[tuple[str, float, float | None, str]] = []
     for use in found:
         hint = f"{use.peer}: {use.total / 1e6:.1f} MB in total, peak {use.highest / 1e6:.2f} MB/s"
@@ -164,12 +164,12 @@ def sources(timeline: Timeline) -> str:
         if amount
     ]
     rows.sort(key=lambda row: -row[1])
-    return bars(rows[:MOST_BARS], "chunk bytes sent by each peer", " MB") if rows else ""
+    return bars(rows[:MAX_BARS], "chunk bytes sent by each peer", " MB") if rows else ""
 
 
 def between(report: RunReport) -> str:
     """Return a heat map of chunk bytes from each peer (row) to each other peer (column)."""
-    names, flows = report.timeline.peers[:MOST_PEERS], report.flows
+    names, flows = report.timeline.peers[:MAX_PEERS], report.flows
     top = max(flows.values(), default=0)
     cells = {pair: amount / top for pair, amount in flows.items() if amount and max(pair) < len(names)}
     return matrix(names, cells, "chunk bytes by sender and receiver") if cells else ""
@@ -179,7 +179,7 @@ def busiest_links(
     timeline: Timeline, flows: Mapping[tuple[int, int], int]
 ) -> list[tuple[str, str, int, float | None]]:
     """Return (source, target, bytes, bottleneck rate in bytes/s) for the top links, busiest first."""
-    most = sorted(flows.items(), key=lambda flow: (-flow[1], flow[0]))[:MOST_LINKS]
+    most = sorted(flows.items(), key=lambda flow: (-flow[1], flow[0]))[:MAX_LINKS]
     found = []
     for (source, target), amount in most:
         ends = (timeline.uplinks[source], timeline.downlinks[target])
@@ -274,13 +274,13 @@ def render(reports: Sequence[RunReport]) -> str:
         _section(
             "Copies of each artifact",
             "Each line shows how many peers hold one version of a file, or a later version."
-            + _some(MOST_ARTIFACTS, len(timeline.publications), "versions") + of_shown,
+            + _some(MAX_ARTIFACTS, len(timeline.publications), "versions") + of_shown,
             copies(timeline),
         ) + _published(timeline),
         _section(
             "Who held what, when",
             "One row per peer. Full colour: the peer holds everything published so far."
-            + _some(MOST_PEERS, len(timeline.peers)) + of_shown,
+            + _some(MAX_PEERS, len(timeline.peers)) + of_shown,
             held(timeline),
         ),
         _membership(timeline, of_shown),
@@ -288,33 +288,33 @@ def render(reports: Sequence[RunReport]) -> str:
             "Uplinks",
             "Each peer's sending rate, as a share of its uplink capacity (if unlimited, of the "
             f"highest rate of any peer); full colour: {_percent(up_share)}."
-            + _some(MOST_PEERS, len(timeline.peers)) + of_shown,
+            + _some(MAX_PEERS, len(timeline.peers)) + of_shown,
             up_map,
         ),
         _section(
             "Downlinks",
             "Each peer's chunk traffic, as a share of its downlink capacity; a chunk counts on completion. "
             f"Full colour: {_percent(down_share)}."
-            + _some(MOST_PEERS, len(timeline.peers)) + of_shown,
+            + _some(MAX_PEERS, len(timeline.peers)) + of_shown,
             down_map,
         ),
         _section(
             "Busiest uplinks",
             "Mean sending rate, excluding idle periods. The red mark is the uplink capacity."
-            + _some(MOST_BARS, len(timeline.peers)) + of_shown,
+            + _some(MAX_BARS, len(timeline.peers)) + of_shown,
             busiest(timeline),
         ),
         _section(
             "Chunk sources",
             "Chunk bytes that each peer uploaded." + _shared(timeline)
-            + _some(MOST_BARS, len(timeline.peers)) + of_shown,
+            + _some(MAX_BARS, len(timeline.peers)) + of_shown,
             sources(timeline),
         ),
         _section(
             "Traffic between peers",
             "Chunk bytes per link. Rows are senders and columns receivers, in the same order; full colour: "
             "the busiest link."
-            + _some(MOST_PEERS, len(timeline.peers)) + of_shown,
+            + _some(MAX_PEERS, len(timeline.peers)) + of_shown,
             between(shown),
         ) + _links(shown),
         _measures(reports),
@@ -427,7 +427,7 @@ def published(timeline: Timeline) -> Iterator[tuple[str, ...]]:
 
 
 def _published(timeline: Timeline) -> str:
-    rows = list(published(timeline))[:MOST_ARTIFACTS]
+    rows = list(published(timeline))[:MAX_ARTIFACTS]
     head = ("version", "size", "published", "copies", "half after", "last after")
     return _table(head, rows, numbers=range(1, 6)) if rows else ""
 

@@ -28,7 +28,7 @@ from ringgossip.simulation.checks.lifecycle import LifecycleChecks, health_probl
 from ringgossip.simulation.checks.periodic import BoundChecks, MemberChecks, RuleChecks, target_problems
 from ringgossip.simulation.faults import Fault
 from ringgossip.simulation.faults.plans import as_data, draw_plan
-from ringgossip.simulation.kernel import TraceLine, garbage_seldom_collected
+from ringgossip.simulation.kernel import TraceLine, reduced_gc
 from ringgossip.simulation.stories.measures import History, Outcome, Recorder, measure, outcome
 from ringgossip.simulation.stories.story import ALWAYS, EVENTUALLY, OPTIONAL, Problems, Story, sentence_of
 from ringgossip.simulation.stories.workload import Requests, come_and_go, schedule
@@ -134,7 +134,7 @@ def run_story(
 ) -> Run:
     """Run a story once. `plan` replaces its faults (for shrinking); `timeline` collects report data."""
     faults = plan_of(story, seed) if plan is None else list(plan)
-    with garbage_seldom_collected():
+    with reduced_gc():
         return _Runner(story, seed, faults, trace, progress, timeline).tell()
 
 
@@ -204,7 +204,7 @@ class _Runner:
         try:
             self._safety()
             self._liveness()
-            self._bounds.look_at_everything()
+            self._bounds.check_all_tables()
             self.world.checks.user_files_untouched()
         except PromiseBroken as error:
             broken = error

@@ -41,14 +41,14 @@ class Requests:
 
     def __init__(self, world: World) -> None:
         self.syncs: list[tuple[int, int, SyncRequest, float]] = []  # peer, ticket, request, time
-        self.most_pulls = 0  # peak concurrent downloads at any one peer
+        self.peak_pulls = 0  # peak concurrent downloads at any one peer
         self._world = world
         world.checks.watch(Reserve, self._begins)
 
     def _begins(self, node: Node, effect: Reserve) -> None:
         if node.core is not None:
             moving = sum(not pull.stall_told for pull in node.core.transfer.pulls())
-            self.most_pulls = max(self.most_pulls, moving)
+            self.peak_pulls = max(self.peak_pulls, moving)
 
     def schedule(self, story: Story, task: Sync | Signal) -> None:
         """Schedule a task at its time."""
@@ -84,7 +84,7 @@ class Requests:
     def measures(self, times: Mapping[int, list[tuple[int, float]]]) -> dict[str, float]:
         """Return the request-related measures. `times` comes from `measures.copy_times`."""
         world = self._world
-        found: dict[str, float] = {"pulls_at_a_time": self.most_pulls}
+        found: dict[str, float] = {"pulls_at_a_time": self.peak_pulls}
         found["errands_left"] = sum(
             len(node.core.pending_offers) for node in world.nodes if node.core is not None
         )

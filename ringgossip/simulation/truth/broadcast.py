@@ -49,7 +49,7 @@ from ringgossip.protocol.settings import (
     UploadSettings,
 )
 from ringgossip.protocol.upload.serving import Serving
-from ringgossip.simulation.notary import Authority
+from ringgossip.simulation.signer import Authority
 from ringgossip.simulation.stories.measures import fluid_bound
 from ringgossip.wire.messages import Busy, Have, HaveMore, Message, NoChunks
 
@@ -62,11 +62,11 @@ _TIMEOUT_FACTOR = 20.0  # a run is aborted after this multiple of the lower boun
 
 
 def _record(manifest: Manifest) -> Record:
-    notary = Authority("truth").enroll("origin")
+    signer = Authority("truth").enroll("origin")
     return make_record(
         kind="models", origin="origin", name="best.pth", sequence=1, stamp=1, store=bytes(8),
         size=manifest.size, chunk_size=CHUNK, root=manifest.root, metadata={},
-        signer=notary.certificate.peer_id, cluster="truth", sign=notary.sign,
+        signer=signer.certificate.peer_id, cluster="truth", sign=signer.sign,
     )  # fmt: skip
 
 

@@ -20,7 +20,7 @@ from ringgossip.identity import PeerId
 from ringgossip.protocol.catalog.rumors import Rumors
 from ringgossip.protocol.core import LinkId, Send
 from ringgossip.protocol.settings import RumorSettings
-from ringgossip.simulation.notary import Authority
+from ringgossip.simulation.signer import Authority
 from ringgossip.wire.messages import News
 
 Sample = float | list[float]
@@ -32,11 +32,11 @@ _MAX_CYCLES = 2000
 
 
 def _news() -> Record:
-    notary = Authority("truth").enroll("origin")
+    signer = Authority("truth").enroll("origin")
     return make_record(
         kind="games", origin="origin", name="news", sequence=1, stamp=1, store=bytes(8), size=1,
-        chunk_size=65536, root=bytes(32), metadata={}, signer=notary.certificate.peer_id, cluster="truth",
-        sign=notary.sign,
+        chunk_size=65536, root=bytes(32), metadata={}, signer=signer.certificate.peer_id, cluster="truth",
+        sign=signer.sign,
     )  # fmt: skip
 
 

@@ -25,7 +25,7 @@ from ringgossip.protocol.settings import GossipSettings, MembershipSettings, Pro
 from ringgossip.simulation.kernel import derive
 from ringgossip.simulation.members import MembersWorld
 from ringgossip.simulation.net.network import Constant, Weather
-from ringgossip.simulation.notary import Authority
+from ringgossip.simulation.signer import Authority
 from ringgossip.simulation.truth.running import Sample
 from ringgossip.wire.messages import Gossip, Ping
 
@@ -178,14 +178,14 @@ class Contacts:
         self._rng = rng
         self._addresses = [Address(f"10.0.{number >> 8}.{number & 255}", 7946) for number in range(count)]
         self._number = {address: number for number, address in enumerate(self._addresses)}
-        notaries = [authority.enroll(f"member-{number}") for number in range(count)]
-        certificates = {notary.certificate.peer_id: notary.certificate for notary in notaries}
+        signers = [authority.enroll(f"member-{number}") for number in range(count)]
+        certificates = {signer.certificate.peer_id: signer.certificate for signer in signers}
         self._machines = [
             Membership(
-                _CLUSTER, notary, MemberFacts((address,)), (), _BOOT, number.to_bytes(8, "big"),
+                _CLUSTER, signer, MemberFacts((address,)), (), _BOOT, number.to_bytes(8, "big"),
                 settings.membership, settings.gossip, Random(rng.getrandbits(64)), certificates.get,
             )
-            for number, (notary, address) in enumerate(zip(notaries, self._addresses))
+            for number, (signer, address) in enumerate(zip(signers, self._addresses))
         ]  # fmt: skip
         self._interval = settings.membership.probe_interval
         cards = tuple(read_card(machine.own_card) for machine in self._machines)

@@ -236,7 +236,7 @@ def length_in_use(wal: int) -> int:
 # Source: SQLite, "WAL-mode File Format", sections 2.1 and 4.
 
 # Above this fraction of changed chunks, a full snapshot is kept and becomes the next base.
-LARGEST_SHARE: Final = 0.5
+MAX_SHARE: Final = 0.5
 # Above this fraction per version, a full snapshot would soon be needed anyway, and is cheap to recycle.
 _MAX_SHARE_PER_VERSION: Final = 0.1
 READERS: Final = 2
@@ -292,7 +292,7 @@ class Gathering:
         size = os.fstat(file).st_size
         total = chunk_count(size, self.chunk_size)
         self._there, self.there = self.there, b""  # A retry would find the file half written.
-        if self.base and 512 * target.stat().st_blocks > LARGEST_SHARE * size:
+        if self.base and 512 * target.stat().st_blocks > MAX_SHARE * size:
             os.truncate(target, 0)  # A delta would need little of this data.
             self._there = b""
         # Rehash later: the first chunk (its header is rewritten) and those at the current and final end.
@@ -328,7 +328,7 @@ class Gathering:
         """Complete the file if too many chunks differ for a delta; return whether it is now full."""
         hashes, total = bytes(self.hashes), chunk_count(size, self.chunk_size)
         own = {index for index in self._again if index < total}.union(changed_chunks(hashes, self.base))
-        if len(own) <= LARGEST_SHARE * total:
+        if len(own) <= MAX_SHARE * total:
             fresh = changed_chunks(hashes, self.before) if self.often and self.before else ()
             if len(fresh) <= _MAX_SHARE_PER_VERSION * total:
                 return False
@@ -348,7 +348,7 @@ class Gathering:
         wanted.update(changed_chunks(self.before, self._there or self.base))
         wanted.update(range(len(self.before) // HASH_BYTES - 1, total))
         wanted = {index for index in wanted if index < total}
-        return wanted if len(wanted) <= LARGEST_SHARE * total else None
+        return wanted if len(wanted) <= MAX_SHARE * total else None
 
     def _gather(
         self, source: int, target: int, size: int, parts: list[range], check: Callable[[int, int], None]

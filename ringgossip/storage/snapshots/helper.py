@@ -26,7 +26,7 @@ LOCK_TIMEOUT = 1.0  # Short, because other databases wait meanwhile; the caller 
 SHARE_OF_TIME = 0.1  # Snapshots of one source take at most 10 % of the time.
 _SHORT_COOLDOWN = 2.5  # Seconds of cooldown that are never deferred.
 _INSTALMENTS = 50  # Each cooldown also repays 1/50 of the cooldown owed.
-MOST_PUT_OFF = 60.0  # maximum deferred cooldown, in seconds
+MAX_DEFERRED = 60.0  # maximum deferred cooldown, in seconds
 # quick_check reads 0.2-1.5 GB/s, so up to this size it takes about a second. For larger databases the chunk
 # hashes still guarantee a faithful copy, but the integrity of the source is not checked.
 CHECK_UP_TO = 256 << 20
@@ -85,7 +85,7 @@ class SnapshotPacer:
         """Note that a snapshot, or an attempt at one, ended `now` and took `seconds`."""
         self._rested_at = max(self._rested_at, now - seconds) + seconds / SHARE_OF_TIME
         owed = self._rested_at - now
-        self.due = now + max(min(owed, _SHORT_COOLDOWN + owed / _INSTALMENTS), owed - MOST_PUT_OFF)
+        self.due = now + max(min(owed, _SHORT_COOLDOWN + owed / _INSTALMENTS), owed - MAX_DEFERRED)
 
 
 class SnapshotHelper:

@@ -30,8 +30,8 @@ from ringgossip.content.manifest import Manifest, changed_chunks
 from ringgossip.errors import StoreError
 from ringgossip.storage.disk import (
     Signature,
-    is_known_who_reads,
-    is_open_here_alone,
+    can_detect_openers,
+    is_sole_opener,
     read_at,
     remove,
     sync_folder,
@@ -152,7 +152,7 @@ class LiveDatabases:
             return False
         folder = os.open(self.holdings.layout.snapshots, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            return is_known_who_reads(folder)
+            return can_detect_openers(folder)
         finally:
             os.close(folder)
 
@@ -192,7 +192,7 @@ class LiveDatabases:
             place.kind, place.base, place.own = PlaceKind.CHANGES, base.root, snapshot.own
             self._leaning[place] = base
         # Recycled chunks are hashed before they are sent, or disk corruption would persist across versions.
-        place.proven = snapshot.fresh
+        place.verified = snapshot.fresh
         return place
 
     def whole_copy(self, place: Place, wanted: Callable[[], bool]) -> Place | None:
@@ -279,7 +279,7 @@ class LiveDatabases:
             return None
         with contextlib.suppress(OSError):
             with lies.open("r+b") as file:
-                alone = is_open_here_alone(file.fileno())
+                alone = is_sole_opener(file.fileno())
                 found = os.fstat(file.fileno())
             if alone and found.st_nlink == 1 and Signature.of(found).same_file(spare.signature):
                 lies.rename(path)
@@ -320,7 +320,7 @@ def _differing(manifest: Manifest, base: bytes) -> BitSet:
 
 
 # Above this fraction of changed chunks the file stays full: thinning would write much and save little.
-_LARGEST_SHARE: Final = 0.5
+_MAX_SHARE: Final = 0.5
 
 
 def thin_superseded(holdings: Holdings) -> int:
@@ -352,7 +352,7 @@ def _thin(holdings: Holdings, place: Place, successor: Place) -> bool:
     if old is None or new is None or place.root == successor.root:
         return False
     differing = changed_chunks(old.hashes, new.hashes)
-    if len(differing) > _LARGEST_SHARE * old.chunk_count:
+    if len(differing) > _MAX_SHARE * old.chunk_count:
         return False
     path = place.path.with_name(f"{place.path.stem}.thin.db")
     try:

@@ -32,7 +32,7 @@ from ringgossip.content.manifest import changed_chunks
 from ringgossip.errors import ArtifactRefused, RinggossipError, StoreError
 from ringgossip.storage.disk import sync_data, trouble
 from ringgossip.storage.snapshots.changes import (
-    LARGEST_SHARE,
+    MAX_SHARE,
     Gathering,
     WalTracker,
     copy_changed,
@@ -55,7 +55,7 @@ BROKEN_RULE = re.compile(
 )
 
 # Maximum number of databases whose last snapshot is tracked, so that only changes need reading.
-MOST_REMEMBERED = 32
+MAX_REMEMBERED = 32
 # Interval between full reads, which catch programs that write the file without SQLite and its WAL.
 READ_ALL_SECONDS = 3600.0
 
@@ -91,7 +91,7 @@ def _remember(path: Path) -> Remembered:
     if known is None or known.file != file:
         known = Remembered(file, WalTracker(Path(f"{path}-wal")), read_all=time.monotonic())
     _remembered[path] = known
-    while len(_remembered) > MOST_REMEMBERED:
+    while len(_remembered) > MAX_REMEMBERED:
         del _remembered[next(iter(_remembered))]
     return known
 
@@ -229,7 +229,7 @@ def take_snapshot(
 def _keep_changed(target: Path, size: int, chunk_size: int, hashes: bytes, base: bytes) -> bool:
     """Reduce a full snapshot to a delta unless too much changed; sync it, and return whether it did."""
     changed = changed_chunks(hashes, base)
-    if len(changed) > LARGEST_SHARE * len(hashes) / HASH_BYTES:
+    if len(changed) > MAX_SHARE * len(hashes) / HASH_BYTES:
         with _synced(target):
             return False
     sparse = Path(f"{target}{CHANGED_SUFFIX}")

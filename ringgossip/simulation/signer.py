@@ -41,7 +41,7 @@ class Authority:
         not_after: int | None = None,
         may: Rights = None,
         joined: bool = False,
-    ) -> "FakeNotary":
+    ) -> "FakeSigner":
         """Issue a node's certificate and key. A later generation of a name replaces an earlier one.
 
         With `joined`, the certificate is that of a token node, created from the simulation's only token.
@@ -55,7 +55,7 @@ class Authority:
         fields = "\0".join((name, self.cluster, str(generation), *more)).encode()
         body = _MARK + public + fields
         certificate = self.read(body + _keyed(self._key, body, 64))
-        return FakeNotary(self, certificate, secret)
+        return FakeSigner(self, certificate, secret)
 
     def retire(self, name: str, generation: int = 1) -> NodeCertificate:
         """Sign the order that retires a name up to this generation."""
@@ -117,8 +117,8 @@ def _signature(secret: bytes, data: bytes) -> bytes:
     return _keyed(secret, data, 64)
 
 
-class FakeNotary:
-    """The signer (`Notary`) of one simulated peer."""
+class FakeSigner:
+    """The signer (`Signer`) of one simulated peer."""
 
     __slots__ = ("_authority", "_secret", "certificate", "knows_tokens")
 
