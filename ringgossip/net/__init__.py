@@ -1,1 +1,1 @@
-"""Links and datagrams between peers, on trio: TLS, handshakes, the bulk connection for chunks."""
+"""Networking between peers, on trio: TLS links, bulk connections for chunks, and datagrams."""

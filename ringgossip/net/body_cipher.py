@@ -1,13 +1,12 @@
-"""Encrypt what a bulk connection carries: a head, then a chunk body or a segment of one.
+"""Encrypt the frames of a bulk connection: a header (`Head`), then a chunk body or a segment of one.
 
-AES-256, with one key for each direction of each connection. Every head and every payload has a nonce of
-its own, which is counted; a receiver accepts only counters above the last, so a replay is refused. The
-output goes into a second buffer: `cryptography` refuses buffers that overlap. This is twice as fast as
-TLS, which works in records of 16 KiB.
+The cipher is AES-256, with one key for each direction of each connection. Every header and payload has its
+own counter nonce. A receiver accepts only increasing counters, which rejects replays. Output goes to a second
+buffer, because `cryptography` refuses overlapping ones. This is twice as fast as TLS, which works in records
+of 16 KiB.
 
-The mode is GCM or OCB (RFC 7253), whichever this processor does faster: GCM in OpenSSL
-does 13 GB/s where there is AVX-512 and 2.3 where there is not; OCB does 4 there
-(measured on an EPYC 7003).
+The mode is GCM or OCB (RFC 7253), whichever is faster on this CPU. OpenSSL's GCM reaches 13 GB/s with AVX-512
+and 2.3 GB/s without, where OCB reaches 4 GB/s (measured on an EPYC 7003).
 """
 
 import struct
@@ -32,16 +31,16 @@ _SEGMENT_HEAD = struct.Struct(">IQIIIQQQ?")
 _BODY_HEAD = struct.Struct(">IQI")
 
 Cipher = type[AESGCM] | type[AESOCB3]
-# By the one byte that names them where a bulk connection begins.
+# Keyed by the byte that selects the cipher at the start of a bulk connection.
 CIPHERS: dict[bytes, Cipher] = {b"g": AESGCM, b"o": AESOCB3}
 _TRIAL_BYTES, _TRIALS = 2**16, 5
 
 
 @cache
 def quickest_cipher() -> bytes:
-    """Return the name of the cipher that seals fastest here; tries them for a millisecond, once.
+    """Return the name of the fastest cipher on this machine, from a one-time benchmark of about 1 ms.
 
-    Raises `OSError` if none of them opens again what it sealed.
+    Raises `OSError` if no cipher passes an encrypt-decrypt round trip.
     """
     times, problem = {}, "this machine has no cipher for it"
     for name, cipher in CIPHERS.items():
@@ -49,7 +48,7 @@ def quickest_cipher() -> bytes:
             times[name] = min(_seconds(cipher) for _ in range(_TRIALS))
         except UnsupportedAlgorithm:
             continue
-        except Exception as error:  # Another release of the library may work in another way.
+        except Exception as error:  # Another release of the library may behave differently.
             problem = f"{cipher.__name__} fails: {error}"
             log.warning("chunk bodies are not sealed with %s", cipher.__name__, exc_info=error)
     if not times:
@@ -58,7 +57,7 @@ def quickest_cipher() -> bytes:
 
 
 def _seconds(cipher: Cipher) -> float:
-    """Seal and open a body; return how long sealing took."""
+    """Encrypt and decrypt a test body; return the time that encryption took."""
     plain, opened = memoryview(bytes(_TRIAL_BYTES)), memoryview(bytearray(b"x" * _TRIAL_BYTES))
     sealed = memoryview(bytearray(_TRIAL_BYTES + TAG_BYTES))
     sealer, opener = BodySealer(bytes(KEY_BYTES), cipher), BodyOpener(bytes(KEY_BYTES), cipher)
@@ -76,7 +75,7 @@ def _nonce(counter: int) -> bytes:
 
 
 class BodySealer:
-    """Seals one direction, in one thread: `head`, then `seal` once for its payload."""
+    """Encrypts one direction, in one thread: call `head`, then `seal` once for its payload."""
 
     def __init__(self, key: bytes, cipher: Cipher, segmented: bool = True) -> None:
         self._aead = cipher(key)
@@ -84,20 +83,20 @@ class BodySealer:
         self._next = 0
 
     def head(self, head: Head) -> bytes:
-        """Return a sealed head."""
-        counter = self._next + self._next % 2  # heads have even counters, also after one without a payload
+        """Return an encrypted header."""
+        counter = self._next + self._next % 2  # Headers use even counters, even after one with no payload.
         self._next = counter + 1
         plain = _SEGMENT_HEAD.pack(*head) if self._segmented else _BODY_HEAD.pack(*head[:3])
         return _COUNTER.pack(counter) + self._aead.encrypt(_nonce(counter), plain, None)
 
     def seal(self, plain: memoryview, sealed: memoryview) -> None:
-        """Seal the payload of the last head into another buffer, which is `TAG_BYTES` longer."""
+        """Encrypt the last header's payload into `sealed`, which is `TAG_BYTES` longer."""
         self._next += 1
         self._aead.encrypt_into(_nonce(self._next - 1), plain, None, sealed)
 
 
 class BodyOpener:
-    """Opens one direction, in one thread: `read_head`, then `open` for its payload."""
+    """Decrypts one direction, in one thread: call `read_head`, then `open` for its payload."""
 
     def __init__(self, key: bytes, cipher: Cipher, segmented: bool = True) -> None:
         self._aead = cipher(key)
@@ -106,7 +105,7 @@ class BodyOpener:
         self.head_bytes = _COUNTER.size + self._format.size + TAG_BYTES
 
     def read_head(self, data: bytes) -> Head:
-        """Return what a head says, or raise `PeerMisbehaved`."""
+        """Decrypt and validate a header, or raise `PeerMisbehaved`."""
         [counter] = _COUNTER.unpack_from(data)
         if not self._next <= counter < _MAX_COUNTER:
             raise PeerMisbehaved("a body was heard before")
@@ -124,7 +123,7 @@ class BodyOpener:
         return head
 
     def open(self, sealed: memoryview, plain: memoryview) -> bool:
-        """Open the payload of the last head into a buffer `TAG_BYTES` shorter; False if it is damaged."""
+        """Decrypt the last header's payload into `plain`; return False if authentication fails."""
         try:
             self._aead.decrypt_into(_nonce(self._next - 1), sealed, None, plain)
         except InvalidTag:

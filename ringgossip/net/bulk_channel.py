@@ -1,14 +1,14 @@
 """Move chunk bodies over the bulk connections of one link, with one thread for each direction.
 
-The two threads do all the work on a body, however many connections there are: read, verify, encrypt
-and send; or receive, decrypt, verify and write. Trio's thread is told afterwards. This keeps the bytes
-in the cache of one core: a GiB takes 4.0 to 6.1 CPU seconds, against 5.7 to 7.9 when it is handed from
-thread to thread (`benchmarks/one_file.py`).
+The two threads do all the work on a body, however many connections there are: read, verify, encrypt and send;
+or receive, decrypt, verify and write. Trio's thread is notified afterwards. This keeps the bytes in the cache
+of one core: a GiB takes 4.0 to 6.1 CPU seconds, against 5.7 to 7.9 when it is handed from thread to thread
+(`benchmarks/one_file.py`).
 
-Bodies are striped over the connections in segments (`segments.py`). On a local link, and to an older
-release, there is one connection and a segment is the whole body, for which the threads block in the
-kernel. Where processors are short, the threads of all links take turns with such bodies: at once they
-would get no more done, with a buffer each. No thread waits for the network during a turn.
+Bodies are striped over the connections in segments (`segments.py`). On a local link, and to an older release,
+there is one connection and a segment is the whole body, for which the threads block in the kernel. When the
+CPU is overloaded, the threads of all links take turns with such bodies: running concurrently would be no
+faster and would need a buffer each. No thread waits for the network during a turn.
 """
 
 import contextlib
@@ -40,21 +40,21 @@ Ending = str | PeerMisbehaved | OSError
 
 _MAX_UNSENT_WHOLE = 1 << 20
 _UNSENT_SEGMENTS = 2  # that the kernel may hold for one connection; it wakes us at half of that
-# Chunks on their way through a cipher: few at a time, so that they stay in the processor's cache.
+# Limit for plaintext buffers; small, so that they stay in the CPU cache.
 _PLAIN_BYTES = 4 * 2**20
 _LARGE_BODY = 256 * 1024
-_WHOLE_WITHIN = 1.0  # seconds for which a body may gather in the kernel
+_WHOLE_WITHIN = 1.0  # seconds to wait for a whole body to accumulate in the socket buffer
 _AT_ONCE = contextlib.nullcontext()
 _TICK = 0.02  # seconds between checks for late segments and new connections
 _LAZY_ACKS = 16  # whole bodies that are acknowledged together, unless the sender would have to wait
-_ABANDONED = 120.0  # seconds without a segment, long after which the sender has given up its bodies
+_ABANDONED = 120.0  # seconds without a segment after which incomplete bodies are dropped
 
 
 class ChannelResources:
     """What the channels of all links share."""
 
     def __init__(self, lags: Callable[[], bool]) -> None:
-        """`lags` tells any thread whether processors are short."""
+        """`lags` returns whether the CPU is overloaded; it may be called from any thread."""
         self.lags = lags
         self.plain = BufferPool(_PLAIN_BYTES)
         self.sending, self.receiving = TurnLock(), TurnLock()
@@ -68,22 +68,22 @@ class ChannelEvents(Protocol):
     """What a channel reports, in trio's thread."""
 
     def sent(self, body: Body, began: float, ended: float) -> None:
-        """The kernel has taken all of a body, or the body has a `problem`."""
+        """Handle a body that was fully handed to the kernel, or that has a `problem`."""
 
     def resent(self, length: int) -> None:
-        """This many bytes leave a second time."""
+        """Account for `length` bytes that are sent a second time."""
 
     def returned(self, chunks: list[SendChunk]) -> None:
-        """No connection is left to send these chunks."""
+        """Take back chunks that cannot be sent because no connection is left."""
 
     def received(self, head: Head, began: float, ended: float, came: memoryview | Verdict) -> None:
-        """A body has arrived: it is verified, or is in a borrowed buffer."""
+        """Handle a received body: `came` is its verdict, or a borrowed buffer with unverified data."""
 
     def send_acks(self) -> None:
-        """`take_acks` has numbers that should not wait."""
+        """Send the pending acknowledgements (see `take_acks`) now."""
 
     def failed(self, connection: BulkConnection | None, ending: Ending) -> None:
-        """A connection has ended, and `remove` must follow; None: a thread has ended, and so the channel."""
+        """Handle an ended connection, and call `remove`. None means that a thread, and the channel, died."""
 
 
 @dataclass(slots=True)
@@ -110,7 +110,7 @@ class BulkChannel:
         self.blocked_at = -math.inf  # when no connection last had room for a segment; inf: now
         self._inbox, self._outbox, self._shared, self._events = inbox, outbox, shared, events
         self._mailbox = inbox.mailbox
-        # Threads read the same clock as trio's, but have no trio to ask.
+        # Lets the threads compute trio's time, which they cannot query.
         self._clock_offset = trio.current_time() - time.perf_counter()
         self._closed = False
         self._chunks: queue.SimpleQueue[SendChunk | None] = queue.SimpleQueue()  # None only wakes the thread
@@ -154,7 +154,7 @@ class BulkChannel:
         return lost
 
     def close(self) -> None:
-        """End both threads and all connections; what they have not sent is dropped."""
+        """Stop both threads and close all connections, dropping unsent data."""
         self._closed = True
         for connection in self.connections:
             self.remove(connection)
@@ -168,7 +168,7 @@ class BulkChannel:
             os.write(self._bell, b"!")
 
     def post(self, chunk: SendChunk) -> None:
-        """Read and send a chunk, or report its problem, when all before it have left."""
+        """Queue a chunk to be read and sent, in order; a read error is reported through `sent`."""
         self._chunks.put(chunk)
 
     def acknowledged(self, numbers: Sequence[int], now: float) -> tuple[int, float]:
@@ -233,7 +233,7 @@ class BulkChannel:
                 self._outbox.give_back(self._cutting.body)
 
     def _send_next(self) -> None:
-        """Send one segment or whole body, or wait a moment for the chance to."""
+        """Send one segment or whole body, or wait briefly until that is possible."""
         connections = self.connections
         if not connections:
             self._return_all()
@@ -267,7 +267,7 @@ class BulkChannel:
         return max(_TICK, self._ledger.delay / 2)
 
     def _return_all(self) -> None:
-        """Hand back what no connection is left for, and wait for the next chunk or connection."""
+        """Return all unsent chunks, since no connection is left; wait for the next chunk or connection."""
         with self._lock:
             bodies = self._ledger.abandon()
         cutting, self._cutting = self._cutting, None
@@ -275,7 +275,7 @@ class BulkChannel:
             self._outbox.give_back(cutting.body)
         if bodies:
             self._mailbox.post(partial(self._events.returned, [body.chunk for body in bodies]))
-            # Bodies that were reported as sent are charged to no limit otherwise.
+            # Bodies already reported as sent would otherwise be resent without being charged.
             again = sum(body.total for body in bodies if cutting is None or body is not cutting.entry)
             self._mailbox.post(partial(self._events.resent, again))
         if (chunk := self._chunks.get()) is not None:
@@ -432,7 +432,7 @@ class BulkChannel:
             os.close(wakeups)
 
     def _receive_until_changed(self, wakeups: int) -> None:
-        """Read from the present connections in turn, until there are others."""
+        """Read from the current connections in turn, until the set of connections changes."""
         polled = {each.fileno: each for each in self.connections if not each.closed}
         poll = select.poll()
         for fileno in (wakeups, *polled):
@@ -480,7 +480,7 @@ class BulkChannel:
             self._acks_due = self._acked_at + self.ack_interval
 
     def _post_acks(self) -> float:
-        """Have acknowledgements sent if they are due; return the seconds until the next are."""
+        """Trigger sending of acknowledgements if they are due; return the seconds until the next batch."""
         now = self._now()
         if now >= self._acks_due:
             self._acks_due, self._acked_at = math.inf, now

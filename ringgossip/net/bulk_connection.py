@@ -1,8 +1,8 @@
-"""One TCP connection beside a TLS link, which carries encrypted chunk bodies only.
+"""One extra TCP connection next to a TLS link, which carries only encrypted chunk bodies.
 
-The side that dialled the link opens it. It sends a token and the keys over the link first; the token
-then names the new connection, and both sides prove that they have the keys. `bulk_channel.py` moves
-bodies over all such connections of a link.
+The side that dialled the link opens it, after sending a token and the keys over the link. The token
+identifies the new connection, and both sides prove that they have the keys. `bulk_channel.py` moves bodies
+over all such connections of a link.
 """
 
 import contextlib
@@ -21,12 +21,12 @@ from ringgossip.net.sockets import receive_exactly, wait_for_bytes
 from ringgossip.net.tcp import limit_unsent, limit_wakeups, tune
 from ringgossip.processes import close_in_children
 
-# The first bytes on a bulk connection; TLS begins otherwise. A letter for the cipher and the token follow.
-# The letter is a capital if bodies come in segments.
+# The first bytes on a bulk connection, distinct from a TLS handshake. A letter for the cipher and the token
+# follow. The letter is a capital if bodies are sent in segments.
 MAGIC = b"ringlane"
 TOKEN_BYTES = 16
 
-_RECHECK_SECONDS = 5  # A thread that waits in the kernel checks this often whether it should end.
+_RECHECK_SECONDS = 5  # A thread blocked in the kernel checks this often whether it should exit.
 
 
 def new_token_and_keys() -> tuple[bytes, bytes]:
@@ -53,8 +53,8 @@ class BulkConnection:
         close_in_children(sock)
         self.closed = False
         self.used_at = trio.current_time()  # when data last moved, in either direction
-        self.unsent: list[memoryview] = []  # what the kernel has not taken yet of the last segment
-        self.blocked_since: float | None = None  # of a whole body that leaves: when it last moved
+        self.unsent: list[memoryview] = []  # the part of the last segment not yet handed to the kernel
+        self.blocked_since: float | None = None  # last progress of the whole body being sent
         self.arriving_since: float | None = None  # when the payload under way began to arrive
         self._max_unsent, self._low_water = 0, 1
         self._head: Head | None = None  # of the payload under way
@@ -64,7 +64,7 @@ class BulkConnection:
         self._sending, self._receiving = threading.Lock(), threading.Lock()
 
     async def run_handshake(self) -> None:
-        """Prove that we have the key and hear the same; raises `OSError` or `PeerMisbehaved`."""
+        """Exchange proofs that both sides have the keys; raises `OSError` or `PeerMisbehaved`."""
         await trio.lowlevel.checkpoint()
         self.socket.sendall(self.sealer.head(Head(0, 0, 0)))
         try:
@@ -77,7 +77,7 @@ class BulkConnection:
         self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, timeout)
 
     def close(self) -> None:
-        """End it; calls that block on it return at once."""
+        """Close the connection; blocked calls return at once."""
         self.closed = True
         with contextlib.suppress(OSError):
             self.socket.shutdown(socket.SHUT_RDWR)
@@ -101,7 +101,7 @@ class BulkConnection:
         self.unsent = [memoryview(first), sealed]
 
     def push(self, wait: bool) -> bool:
-        """Hand `unsent` to the kernel, as far as it takes it; return whether it took anything."""
+        """Write as much of `unsent` as the kernel accepts; return whether it accepted anything."""
         rest = self.unsent
         try:
             with self._sending:
@@ -153,7 +153,7 @@ class BulkConnection:
         """Decrypt the payload into `plain`, and return that."""
         self._head = None
         if not self.opener.open(sealed, plain):
-            # As with TLS: damage on the way ends the connection, and is not held against the peer.
+            # As with TLS, corruption in transit ends the connection and is not held against the peer.
             raise OSError("a chunk was damaged on its way")
         return plain
 

@@ -1,16 +1,16 @@
-"""Chunk bodies on their way through a link: those that come, and those that wait to leave.
+"""Buffering of the chunk bodies that a link receives (`Inbox`) and sends (`Outbox`).
 
-Each lies in a pooled buffer: one that comes until it is verified and stored, one that leaves
-until it is sent.
+Each body occupies a pooled buffer: an incoming one until it is verified and stored, an outgoing one until it
+is sent.
 
-For a body on a TLS link the core is asked at the first byte whether it is wanted, and
-workers write it. A body on a bulk connection is verified and written by that connection's
-own thread if it answers a request of ours, and the core is asked afterwards. A correct
-chunk that is no longer wanted is then stored all the same, which does no harm.
+On a TLS link, the core decides at a body's first byte whether it is wanted, and worker threads write it. On a
+bulk connection, the receiving thread verifies and writes any body that answers a request of ours, and the
+core is consulted afterwards. A correct chunk that is no longer wanted is then stored anyway, which is
+harmless.
 
-The core grants few chunks at a time, so the queue of those that leave is short. While some
-are being sent the next are read; more would only take memory. A bulk connection reads for
-itself in its own thread, and nothing queues here.
+The core grants few chunks at a time, so the outgoing queue is short. The next chunks are read while earlier
+ones are sent; reading further ahead would only use memory. A bulk connection reads in its own thread and does
+not use this queue.
 """
 
 from collections import OrderedDict, deque
@@ -30,21 +30,19 @@ from ringgossip.protocol.core import AcceptBody, DiscardBody, Effect, SendChunk
 from ringgossip.wire.messages import GetChunks
 
 # --- buffers ----------------------------------------------------------------------------------
+# Reusable buffers for chunk bodies, within a byte budget.
 #
-# Reused buffers for chunk bodies on their way, within one budget of bytes.
-#
-# Fresh memory for every chunk costs as much in page faults as hashing the chunk, and memory that nobody
-# counts grows. A pool hands out buffers up to its limit; whoever comes then waits in line. Source: field
-# notes, incident 5.
+# Allocating memory for every chunk costs as much in page faults as hashing the chunk, and unaccounted memory
+# can grow without bound. A pool hands out buffers up to its limit; further callers wait in FIFO order.
 
 _SMALLEST = 64 * 1024
-# What a chunk is longer when it is sealed: with it a power of two still fits its buffer.
+# Room for the authentication tag, so that an encrypted power-of-two chunk fits the same buffer.
 SPARE_BYTES = 16
-_LOOK = 0.5  # seconds after which a waiting thread looks whether it should still wait
+_POLL_SECONDS = 0.5  # seconds between a waiting thread's checks of `closed`
 
 
 class BufferPool:
-    """Buffers for chunks of the asked size, sealed or not; powers of two and a tag. Thread-safe."""
+    """A pool of chunk buffers, each a power of two plus `SPARE_BYTES` long. Thread-safe."""
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
@@ -56,13 +54,13 @@ class BufferPool:
         self._line: deque[tuple[int, Callable[[memoryview], bool]]] = deque()
 
     def try_take(self, size: int) -> memoryview | None:
-        """Return a buffer, or None while the budget is used up or others wait in line."""
+        """Return a buffer, or None if the budget is used up or other callers are waiting."""
         with self._lock:
             return None if self._line else self._take(size)
 
     def _take(self, size: int) -> memoryview | None:
         room = max(_SMALLEST, 1 << (size - 1).bit_length()) + SPARE_BYTES
-        # One is always allowed: a chunk larger than the budget must not block for ever.
+        # Always allow one buffer, or a chunk larger than the budget would block forever.
         if self.used and self.used + room > self.limit:
             return None
         self.used += room
@@ -76,16 +74,16 @@ class BufferPool:
         return memoryview(bytearray(room))
 
     def take_later(self, size: int, taken: Callable[[memoryview], bool]) -> None:
-        """Call `taken` with a buffer when there is one; it returns False if it is no longer wanted.
+        """Call `taken` with a buffer once one is free; it returns False if it no longer wants one.
 
-        It is called in this thread, or in that of whoever gives a buffer back.
+        The callback runs in this thread, or in the thread that releases a buffer.
         """
         with self._lock:
             self._line.append((size, taken))
         self._serve()
 
     async def take(self, size: int) -> memoryview:
-        """Return a buffer, waiting in line for it; in trio's thread."""
+        """Wait for a buffer and return it; for trio's thread."""
         buffer = self.try_take(size)
         if buffer is not None:
             return buffer
@@ -101,14 +99,14 @@ class BufferPool:
         return order.buffer
 
     def take_blocking(self, size: int, closed: Callable[[], bool]) -> memoryview | None:
-        """Return a buffer, waiting in line for it, or None once `closed`; in a thread that may wait."""
+        """Block until a buffer is free and return it, or return None once `closed()` is true."""
         buffer = self.try_take(size)
         if buffer is not None:
             return buffer
         ready = Event()
         order = _Order(ready.set)
         self.take_later(size, order.taken)
-        while not ready.wait(_LOOK):
+        while not ready.wait(_POLL_SECONDS):
             if closed():
                 self._give_up(order)
                 return None
@@ -120,7 +118,7 @@ class BufferPool:
             self.give(buffer)
 
     def give(self, buffer: memoryview) -> None:
-        """Return a buffer (the whole one that was taken)."""
+        """Release a buffer; pass the whole buffer that was taken, not a slice."""
         self._put_back(buffer)
         self._serve()
 
@@ -132,9 +130,9 @@ class BufferPool:
             self._idle_bytes += room
 
     def rest(self) -> bool:
-        """Give all buffers back to the allocator if none was taken since the last call.
+        """Free the idle buffers if none was taken since the last call.
 
-        Return whether none is kept, nor in use.
+        Returns whether the pool now holds no memory.
         """
         with self._lock:
             if not self._taken and not self.used:
@@ -153,13 +151,13 @@ class BufferPool:
                 if buffer is None:
                     return
                 _, taken = self._line.popleft()
-            # Without the lock: it may want another one.
+            # Call without the lock, because the callback may request another buffer.
             if not taken(buffer):
                 self._put_back(buffer)
 
 
 class _Order:
-    """Somebody in line who waits, and may stop waiting at the very moment of being served."""
+    """A pending request for a buffer; handles cancellation racing with delivery."""
 
     def __init__(self, served: Callable[[], object]) -> None:
         self.buffer: memoryview | None = None
@@ -176,35 +174,34 @@ class _Order:
         return True
 
     def refuse(self) -> memoryview | None:
-        """Want no buffer any more; return the one that came all the same."""
+        """Cancel the request; return the buffer if one was already delivered."""
         with self._lock:
             self._refused = True
             return self.buffer
 
 
 # --- compressed chunks ------------------------------------------------------------------------
-#
-# Several peers often want the same change of the same old version. Whoever got a chunk compressed can pass it
-# on as it came, also when the old version is gone here.
+# Several peers often want the same delta against the same old version. A peer that received a chunk
+# compressed can pass it on unchanged, even if it no longer has the old version.
 
 _MAX_BYTES = 16 * 2**20
 
-_Key = tuple[bytes, int, bytes]  # root, index, and the hash of the older chunk that it is a patch of
+_Key = tuple[bytes, int, bytes]  # root, index, hash of the delta base
 
 
 class OlderChunks(Protocol):
-    """The part of the store that patches need; blocks."""
+    """The part of the store that delta coding needs; its calls block."""
 
     def find_chunk(self, hash_: bytes, root: bytes = b"", index: int = 0) -> memoryview | None:
-        """Return the chunk with this hash, None if it is not here.
+        """Return the chunk with this hash, or None if it is not stored.
 
-        It is probably the one at this place of another version of the content `root`.
+        `root` and `index` are a hint: it is probably at that position in another version of `root`.
         """
         ...
 
 
 class CompressedChunks:
-    """Keeps those used lately, 16 MiB of them. Thread-safe."""
+    """An LRU cache of 16 MiB of compressed chunks. Thread-safe."""
 
     def __init__(self) -> None:
         self._known: OrderedDict[_Key, bytes] = OrderedDict()
@@ -213,7 +210,7 @@ class CompressedChunks:
         self._lock = Lock()
 
     def get(self, chunk: SendChunk) -> bytes | None:
-        """Return the chunk as this peer can open it, if it was made or came before."""
+        """Return the cached compressed form of a chunk for the requester's delta base, if any."""
         key = (chunk.root, chunk.index, chunk.base)
         with self._lock:
             found = self._known.get(key)
@@ -223,7 +220,7 @@ class CompressedChunks:
         return found
 
     def make(self, chunk: SendChunk, content: memoryview, older: OlderChunks) -> bytes | None:
-        """Compress a chunk, as a patch if the older one is here; None if that saves too little."""
+        """Compress a chunk, as a delta if we have its base; return None if that saves too little."""
         base = older.find_chunk(chunk.base, chunk.root, chunk.index) if chunk.base else None
         made = compress(content, base, chunk.least_gain)
         if made is not None:
@@ -231,7 +228,7 @@ class CompressedChunks:
         return made
 
     def keep(self, root: bytes, index: int, base: bytes, compressed: bytes) -> None:
-        """Remember a chunk that was proven, for those who have the older chunk `base` too."""
+        """Cache a verified compressed chunk for other requesters with the same delta `base`."""
         key = (root, index, base)
         with self._lock:
             self._bytes += len(compressed) - len(self._known.pop(key, b""))
@@ -241,7 +238,7 @@ class CompressedChunks:
                 self._bytes -= len(self._known.popitem(last=False)[1])
 
     def rest(self) -> bool:
-        """Forget everything if nothing was used since the last call; return whether nothing is kept."""
+        """Clear the cache if it was unused since the last call; return whether it is empty."""
         with self._lock:
             if not self._used:
                 self._known.clear()
@@ -257,26 +254,26 @@ class ChunkWriter(Protocol):
     """The part of the store that inboxes use; blocks."""
 
     def verify_and_write(self, root: bytes, index: int, data: memoryview, hash_: bytes | None) -> bool | None:
-        """Write a chunk to its partial file and return True, or False if it has another hash.
+        """Verify a chunk against the manifest, and against `hash_` if given, then write it.
 
-        Without `hash_` that of the manifest counts. What is shorter than the chunk is compressed; None: it
-        is a patch of an older chunk, which cannot be read any more.
+        Data shorter than the chunk is compressed or a delta. Returns True if the chunk was written, False if
+        it is wrong, and None if its delta base can no longer be read.
 
-        Raises `StoreError` when the disk is to blame.
+        Raises `StoreError` on a disk error.
         """
         ...
 
 
-# Far more than are ever under way; and so many are kept of an idle peer, in case something comes late.
+# Requests remembered: far more than are ever in flight, and a few when idle, for late responses.
 _MAX_ASKED = 16384
 _ASKED_AT_REST = 64
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What a bulk connection's thread found; `problem` is our disk's, else a body is stored or wrong.
+    """The result of verifying and writing a body in a bulk connection's thread.
 
-    `good` is what `ChunkWriter.verify_and_write` returned.
+    `good` is what `ChunkWriter.verify_and_write` returned. `problem` describes a local error, if any.
     """
 
     good: bool | None
@@ -293,35 +290,34 @@ class Arriving:
 
     @property
     def data(self) -> memoryview:
-        """Where its bytes belong."""
+        """The part of the buffer that receives the body."""
         return self.buffer[: self.accepted.length]
 
 
 class Inbox:
-    """Bodies from all links: asks the core, lends buffers, hands whole bodies to workers."""
+    """Receives bodies from all links: consults the core, lends buffers, and hands bodies to workers."""
 
     def __init__(
         self, host: CoreHost, writer: ChunkWriter, workers: Workers, pool: BufferPool, fast: BufferPool
     ) -> None:
-        """`fast` is for bodies that come whole, and so soon that few buffers do; `pool` for all others."""
+        """`fast` is a small pool for bodies that arrive whole and quickly; `pool` is for all others."""
         self._host = host
         self._writer = writer
         self._workers = workers
         self._pool = pool
         self._fast = fast
-        self._asked: dict[int, GetChunks] = {}  # the last that we sent, by their numbers
-        self.compressed = CompressedChunks()  # that came, or leave: one peer asks for what another sends
+        self._asked: dict[int, GetChunks] = {}  # our latest requests, by request number
+        self.compressed = CompressedChunks()  # shared by receiving and sending
 
     @property
     def mailbox(self) -> Mailbox:
-        """The way back into trio's thread, for the threads of bulk connections."""
+        """The mailbox through which bulk connection threads call into trio's thread."""
         return self._workers.mailbox
 
     async def begin(self, peer: PeerId, request: int, index: int, length: int) -> Arriving | None:
-        """Ask the core about a body that begins to arrive; None: read it away.
+        """Consult the core about an incoming body; return None if it should be discarded.
 
-        Waits for a free buffer, so that a peer that sends faster than our disk
-        writes is slowed down by TCP.
+        Waits for a free buffer, so that TCP backpressure slows a peer that sends faster than our disk writes.
         """
         accepted = self._ask(peer, request, index, length, trio.current_time())
         return None if accepted is None else Arriving(accepted, await self._pool.take(length), self._pool)
@@ -339,24 +335,24 @@ class Inbox:
             self._host.perform(others)
         return accepted
 
-    # --- what comes on bulk connections -----------------------------------------------------
+    # --- bodies on bulk connections ---------------------------------------------------------------
 
     def expect(self, question: GetChunks) -> None:
-        """These chunks were asked for."""
+        """Remember a request that we sent, so that its bodies can be verified without the core."""
         self._asked[question.request] = question
         if len(self._asked) > _MAX_ASKED:
             del self._asked[next(iter(self._asked))]
 
     def borrow(self, length: int, closed: Callable[[], bool]) -> memoryview | None:
-        """Lend a buffer for a body of which only the head is here; None once `closed`.
+        """Lend a buffer for a body whose header has arrived; return None once `closed()` is true.
 
-        Called in a bulk connection's thread, and blocks until a buffer is free. It comes back
-        through `arrived` or `give_back`.
+        Called in a bulk connection's thread; blocks until a buffer is free. Release it through `arrived` or
+        `give_back`.
         """
         return self._fast.take_blocking(length, closed)
 
     def give_back(self, buffer: memoryview) -> None:
-        """A buffer is not needed after all; from any thread."""
+        """Release a borrowed buffer; may be called from any thread."""
         self._fast.give(buffer)
 
     def verify(self, head: Head, body: memoryview) -> Verdict | None:
@@ -367,10 +363,10 @@ class Inbox:
         try:
             return Verdict(self._write(question.request, question.root, head.chunk, body, None))
         except Exception as error:
-            return Verdict(False, _said(error))
+            return Verdict(False, _describe(error))
 
     def arrived(self, peer: PeerId, head: Head, began: float, came: memoryview | Verdict) -> None:
-        """A body is here, in a borrowed buffer or proven: ask the core now whether anybody wants it."""
+        """Report a received body to the core; `came` is its verdict, or a borrowed buffer."""
         accepted = self._ask(peer, head.request, head.chunk, head.total, began)
         if isinstance(came, Verdict):
             if accepted is not None:
@@ -381,7 +377,7 @@ class Inbox:
             self.complete(Arriving(accepted, came, self._fast))
 
     def kept(self, peer: PeerId, head: Head, verdict: Verdict) -> None:
-        """A body of a link that has ended is in its place: nobody need be asked for it again."""
+        """Report a body that was stored after its link ended, so that it is not requested again."""
         question = self._asked.get(head.request)
         if verdict.good and question is not None:
             body = AcceptBody(peer, head.request, question.root, head.chunk, head.total, b"")
@@ -390,18 +386,18 @@ class Inbox:
     # --- common -------------------------------------------------------------------------------
 
     def rest(self) -> bool:
-        """Called now and then: an idle peer is small. Return whether it is."""
+        """Release memory that was unused since the last call; return whether the inbox is idle."""
         resting = self._pool.rest() & self._fast.rest() & self.compressed.rest()
         while resting and len(self._asked) > _ASKED_AT_REST:
             del self._asked[next(iter(self._asked))]
         return resting
 
     def abandon(self, arriving: Arriving) -> None:
-        """The rest of a body will not come."""
+        """Release the buffer of a body that will not be completed."""
         arriving.pool.give(arriving.buffer)
 
     def complete(self, arriving: Arriving) -> None:
-        """A body is whole: have it proven and written."""
+        """Have a worker verify and write a complete body."""
         body, view = arriving.accepted, arriving.data
 
         def settled(good: bool | None, problem: str | None) -> None:
@@ -411,13 +407,13 @@ class Inbox:
         self._workers.submit(
             lambda: self._write(body.request, body.root, body.index, view, body.hash),
             lambda good: settled(good, None),
-            lambda error: settled(False, _said(error)),
+            lambda error: settled(False, _describe(error)),
         )
 
     def _write(
         self, request: int, root: bytes, index: int, data: memoryview, hash_: bytes | None
     ) -> bool | None:
-        """Have a body proven and written, in a thread; what came compressed can be passed on as it is."""
+        """Verify and write a body, in a thread; cache it if it arrived compressed."""
         good = self._writer.verify_and_write(root, index, data, hash_)
         question = self._asked.get(request)
         if good and question is not None and looks_compressed(data):
@@ -440,9 +436,9 @@ class Inbox:
 
 # --- sending -------------------------------------------------------------------------------
 
-# What is read while others are sent: each waits for a thread.
+# Chunks read ahead while others are sent, since each read waits for a worker thread.
 _AHEAD = 4
-_AHEAD_BYTES = 8 * 2**20  # ... and small ones are told of as sent several at a time.
+_AHEAD_BYTES = 8 * 2**20  # More are allowed up to this size: small ones complete in batches.
 
 
 class ChunkReader(OlderChunks, Protocol):
@@ -455,10 +451,10 @@ class ChunkReader(OlderChunks, Protocol):
 
 @dataclass(slots=True)
 class Body:
-    """A chunk on its way out: `data` is the part of `buffer` that is sent."""
+    """An outgoing chunk; `data` is the part of `buffer` that is sent."""
 
     chunk: SendChunk
-    length: int  # of what is sent: less than the chunk's own if it is compressed
+    length: int  # size on the wire; less than the chunk's length if it is compressed
     buffer: memoryview | None = None
     ready: bool = False
     problem: str | None = None
@@ -481,14 +477,14 @@ class Outbox:
         changed: Callable[[], None],
         compressed: CompressedChunks,
     ) -> None:
-        """`changed` is called when the next body for the link itself is ready."""
+        """`changed` is called when the next body for the TLS connection is ready."""
         self._reader = reader
         self._workers = workers
         self._pool = pool
         self._changed = changed
         self._compressed = compressed
         self._waiting: deque[SendChunk] = deque()
-        self._ahead: deque[Body] = deque()  # those for the link itself
+        self._ahead: deque[Body] = deque()  # bodies for the TLS connection
         self._under_way = self._bytes_under_way = 0
         self._closed = False
 
@@ -496,18 +492,18 @@ class Outbox:
         return bool(self._under_way or self._waiting)
 
     def add(self, chunk: SendChunk) -> None:
-        """Queue a granted chunk for the link itself."""
+        """Queue a granted chunk for the TLS connection."""
         self._waiting.append(chunk)
         self._read_ahead()
 
     def take(self) -> Body | None:
-        """Return the next body for the link itself that is read, or failed; `finished` must follow."""
+        """Return the next body if its read has completed or failed; `finished` must follow."""
         if not self._ahead or not self._ahead[0].ready:
             return None
         return self._ahead.popleft()
 
     def finished(self, body: Body) -> None:
-        """Give the buffer of a body back, and read on."""
+        """Release a body's buffer, and continue reading ahead."""
         if body.buffer is None:
             return
         self._pool.give(body.buffer)
@@ -517,7 +513,7 @@ class Outbox:
         self._read_ahead()
 
     def close(self) -> None:
-        """Let go of everything; reads under way return their buffers when they end."""
+        """Drop all queued bodies; reads in progress release their buffers when they end."""
         self._closed = True
         self._waiting.clear()
         for body in self._ahead:
@@ -533,11 +529,11 @@ class Outbox:
         return None if buffer is None else Body(chunk, chunk.length, buffer)
 
     def read(self, body: Body, into: memoryview) -> memoryview:
-        """Return the bytes to send, read into `into` here and now; or note what is the problem."""
+        """Read a body into `into` and return the bytes to send; on failure set `body.problem`."""
         try:
             return self._load(body, into)
         except Exception as error:
-            body.problem = _said(error)
+            body.problem = _describe(error)
             return into[:0]
 
     def _load(self, body: Body, into: memoryview) -> memoryview:
@@ -557,7 +553,7 @@ class Outbox:
         return memoryview(compressed)
 
     def give_back(self, body: Body) -> None:
-        """The buffer of a body that `borrow` returned is not needed any more."""
+        """Release the buffer of a body that `borrow` returned."""
         assert body.buffer is not None
         self._pool.give(body.buffer)
         body.buffer = None
@@ -599,5 +595,5 @@ class Outbox:
             self._changed()
 
 
-def _said(error: Exception) -> str:
+def _describe(error: Exception) -> str:
     return str(error) or type(error).__name__

@@ -1,4 +1,4 @@
-"""What sockets need of whoever holds the core: its inputs, and a way to perform their effects."""
+"""The interface from the network layer to the driver: the core's inputs, and performing its effects."""
 
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
@@ -97,7 +97,7 @@ class LinkInputs(Protocol):
 
 
 class CoreHost(Protocol):
-    """Whoever holds the core, feeds it and performs what it asks for."""
+    """The driver, which owns the core, feeds it inputs and performs its effects."""
 
     @property
     def core(self) -> LinkInputs: ...
@@ -106,11 +106,11 @@ class CoreHost(Protocol):
     def counters(self) -> dict[str, int]: ...
 
     def perform(self, effects: Sequence[Effect]) -> None:
-        """Perform effects in order and look again when the core must be woken."""
+        """Perform effects in order, then reschedule the core's next wakeup."""
         ...
 
     def together(self) -> AbstractContextManager[None]:
-        """Return a block without `await`: what is performed in it leaves together at its end."""
+        """Return a context that batches the messages performed in it; do not `await` inside."""
         ...
 
     def count(self, name: str, amount: int = 1) -> None:
@@ -118,5 +118,5 @@ class CoreHost(Protocol):
         ...
 
     def contain(self, what: str, error: Exception) -> None:
-        """An exception ended `what`: log and count it; raise it if it came out of the core."""
+        """Log and count an exception that ended `what`; re-raise it if it came from the core."""
         ...

@@ -1,12 +1,11 @@
-"""Send and receive encrypted datagrams on one UDP socket; they may get lost.
+"""Send and receive encrypted datagrams on one UDP socket, without delivery guarantees.
 
-Everything that has arrived is received before anything else is awaited (1.5 us a
-packet instead of 7), but at most a few hundred packets, so that links and
-timers are never starved by a flood. A packet that cannot be sent counts as lost.
+The socket is drained before anything else is awaited (1.5 us per packet instead of 7), but by at most a few
+hundred packets, so that a flood cannot starve links and timers. A packet that cannot be sent counts as lost.
 
-Counters of packets must never repeat under one key. A virtual machine that is restored from
-a snapshot goes on counting where it was then. Its clock jumps when it is set right: from then
-on we count anew, under a nonce that the time is part of, since randomness may be restored too.
+A nonce must never be reused under one key, but a virtual machine restored from a snapshot resumes its old
+packet counter. Its wall clock jumps when it is corrected, so on a jump we restart the counter with a new boot
+nonce. That nonce includes the time, because the random generator's state may have been restored too.
 """
 
 import hashlib
@@ -27,14 +26,14 @@ from ringgossip.wire.messages import DialMe, Message
 from ringgossip.wire.seal import BOOT_NONCE_BYTES, MAX_PACKET_BYTES, MAX_PLAINTEXT_BYTES, Opener, Sealer
 
 MAX_AT_ONCE = 256
-# The kernel's buffer is 1 MiB; beyond as much again of ours, losing is better than waiting.
+# The kernel buffers 1 MiB. Beyond about as much again here, dropping is better than delaying.
 MAX_UNSENT = 512
-# Seconds by which the wall clock moves against the one that only counts; a clock that is tuned moves less.
+# Seconds of wall clock shift against the monotonic clock that count as a jump; slewing is smaller.
 _JUMP = 0.5
 
 
 def boot_nonce() -> bytes:
-    """Return 8 bytes that were never drawn before, also if this machine's randomness repeats itself."""
+    """Return 8 bytes that are unique even if this machine's random generator repeats itself."""
     seed = secrets.token_bytes(32) + time.time_ns().to_bytes(8, "big")
     return hashlib.sha256(seed).digest()[:BOOT_NONCE_BYTES]
 
@@ -53,11 +52,11 @@ class Datagrams:
         self._unsent: deque[tuple[bytes, tuple[str, int]]] = deque(maxlen=MAX_UNSENT)
         self._has_unsent = trio.Event()
         self._clocks = _clock_offset()
-        # One more than allowed, to see that a packet was longer.
+        # One extra byte detects oversized packets.
         self._buffer = bytearray(MAX_PACKET_BYTES + 1)
 
     async def run(self) -> None:
-        """Receive, and send what the kernel did not take at once, for ever."""
+        """Receive packets, and send those that the kernel did not accept at once, forever."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._receive)
             nursery.start_soon(self._send_late)
@@ -73,7 +72,7 @@ class Datagrams:
                 except BlockingIOError:
                     break
                 except OSError:
-                    continue  # An ICMP error of something that was sent: the packet is lost, no more.
+                    continue  # An ICMP error for an earlier packet, which is simply lost.
                 try:
                     self._received(memoryview(self._buffer)[:count], place)
                 except Exception as error:
@@ -90,7 +89,7 @@ class Datagrams:
             host.perform(host.core.packet_refused(str(source), str(error), now))
             return
         if opened.key_ended:
-            # Not heard, but no stranger: on a link it hears of the new key.
+            # A member using a retired key. Ignore the message; it gets the new key over a link.
             host.count("datagrams_with_ended_keys")
             host.perform(host.core.receive(DialMe(), opened.sender, source, now))
             return
@@ -107,7 +106,7 @@ class Datagrams:
     # --- sending ------------------------------------------------------------------------
 
     def send(self, message: Message, to: Address) -> None:
-        """Seal and send; never waits, never fails."""
+        """Encrypt and send a message; never blocks or fails."""
         plaintext = encode(message)
         if len(plaintext) > MAX_PLAINTEXT_BYTES:
             self._host.count("datagrams_too_long")
@@ -130,7 +129,7 @@ class Datagrams:
         try:
             place = socket_place(Address(host, port), self._socket.family)
             if self._unsent:
-                raise BlockingIOError  # Behind those that wait already.
+                raise BlockingIOError  # Queue it behind the waiting packets.
             self._socket.sendto(packet, place)
         except BlockingIOError:
             if len(self._unsent) == MAX_UNSENT:
@@ -139,7 +138,7 @@ class Datagrams:
             self._has_unsent.set()
             return
         except (OSError, OverflowError):
-            # No route, refused by a firewall, a port of 0: datagrams may get lost, and this one is.
+            # No route, blocked by a firewall, or port 0: treat the datagram as lost.
             self._host.count("datagrams_unsent")
             return
         self._host.count("datagram_bytes_sent", len(packet))

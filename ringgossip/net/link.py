@@ -1,9 +1,8 @@
-"""One TLS connection to one peer: control messages ahead of chunk bodies, both ways.
+"""One TLS connection to one peer, on which control messages take priority over chunk bodies.
 
-Two tasks: one receives, one sends. A body is cut into pieces worth about 10 ms
-of what the link moves, and before every piece all control messages go first.
-At most one body is under way in each direction. Large transfers leave this
-connection for bulk connections (`streams.py`).
+One task receives and one sends. A body is cut into pieces of about 10 ms of the link's throughput, and all
+queued control messages are sent before each piece. At most one body is in progress in each direction. Large
+transfers use bulk connections instead (`streams.py`).
 """
 
 import math
@@ -42,34 +41,34 @@ from ringgossip.wire.messages import (
     StreamsWanted,
 )
 
-# A peer that reads nothing while so much waits for it is cut off at once, ...
+# A peer is disconnected at once if this many control bytes are queued for it.
 MAX_CONTROL_BYTES = 64 * 2**20
-# ... with so much after a short pause, with anything after a long one.
+# If it reads nothing, it is disconnected after `PATIENCE`, or after `SHORT_PATIENCE` above this backlog.
 MUCH_CONTROL_BYTES = 8 * 2**20
 SHORT_PATIENCE = 5.0
 PATIENCE = 30.0
 
-_BATCH = 64 * 1024  # control bytes joined for one call of OpenSSL
+_BATCH = 64 * 1024  # control bytes joined into one OpenSSL write
 _MAX_UNSENT = 256 * 1024
 _FLUSH = 1.0  # seconds that a closed link has to send what is queued
 # Bytes of bodies over TLS after which a bulk connection is opened, if no transfer was announced before.
 BULK_AFTER = 2**20
 _KEEPALIVE_WHILE_WAITING = 2  # seconds
-_ENOUGH_PACKETS = 2000  # to say something about loss
-_TURN = 0.010  # seconds after which what came in one go waits for everybody else's turn
+_ENOUGH_PACKETS = 2000  # minimum sample for a loss estimate
+_TURN = 0.010  # seconds after which the receive loop yields to other tasks
 
 
 @dataclass(frozen=True, slots=True)
 class Way:
-    """How a link that we dialled was opened."""
+    """The route by which we dialled a link."""
 
     route: Route
     dial: Dial
-    failed: Mapping[str, str] = field(default_factory=dict)  # ways that failed before it, now or lately; why
+    failed: Mapping[str, str] = field(default_factory=dict)  # route -> why it recently failed
 
 
 class Link:
-    """A verified connection. `run` it; the other methods never wait."""
+    """An authenticated connection. Call `run`; the other methods never block."""
 
     def __init__(
         self,
@@ -91,7 +90,7 @@ class Link:
         self.address = address
         self.way = way  # None: the other side dialled
         self.dialled = way is not None
-        self.bridged = way is not None and way.route.name == "relay"  # a third member joins its two ends
+        self.bridged = way is not None and way.route.name == "relay"  # relayed by a third member
         self.sending = Meter()
         self.receiving = Meter()
         self.outbox = make_outbox(self.wake_sender)
@@ -101,7 +100,7 @@ class Link:
         self.streams = LinkStreams(self, host, inbox, budget)
         self.end_reason: str | None = None
         self.pages_asked = 0
-        self.requested_at = -math.inf  # when we last requested chunks, if that was lately
+        self.requested_at = -math.inf  # when we last requested chunks, if recently
         self._host = host
         self._stream = stream
         self._reader = reader
@@ -110,11 +109,11 @@ class Link:
         self._control_bytes = 0
         self._body: Body | None = None
         self._offset = 0
-        self._busy = 0.0  # seconds that the line took for the body under way
+        self._busy = 0.0  # seconds spent sending the current body
         self._arriving: Arriving | None = None
         self._header: ChunkPiece | None = None  # the last piece of the body under way
         self._bell = trio.Event()
-        self._resting = False  # nothing is being sent, and the bell has not rung
+        self._resting = False  # The sending task is idle and waiting for `_bell`.
         self._closing = False
         self._sent_at = trio.current_time()
         self._body_at = trio.current_time()
@@ -122,15 +121,15 @@ class Link:
         self._unsent = 0
         self._bodies_over_tls = 0  # bytes
         self._black_holes = black_holes
-        self._examining = False  # whether a stall is that of a black hole
+        self._examining = False  # A stall is being checked for an MTU black hole.
         self._nursery: trio.Nursery | None = None
         self.on_relay_message: Callable[[Link, Message], None] | None = None
 
-    # --- what others ask of it --------------------------------------------------------
+    # --- interface --------------------------------------------------------------------------------
 
     @property
     def ended(self) -> bool:
-        """Whether it is closed, broken, or about to be."""
+        """Whether the link is closed, broken or closing."""
         return self._closing or self.end_reason is not None
 
     @property
@@ -139,7 +138,7 @@ class Link:
         return self._control_bytes > 0
 
     def send(self, frame: bytes) -> None:
-        """Queue a control message, and wake who sends."""
+        """Queue a control message and wake the sending task."""
         self.queue(frame)
         self._bell.set()
 
@@ -166,13 +165,13 @@ class Link:
             self.abort("it does not read what we send")
 
     def flush(self) -> None:
-        """Send what is queued at once if possible, since waking the sending task costs more than that."""
+        """Send queued messages inline if possible, which is cheaper than waking the sending task."""
         if self._control and self._resting and not self._bell.is_set() and self._control_bytes <= _BATCH:
             batch = b"".join(self._control)
             sent = self._stream.send_some(batch)
             self._control.clear()
             if sent < len(batch):
-                # In one piece: OpenSSL wants to be given again at least what it did not take.
+                # Keep it in one piece: a retried OpenSSL write must include all the unwritten data.
                 self._control.append(batch[sent:])
             self._control_bytes -= sent
             self._sent_at = trio.current_time()
@@ -185,11 +184,11 @@ class Link:
             self.streams.send_chunk(chunk)
 
     def wake_sender(self) -> None:
-        """There may be something to send."""
+        """Wake the sending task."""
         self._bell.set()
 
     def close(self, reason: str) -> None:
-        """End it after what is queued was sent, or after a second."""
+        """Close the link once its queue is sent, or after one second."""
         if not self.ended:
             self.end_reason = reason
             self._closing = True
@@ -197,13 +196,13 @@ class Link:
             self._bell.set()
 
     def abort(self, reason: str) -> None:
-        """End it now."""
+        """Abort the link immediately."""
         if self.end_reason is None:
             self.end_reason = reason
         self._scope.cancel()
 
     def watch(self, now: float) -> bool:
-        """Break off if the other side takes nothing, or stops within a body; tell whether anything moves."""
+        """Abort if the peer stops reading, or stalls within a body; return whether the link is active."""
         if self._control or self._body is not None:
             waited = now - self._sent_at
             if waited > PATIENCE or (waited > SHORT_PATIENCE and self._control_bytes > MUCH_CONTROL_BYTES):
@@ -259,10 +258,10 @@ class Link:
             self.abort("large packets vanish on the way (path MTU black hole); trying smaller ones")
         self._examining = False
 
-    # --- life ----------------------------------------------------------------------------
+    # --- lifecycle --------------------------------------------------------------------------------
 
     async def run(self) -> str:
-        """Move messages until the end; return the reason."""
+        """Send and receive until the link ends; return the reason."""
         try:
             with self._scope:
                 async with trio.open_nursery() as nursery:
@@ -272,8 +271,8 @@ class Link:
                     try:
                         await trio.sleep_forever()  # until `abort`
                     finally:
-                        # What a thread of the bulk connection tells from now on is too late. A nursery
-                        # takes no task once its last one has ended, which may be before `run` goes on.
+                        # Refuse late `spawn` calls from bulk connection events. A nursery accepts no task
+                        # once its last one has ended, which can happen before `run` resumes.
                         self._nursery = None
         finally:
             self.end_reason = self.end_reason or "this peer stops"
@@ -312,11 +311,11 @@ class Link:
     # --- bulk connections -----------------------------------------------------------------
 
     def expect_bodies(self) -> None:
-        """Many chunks will follow: open a bulk connection now, so that none goes over TLS."""
+        """Open a bulk connection ahead of a large transfer, so that its chunks avoid TLS."""
         self.streams.open(1)
 
     def requested(self, now: float) -> None:
-        """We have requested chunks. Frequent keepalives let the sender tell a black hole from an outage."""
+        """Record a chunk request. Frequent keepalives let the sender tell a black hole from an outage."""
         if self.requested_at == -math.inf:
             set_keepalive(self.socket, _KEEPALIVE_WHILE_WAITING)
         self.requested_at = now
@@ -328,7 +327,7 @@ class Link:
             self.streams.open(1)
 
     async def open_parallel(self) -> socket.socket | None:
-        """Open another connection the same way; None: it would gain nothing."""
+        """Open another connection over the same route; return None if that would gain nothing."""
         return (
             None
             if self.way is None
@@ -377,7 +376,7 @@ class Link:
         return True
 
     def _unreadable(self, body: Body) -> None:
-        """A body could not be read."""
+        """Release a body that could not be read, and notify the core."""
         self.outbox.finished(body)
         if self.end_reason is not None:
             return
@@ -387,22 +386,22 @@ class Link:
         )
 
     def body_left(self, body: Body, began: float, ended: float) -> None:
-        """A body has left on the bulk connections, or could not be read for them."""
+        """Handle a body that the bulk connections have sent, or could not read."""
         if body.problem is not None:
             self._unreadable(body)
         if body.problem is not None or self.end_reason is not None:
             return
         self.sending.begin(began)
         self.sending.moved(body.length, ended)
-        self._tell_sent(body, trio.current_time(), ended - began)
+        self._report_sent(body, trio.current_time(), ended - began)
 
-    def _tell_sent(self, body: Body, now: float, seconds: float) -> None:
-        """Tell the core that a body has left, and how long the line took for it."""
+    def _report_sent(self, body: Body, now: float, seconds: float) -> None:
+        """Notify the core that a body was sent, and how long that took."""
         chunk, core = body.chunk, self._host.core
         self._host.perform(core.chunk_sent(self.peer, chunk.request, chunk.index, body.length, now, seconds))
 
     def body_came(self, head: Head, began: float, ended: float, came: memoryview | Verdict) -> None:
-        """A body came on the bulk connections: it is verified, or lies in a borrowed buffer."""
+        """Handle a body from the bulk connections; `came` is its verdict, or a borrowed buffer."""
         if self.end_reason is not None:
             if isinstance(came, Verdict):
                 self._inbox.kept(self.peer, head, came)
@@ -429,7 +428,7 @@ class Link:
             return
         self._body = None
         self.outbox.finished(body)
-        self._tell_sent(body, now, self._busy)
+        self._report_sent(body, now, self._busy)
 
     def _limit_unsent(self) -> None:
         wanted = min(_MAX_UNSENT, self.sending.piece())
@@ -445,7 +444,7 @@ class Link:
         while not self.ended:
             now = trio.current_time()
             if now - turn > _TURN:
-                # A megabyte of short messages takes seconds, in which no probe would be answered.
+                # A megabyte of small messages takes seconds, during which probes would go unanswered.
                 await trio.lowlevel.checkpoint()
                 turn = trio.current_time()
             frame = reader.next_frame()
@@ -458,7 +457,7 @@ class Link:
                     turn = trio.current_time()  # other tasks ran while we waited
                 continue
             with self._host.together():
-                piece = self._hear(frame, turn + _TURN)
+                piece = self._handle_frames(frame, turn + _TURN)
             if piece is not None and not await self._receive_piece(piece):
                 return "it ended in the middle of a chunk"
         if self._closing:
@@ -466,8 +465,8 @@ class Link:
             await trio.sleep_forever()
         return "broken"
 
-    def _hear(self, frame: memoryview | None, until: float) -> ChunkPiece | None:
-        """Handle this message and those that came with it, up to the head of a piece, which is returned."""
+    def _handle_frames(self, frame: memoryview | None, until: float) -> ChunkPiece | None:
+        """Handle this message and those buffered after it; stop at a `ChunkPiece` and return it."""
         host = self._host
         while frame is not None:
             message, now = decode(frame), trio.current_time()
@@ -486,7 +485,7 @@ class Link:
                 if isinstance(message, Interest) and message.wanted:
                     self.expect_bodies()
                 host.perform(host.core.receive(message, self.peer, self.number, now))
-                if isinstance(message, Hello):  # Its card says whether it answers probes.
+                if isinstance(message, Hello):  # Its node metadata says whether it answers probes.
                     self._probe(now)
             frame = None if self.ended or now > until else self._reader.next_frame()
         return None
@@ -544,16 +543,16 @@ class Link:
         return count == len(rest)
 
 
-# --- how fast a link is --------------------------------------------------------------------
+# --- link throughput ------------------------------------------------------------------------------
 
 _SAMPLE = 0.05  # Shorter samples measure the scheduler, not the link.
-_PAUSE = 0.25  # A direction in which nothing moved for so long was idle, not slow.
+_PAUSE = 0.25  # A gap of this many seconds counts as idle time, not slowness.
 
 MIN_PIECE = 16 * 1024
 MAX_PIECE = 1 << 20
 PIECE_SECONDS = 0.010
-_LARGE_PIECE = 256 * 1024  # from which on larger ones cost hardly less
-_FIRST_PIECE = 64 * 1024  # While nothing was measured: 50 ms on 10 Mbit/s, for one sample.
+_LARGE_PIECE = 256 * 1024  # Larger pieces save little more CPU.
+_FIRST_PIECE = 64 * 1024  # Until a rate is measured: one sample (50 ms) at 10 Mbit/s.
 
 
 class Meter:
@@ -562,18 +561,18 @@ class Meter:
     __slots__ = ("_amount", "_last", "_start", "line", "rate")
 
     def __init__(self) -> None:
-        self.rate = 0.0  # bytes a second, 0 while unknown
-        self.line = 0.0  # the same as the kernel sees it
+        self.rate = 0.0  # bytes per second; 0 while unknown
+        self.line = 0.0  # the kernel's delivery rate estimate
         self._start = self._last = -1.0
         self._amount = 0
 
     def begin(self, now: float) -> None:
-        """Something begins to move, perhaps after a pause."""
+        """Mark the start of a transfer; after a pause, this starts a new sample."""
         if self._start < 0 or now - self._last > _PAUSE:
             self._start, self._last, self._amount = now, now, 0
 
     def pause(self) -> None:
-        """Nothing is left to move: the sample under way would count waiting as slowness."""
+        """Discard the current sample when idle, so that waiting does not count as slowness."""
         self._start = -1.0
 
     def moved(self, amount: int, now: float) -> None:
@@ -589,9 +588,9 @@ class Meter:
     def piece(self) -> int:
         """Return how many bytes of a body to send at once: about 10 ms worth.
 
-        Whole chunks in one queue delay most probes on a slow uplink (design, section 5).
+        On a slow uplink, sending whole chunks would delay most probes queued behind them.
         """
-        # Where processors are what is short, small pieces would cost more of them.
+        # If the CPU rather than the link limits `rate`, small pieces would only cost more CPU.
         large = min(_LARGE_PIECE, int(self.line * PIECE_SECONDS))
         if not self.rate:
             return max(_FIRST_PIECE, large)

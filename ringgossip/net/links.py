@@ -1,8 +1,8 @@
 """All links of a peer: accept and dial them, and attach bulk connections.
 
-One listening socket, one TLS connection per peer. Strangers cost a bounded
-amount: only so many handshakes at a time, each of a few seconds, and a source whose
-handshakes fail waits longer and longer for the next (promise S7).
+There is one listening socket, and one TLS connection per peer. Unauthenticated peers have a bounded cost:
+concurrent handshakes are limited, each times out after a few seconds, and a source whose handshakes fail is
+rate-limited (promise S7).
 """
 
 import errno
@@ -44,45 +44,44 @@ from ringgossip.wire.codec import encode, pack_frame
 from ringgossip.wire.messages import GetChunks, Interest, Message, merged
 
 # --- the limit on handshakes ------------------------------------------------------------------
-#
-# Limit how many handshakes are under way at once, so that strangers cannot keep members out.
+# Limit concurrent handshakes, so that unauthenticated peers cannot lock members out.
 #
 # A successful handshake costs its source nothing, so fifty peers behind one address can join at once; a
-# failed one costs a token. A source whose handshakes take seconds to fail may have only a few at a time for
-# the next minute. While all places are taken and somebody waits, a handshake that takes longer than a member
-# needs is cut off.
+# failed one costs a token. A source whose handshakes take seconds to fail is limited to a few at a time for
+# the next minute. While all slots are taken, a handshake that takes longer than a member would need is
+# aborted.
 
 MAX_HANDSHAKES = 32
 MAX_SOURCES = 1024
-FAILURES = 20.0  # in a row that a source may have
-FORGIVEN = 5.0  # failures a second: a member that was enrolled wrongly shares its address with good ones
-SUSPECT_HANDSHAKES = 4  # at a time, for a source that failed lately
-# Seconds. A refusal takes milliseconds; who takes so long says nothing until we give up.
+FAILURES = 20.0  # burst of failures allowed per source
+FORGIVEN = 5.0  # failures per second; a misconfigured member may share its address with good ones
+SUSPECT_HANDSHAKES = 4  # concurrent handshakes for a source that failed recently
+# Seconds. A refusal takes milliseconds, so a failure this slow means that the client was silent.
 SLOW = 2.0
 SLOW_REMEMBERED = 60.0
-# Seconds. A member needs a few round trips; if one is cut off all the same, it dials again.
+# Seconds. A member needs a few round trips; if it is aborted anyway, it dials again.
 LONG_ENOUGH = 1.0
 
 
 @dataclass(slots=True)
 class _Source:
-    begun: deque[float] = field(default_factory=deque)  # when those under way began, the earliest first
+    begun: deque[float] = field(default_factory=deque)  # start times of its handshakes, oldest first
     failures: float = 0.0
     seen: float = 0.0
     slow_until: float = 0.0
 
 
 class AcceptLimiter:
-    """Counts handshakes under way, by source."""
+    """Counts handshakes in progress, by source."""
 
     def __init__(self) -> None:
         self._sources: OrderedDict[str, _Source] = OrderedDict()
         self._busy = 0
         self._left = trio.Event()
-        self._under_way: dict[trio.CancelScope, float] = {}  # since when, the earliest first
+        self._under_way: dict[trio.CancelScope, float] = {}  # start times, oldest first
 
     async def wait_for_room(self) -> None:
-        """Return when another handshake may begin; until then connections wait in the kernel's queue."""
+        """Wait for a free handshake slot; meanwhile connections stay in the kernel's accept queue."""
         while self._busy >= MAX_HANDSHAKES:
             self._left = trio.Event()
             now = trio.current_time()
@@ -95,7 +94,7 @@ class AcceptLimiter:
 
     @contextmanager
     def place(self) -> Iterator[trio.CancelScope]:
-        """Let the block run, but cancel it if it takes too long while others wait."""
+        """Run a handshake in a scope that is cancelled if it is slow while all slots are taken."""
         with trio.CancelScope() as scope:
             self._under_way[scope] = trio.current_time()
             try:
@@ -104,7 +103,7 @@ class AcceptLimiter:
                 self._under_way.pop(scope, None)
 
     def enter(self, host: str, now: float) -> bool:
-        """Say whether somebody from `host` may try; if so `leave` must follow."""
+        """Return whether `host` may start a handshake; if so, `leave` must follow."""
         source = self._source(host, now)
         busy = len(source.begun)
         failed_lately = source.failures >= 1
@@ -117,11 +116,11 @@ class AcceptLimiter:
         return True
 
     def leave(self, host: str, welcome: bool, now: float) -> None:
-        """A handshake has ended."""
+        """Record the end of a handshake; `welcome` means that it succeeded."""
         source = self._source(host, now)
         self._busy -= 1
         if welcome:
-            # Successes are quick, so most likely it was one of the latest.
+            # Successes are quick, so it was probably the latest to start.
             if source.begun:
                 source.begun.pop()
         else:
@@ -145,7 +144,7 @@ class AcceptLimiter:
 
 
 def _network(host: str) -> str:
-    """Return whose address it is: one machine may have all of an IPv6 /64."""
+    """Return the rate-limiting key of an address: its /64 for IPv6, as one machine may own all of it."""
     if ":" not in host:
         return host
     try:
@@ -158,16 +157,16 @@ def _network(host: str) -> str:
 
 MAX_DIALS = 64
 _WATCH_INTERVAL = 2.0
-_WHEN_RESTING = 4  # times as long, since such wake-ups are most of what an idle peer costs
+_IDLE_FACTOR = 4  # multiplies the interval when idle; these wakeups dominate an idle peer's CPU use
 _OFFER_POLL = 0.02
 _SHORTEN_INTERVAL = 15.0
 # Out of descriptors: let some links end before the next is accepted.
 _NO_MORE_FILES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS)
-_STARVED_TOLD_AGAIN = 30.0
+_STARVED_LOG_INTERVAL = 30.0
 
 
 class Links:
-    """All links of one peer. Methods other than `run` and `listen` never wait."""
+    """All links of one peer. The synchronous methods never block."""
 
     def __init__(
         self,
@@ -195,21 +194,21 @@ class Links:
         self._nursery = nursery
         self._last = 0
         self._links: dict[LinkId, Link] = {}
-        self._unflushed: dict[Link, Message] = {}  # the last one of each link, which the next may join
-        # Of each peer the links in the order of opening; the last is current.
+        self._unflushed: dict[Link, Message] = {}  # each link's last message, held for merging
+        # Each peer's links in opening order; the last is current.
         self._current: dict[PeerId, list[Link]] = {}
         self._limiter = AcceptLimiter()
         self._budget = StreamBudget(streams or Streams(), lambda: host.core.lag.slack > 0)
         self._dials = trio.CapacityLimiter(MAX_DIALS)
         self.bridges = Relays(host, self.current, self._accept_relayed, nursery)
         self._starved_told = -math.inf
-        self._rest: trio.CancelScope | None = None  # of `watch`, while nothing moves
+        self._rest: trio.CancelScope | None = None  # the idle sleep of `watch`
         self._framed: tuple[Message, bytes] | None = None
 
     # --- effects ------------------------------------------------------------------------
 
     def dial(self, effect: Dial) -> None:
-        """Open a link; `link_opened` or `dial_failed` answers."""
+        """Open a link; the core gets `link_opened` or `dial_failed`."""
         self._nursery.start_soon(self._contained, effect.address, self._dial, effect)
 
     async def _contained(self, address: Address, work: Callable[..., Awaitable[None]], *told: object) -> None:
@@ -236,7 +235,7 @@ class Links:
 
     def _queue(self, link: Link, message: Message) -> None:
         try:
-            # One message often goes to many peers, one after the other.
+            # Cache the encoding: one message often goes to many peers in a row.
             if self._framed is None or self._framed[0] is not message:
                 self._framed = (message, pack_frame(encode(message)))
             link.queue(self._framed[1])
@@ -256,11 +255,11 @@ class Links:
         link = self.current(effect.peer)
         if link is not None:
             link.send_chunk(effect)
-            if self._rest is not None:  # A stall is noticed sooner.
+            if self._rest is not None:  # Wake `watch`, to detect a stall sooner.
                 self._rest.cancel()
 
     def close(self, number: LinkId, reason: str) -> None:
-        """End a link; the core will not hear of it again."""
+        """Close a link without reporting `link_broken` to the core."""
         link = self._links.pop(number, None)
         if link is not None:
             if link in self._unflushed:
@@ -268,7 +267,7 @@ class Links:
             self._uncurrent(link)
             link.close(reason)
 
-    # --- questions --------------------------------------------------------------------------
+    # --- queries ----------------------------------------------------------------------------------
 
     def current(self, peer: PeerId) -> Link | None:
         """Return the link that is used for this peer."""
@@ -286,8 +285,8 @@ class Links:
     # --- accepting -----------------------------------------------------------------------------
 
     async def listen(self, sock: socket.socket, web: HttpsPort | None = None) -> None:
-        """Accept links for ever; at the HTTPS port (`web`) also those who speak HTTP."""
-        # Whoever crowds one port keeps nobody out of the other.
+        """Accept links forever; on the HTTPS port (`web`), accept HTTP clients too."""
+        # Separate limiters, so that a flood on one port does not block the other.
         limiter = self._limiter if web is None else AcceptLimiter()
         self._black_holes.listeners.append(sock)
         while True:
@@ -295,7 +294,7 @@ class Links:
             try:
                 accepted, place = sock.accept()
             except BlockingIOError:
-                # Wait only when nobody is there: a turn of the loop for each of many would be slow.
+                # Wait only when the queue is empty; one loop iteration per connection would be slow.
                 await trio.lowlevel.wait_readable(sock)
                 continue
             except OSError as error:
@@ -312,10 +311,10 @@ class Links:
             self._nursery.start_soon(self._contained, address, self._accept, accepted, address, limiter, web)
 
     def _starved(self, error: OSError) -> None:
-        """No link can be accepted for lack of descriptors or memory: report it, but not each time."""
+        """Report, at most every 30 s, that accepting fails for lack of descriptors or memory."""
         self._host.count("links_not_accepted")
         now = trio.current_time()
-        if now >= self._starved_told + _STARVED_TOLD_AGAIN:
+        if now >= self._starved_told + _STARVED_LOG_INTERVAL:
             self._starved_told = now
             what = (error.strerror or str(error)).lower()
             reason = f"no link can be accepted: {what}; raise ulimit -n, or close what else is open"
@@ -344,7 +343,7 @@ class Links:
         if opened is None:
             return
         if isinstance(opened, Refused):
-            # Somebody who connects and goes away counts as a stranger too.
+            # A client that connects and disconnects also counts as unauthenticated.
             core = self._host.core
             tell = core.packet_refused if not opened.keyless else core.outsider_refused
             self._host.perform(tell(str(address), opened.reason, trio.current_time()))
@@ -358,7 +357,7 @@ class Links:
     # --- bulk connections -------------------------------------------------------------------
 
     async def _is_bulk(self, sock: socket.socket) -> bool:
-        """Look at the first byte without taking it: TLS begins with another."""
+        """Peek at the first byte to distinguish a bulk connection from TLS."""
         sock.setblocking(False)
         with trio.move_on_after(HANDSHAKE_TIMEOUT):
             await trio.lowlevel.wait_readable(sock)
@@ -382,7 +381,7 @@ class Links:
                 letter, token = words[len(MAGIC) : -TOKEN_BYTES], words[-TOKEN_BYTES:]
                 if not words.startswith(MAGIC) or letter.lower() not in CIPHERS:
                     return Refused("it spoke plain text, not TLS", stranger=True)
-                # The token goes over the link, which may take longer than this connection.
+                # The token is sent over the link and may arrive after this connection.
                 while not (found := [link for link in self.all() if token in link.streams.offers]):
                     await trio.sleep(_OFFER_POLL)
                 attached = await found[0].streams.accept(sock, letter, token)
@@ -394,13 +393,13 @@ class Links:
                 sock.close()
 
     async def _accept_relayed(self, sock: socket.socket, address: Address) -> None:
-        """Somebody comes through a third member."""
+        """Accept a link that is relayed by a third member."""
         opened = await self._handshaker.run_handshake(sock, address, server=True)
         if isinstance(opened, Verified):
             await self._run_link(opened, address, bridged=True)
 
     def _answer_knock(self, sock: socket.socket, token: bytes) -> Refused | None:
-        """Show a member that we asked to knock that it found us."""
+        """Answer a dial-back that we requested, proving to the member that it reached us."""
         answer = self._host.core.answer_to_knock(token)
         if not answer:
             return Refused("it knocked, and nobody asked it to", stranger=True)
@@ -423,7 +422,7 @@ class Links:
         await self._run_link(opened, address, way)
 
     def knock(self, effect: Knock) -> None:
-        """Look for a member at an address; `knocked` answers."""
+        """Dial a member back at an address to check that it is reachable; the core gets `knocked`."""
         self._nursery.start_soon(self._contained, effect.address, self._knock, effect)
 
     async def _knock(self, effect: Knock) -> None:
@@ -433,9 +432,9 @@ class Links:
         self._host.perform(core.knocked(effect.peer, effect.request, reason, int(time.time()), now))
 
     async def _connect(self, dial: Dial) -> tuple[Verified | Refused, Way | None]:
-        """Try one way after the other until somebody answers who is a member, or says why we are none."""
+        """Try the routes in order until a member accepts us, or refuses us with a reason."""
         failed: dict[str, str] = {}
-        verdict: Refused | None = None  # of somebody else who answered
+        verdict: Refused | None = None  # from a host that is not in our cluster
         resting = self._ranking.resting(dial, trio.current_time())
         for route in self._ranking.order(dial, trio.current_time()):
             opened = await self._open_by(route, dial)
@@ -449,23 +448,23 @@ class Links:
             way = Way(route, dial, self._ranking.passed_over(route, dial) | failed)
             if dial.peer in (None, opened.certificate.peer_id):
                 return opened, way
-            # Private addresses are not unique: another machine of ours has it too. Its link is welcome.
+            # Private addresses are not unique: a different member answered. Keep that link anyway.
             failed[route.name] = f"{opened.certificate.name} answered there"
-            self._way_failed(route, dial, failed[route.name])
+            self._route_failed(route, dial, failed[route.name])
             self._nursery.start_soon(self._contained, dial.address, self._run_link, opened, dial.address, way)
         failed |= resting
         reasons = list(failed.values()) if len(failed) == 1 else [f"{way}: {failed[way]}" for way in failed]
         return replace(verdict or Refused("", stranger=False), reason="; ".join(reasons)), None
 
     async def _open_by(self, route: Route, dial: Dial) -> Verified | Refused:
-        """Try one way, and remember how that went."""
-        # A way that rests may be slow, and must not take the place of others.
+        """Try one route, and record the outcome."""
+        # A route with a cooldown may be slow, so it must not occupy a dial slot.
         async with nullcontext() if route.rests else self._dials:
             try:
                 sock = await route.open(dial)
             except (OSError, OverflowError, UnicodeError) as error:
                 reason = getattr(error, "strerror", None) or str(error)
-                self._way_failed(route, dial, reason, isinstance(error, RouteDown))
+                self._route_failed(route, dial, reason, isinstance(error, RouteDown))
                 return Refused(reason, stranger=False)
             host = peer_host(sock)
             opened = await self._handshaker.run_handshake(sock, dial.address, server=False)
@@ -474,16 +473,16 @@ class Links:
         if isinstance(opened, Verified):
             self._ranking.worked(route, dial)
         elif opened.foreign or not (opened.stranger or opened.keyless):
-            self._way_failed(route, dial, opened.reason)
+            self._route_failed(route, dial, opened.reason)
         return opened
 
-    def _way_failed(self, route: Route, dial: Dial, reason: str, itself: bool = False) -> None:
-        """Let other ways go first for a while; a way that is down for everybody is told once."""
+    def _route_failed(self, route: Route, dial: Dial, reason: str, itself: bool = False) -> None:
+        """Deprioritise a route for a while; report it once if the route `itself` is down for all peers."""
         if self._ranking.failed(route, dial, reason, trio.current_time(), itself) and itself:
             self._host.perform([Tell(RouteUnavailable(route.name, reason))])
 
     async def shorten(self) -> None:
-        """Look whether a cheaper way leads by now to whom we reached by a detour, for ever."""
+        """Periodically try to move links from a fallback route to a cheaper one, forever."""
         while True:
             await trio.sleep(_SHORTEN_INTERVAL)
             for link in self.all():
@@ -496,7 +495,7 @@ class Links:
             if not isinstance(opened, Verified):
                 continue
             if opened.certificate.peer_id == link.peer and not link.ended:
-                # The core ends the old link, and goes on with what was asked on it.
+                # The core closes the old link and moves its requests to the new one.
                 there = way.dial.address
                 new = Way(route, way.dial, self._ranking.passed_over(route, way.dial))
                 self._nursery.start_soon(self._contained, there, self._run_link, opened, there, new)
@@ -543,11 +542,11 @@ class Links:
             self._current.pop(link.peer, None)
 
     async def watch(self) -> None:
-        """Break off links that stall or have expired, and free unused memory, for ever."""
+        """Abort stalled links and those with expired certificates, and free unused memory, forever."""
         resting = False
         while True:
             if resting:
-                with trio.move_on_after(_WATCH_INTERVAL * (_WHEN_RESTING - 1)) as self._rest:
+                with trio.move_on_after(_WATCH_INTERVAL * (_IDLE_FACTOR - 1)) as self._rest:
                     await trio.sleep_forever()
                 self._rest = None
             await trio.sleep(_WATCH_INTERVAL)

@@ -19,14 +19,14 @@ from ringgossip.protocol.upload.stream_count import LOCAL_RTT
 # --- the round-trip time ----------------------------------------------------------------------
 
 _FIRST_PROBES, _MAX_PROBES = 3, 8
-_PROXIED = 0.010  # seconds by which probes must take longer than the kernel says, to be believed instead
+_PROXIED = 0.010  # seconds by which probes must exceed the kernel's RTT to be used instead
 
 
 class RoundTripTime:
-    """The round-trip time of a link without queues.
+    """A link's round-trip time, excluding queueing delay.
 
-    The kernel's figure is exact, but ends at the first proxy or user-space tunnel. Probes on the link go
-    from end to end, but include the time that either peer waits for a processor.
+    The kernel's figure is exact, but ends at the first proxy or user-space tunnel. Probes on the link go from
+    end to end, but include both peers' CPU scheduling delay.
     """
 
     def __init__(self, sock: socket.socket) -> None:
@@ -47,7 +47,7 @@ class RoundTripTime:
         return self._probes < _FIRST_PROBES
 
     def begin_probe(self, now: float) -> bool:
-        """Return whether another probe is of use; if so, the caller sends it now."""
+        """Return whether another probe is needed; if so, the caller sends it now."""
         unsettled = self.seconds > self._kernel and self._probes < _MAX_PROBES
         if self._sent_at is not None or not (self.warming_up or unsettled):
             return False
@@ -55,7 +55,7 @@ class RoundTripTime:
         return True
 
     def answered(self, now: float) -> None:
-        """The reply to a probe has arrived."""
+        """Record the reply to a probe."""
         if self._sent_at is None:
             return
         self._probed, self._sent_at = min(self._probed, now - self._sent_at), None
@@ -70,7 +70,7 @@ class RoundTripTime:
 SMALL_MSS = 1200  # fits the smallest MTU that IPv6 allows, 1,280
 _POLL = 0.25
 _REMEMBERED = 24 * 3600.0  # seconds for which a host is dialled with the small MSS
-_ACCEPTING = 120.0  # seconds in which the other side dials again; all that dial us get the small MSS then
+_ACCEPTING = 120.0  # seconds for which all accepted connections get the small MSS, for the redial
 _MAX_HOSTS = 1024
 
 
@@ -133,7 +133,7 @@ class BlackHoles:
         self._accepting_until = math.inf
 
     def found(self, host: str, now: float) -> None:
-        """Large packets to or from this IP address vanish. Either side may be the one that dials again."""
+        """Record a black hole on the path to this IP address. Either side may dial again."""
         if not host:
             return
         self._until.pop(host, None)

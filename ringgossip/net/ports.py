@@ -11,12 +11,12 @@ from ringgossip.processes import close_in_children
 
 _BACKLOG = 512
 _TRIES = 50
-_UDP_BUFFER = 1 << 20  # fifty peers that answer at once fill the default
+_UDP_BUFFER = 1 << 20  # Fifty peers answering at once would overflow the default.
 
 
 @dataclass(frozen=True, slots=True)
 class Ports:
-    """Two bound sockets, not blocking; the caller closes them."""
+    """A bound, non-blocking TCP and UDP socket pair; the caller closes them."""
 
     tcp: socket.socket
     udp: socket.socket
@@ -28,7 +28,7 @@ class Ports:
 
 
 def open_tcp(listen: Address, key: str) -> socket.socket:
-    """Bind a TCP socket, not blocking, for what `key` of node.yaml asks for. Raises `OperationFailed`."""
+    """Open a non-blocking TCP listener for the node.yaml setting `key`. Raises `OperationFailed`."""
     try:
         [family, _, _, _, place] = socket.getaddrinfo(
             listen.host, listen.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
@@ -84,7 +84,7 @@ def _open(listen: Address) -> Ports:
             if family == socket.AF_INET6:
                 sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         tcp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        with contextlib.suppress(OSError):  # Linux gives what it may; others refuse what is too much.
+        with contextlib.suppress(OSError):  # Linux caps the size; other systems refuse too large a value.
             udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _UDP_BUFFER)
         tcp.bind(place)
         port = tcp.getsockname()[1]
@@ -98,13 +98,13 @@ def _open(listen: Address) -> Ports:
 
 
 def plain_address(place: tuple[object, ...]) -> Address:
-    """Return where somebody is; IPv4 seen through an IPv6 socket is IPv4."""
+    """Convert a socket address to an `Address`, unwrapping IPv4-mapped IPv6 addresses."""
     host = str(place[0])
     return Address(host.removeprefix("::ffff:") if "." in host else host, int(str(place[1])))
 
 
 def socket_place(address: Address, family: int) -> tuple[str, int]:
-    """Return the place to send to from a socket of `family`; raises `OSError` if it cannot get there."""
+    """Convert to a socket address for `family`; raise `OSError` if that family cannot reach it."""
     six = ":" in address.host
     if family == socket.AF_INET and six:
         raise OSError(errno.EAFNOSUPPORT, "this peer listens on IPv4 only")

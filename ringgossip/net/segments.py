@@ -1,9 +1,9 @@
-"""Stripe chunk bodies over several connections: what is unacknowledged, and what is half assembled. No I/O.
+"""Bookkeeping for striping chunk bodies over several connections, without I/O.
 
-The sender cuts a body into segments and gives each to whichever connection has room, so bodies still
-leave one after the other, and a slow connection carries little. The receiver acknowledges every segment
-on the link. A segment is sent again on another connection if its own broke or is far behind the others,
-as Multipath TCP reinjects (RFC 8684, section 3.3.6); the receiver ignores duplicates.
+The sender cuts a body into segments and gives each to whichever connection has room, so bodies are still sent
+one after the other, and a slow connection carries little. The receiver acknowledges every segment on the
+link. A segment is sent again on another connection if its own broke or is far behind the others, like
+reinjection in Multipath TCP (RFC 8684, section 3.3.6); the receiver ignores duplicates.
 """
 
 import math
@@ -14,7 +14,7 @@ from typing import NamedTuple
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.protocol.core import SendChunk
 
-# Of bodies that are not fully acknowledged. Request windows keep an honest pair below both.
+# Limits on bodies that are not fully acknowledged. Request windows keep honest peers below both.
 MAX_OPEN_BYTES = 64 * 2**20
 MAX_OPEN_BODIES = 2**14
 
@@ -22,12 +22,12 @@ MIN_SEGMENT, MAX_SEGMENT = 16 * 1024, 256 * 1024
 # Each segment costs system calls, so smaller ones are used only where acknowledgements take `_SLOW` seconds.
 _USUAL_SEGMENT, _SLOW = 64 * 1024, 2.0
 _SEGMENTS_PER_WINDOW = 4
-_MIN_LATE = 0.05  # seconds beyond the usual delay; less is the scheduler
+_MIN_LATE = 0.05  # seconds beyond the usual delay; less is scheduling noise
 _FIRST_LATE = 1.0  # seconds, until the first acknowledgement (RFC 6298)
 
 
 class Head(NamedTuple):
-    """What precedes `length` bytes at `offset` of a body of `total` bytes."""
+    """The header that precedes `length` bytes at `offset` of a body of `total` bytes."""
 
     request: int
     chunk: int  # its index
@@ -88,7 +88,7 @@ class SendLedger:
         self._flights: dict[Hashable, _Flight] = {}
         self._lost: list[Segment] = []
         self._serial = self._number = 0
-        self._newest_acked = -math.inf  # when it was sent
+        self._newest_acked = -math.inf  # send time of the newest acknowledged segment
         self.delay = 0.0  # seconds from sending to the acknowledgement, smoothed as in RFC 6298
         self._deviation = 0.0
 
@@ -172,9 +172,9 @@ class SendLedger:
         return 0 if flight is None else flight.size
 
     def segment_size(self, connection: Hashable, busy: bool) -> int:
-        """Return the size for a connection's next segment: a power of two that follows its window.
+        """Return the size of a connection's next segment: a power of two that scales with its window.
 
-        `busy`: processors are short, so the largest is best.
+        `busy` means that the CPU is overloaded, so the largest size is best.
         """
         share = self.in_flight(connection) // _SEGMENTS_PER_WINDOW
         least = MIN_SEGMENT if self.delay >= _SLOW else MAX_SEGMENT if busy else _USUAL_SEGMENT
@@ -196,7 +196,7 @@ class SendLedger:
         return now - self.delay - max(_MIN_LATE, self.delay, 4 * self._deviation)
 
     def broken(self, connection: Hashable) -> bool:
-        """A connection has ended; return whether it took segments with it, which are now due again."""
+        """Mark an ended connection's unacknowledged segments for resending; return whether it had any."""
         flight = self._flights.pop(connection, None)
         for number in flight.segments if flight else ():
             segment = self._segments.pop(number)
@@ -229,7 +229,7 @@ class SendLedger:
         return None
 
     def abandon(self) -> list[OpenBody]:
-        """No connection is left: forget and return the bodies that the receiver may lack."""
+        """Drop and return all unacknowledged bodies, because no connection is left."""
         bodies = list(self._bodies.values())
         self._bodies, self._open_bytes, self._lost = {}, 0, []
         return bodies

@@ -1,4 +1,4 @@
-"""Plain sockets: resolve a name, connect, and read so many bytes and no more."""
+"""Plain socket helpers: name resolution, connecting, and exact-length reads."""
 
 import errno
 import fcntl
@@ -47,7 +47,7 @@ def _words(problem: int) -> str:
 
 
 async def receive_exactly(sock: socket.socket, length: int) -> bytes:
-    """Return the next `length` bytes, and leave the rest; raises `OSError` if the stream ends before."""
+    """Read exactly `length` bytes; raises `OSError` if the stream ends first."""
     received = b""
     while len(received) < length:
         try:
@@ -62,7 +62,7 @@ async def receive_exactly(sock: socket.socket, length: int) -> bytes:
 
 
 def wait_for_bytes(sock: socket.socket, length: int, seconds: float) -> bool:
-    """Block until `length` bytes can be read at once; False if they are not there in time, or do not fit.
+    """Block until `length` bytes are buffered; return False on timeout, or if they do not fit.
 
     Sources: socket(7), `SO_RCVLOWAT`; tcp(7), `FIONREAD`.
     """
@@ -73,7 +73,7 @@ def wait_for_bytes(sock: socket.socket, length: int, seconds: float) -> bool:
     try:
         if are_there():
             return True
-        if sys.platform != "linux":  # which alone wakes us when its buffer is full before that
+        if sys.platform != "linux":  # Only Linux wakes us if the buffer fills up first.
             return False
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, length)
     except OSError:
@@ -86,26 +86,25 @@ def wait_for_bytes(sock: socket.socket, length: int, seconds: float) -> bool:
 
 
 # --- names ------------------------------------------------------------------------------------
+# Resolve host names in a thread, and cache the results.
 #
-# Find the IP address of a name, in a thread, and remember it for a while.
-#
-# Seeds and advertised addresses may be names. A name that does not answer must not hold up a probe, so
-# datagrams to it wait here, a few at a time.
+# Seeds and advertised addresses may be names. A slow lookup must not block a probe, so a few datagrams per
+# name are queued here until it completes.
 
-KEPT = 60.0  # seconds; rented machines change addresses, name servers do not like to be asked often
+KEPT = 60.0  # cache lifetime in seconds; short, because rented machines change addresses
 KEPT_FAILURE = 5.0
-# ... and so many times as long as it took: names that do not answer must not occupy all threads.
+# A failure is cached longer by this multiple of its duration, so slow lookups cannot occupy all threads.
 FAILURE_FACTOR = 10.0
 MAX_NAMES = 1024
-MAX_WAITING = 16  # datagrams for one name that is being asked for
+MAX_WAITING = 16  # datagrams queued per pending lookup
 
 
 @lru_cache(maxsize=4096)
-@lru_cache(maxsize=MAX_NAMES)  # asked for every datagram
+@lru_cache(maxsize=MAX_NAMES)  # called for every datagram
 def is_literal(host: str) -> bool:
-    """Tell whether `host` is an IP address already, with no zone: zones are words that others choose.
+    """Return whether `host` is a literal IP address without a zone (an arbitrary, untrusted string).
 
-    What is one, sockets take as it is; everything else they would look up, in trio's thread.
+    Sockets use a literal as it is; anything else would make them do a blocking lookup in trio's thread.
     """
     try:
         ipaddress.ip_address(host)
@@ -122,7 +121,7 @@ def look_up(host: str) -> str:
 
 
 class Finder(Protocol):
-    """Whoever finds the IP address of a host."""
+    """Resolves a host name to an IP address."""
 
     async def find(self, address: Address) -> Address:
         """Return `address` with a literal host, or raise `OSError`."""
@@ -130,7 +129,7 @@ class Finder(Protocol):
 
 
 class Resolver:
-    """A bounded cache of names."""
+    """A resolver with a bounded cache."""
 
     def __init__(self, workers: Workers, ask: Callable[[str], str] = look_up) -> None:
         self._workers = workers
@@ -139,7 +138,7 @@ class Resolver:
         self._waiting: dict[str, list[Callable[[str | OSError], None]]] = {}
 
     def known(self, host: str) -> str | OSError | None:
-        """Return the literal for `host`, the error it ended in lately, or None if it must be asked for."""
+        """Return the cached IP address or recent error for `host`; None if it must be looked up."""
         if is_literal(host):
             return host
         entry = self._known.get(host)
@@ -148,7 +147,7 @@ class Resolver:
         return entry[1]
 
     def resolve(self, host: str, then: Callable[[str | OSError], None]) -> bool:
-        """Call `then` at once or later; return False, and do not, if too many wait already."""
+        """Call `then` with the result, now or later; return False instead if too many are waiting."""
         answer = self.known(host)
         if answer is not None:
             then(answer)

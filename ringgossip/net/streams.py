@@ -1,11 +1,11 @@
 """Open and close the bulk connections of a link, within the limits of `streams:` in node.yaml.
 
-Control messages stay on the TLS link, so they never wait behind a body. The sender of chunks decides how
-many connections it wants (`protocol/upload/stream_count.py`); the side that dialled the link opens them,
-and either side closes those that are idle. While there is none, bodies go over the link itself.
+Control messages stay on the TLS link, so they never wait behind a body. The sender of chunks decides how many
+connections it wants (`protocol/upload/stream_count.py`); the side that dialled the link opens them, and
+either side closes those that are idle. While there is none, bodies go over the link itself.
 
-A connection that breaks takes nothing with it. Only with an older release, which acknowledges nothing,
-does it end the link.
+A broken connection loses no data: its unacknowledged segments are sent again. With an older release, which
+sends no acknowledgements, it ends the link instead.
 """
 
 import math
@@ -38,12 +38,12 @@ RETRY_PAUSE = 10.0  # seconds after a connection could not be opened
 
 # Longer than the other side has to answer: an older release ends the link if we give up while it attaches.
 _OPEN_TIMEOUT = 4 * HANDSHAKE_TIMEOUT
-_GRACE = 0.2  # seconds between the ends of two connections to a process that ended
+_GRACE = 0.2  # seconds to wait for the link to end too, in case the peer process exited
 _PROVEN = 1.0  # seconds after its first body at which a channel counts as working
 _ASK_AGAIN = 1.0  # seconds between two requests for the same number of connections
 _HOLD_ROUNDS = 4  # round trips for which a large transfer waits for its first connection
 _MAX_ACK_INTERVAL = 0.05  # seconds
-_QUEUEING = 0.03  # seconds; less delay than this is the scheduler's
+_QUEUEING = 0.03  # seconds; less delay is scheduling noise
 _MAX_ACKS = 1024  # in one message
 
 
@@ -56,7 +56,7 @@ class StreamBudget:
         files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         self.total = settings.total if files < 0 else min(settings.total, files // 4)
         self.open = 0  # connections, with those that are being opened
-        self.senders: set[LinkStreams] = set()  # that want more than one
+        self.senders: set[LinkStreams] = set()  # links that want more than one connection
 
     def share(self) -> int:
         """Return how many connections one sender may want."""
@@ -321,7 +321,7 @@ class LinkStreams:
         return self.channel.remove(connection)
 
     def close(self) -> None:
-        """The link has ended."""
+        """Close all connections, because the link has ended."""
         self._budget.senders.discard(self)
         for connection in self.connections:
             self._remove(connection)
@@ -331,7 +331,7 @@ class LinkStreams:
     # --- what the channel reports ------------------------------------------------------------------
 
     def failed(self, connection: BulkConnection | None, ending: Ending) -> None:
-        """A connection has ended; None: the whole channel."""
+        """Handle the end of a connection, or with None, of the whole channel."""
         if self._link.ended or (connection is not None and connection not in self.connections):
             return
         lost = connection is not None and self._remove(connection)
@@ -353,22 +353,22 @@ class LinkStreams:
             link.abort(reason)
 
     def sent(self, body: Body, began: float, ended: float) -> None:
-        """The kernel has taken all of a body, or the body has a `problem`."""
+        """Handle a body that was fully handed to the kernel, or that has a `problem`."""
         self._first_body_at = min(self._first_body_at, trio.current_time())
         self._link.body_left(body, began, ended)
 
     def received(self, head: Head, began: float, ended: float, came: memoryview | Verdict) -> None:
-        """A body has arrived."""
+        """Handle a received body."""
         self._first_body_at = min(self._first_body_at, ended)
         self._link.body_came(head, began, ended, came)
 
     def resent(self, length: int) -> None:
-        """Charge bytes that leave a second time to the limits and the budget."""
+        """Charge retransmitted bytes to the rate limits and the budget."""
         self._host.count("bytes_resent", length)
         self._host.perform(self._host.core.sent(length, trio.current_time()))
 
     def returned(self, chunks: list[SendChunk]) -> None:
-        """Send these chunks in whichever way is left."""
+        """Send these chunks over whichever connection remains."""
         for chunk in () if self._link.ended else chunks:
             self.send_chunk(chunk)
 

@@ -14,11 +14,11 @@ USER_TIMEOUT = 30.0
 
 
 def tune(sock: socket.socket) -> None:
-    """Make a TCP socket tell of dead peers and send small messages at once."""
+    """Configure a TCP socket to detect dead peers and send small messages without delay."""
     sock.setblocking(False)
     _set(sock, socket.IPPROTO_TCP, "TCP_NODELAY", 1)
     _set(sock, socket.SOL_SOCKET, "SO_KEEPALIVE", 1)
-    # macOS calls the first TCP_KEEPALIVE and lacks the last: the links' own watch over progress must do.
+    # macOS calls TCP_KEEPIDLE "TCP_KEEPALIVE" and lacks TCP_USER_TIMEOUT; `Link.watch` covers for that.
     _set(sock, socket.IPPROTO_TCP, "TCP_KEEPIDLE", KEEPALIVE_IDLE)
     _set(sock, socket.IPPROTO_TCP, "TCP_KEEPALIVE", KEEPALIVE_IDLE)
     _set(sock, socket.IPPROTO_TCP, "TCP_KEEPINTVL", KEEPALIVE_INTERVAL)
@@ -91,7 +91,7 @@ class TcpInfo(NamedTuple):
     packets_in: int
     min_rtt_microseconds: int
     packets_out: int  # with data
-    # Bytes a second. What we measure ourselves is less where processors are short.
+    # Bytes per second. Our own measurement reads lower when the CPU is overloaded.
     delivery_rate: int
     out_of_order: int  # packets
 

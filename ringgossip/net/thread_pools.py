@@ -1,12 +1,11 @@
-"""Run slow work in long-lived threads, and bring the results back to trio's thread cheaply.
+"""Run blocking work in long-lived threads, and return the results to trio's thread cheaply.
 
-Threads take jobs from queues. Results come back through one mailbox that wakes trio
-once for as many results as there are: a wake-up per chunk costs more than hashing the
-chunk. Work that comes in large numbers says so, and waits a moment for more of its kind.
+Threads take jobs from queues. Results return through one mailbox, which wakes trio once per batch: a wakeup
+per chunk would cost more than hashing the chunk. High-volume results are posted with `post_later`, which
+delays them briefly to form larger batches.
 
-A peer has one pool for each class of slow work. Classes do not wait for each other: a
-database that is synced for seconds holds up neither chunks nor records. Threads start
-when they are first needed.
+A peer has one pool for each class of blocking work, so that classes do not block each other: a database sync
+that takes seconds delays neither chunks nor records. Threads start on first use.
 """
 
 import contextlib
@@ -26,38 +25,38 @@ T = TypeVar("T")
 A = TypeVar("A")
 Call = Callable[[], None]
 
-# How long what is posted for later waits at most: half of what links are given to do ahead.
+# Maximum delay of `post_later` in seconds: half of the 20 ms of work that links are granted ahead.
 PAUSE = 0.010
 _BATCH = 64
 
 
 class Mailbox:
-    """Calls that threads want made in trio's thread, in the order in which they were posted."""
+    """A FIFO queue of calls that other threads post for execution in trio's thread."""
 
     def __init__(self) -> None:
         self._token = trio.lowlevel.current_trio_token()
         self._calls: deque[Call] = deque()
         self._ringing = False
-        self._patient = False  # something was posted for later, so more of it is likely
+        self._patient = False  # `post_later` was used, so more such calls are likely.
         self._pausing = False
         self._bell = trio.Event()
         self.pause = PAUSE
         self.contain: Callable[[str, Exception], None] = _raise
 
     def post(self, call: Call) -> None:
-        """Have `call` made soon; from any thread. Dropped when trio has ended."""
+        """Schedule `call` from any thread. It is dropped if trio has exited."""
         self._calls.append(call)
         if not self._ringing:
             self._wake()
 
     def post_here(self, call: Call) -> None:
-        """The same from trio's thread, which need not be woken."""
+        """Like `post`, but from trio's thread, which needs no wakeup."""
         self._calls.append(call)
         self._ringing = True
         self._bell.set()
 
     def post_later(self, call: Call) -> None:
-        """Have `call` made soon, or in `PAUSE` if others of its kind were made just now; from any thread."""
+        """Like `post`, but during a burst of such calls, delay by up to `PAUSE` to batch them."""
         self._patient = True
         self._calls.append(call)
         if not self._ringing and not self._pausing:
@@ -74,24 +73,24 @@ class Mailbox:
         self._bell.set()
 
     async def run(self, around: Callable[[Call], None]) -> None:
-        """Make the calls for ever; each batch is one call of `around`, so that what follows is done once."""
+        """Run posted calls forever; each batch is wrapped in one call of `around`, for per-batch work."""
         while True:
             await self._bell.wait()
             self._bell = trio.Event()
-            # Before the calls are taken: whoever posts from now on rings again.
+            # Reset before draining, so that any later post triggers a new wakeup.
             self._pausing, self._patient = self._patient, False
             self._ringing = False
             around(self.deliver)
             if self._pausing:
                 with trio.CancelScope(deadline=trio.current_time() + self.pause):
                     await self._bell.wait()
-                # In this order: who saw a pause has posted before we look.
+                # Order matters: a thread that saw `_pausing` set has posted before this check.
                 self._pausing = False
                 if self._calls:
                     self._bell.set()
 
     def deliver(self) -> None:
-        """Make all calls that are there now, but none that these cause to be posted."""
+        """Run the calls queued so far, but not those that they post in turn."""
         for _ in range(len(self._calls)):
             call = self._calls.popleft()
             try:
@@ -105,7 +104,7 @@ def _raise(what: str, error: Exception) -> None:
 
 
 class TurnLock:
-    """Lets threads work one after the other. Nobody waits for one that hangs, say on a file server."""
+    """A best-effort mutex: threads take turns, but bypass a holder that hangs, as on a file server."""
 
     def __init__(self, patience: float = 0.5) -> None:
         self._patience = patience
@@ -114,7 +113,7 @@ class TurnLock:
 
     @contextlib.contextmanager
     def turn(self) -> Iterator[None]:
-        """Wait for the others, but not for a turn that has lasted `patience` seconds."""
+        """Wait for the lock, but proceed without it once its holder has had it for `patience` seconds."""
         ours = self._lock.acquire(blocking=False)
         while not ours and (left := self._taken_at + self._patience - time.monotonic()) > 0:
             ours = self._lock.acquire(timeout=left)
@@ -128,12 +127,12 @@ class TurnLock:
 
 
 class Workers:
-    """Threads that share one queue. Started when first needed, at most `threads`."""
+    """A pool of at most `threads` threads that share one queue and start on demand."""
 
     def __init__(self, name: str, threads: int, mailbox: Mailbox, *, patient: bool = False) -> None:
-        """`patient`: results come in numbers, and none is waited for."""
+        """With `patient`, results are batched (`post_later`); for frequent, non-urgent ones."""
         self._name = name
-        self._most = threads
+        self._max_threads = threads
         self.mailbox = mailbox
         self._post = mailbox.post_later if patient else mailbox.post
         self._jobs: queue.SimpleQueue[Call | None] = queue.SimpleQueue()
@@ -151,12 +150,12 @@ class Workers:
     ) -> None:
         """Run `job` in a thread, then `done(result)` or `failed(error)` in trio's thread.
 
-        Jobs of one pool of one thread run in order.
+        In a single-thread pool, jobs run in order.
         """
         if self._closed:
             return
         self._waiting += 1
-        if self._waiting > len(self._threads) < self._most and not self._start_thread():
+        if self._waiting > len(self._threads) < self._max_threads and not self._start_thread():
             refusal = OperationFailed("no thread can be started: raise the limits of processes and memory")
             self._post(lambda: self._finish(failed, refusal))
             return
@@ -207,9 +206,9 @@ class Workers:
         deliver(value)
 
     def _start_thread(self) -> bool:
-        """Start one more; False if there is none at all then. A container may allow only so many."""
+        """Try to start a thread (containers may limit them); return whether the pool has any."""
         number = len(self._threads) + 1
-        # Daemons: a disk that hangs must not keep a program from ending.
+        # A daemon thread, so that a hung disk cannot keep the program from exiting.
         thread = threading.Thread(target=self._run, name=f"ringgossip-{self._name}-{number}", daemon=True)
         try:
             thread.start()
@@ -226,7 +225,7 @@ class Workers:
             job()
 
     def close(self) -> None:
-        """Let the threads end after the jobs they have; does not wait."""
+        """Let the threads exit after the queued jobs; does not wait."""
         self._closed = True
         for _ in self._threads:
             self._jobs.put(None)
@@ -239,7 +238,7 @@ class Workers:
 
 
 class Batches(Generic[A, T]):
-    """Work that is cheaper for many at once: what comes while one batch is under way is the next."""
+    """Batches work items: those submitted while one batch runs form the next."""
 
     def __init__(self, workers: Workers, work: Callable[[list[A]], Sequence[T | Exception]]) -> None:
         """`work` runs in a thread, and returns a result or an error for each item."""
@@ -249,11 +248,11 @@ class Batches(Generic[A, T]):
         self._running = False
 
     def submit(self, item: A, done: Callable[[T], None], failed: Callable[[Exception], None]) -> None:
-        """As `Workers.submit`; items are worked on in the order in which they came."""
+        """Like `Workers.submit`; items are processed in submission order."""
         self._waiting.append((item, done, failed))
         if not self._running:
             self._running = True
-            self._workers.mailbox.post_here(self._begin)  # after what else this turn brings
+            self._workers.mailbox.post_here(self._begin)  # Defer, to collect this iteration's other items.
 
     def _begin(self) -> None:
         batch, self._waiting = self._waiting[:_BATCH], self._waiting[_BATCH:]
@@ -273,7 +272,7 @@ class Batches(Generic[A, T]):
 
 
 def one_by_one(jobs: list[Callable[[], Any]]) -> list[Any]:
-    """Return what each job returns or raises: the work of `Batches` that saves only the way to a thread."""
+    """Return each job's result or exception; a `Batches` function that only saves thread handoffs."""
     results = []
     for job in jobs:
         try:
@@ -295,31 +294,31 @@ class ThreadPools:
         self.post = mailbox.post
         self._mailbox = mailbox
         cores = os.cpu_count() or 2
-        # Reading and proving chunks: hashes release the GIL, so as many as cores, within reason.
+        # Read and verify chunks. Hashing releases the GIL, so use one thread per core, from 2 to 4.
         self.readers = Workers("read", max(2, min(4, cores)), mailbox, patient=True)
-        # The same for those who speak HTTP: each waits for its next chunks while it sends those before.
+        # Read chunks for HTTP clients, ahead of the ones being sent.
         self.downloads = Workers("give", 2, mailbox)
         self.writers = Workers("write", max(2, min(4, cores)), mailbox, patient=True)
         self.index = Workers("index", 1, mailbox)
         self.signatures = Workers("verify", 1, mailbox)
         self.copiers = Workers("copy", 2, mailbox)
         self.finishers = Workers("finish", 4, mailbox)
-        # Tiny files, many at a time: some are begun while others wait for the disk.
+        # Batches of tiny files; one batch starts while another waits for the disk.
         self.tiny = Workers("tiny", 2, mailbox)
         self.publishers = Workers("publish", 2, mailbox)
         self.names = Workers("names", 2, mailbox)
         self.folders = Workers("folders", 1, mailbox)
         self.chores = Workers("chores", 1, mailbox)
-        # Reading what others put on a shared disk; that may hang, and nothing else with it.
+        # Read other nodes' files on a shared disk; separate, because that may hang.
         self.shared = Workers("shared", 1, mailbox)
         self._of_folders: list[Workers] = []
         # Work on one content stays in order; work on several contents shares the index's commits.
         self._bookkeepers = [Workers(f"books{number}", 1, mailbox) for number in range(_BOOKKEEPERS)]
 
     def for_folder(self) -> tuple[Workers, Workers, Workers]:
-        """Return threads that look through one shared folder, that read its files, and its tiny files.
+        """Return pools for one shared folder: to scan it, to read its files, and for its tiny files.
 
-        Its own: it may lie on a file server that does not answer, for which no thread can cease to wait.
+        Each folder has its own, because an unresponsive file server blocks threads indefinitely.
         """
         number = len(self._of_folders)
         pools = (
@@ -355,11 +354,11 @@ class ThreadPools:
         ]
 
     def close(self) -> None:
-        """Let all threads end after what they are doing."""
+        """Let all threads exit after their queued jobs."""
         for workers in self.all():
             workers.close()
 
     def join(self, seconds: float) -> None:
-        """Wait for them, at most so long for each; blocks."""
+        """Block until the threads exit, for at most `seconds` each."""
         for workers in self.all():
             workers.join(seconds)

@@ -1,14 +1,13 @@
-"""TLS connections between members: the stream, and the handshake that verifies who is at the other end.
+"""TLS connections between members: the stream, and the handshake that authenticates the peer.
 
-The stream is a non-blocking `ssl.SSLSocket` for which trio waits: bodies are decrypted
-straight into their buffers, and nothing is copied through Python's memory BIOs.
-One task receives, one sends. Measured: 1.85 GB/s at 0.48 CPU s/GB, against 0.85
-and 1.0 with `trio.SSLStream`.
+The stream is a non-blocking `ssl.SSLSocket` that trio waits on. Bodies are decrypted straight into their
+buffers, with no copy through Python's memory BIOs. One task receives and one sends. Measured: 1.85 GB/s at
+0.48 CPU s/GB, against 0.85 and 1.0 with `trio.SSLStream`.
 
-The handshake has two steps: TLS with certificates, then the gossip key. Both take a bounded
-time, and nothing that is said before their end reaches the core. Who does not know the cluster
-sees no certificate (`identity/credentials.py`). Reasons for a refusal are
-written for a person who reads the log: what is wrong, and what to do about it on which side.
+The handshake has two steps: mutual TLS, then proof of a shared gossip key. Both have a timeout, and no
+message reaches the core before both succeed. A client that does not know the cluster is shown no certificate
+(`identity/credentials.py`). Refusal reasons are written for the log: what is wrong, and what to do on which
+side.
 """
 
 import contextlib
@@ -42,10 +41,10 @@ from ringgossip.wire.proof import NONCE_BYTES, KeyHandshake, KeysUnknown, NoShar
 
 # --- the stream ----------------------------------------------------------------------------
 
-# So many bytes may pass without waiting before other tasks get their turn.
+# Bytes transferred without blocking after which we yield to other tasks.
 _TURN = 1 << 20
-# Both happen only while OpenSSL changes keys, when the other task is about to resolve it.
-_OTHER_WAY = 0.005
+# Retry delay when a read wants to write or vice versa: only during a key update, which the other task ends.
+_REKEY_PAUSE = 0.005
 
 
 class TlsStream:
@@ -65,7 +64,7 @@ class TlsStream:
         close_in_children(self.socket)
         self._received = 0
         self._sent = 0
-        self.rested = False  # what was received last had to be waited for
+        self.rested = False  # The last receive had to wait.
 
     async def handshake(self) -> None:
         """Complete the handshake; raises `ssl.SSLError` and `OSError`."""
@@ -89,7 +88,7 @@ class TlsStream:
                 self.rested = True
                 await trio.lowlevel.wait_readable(self.socket)
             except ssl.SSLWantWriteError:
-                await trio.sleep(_OTHER_WAY)
+                await trio.sleep(_REKEY_PAUSE)
             else:
                 self._received += count
                 if self._received >= _TURN:
@@ -109,7 +108,7 @@ class TlsStream:
                 await trio.lowlevel.wait_readable(sock)
                 continue
             except ssl.SSLWantWriteError:
-                await trio.sleep(_OTHER_WAY)
+                await trio.sleep(_REKEY_PAUSE)
                 continue
             if not count:
                 break
@@ -130,7 +129,7 @@ class TlsStream:
                 self._sent = 0
                 await trio.lowlevel.wait_writable(self.socket)
             except ssl.SSLWantReadError:
-                await trio.sleep(_OTHER_WAY)
+                await trio.sleep(_REKEY_PAUSE)
             else:
                 rest = rest[count:]
                 self._sent += count
@@ -139,26 +138,26 @@ class TlsStream:
                     await trio.lowlevel.checkpoint()
 
     def send_some(self, data: bytes) -> int:
-        """Hand over what the kernel takes at once, and return how much that is; errors are for `send_all`."""
+        """Send what the kernel accepts at once and return its length; `send_all` reports any error."""
         try:
             return self.socket.send(data)
         except OSError:
             return 0
 
     def send_close_notify(self) -> None:
-        """Send the closing alert if the kernel takes it at once: then the end is no accident."""
+        """Send the TLS close_notify alert if that does not block, to mark a deliberate close."""
         try:
             self.socket.unwrap()
         except (OSError, ValueError):
-            pass  # Wants to hear the other side's alert too, or the connection is gone: nothing to be done.
+            pass  # We do not wait for the peer's alert, and the connection may already be gone.
 
     async def end_refused(self) -> None:
-        """Let the other side read why its certificate was refused.
+        """Drain the connection, so that the peer can read why its certificate was refused.
 
-        If we closed with something unread, the kernel would reset the connection, and it would see only that.
+        Closing with unread data would make the kernel send a reset, which is all that the peer would see.
         """
-        with trio.move_on_after(_LAST_WORDS), contextlib.suppress(OSError):
-            self.socket.shutdown(socket.SHUT_WR)  # From now on `recv` is that of the plain socket.
+        with trio.move_on_after(_DRAIN_SECONDS), contextlib.suppress(OSError):
+            self.socket.shutdown(socket.SHUT_WR)  # After this, `recv` bypasses TLS.
             while True:
                 try:
                     if not self.socket.recv(4096):
@@ -175,28 +174,28 @@ class TlsStream:
 # --- the handshake -------------------------------------------------------------------------
 
 HANDSHAKE_TIMEOUT = 5.0
-_LAST_WORDS = 1.0  # seconds in which whoever is refused may hear it
-_MAX_HANDSHAKE_FRAME = 1024  # bytes of a frame, until the other side has proven itself
+_DRAIN_SECONDS = 1.0  # seconds for a refused peer to read the alert
+_MAX_HANDSHAKE_FRAME = 1024  # frame size limit in bytes until the peer is authenticated
 
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """Why there is no link; `stranger` if one side does not accept the other as a member.
+    """Why no link was established; `stranger` if one side does not accept the other as a member.
 
-    `foreign`: whoever answers there is of no use to us, so another way may lead to a member.
+    `foreign`: the host that answered is not a usable member, so another route may still reach one.
     `lost_packets`: the handshake timed out with packets missing, as in a path MTU black hole.
     """
 
     reason: str
     stranger: bool
-    keyless: str = ""  # who shares no gossip key with us: a node of our cluster, or where it answers
+    keyless: str = ""  # the name or address of a peer that shares no gossip key with us
     foreign: bool = False
     lost_packets: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Verified:
-    """A verified connection, and what of its stream was received already."""
+    """An authenticated connection, with the data already received on it."""
 
     stream: TlsStream
     reader: FrameReader
@@ -204,24 +203,24 @@ class Verified:
 
 
 class Handshaker:
-    """Does the handshake on connections that we dialled or accepted."""
+    """Performs the handshake on dialled and accepted connections."""
 
     def __init__(self, credentials: Credentials, hides_names: Callable[[], bool]) -> None:
-        """`hides_names`: whether our certificate is for those only who know the cluster."""
+        """`hides_names` returns whether to show our certificate only to clients that know the cluster."""
         self._credentials = credentials
         self._hides_names = hides_names
         credentials.ssl_context(server=True).sni_callback = self._check_name
 
     def _check_name(self, tls: ssl.SSLObject, name: str | None, context: ssl.SSLContext) -> int | None:
-        """Called by OpenSSL before it answers anything; a number ends the handshake with that alert."""
+        """Check the SNI name before OpenSSL responds; a returned alert code aborts the handshake."""
         if self._hides_names() and not is_known(name, self._credentials.name_key, time.time()):
             return ssl.ALERT_DESCRIPTION_UNRECOGNIZED_NAME
         return None
 
     async def run_handshake(self, sock: socket.socket, address: Address, server: bool) -> Verified | Refused:
-        """Return the verified connection, or why it was refused; `sock` is closed then.
+        """Return the authenticated connection, or close `sock` and return why it was refused.
 
-        `address` is where the other side is, for the log.
+        `address` is the peer's address, for the log.
         """
         opened = await self._open(sock, address, server, self._credentials.ssl_context(server))
         assert not isinstance(opened, TlsStream)
@@ -230,9 +229,9 @@ class Handshaker:
     async def receive(
         self, sock: socket.socket, address: Address, context: ssl.SSLContext
     ) -> Verified | Refused | TlsStream:
-        """Do the same where others are welcome too: return the stream of somebody who speaks HTTP.
+        """Like `run_handshake`, on the HTTPS port: for an HTTP client, return its stream.
 
-        `context` answers to them, and to members as ours does.
+        `context` serves HTTP clients, and switches to the members' context for members.
         """
         return await self._open(sock, address, True, context)
 
@@ -280,10 +279,10 @@ class Handshaker:
         return Verified(stream, FrameReader(_MAX_HANDSHAKE_FRAME), certificate)
 
     async def _exchange_proofs(self, verified: Verified, server: bool) -> Verified | Refused:
-        """Prove a shared gossip key to each other.
+        """Prove to each other that we share a gossip key.
 
-        In TLS 1.3 the dialling side is done before the other has looked at its
-        certificate; whoever answers the offer has accepted it.
+        In TLS 1.3 the client finishes before the server has checked its certificate, so the server's reply to
+        the offer also confirms that the certificate was accepted.
         """
         ours, theirs = self._credentials.certificate, verified.certificate
         nonce = secrets.token_bytes(NONCE_BYTES)
@@ -319,12 +318,12 @@ class _Ended(Exception):
 
 
 async def _part(verified: Verified) -> None:
-    """Say why this ends."""
+    """Send `KeysUnknown`, so that the peer knows why the connection ends."""
     try:
         await _say(verified, KeysUnknown())
         verified.stream.send_close_notify()
     except OSError:
-        pass  # It knows already, or is gone.
+        pass  # The peer already knows, or is gone.
 
 
 async def _say(verified: Verified, message: Message) -> None:
@@ -345,7 +344,7 @@ async def _hear(verified: Verified) -> Message:
 
 
 def _keyless(name: str, server: bool) -> str:
-    """Return why, for the log of whoever refuses (`server`), or is refused."""
+    """Return the log message for a missing shared key, on the accepting (`server`) or dialling side."""
     if server:
         return (
             f"{name!r} has a certificate of this cluster, but none of our gossip keys: copy gossip.keys from "
@@ -358,22 +357,21 @@ def _keyless(name: str, server: bool) -> str:
 
 
 def _is_verdict(error: OSError) -> bool:
-    """Tell whether TLS judged the other side, rather than the connection having ended."""
+    """Return whether the error is a TLS rejection, rather than a closed connection."""
     return isinstance(error, ssl.SSLError) and not isinstance(error, ssl.SSLEOFError)
 
 
 # --- the HTTPS port ---------------------------------------------------------------------------
+# This port serves links to members, and pages and files to all other clients.
 #
-# Members find a link there, everybody else pages and files.
-#
-# A member shows by the server name that it knows the cluster, as on the peer port, and then meets the node's
-# certificate. Others meet the certificate for browsers, and speak HTTP.
+# As on the peer port, a member shows through the SNI name that it knows the cluster, and gets the node's
+# certificate. Other clients get the certificate for browsers, and speak HTTP.
 
 Serve = Callable[[TlsStream, Address], Awaitable[None]]
 
 
 class HttpsPort:
-    """A listening socket, and who is served there."""
+    """The HTTPS listening socket, with its TLS context and HTTP handler."""
 
     def __init__(self, sock: socket.socket, host: str, web: WebIdentity, credentials: Credentials) -> None:
         self.sock = sock
@@ -381,16 +379,16 @@ class HttpsPort:
         self.token = web.token
         self.context = web.context
         self._credentials = credentials
-        self.serve: Serve | None = None  # whoever speaks HTTP; nobody: only links are accepted
+        self.serve: Serve | None = None  # the HTTP handler; with None, only links are accepted
         web.context.sni_callback = self._choose
 
     def member(self, stream: TlsStream) -> NodeCertificate | None:
-        """Return which member speaks HTTP here, None if no certificate was shown; raises `PeerMisbehaved`."""
+        """Return an HTTP client's member certificate, or None if it sent none; raises `PeerMisbehaved`."""
         der = stream.socket.getpeercert(binary_form=True)
         return self._credentials.member_certificate(der) if der else None
 
     async def welcome(self, stream: TlsStream, address: Address) -> None:
-        """Serve somebody who speaks HTTP, and close the stream in the end."""
+        """Serve an HTTP client, then close the stream."""
         try:
             if self.serve is not None:
                 await self.serve(stream, address)
@@ -399,6 +397,6 @@ class HttpsPort:
             stream.close()
 
     def _choose(self, tls: ssl.SSLObject, name: str | None, context: ssl.SSLContext) -> None:
-        """Called by OpenSSL before it answers anything: to members it answers as on the peer port."""
+        """Switch to the peer port's TLS context if the SNI name shows that the client is a member."""
         if is_known(name, self._credentials.name_key, time.time()):
             tls.context = self._credentials.ssl_context(server=True)

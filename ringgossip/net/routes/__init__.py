@@ -1,4 +1,4 @@
-"""Ways to a peer: each opens a socket to it, on which the same handshake follows."""
+"""Routes to a peer: each opens a socket to it, on which the same handshake follows."""
 
 import math
 import socket
@@ -10,16 +10,15 @@ from typing import Protocol
 from ringgossip.protocol.core import Dial
 
 # --- the interface ----------------------------------------------------------------------------
-#
-# To add one, write a class like `DirectRoute` in a file of its own here, and its line in `node/engine.py`.
-# Whatever it goes through, both sides verify each other on the socket that it returns, so a way needs to be
-# neither trusted nor encrypted.
+# To add a route, write a class like `DirectRoute` in its own file here, and register it in `node/engine.py`.
+# Both sides authenticate each other on the socket that it returns, so a route need not be trusted or
+# encrypted.
 
 MAX_COOLDOWN = 900.0  # seconds
 
 
 class RouteDown(OSError):
-    """The way itself does not work, to whomever it should lead."""
+    """The route itself is down, for all destinations."""
 
 
 class Route(Protocol):
@@ -27,50 +26,49 @@ class Route(Protocol):
 
     @property
     def name(self) -> str:
-        """The word for it in `status`."""
+        """The route's name in `status`."""
         ...
 
     @property
     def rests(self) -> bool:
-        """Whether it must not be tried again and again where it failed, even if nothing else is left."""
+        """Whether a failure starts a cooldown in which the route is skipped, even if no other is left."""
         ...
 
     @property
     def max_cooldown(self) -> float:
-        """For how many seconds a failure counts at most, however many came before it."""
+        """The maximum backoff after repeated failures, in seconds."""
         ...
 
     def rank(self, dial: Dial) -> int | None:
-        """Return how dear it is: the cheapest is tried first. None: it cannot lead there."""
+        """Return the route's cost (the lowest is tried first), or None if it cannot reach this peer."""
         ...
 
     def place(self, dial: Dial) -> Hashable:
-        """Return what it leads to, of which failures are remembered."""
+        """Return the destination key under which failures are remembered."""
         ...
 
     async def open(self, dial: Dial) -> socket.socket:
-        """Return a connected socket, or raise `OSError` with a reason for people.
+        """Return a connected socket, or raise `OSError` with a human-readable reason.
 
-        It takes a bounded time, and leaves nothing open when it fails or is cancelled.
+        Must finish in bounded time, and leave nothing open when it fails or is cancelled.
         """
         ...
 
     async def open_parallel(self, dial: Dial, first: socket.socket) -> socket.socket | None:
-        """Open another connection to whoever answered on `first`; None: it would gain nothing."""
+        """Open another connection to the peer of `first`; return None if that would gain nothing."""
         ...
 
 
 # --- the order --------------------------------------------------------------------------------
+# Order the routes to a peer: the cheapest of those without a recent failure goes first.
 #
-# Order the ways to a peer: first the cheapest of those that did not fail lately.
-#
-# Every way has a breaker for each place it leads to, and one for itself, for when a proxy is down. An open
-# breaker lets the other ways go first, and a way is back in its turn when its time is over, or when it
-# worked. Only a way that `rests` is left out meanwhile. How often somebody who cannot be reached at all is
-# dialled, the core decides (`protocol/breakers.py`).
+# Every route has a circuit breaker per destination, and one for the route itself (for example when a proxy is
+# down). An open breaker moves the route behind the others until it expires or the route succeeds. Only a
+# route with `rests` set is skipped entirely meanwhile. The core decides how often to dial a peer that no
+# route reaches (`protocol/breakers.py`).
 
 FIRST_PAUSE = 60.0  # seconds; doubles with each failure in a row
-_MAX_BREAKERS = 4096  # breakers; the oldest goes
+_MAX_BREAKERS = 4096  # The oldest breaker is evicted beyond this.
 
 
 @dataclass(slots=True)
@@ -81,15 +79,15 @@ class _Breaker:
 
 
 class Ranking:
-    """The ways of one peer, and what it remembers of them."""
+    """This node's routes and their circuit breakers."""
 
     def __init__(self, routes: Sequence[Route]) -> None:
         self._routes = tuple(routes)
-        # Of a way to one place, or, with None, of the way itself.
+        # Keyed by (route, destination); a destination of None stands for the route itself.
         self._breakers: OrderedDict[tuple[str, Hashable | None], _Breaker] = OrderedDict()
 
     def order(self, dial: Dial, now: float) -> list[Route]:
-        """Return the ways that may lead there, in the order in which to try them."""
+        """Return the routes that may reach this peer, in the order to try them."""
         found = [(rank, route) for route in self._routes if (rank := route.rank(dial)) is not None]
         if len(found) > 1:
             found = [(rank, route) for rank, route in found if not self.why_resting(route, dial, now)]
@@ -97,11 +95,11 @@ class Ranking:
         return [route for _, route in found]
 
     def cheaper(self, route: Route, dial: Dial, now: float) -> list[Route]:
-        """Return the ways that are cheaper than this one and due again, the cheapest first."""
+        """Return the routes that are cheaper than this one and have no open breaker, cheapest first."""
         return [each for each in self._below(route, dial) if not any(self._held(each, dial, now))]
 
     def passed_over(self, route: Route, dial: Dial) -> dict[str, str]:
-        """Return the ways that are cheaper than this one and failed when they were last tried, and why."""
+        """Return the cheaper routes whose last attempt failed, with the reasons."""
         return {
             each.name: breaker.reason
             for each in self._below(route, dial)
@@ -125,25 +123,25 @@ class Ranking:
         return breaker if breaker is not None and now < breaker.until else None
 
     def why_resting(self, route: Route, dial: Dial, now: float) -> str:
-        """Return why a way is left out for now; empty: it is not."""
+        """Return why a route is being skipped; empty if it is not."""
         if not route.rests:
             return ""
         found = self._open_breaker(route, None, now) or self._open_breaker(route, route.place(dial), now)
         return "" if found is None else found.reason
 
     def resting(self, dial: Dial, now: float) -> dict[str, str]:
-        """Return the ways that `order` left out since they failed lately, and why they did."""
+        """Return the routes that `order` skips after a recent failure, with the reasons."""
         usable = [route for route in self._routes if route.rests and route.rank(dial) is not None]
         return {route.name: why for route in usable if (why := self.why_resting(route, dial, now))}
 
     def worked(self, route: Route, dial: Dial) -> None:
-        """A member answered on this way."""
+        """Close a route's breakers, because it reached a member."""
         if self._breakers:
             self._breakers.pop((route.name, None), None)
             self._breakers.pop((route.name, route.place(dial)), None)
 
     def failed(self, route: Route, dial: Dial, reason: str, now: float, itself: bool = False) -> bool:
-        """Nobody was reached on this way, or the way `itself` is down; return whether that is new."""
+        """Record a failure to reach the peer, or of the route `itself`; return whether it is the first."""
         if len(self._routes) == 1:
             return False
         key = (route.name, None if itself else route.place(dial))

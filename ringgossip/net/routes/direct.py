@@ -1,4 +1,4 @@
-"""Plain TCP to an address of a peer: dial its port or its HTTPS port, or knock to see that it is there."""
+"""Plain TCP to a peer's address: its peer port, its HTTPS port, or a dial-back to test reachability."""
 
 import socket
 from collections.abc import Callable
@@ -19,7 +19,7 @@ CONNECT_TIMEOUT = 5.0
 
 
 class DirectRoute:
-    """Connects to where a peer says that it is."""
+    """Connects to a peer's advertised address."""
 
     name = "direct"
     rests = False
@@ -30,15 +30,15 @@ class DirectRoute:
         self._black_holes = black_holes or BlackHoles()
 
     def rank(self, dial: Dial) -> int:
-        """Nothing is cheaper."""
+        """Rank first, except behind the proxy for Tailscale addresses."""
         return 10
 
     def place(self, dial: Dial) -> Address:
-        """Each address works or fails by itself."""
+        """Track failures per address."""
         return dial.address
 
     async def open(self, dial: Dial) -> socket.socket:
-        """Look up the name and connect."""
+        """Resolve the host name and connect."""
         try:
             with trio.fail_after(CONNECT_TIMEOUT):
                 place = await self._resolver.find(dial.address)
@@ -47,24 +47,23 @@ class DirectRoute:
             raise OSError("nobody answers") from None
 
     async def open_parallel(self, dial: Dial, first: socket.socket) -> socket.socket:
-        """Connect to the very address that answered: a name may have several."""
+        """Connect to the same IP address as `first`, since a name may have several."""
         return await connect(Address(*first.getpeername()[:2]), SMALL_MSS * has_small_mss(first))
 
 
-# --- to the HTTPS port, where firewalls let nothing else through ----------------------------------
-#
-# Links are accepted there as at the peer port, with the same handshake, so it costs no more.
+# --- the HTTPS port, for firewalls that allow nothing else ----------------------------------------
+# Links are accepted there with the same handshake as on the peer port, at no extra cost.
 
 
 class HttpsRoute:
-    """Connects to where a peer says that it is, at another port."""
+    """Connects to the HTTPS port of a peer's advertised host."""
 
     name = "https"
     rests = False
     max_cooldown = MAX_COOLDOWN
 
     def __init__(self, direct: DirectRoute, port_of: Callable[[PeerId], int | None]) -> None:
-        """`port_of`: the number of a member's HTTPS port, if it has one."""
+        """`port_of` returns a member's HTTPS port, if it has one."""
         self._direct = direct
         self._port_of = port_of
 
@@ -73,35 +72,34 @@ class HttpsRoute:
         return None if port is None else Address(dial.address.host, port)
 
     def rank(self, dial: Dial) -> int | None:
-        """Follow the direct way."""
+        """Rank just after the direct route."""
         return None if self._address(dial) is None else 12
 
     def place(self, dial: Dial) -> Address | None:
-        """Each address works or fails by itself."""
+        """Track failures per address."""
         return self._address(dial)
 
     async def open(self, dial: Dial) -> socket.socket:
-        """Connect as the direct way does."""
+        """Connect like the direct route."""
         address = self._address(dial)
         if address is None:
             raise OSError("it has no HTTPS port any more")
         return await self._direct.open(Dial(address, dial.peer))
 
     async def open_parallel(self, dial: Dial, first: socket.socket) -> socket.socket:
-        """Connect to the very address that answered."""
+        """Connect to the same IP address as `first`."""
         return await self._direct.open_parallel(dial, first)
 
 
-# --- knocking ---------------------------------------------------------------------------------
-#
-# Look whether a member can be found at an address, for a member that wants to know it of itself.
+# --- dial-back ------------------------------------------------------------------------------------
+# Check, at a member's request, whether it can be reached at an address.
 
-# Where a bulk connection names its cipher this stands: it is none, and shows a token to be answered.
+# The "?" takes the position of a bulk connection's cipher letter, and marks a dial-back; a token follows.
 GREETING = MAGIC + b"?"
 
 
 async def knock(address: Address, token: bytes, route: DirectRoute) -> str:
-    """Connect and show the token; return why the right answer did not come, nothing if it did."""
+    """Connect and send the token; return "" for the correct answer, otherwise why it failed."""
     try:
         sock = await route.open(Dial(address, None))
     except (OSError, OverflowError, UnicodeError) as error:

@@ -1,8 +1,7 @@
-"""Through a SOCKS5 proxy (RFC 1928, 1929), which looks names up too.
+"""The route through a SOCKS5 proxy (RFC 1928, 1929), which also resolves host names.
 
-A machine on which Tailscale runs in user space has no other way into the private network: its own
-sockets cannot reach those addresses at all, so there the proxy goes first. To all other addresses the
-direct way is shorter.
+With Tailscale in user-space mode, the proxy is the only way into the private network, so it is tried first
+for Tailscale addresses. For all other addresses the direct route is shorter.
 """
 
 import ipaddress
@@ -17,9 +16,9 @@ from ringgossip.net.routes.direct import CONNECT_TIMEOUT
 from ringgossip.net.sockets import Finder, connect, receive_exactly
 from ringgossip.protocol.core import Dial
 
-REPLY_TIMEOUT = 10.0  # the proxy connects to the peer meanwhile
+REPLY_TIMEOUT = 10.0  # includes the proxy's connect to the peer
 
-# Of Tailscale: https://tailscale.com/kb/1015/100.x-addresses
+# Tailscale's ranges: https://tailscale.com/kb/1015/100.x-addresses
 _PRIVATE = (ipaddress.ip_network("100.64.0.0/10"), ipaddress.ip_network("fd7a:115c:a1e0::/48"))
 _PRIVATE_NAMES = ".ts.net"
 
@@ -37,7 +36,7 @@ _REPLIES = {
 
 
 def is_private_network(host: str) -> bool:
-    """Tell whether this is an address or a name of Tailscale."""
+    """Return whether this is a Tailscale address or name."""
     try:
         address = ipaddress.ip_address(host)
     except ValueError:
@@ -46,7 +45,7 @@ def is_private_network(host: str) -> bool:
 
 
 class ProxyRoute:
-    """Has a proxy connect to the peer."""
+    """Connects to the peer through a SOCKS5 proxy."""
 
     name = "proxy"
     rests = False
@@ -57,15 +56,15 @@ class ProxyRoute:
         self._resolver = resolver
 
     def rank(self, dial: Dial) -> int:
-        """Go before the direct way into the private network, and after it elsewhere."""
+        """Rank before the direct route for Tailscale addresses, and after it otherwise."""
         return 5 if is_private_network(dial.address.host) else 20
 
     def place(self, dial: Dial) -> Address:
-        """Each address works or fails by itself."""
+        """Track failures per address."""
         return dial.address
 
     async def open(self, dial: Dial) -> socket.socket:
-        """Connect to the proxy, and ask it for the rest."""
+        """Connect to the proxy, authenticate, and have it connect to the peer."""
         try:
             with trio.fail_after(CONNECT_TIMEOUT):
                 sock = await connect(await self._resolver.find(self._proxy.address))
@@ -88,7 +87,7 @@ class ProxyRoute:
         return sock
 
     async def open_parallel(self, dial: Dial, first: socket.socket) -> socket.socket:
-        """Go the same way once more."""
+        """Open another connection through the proxy."""
         return await self.open(dial)
 
     def _down(self, error: Exception) -> RouteDown:
@@ -98,7 +97,7 @@ class ProxyRoute:
 
     async def _introduce(self, sock: socket.socket) -> None:
         user, password = self._proxy.user.encode(), self._proxy.password.encode()
-        # A few bytes on a new connection: the kernel takes them at once.
+        # A few bytes on a new connection cannot block.
         sock.send(bytes([5, 2, _NO_LOGIN, _LOGIN]) if user else bytes([5, 1, _NO_LOGIN]))
         version, method = await receive_exactly(sock, 2)
         if version != 5:
@@ -112,14 +111,14 @@ class ProxyRoute:
 
 
 async def _ask_for(sock: socket.socket, address: Address) -> None:
-    """Have the proxy connect to `address`; from then on the socket leads there."""
+    """Send a SOCKS5 CONNECT; on success the socket is tunnelled to `address`."""
     sock.send(bytes([5, 1, 0]) + _packed(address.host) + address.port.to_bytes(2, "big"))
     version, reply, _, kind = await receive_exactly(sock, 4)
     if version != 5:
         raise OSError("the proxy does not speak SOCKS5")
     if reply:
         raise OSError(_REPLIES.get(reply, f"it failed ({reply})"))
-    # From where it connected, which nobody needs to know.
+    # Skip the proxy's bound address.
     length = {1: 4, 4: 16}.get(kind) or (await receive_exactly(sock, 1))[0]
     await receive_exactly(sock, length + 2)
 

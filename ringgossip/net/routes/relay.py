@@ -1,12 +1,12 @@
-"""Connect two members that do not reach each other, through a third one that has a link with both.
+"""Relay a connection between two members that cannot reach each other, through a third linked to both.
 
     A  -- BridgeWanted(B, a) -->  C  -- BridgeOffered(A, b) -->  B
     A  ========== a ============  C  ============ b ==========  B
 
-Each leg is a second connection beside a link that is there, opened by whoever dialled that link, and
-begins with its token. When both stand, C says so with one byte and copies from then on. A and B verify
-each other as on any connection, so C learns no more than how much they say. What passes counts against
-the limits of C like what it serves itself.
+The wire messages call it a bridge. Each of its two legs is an extra connection next to an
+existing link; it is opened by the side that dialled that link, and starts with its token. Once both are up, C
+sends one ready byte and then copies data both ways. A and B run the usual TLS handshake end to end, so C sees
+only the traffic volume. Relayed bytes count against C's limits like its own uploads.
 """
 
 import random
@@ -30,30 +30,30 @@ from ringgossip.wire.messages import BridgeOffered, BridgeWanted, Message
 
 # --- all three sides --------------------------------------------------------------------------
 
-# Where a bulk connection names its cipher this stands.
+# The "=" takes the position of a bulk connection's cipher letter, and marks a relay leg.
 LEG = MAGIC + b"="
-MAX_RELAYED = 64  # bridges that others have through us, and of those that one member asked for:
+MAX_RELAYED = 64  # connections relayed through us in total; `MAX_PER_MEMBER` is per requester
 MAX_PER_MEMBER = 8
-_MAX_ASKED = 4 * MAX_RELAYED  # with those that we refuse, which takes a moment too
-_MAX_OFFERS = 32  # to us, that are not links yet
+_MAX_ASKED = 4 * MAX_RELAYED  # includes requests being refused, which also takes a moment
+_MAX_OFFERS = 32  # incoming relayed connections that are still being set up
 _READY = b"!"
 _PATIENCE = 10.0  # seconds for one leg
-_ASKED = 3  # members, one after the other
-_FAREWELL = 5.0  # seconds that one side may still speak when the other has ended
+_ASKED = 3  # relays tried, one after the other
+_LINGER = 5.0  # seconds for which one direction may continue after the other has ended
 _BLOCK = 128 * 1024
-_LOOK = 0.02
+_POLL_SECONDS = 0.02
 
 
 @dataclass(slots=True)
 class _Arrival:
-    """A leg that the other side opens."""
+    """A leg that we are waiting for the other side to open."""
 
     here: trio.Event = field(default_factory=trio.Event)
     sock: socket.socket | None = None
 
 
 class Relays:
-    """Those of one peer: it asks for some, is offered some, and is one for others."""
+    """One peer's relayed connections, in all three roles: requester, target and relay."""
 
     def __init__(
         self,
@@ -67,21 +67,21 @@ class Relays:
         self._accept = accept
         self._nursery = nursery
         self._legs: dict[bytes, _Arrival] = {}
-        self._through_us: dict[PeerId, int] = {}  # how many each member asked for
+        self._through_us: dict[PeerId, int] = {}  # count per requesting member
         self._offers = 0
-        self.built = 0  # bridges that others have through us now
+        self.built = 0  # connections that we are relaying now
 
-    # --- asking for one ----------------------------------------------------------------------
+    # --- requesting a relay -----------------------------------------------------------------------
 
     async def ask(self, peer: PeerId, helpers: list[Link]) -> socket.socket:
-        """Return a connection to `peer` that one of these members makes; raises `OSError`."""
+        """Return a connection to `peer` that is relayed by one of `helpers`; raises `OSError`."""
         for link in random.sample(helpers, min(_ASKED, len(helpers))):
             token = secrets.token_bytes(TOKEN_BYTES)
             link.send(pack_frame(encode(BridgeWanted(peer, token))))
             with suppress(OSError):
                 sock = await self._leg(link, token)
                 try:
-                    # The other leg takes its time too.
+                    # Wait for the relay to set up the other leg.
                     with trio.move_on_after(_PATIENCE):
                         if await receive_exactly(sock, len(_READY)) == _READY:
                             return sock
@@ -94,7 +94,7 @@ class Relays:
     # --- legs -----------------------------------------------------------------------------------
 
     async def _leg(self, link: Link, token: bytes) -> socket.socket:
-        """Return the connection that both ends of a link call by this token; raises `OSError`."""
+        """Open or await the leg that has this token, next to `link`; raises `OSError`."""
         try:
             with trio.fail_after(_PATIENCE):
                 return await (self._open_leg if link.dialled else self._await_leg)(link, token)
@@ -121,16 +121,16 @@ class Relays:
                 arrival.sock.close()
 
     async def arrived(self, sock: socket.socket, token: bytes) -> None:
-        """Somebody opened a leg; its token comes over a link, which may take longer."""
+        """Match an incoming leg to its token, which is sent over a link and may arrive later."""
         while (arrival := self._legs.get(token)) is None or arrival.sock is not None:
-            await trio.sleep(_LOOK)
+            await trio.sleep(_POLL_SECONDS)
         arrival.sock = sock
         arrival.here.set()
 
-    # --- what members ask of us -------------------------------------------------------------------
+    # --- acting as relay or target ----------------------------------------------------------------
 
     def hear(self, link: Link, message: Message) -> None:
-        """A member wants a bridge, or offers one."""
+        """Handle a member's request to relay, or its offer of a relayed connection."""
         if isinstance(message, BridgeWanted):
             if sum(self._through_us.values()) < _MAX_ASKED:
                 self._through_us[link.peer] = self._through_us.get(link.peer, 0) + 1
@@ -155,7 +155,7 @@ class Relays:
             sock = await self._leg(link, message.token)
         finally:
             self._offers -= 1
-        # No address of ours or of anybody's: port 0 is none.
+        # Port 0 marks the address as not dialable.
         await self._accept(sock, Address(link.address.host, 0))
 
     async def _serve_relay(self, link: Link, message: Message) -> None:
@@ -164,7 +164,7 @@ class Relays:
             self._through_us[link.peer] <= MAX_PER_MEMBER and sum(self._through_us.values()) <= MAX_RELAYED
         )
         try:
-            # The first leg is taken in any case: its end says no at once.
+            # Always set up the first leg: closing it signals a refusal at once.
             with await self._leg(link, message.token) as near:
                 other = self._current(PeerId(message.peer))
                 if not has_room or other is None or other.bridged or not self._may(other.peer):
@@ -197,7 +197,7 @@ class Relays:
                 nursery.start_soon(self._copy, far, near, scope)
 
     async def _copy(self, source: socket.socket, target: socket.socket, scope: trio.CancelScope) -> None:
-        """Copy until the source ends; then the other direction gets a moment for its last words."""
+        """Copy until the source ends, then give the other direction `_LINGER` seconds to finish."""
         buffer = memoryview(bytearray(_BLOCK))
         with suppress(OSError):
             while count := await _receive(source, buffer):
@@ -209,7 +209,7 @@ class Relays:
                 self._host.perform(self._host.core.forwarded(count, trio.current_time()))
                 self._host.count("bytes_forwarded", count)
             target.shutdown(socket.SHUT_WR)
-        scope.deadline = min(scope.deadline, trio.current_time() + _FAREWELL)
+        scope.deadline = min(scope.deadline, trio.current_time() + _LINGER)
 
 
 async def _receive(sock: socket.socket, buffer: memoryview) -> int:
@@ -229,18 +229,17 @@ async def _send(sock: socket.socket, data: memoryview) -> None:
 
 
 # --- the route --------------------------------------------------------------------------------
+# The route through a third member, for two peers that both have unreachable ports.
 #
-# Through a third member that has a link with both: for two peers whose ports nobody reaches.
-#
-# It costs that member its bandwidth, so it comes last, and rests after a failure.
+# It uses that member's bandwidth, so it ranks last and has a cooldown after a failure.
 
 
 class RelayRoute:
-    """Asks members that we are linked with to connect us."""
+    """Asks linked members to relay a connection."""
 
     name = "relay"
     rests = True
-    max_cooldown = 30.0  # it costs others little to say no, and may be all that is left
+    max_cooldown = 30.0  # short, because a refusal is cheap and this may be the only route
 
     def __init__(
         self,
@@ -249,7 +248,7 @@ class RelayRoute:
         able: Callable[[PeerId], bool],
         connects: Callable[[PeerId], bool],
     ) -> None:
-        """`able`: whether a member is there and knows what a bridge is; `connects`: whether it is one."""
+        """`able(peer)`: it is alive and accepts relayed links. `connects(peer)`: it acts as a relay."""
         self._relays = bridges
         self._links = links
         self._able = able
@@ -263,20 +262,20 @@ class RelayRoute:
         ]
 
     def rank(self, dial: Dial) -> int | None:
-        """Come last, and only to a member that takes part."""
+        """Rank last, and only for a member that accepts relayed links."""
         if dial.peer is None or not dial.last_resort or not self._able(dial.peer):
             return None
         return 40 if self._helpers(dial.peer) else None
 
     def place(self, dial: Dial) -> PeerId | None:
-        """It leads to the member, wherever that says it is."""
+        """Track failures per member, whatever its address."""
         return dial.peer
 
     async def open(self, dial: Dial) -> socket.socket:
-        """Ask a few members, one after the other."""
+        """Try a few relays, one after the other."""
         assert dial.peer is not None
         return await self._relays().ask(dial.peer, self._helpers(dial.peer))
 
     async def open_parallel(self, dial: Dial, first: socket.socket) -> None:
-        """One connection through somebody else is enough."""
+        """Return None: a relayed link gets no bulk connections."""
         return

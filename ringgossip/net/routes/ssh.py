@@ -1,8 +1,8 @@
-"""Through ssh: `ssh HOST ringgossip link --data DIR` connects its input and output to the peer there.
+"""The route through ssh: `ssh HOST ringgossip link --data DIR` connects its stdio to the peer on HOST.
 
-The user's own ssh does it, with the user's configuration, keys and known hosts. Nobody is there to answer a
-question, so whatever would ask one fails. It costs a process on both sides and encrypts everything
-twice, and whoever fails to log in too often may be shut out: it comes last, and rests after a failure.
+It runs the user's own ssh, with the user's configuration, keys and known hosts, in batch mode: anything that
+would prompt fails. The route costs a process on both sides and encrypts twice, and repeated failed logins can
+get us locked out. So it ranks after all routes but the relay, and has a cooldown after a failure.
 """
 
 import shlex
@@ -19,9 +19,9 @@ from ringgossip.net.routes import MAX_COOLDOWN, RouteDown
 from ringgossip.protocol.core import Dial
 from ringgossip.wire.control import LINK_GREETING
 
-PATIENCE = 25.0  # seconds until the greeting: logging in takes a while at some providers
-_GRACE = 1.0  # seconds in which ssh may send our last words
-_AT_ONCE = 4  # processes that log in at the same time
+PATIENCE = 25.0  # seconds to wait for the greeting; logins are slow at some providers
+_GRACE = 1.0  # seconds for ssh to flush our last data
+_AT_ONCE = 4  # concurrent logins
 _MAX_OUTPUT = 64 * 1024
 _OPTIONS = (
     *("-T", "-a", "-x"),
@@ -30,12 +30,12 @@ _OPTIONS = (
     *("-o", "ServerAliveInterval=10"),
     *("-o", "ServerAliveCountMax=3"),
     *("-o", "ClearAllForwardings=yes"),
-    *("-o", "ControlMaster=no"),  # an open one of the user is used, but ours ends with the link
+    *("-o", "ControlMaster=no"),  # Reuse the user's master connection, but do not create one.
 )
 
 
 def login_of(host: SshHost) -> list[str]:
-    """Return ssh with everything but the host."""
+    """Return the ssh command line up to, but excluding, the host."""
     login = ["ssh", *_OPTIONS]
     if host.port is not None:
         login += ["-p", str(host.port)]
@@ -47,13 +47,13 @@ def login_of(host: SshHost) -> list[str]:
 
 
 def command_of(host: SshHost, data: Path) -> list[str]:
-    """Return the whole command; `data` is our own folder, where nothing is said of theirs."""
+    """Return the full command; our own `data` folder is the default for the remote one."""
     there = f"{host.command} link --data {shlex.quote(str(host.data or data))}"
     return [*login_of(host), "--", host.host or host.node, there]
 
 
 class SshRoute:
-    """Logs in where a peer's machine lets us."""
+    """Reaches a peer by logging in to its machine."""
 
     name = "ssh"
     rests = True
@@ -77,22 +77,22 @@ class SshRoute:
     def _host(self, dial: Dial) -> SshHost | None:
         if dial.peer is not None:
             return self._hosts.get(self._name_of(dial.peer))
-        # Of a seed we know the address alone. At some providers many nodes share it, each with its own port.
+        # For a seed we know only the address. At some providers many nodes share one, on different ports.
         there = [host for host in self._hosts.values() if host.host == dial.address.host]
         return next((host for host in there if not self._is_linked(host.node)), None)
 
     def rank(self, dial: Dial) -> int | None:
-        """Come after everything else, at all addresses."""
+        """Rank after the direct and proxy routes; for a known peer, only as a last resort."""
         too_early = dial.peer is not None and not dial.last_resort
         return None if too_early or self._host(dial) is None else 30
 
     def place(self, dial: Dial) -> str:
-        """A login fails wherever the peer says that it is."""
+        """Track failures per node, whatever its advertised address."""
         host = self._host(dial)
         return dial.address.host if host is None else host.node
 
     async def open(self, dial: Dial) -> socket.socket:
-        """Start ssh, and wait until the peer's side greets."""
+        """Start ssh, and wait for the remote side's greeting."""
         host = self._host(dial)
         if host is None or self._is_linked(host.node):
             raise OSError("it is linked by now")
@@ -121,7 +121,7 @@ class SshRoute:
 
     async def _start(self, command: list[str], end: socket.socket) -> trio.Process:
         try:
-            # In a session of its own: it can ask nobody, and Ctrl-C is for us.
+            # A new session has no terminal to prompt on, and does not receive our Ctrl-C.
             return await trio.lowlevel.open_process(
                 command, stdin=end, stdout=end, stderr=subprocess.PIPE, start_new_session=True
             )
@@ -129,12 +129,12 @@ class SshRoute:
             raise RouteDown(f"cannot start ssh: {error.strerror or error}") from None
 
     async def open_parallel(self, dial: Dial, first: socket.socket) -> None:
-        """Bodies would be encrypted twice all the same."""
+        """Return None: ssh would encrypt a bulk connection again, so it gains nothing."""
         return
 
 
 class _Process:
-    """One ssh, from its start to its end."""
+    """One ssh child process."""
 
     def __init__(self, process: trio.Process) -> None:
         self._process = process
@@ -142,7 +142,7 @@ class _Process:
         self.ended = trio.Event()
 
     async def attend(self) -> None:
-        """Hear what it complains of, and see it end; it ends when our side of its socket is closed."""
+        """Collect ssh's stderr and reap it; it exits when our end of its socket is closed."""
         process = self._process
         assert process.stderr is not None
         try:
@@ -159,7 +159,7 @@ class _Process:
             self.ended.set()
 
     def end(self) -> None:
-        """End it now."""
+        """Kill the process if it is still running."""
         if self._process.returncode is None:
             self._process.kill()
 
@@ -169,7 +169,7 @@ class _Process:
 
 
 def complaint(said: bytes, noise: tuple[str, ...] = ()) -> str:
-    """Return the line that says why ssh, or what ran by it, failed; those that begin as `noise` do not."""
+    """Extract the error line from ssh's stderr, ignoring lines that start with a `noise` prefix."""
     text = said.decode(errors="replace")
     if "HOST IDENTIFICATION HAS CHANGED" in text:
         return "its host key has changed: see `ssh-keygen -R`, if you know why"
@@ -178,7 +178,7 @@ def complaint(said: bytes, noise: tuple[str, ...] = ()) -> str:
 
 
 async def _greeted(sock: socket.socket) -> bool:
-    """Skip what a shell says; return False if the stream ends before the greeting."""
+    """Skip any shell output before the greeting; return False if the stream ends first."""
     heard = b""
     while not heard.endswith(LINK_GREETING):
         try:

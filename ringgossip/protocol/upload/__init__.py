@@ -1,1 +1,1 @@
-"""Uploads: who gets which chunk, how much at once, and how much a day."""
+"""Uploads: which peer gets which chunk, with limits on concurrency, rate and daily volume."""

@@ -1,7 +1,7 @@
-"""Count what leaves this node against its byte budgets for a day and a month.
+"""Account the bytes that this node sends against its daily and monthly budgets.
 
-The day comes from the world, as a number. What has left is written down every
-few MiB, of a small budget more often: a crash forgets at most so much.
+The driver supplies the current day, as days since the epoch. Usage is persisted every 16 MiB, or more often
+for a small budget, which bounds what a crash can forget.
 """
 
 from dataclasses import replace
@@ -15,11 +15,11 @@ from ringgossip.protocol.rate_limits import TokenBucket
 SPENT = "byte budget spent until"
 
 _WRITE_EVERY = 16 * 2**20
-_PARTS = 64  # of a budget: no crash forgets more than one
+_PARTS = 64  # A crash forgets at most 1/64 of the budget.
 
 
 class Account:
-    """The budget of this node and what has left of it."""
+    """This node's send budget and its usage."""
 
     def __init__(self, budget: Budget, spent: Spent) -> None:
         self.budget = budget
@@ -30,31 +30,31 @@ class Account:
 
     @property
     def spent(self) -> Spent:
-        """What has left, as of the last day we know."""
+        """The bytes sent, as of the latest known day."""
         return roll_over(self._spent, self._day)
 
     def left(self) -> int | None:
-        """Return how many bytes may leave; None: as many as you like."""
+        """Return the bytes that may still be sent, or None if there is no limit."""
         return left(self.budget, self._spent, self._day)
 
     def spent_until(self) -> str:
-        """Say until when nothing more may leave; empty while something may."""
+        """Return a message saying when the budget renews; empty unless it is used up."""
         return spent_until(self.budget, self._spent, self._day)
 
     def change(self, budget: Budget) -> list[Effect | Notice]:
-        """Another budget holds from now on."""
+        """Switch to a new budget."""
         if budget == self.budget:
             return []
         self.budget, self._told = budget, False
         return self.emit_if_spent()
 
     def day_changed(self, day: int) -> list[Effect | Notice]:
-        """The world says which day it is."""
+        """Handle the driver's report of the current day."""
         if self._day - 1 <= day <= self._day:
             return []
         if day < self._day:
-            # It was told a far day once, by a clock that is right now: what has left counts on, but
-            # the next day must not be that one.
+            # The clock was far ahead and has been corrected. Keep the usage but move the date back, or the
+            # budget would not renew until that future day.
             self._spent = replace(self._spent, day=day)
         else:
             self._spent = roll_over(self._spent, day)
@@ -73,7 +73,7 @@ class Account:
         return self.left() is not None
 
     def take(self, amount: int) -> list[Effect | Notice]:
-        """So many bytes leave."""
+        """Charge `amount` sent bytes to the budget."""
         if not self._limited:
             return []
         self._spent = spend(self._spent, amount, self._day)
@@ -87,7 +87,7 @@ class Account:
         return out
 
     def emit_if_spent(self) -> list[Effect | Notice]:
-        """Tell that nothing may leave any more: once, and again when somebody asks after a restart."""
+        """Emit `BudgetSpent` once per exhaustion, and again on the first request after a restart."""
         if self._told or self.left() != 0:
             return []
         self._told = True
@@ -97,7 +97,7 @@ class Account:
         return [Tell(BudgetSpent("day", spent.today))]
 
     def close(self) -> list[Effect | Notice]:
-        """We are about to stop."""
+        """Persist any unwritten usage before shutdown."""
         unwritten, self._unwritten = self._unwritten, 0
         return [PersistSpent(self._spent)] if unwritten else []
 
@@ -106,9 +106,9 @@ class Account:
 
 
 def roll_over(spent: Spent, day: int) -> Spent:
-    """Return the account as it stands on `day`: a new day starts at 0, so does a new month.
+    """Return the usage as of `day`: the counters restart with each new day and month.
 
-    A clock that goes back gives nothing back: the account stays on its day.
+    A clock that goes backwards does not restore any budget.
     """
     if day <= spent.day:
         return spent
@@ -116,15 +116,15 @@ def roll_over(spent: Spent, day: int) -> Spent:
 
 
 def spend(spent: Spent, amount: int, day: int) -> Spent:
-    """Return the account after `amount` bytes left on `day`."""
+    """Return the usage after sending `amount` bytes on `day`."""
     now = roll_over(spent, day)
     return Spent(now.day, now.today + amount, now.this_month + amount)
 
 
 def left(budget: Budget, spent: Spent, day: int) -> int | None:
-    """Return how many bytes may still leave on `day`, 0 or more; None: as many as you like."""
+    """Return the bytes that may still be sent on `day` (at least 0), or None if there is no limit."""
     if budget.send_bytes_per_day is None and budget.send_bytes_per_month is None:
-        return None  # asked for every chunk
+        return None  # Fast path: this runs for every chunk.
     now = roll_over(spent, day)
     limits = (
         (budget.send_bytes_per_day, now.today),
@@ -134,7 +134,7 @@ def left(budget: Budget, spent: Spent, day: int) -> int | None:
 
 
 def spent_until(budget: Budget, spent: Spent, day: int) -> str:
-    """Say until when nothing more may leave; empty while something may."""
+    """Return a message saying when the budget renews; empty unless it is used up."""
     if left(budget, spent, day) != 0:
         return ""
     now = roll_over(spent, day)
@@ -147,7 +147,7 @@ def spent_until(budget: Budget, spent: Spent, day: int) -> str:
 
 
 def _date(day: int) -> date:
-    # A stored or wild day number beyond the calendar must not stop the peer.
+    # Clamp, so that an out-of-range day number cannot crash the peer.
     return date.fromordinal(min(max(1, day + date(1970, 1, 1).toordinal()), date.max.toordinal()))
 
 
@@ -156,40 +156,40 @@ def _month(day: int) -> tuple[int, int]:
     return at.year, at.month
 
 
-# --- what we pass on between two others (`net/routes/relay.py`) ----------------------------------------
+# --- traffic relayed between two other peers (`net/routes/relay.py`) ------------------------------
 
 
 class Forwarding:
-    """The bound of one node, and what has passed today."""
+    """This node's limits on relayed traffic, and today's usage."""
 
     def __init__(self, settings: Forward, now: float) -> None:
         self._settings = settings
         self._bucket = TokenBucket(settings.bytes_per_second, now)
         self._day = 0
-        self.today = 0  # bytes; a restart forgets them
+        self.today = 0  # bytes; not persisted across restarts
 
     def change(self, settings: Forward, now: float) -> None:
-        """Another bound holds from now on."""
+        """Switch to new limits."""
         self._settings = settings
         self._bucket.set_rate(settings.bytes_per_second, now)
 
     def day_changed(self, day: int) -> None:
-        """The world says which day it is."""
+        """Handle the driver's report of the current day."""
         if day != self._day:
             self._day, self.today = day, 0
 
     def ready(self, now: float) -> float:
-        """Return in how many seconds more may pass; `NEVER`: not today."""
+        """Return the seconds until more may be relayed; `NEVER` if disabled or today's limit is reached."""
         if not self._settings.enabled or self.today >= self._settings.bytes_per_day:
             return NEVER
         return max(0.0, self._bucket.ready_at(now) - now)
 
     def passed(self, length: int, now: float) -> None:
-        """So many bytes were passed on."""
+        """Charge `length` relayed bytes to the limits."""
         self.today += length
         self._bucket.take(length, now)
 
     @property
     def settings(self) -> Forward:
-        """The bound."""
+        """The current limits."""
         return self._settings

@@ -1,13 +1,12 @@
-"""Decide which chunks are compressed for whom, and estimate how many bytes will leave.
+"""Decide which chunks to compress for which peer, and estimate their size on the wire.
 
-Compressing pays where the line is slower than the processor. So it is done for
-whoever can open it, until the line has shown that it is faster than that; and of
-each content only while its chunks become shorter. If they do not, one is tried in
-a while. What an older chunk of the receiver's helps is a matter of its own:
-weights of a model hardly shrink, but two versions of them have much in common.
+Compression pays off when the link is slower than the CPU. It is used for every peer that supports it, until
+the link is measured to be faster, and for each content only while its chunks shrink. Otherwise a single chunk
+is tried again after a cooldown. Deltas against the receiver's older chunks are tracked separately: model
+weights barely compress, but two versions of them have much in common.
 
-Weights shrink by 7 % in fp32 and by a fifth in bf16, but compressing them doubles the CPU
-that a model costs. So small gains are taken only on a slow line, or with a byte budget.
+Weights shrink by 7 % in fp32 and by a fifth in bf16, but compressing them doubles the CPU cost of sending a
+model. Small gains are therefore taken only on a slow link, or under a byte budget.
 """
 
 from collections import OrderedDict
@@ -21,47 +20,47 @@ from ringgossip.protocol.core import SendPages
 from ringgossip.wire.messages import Page
 
 _Key = tuple[PeerId, int, int]  # peer, request, chunk
-_Content = tuple[bytes, bool, float]  # root, whether as patches, and the gain that is asked for
+_Content = tuple[bytes, bool, float]  # root, whether sent as deltas, required gain
 
-# Bytes a second of a line that brings whole chunks as soon as a core has made shorter ones.
+# Link speed in bytes per second above which one core cannot compress fast enough to help.
 FASTER_THAN_US = 750e6
-# Bytes a second, an estimate: below it, a fifth fewer bytes saves more time than compressing takes.
+# Bytes per second, an estimate: below it, a fifth fewer bytes saves more time than compressing takes.
 SLOW_LINE = 50e6
-_LARGE_GAIN = 1 / 3  # of a chunk's length: more than weights shrink, less than games do
-_SAMPLE = 16 * 2**20  # bytes; a shorter sample measures how fast the kernel copies,
-_SAMPLE_SECONDS = 1.0  # unless it had to wait so long for the line
+_LARGE_GAIN = 1 / 3  # fraction of a chunk: more than weights shrink, less than games do
+_SAMPLE = 16 * 2**20  # bytes; a smaller sample measures only the copy into the kernel...
+_SAMPLE_SECONDS = 1.0  # ... unless it took this long
 _PAUSE = 0.25  # seconds
-_FIRST_REST = 32  # chunks that are sent as they are after one that did not shrink
-_FIRST_REST_OF_PATCHES = 1  # beside a layer that is all new lies one that has hardly changed
+_FIRST_COOLDOWN = 32  # chunks sent uncompressed after one that did not shrink
+_DELTA_COOLDOWN = 1  # A fully changed layer can be next to a barely changed one.
 _MAX_COOLDOWN = 1024
 _MAX_CONTENTS = 1024
-_WORTH_IT = 0.9  # of their length that chunks travel as, on average
+_WORTH_IT = 0.9  # average compressed/original size below which compression counts as working
 
 
 @dataclass(slots=True)
 class _Gain:
-    """What compressing does to the chunks of one content."""
+    """Compression statistics for one content."""
 
     first_rest: int
-    share: float = 1.0  # of its length that a chunk travels as
-    resting: int = 0  # chunks to send before the next try
-    rest: int = 0  # how many that were the last time; it doubles while nothing shrinks
-    trial: _Key | None = None  # the one chunk that is being tried after a rest
+    share: float = 1.0  # compressed size / original size
+    resting: int = 0  # chunks left in the current cooldown
+    rest: int = 0  # length of the last cooldown; doubles while nothing shrinks
+    trial: _Key | None = None  # the single chunk being tried after a cooldown
 
 
 @dataclass(slots=True)
 class Line:
-    """How fast one peer's line takes what we send."""
+    """Measures the send rate of the link to one peer."""
 
-    rate: float = 0.0  # bytes a second; 0 while unknown
+    rate: float = 0.0  # bytes per second; 0 while unknown
     _bytes: int = 0
     _seconds: float = 0.0
     _last: float = 0.0
 
     def moved(self, length: int, seconds: float, now: float, lagging: bool = False) -> None:
-        """Bytes left, and the line took so long for them; or the processors did, if we are `lagging`."""
+        """Record that `length` bytes took `seconds`; when `lagging`, the CPU may have been the limit."""
         if now - seconds > self._last + _PAUSE:
-            # The kernel has room again, and takes the first ones at once.
+            # After a pause the socket buffer is empty, so the first bytes are accepted instantly.
             self._bytes, self._seconds = 0, 0.0
         self._last = now
         self._bytes += length
@@ -74,9 +73,9 @@ class Line:
 
 
 def least_gain(rate: float, metered: bool) -> float:
-    """Return the share of a chunk that compressing must save; `metered`: we have a byte budget.
+    """Return the fraction of a chunk that compression must save; `metered`: we have a byte budget.
 
-    `rate` is that of the line or of a limit, whichever is slower, and 0 while it is unknown.
+    `rate` is the lower of the link's rate and the rate limits, or 0 while it is unknown.
     """
     return 0.0 if metered or 0.0 < rate < SLOW_LINE else _LARGE_GAIN
 
@@ -90,7 +89,7 @@ class _Granted:
 
 
 def answers_to(question: SendPages, pages: Sequence[bytes], older: Mapping[bytes, bytes]) -> list[Page]:
-    """Return what to send: whole pages, or the changes of those in `older` that the asker has too."""
+    """Return the `Page` replies, each as a delta of its base in `older` if that is shorter."""
     found = []
     bases = question.bases or (b"",) * len(pages)
     for (level, index), page, base in zip(question.pages, pages, bases, strict=True):
@@ -102,7 +101,7 @@ def answers_to(question: SendPages, pages: Sequence[bytes], older: Mapping[bytes
 
 
 class Compression:
-    """Decides for each chunk that is granted, and learns from what left."""
+    """Decides whether to compress each granted chunk, and learns from the results."""
 
     def __init__(self) -> None:
         self._gains: OrderedDict[_Content, _Gain] = OrderedDict()
@@ -118,16 +117,16 @@ class Compression:
         rate: float,
         least: float = 0.0,
     ) -> tuple[bool, int]:
-        """Return whether to compress a chunk, and how many bytes will probably leave.
+        """Return whether to compress a chunk, and its expected size on the wire.
 
-        `least` is what `least_gain` says of this `rate`.
+        `least` is the result of `least_gain` for this `rate`.
         """
         if not wanted:
             return False, length
         content = (root, has_base, least)
         gain = self._gains.get(content)
         if gain is None:
-            gain = self._gains[content] = _Gain(_FIRST_REST_OF_PATCHES if has_base else _FIRST_REST)
+            gain = self._gains[content] = _Gain(_DELTA_COOLDOWN if has_base else _FIRST_COOLDOWN)
             if len(self._gains) > _MAX_CONTENTS:
                 self._gains.popitem(last=False)
         tried = gain.resting == 0 and gain.trial not in self._granted and rate < FASTER_THAN_US
@@ -139,7 +138,7 @@ class Compression:
         return tried, expected
 
     def left(self, key: _Key, length: int) -> tuple[int, int]:
-        """So many bytes left; return how many more than expected, and how many were saved."""
+        """Record a chunk's size on the wire; return (bytes more than expected, bytes saved)."""
         granted = self._granted.pop(key, None)
         if granted is None:
             return 0, 0
@@ -151,7 +150,7 @@ class Compression:
                 if gain.share > 0.99:
                     gain.share = share
             elif gain.share < _WORTH_IT:
-                # Others became shorter: this one may be new altogether, as the end of a file that grew.
+                # Other chunks shrank; this one may be entirely new, like the end of a growing file.
                 gain.share = 0.75 * gain.share + 0.25
             elif not gain.resting:  # chunks that were tried together count once
                 gain.rest = min(_MAX_COOLDOWN, 2 * gain.rest or gain.first_rest)
@@ -159,5 +158,5 @@ class Compression:
         return length - granted.expected, granted.length - length
 
     def forget(self, key: _Key) -> None:
-        """This chunk will not leave after all."""
+        """Drop a granted chunk that will not be sent."""
         self._granted.pop(key, None)

@@ -1,10 +1,10 @@
-"""Send chunks to the peers that ask for them, and tell them which more are here.
+"""Serve chunks to the peers that request them, and announce newly verified chunks.
 
-Every asker has a queue. What may leave now, whose turn it is and what it gets
-says `upload_queue.py`.
+Each requester has a queue. `upload_queue.py` decides when a chunk may be sent, to whom, and which
+one. A chunk is *granted* when it is handed to the driver for sending.
 
-Little is granted ahead: two chunks a link, or what it moves in 20 ms, so that
-the choice stays open and control messages never wait behind a queue of bodies.
+Little is granted ahead: two chunks per link, or 20 ms of its throughput. That keeps scheduling decisions
+late, and control messages never wait behind a queue of chunks.
 """
 
 from bisect import insort
@@ -55,42 +55,41 @@ from ringgossip.wire.messages import (
     NoChunks,
 )
 
-# --- telling progress -------------------------------------------------------------------------
+# --- announcing progress --------------------------------------------------------------------------
+# Announce our newly verified chunks to peers that are downloading the same content.
 #
-# Tell peers that pull the same as we do which chunks we have verified.
-#
-# Only those hear it who asked to (`download/sources.py` keeps them few) and may lack one of the chunks. What
-# comes within a short time is told together, and that time is longer where processors are short.
+# Announcements go only to peers that sent `Interest` (`download/sources.py` keeps those few) and may lack one
+# of the chunks. They are batched over a short interval, which grows when the CPU is overloaded.
 
-_MAX_INDICES = 1024  # chunks named by one message
+_MAX_INDICES = 1024  # chunks per message
 
 
 class Progress:
-    """Who is interested in which root, and what they have still to hear of it."""
+    """The interested peers of each root, and the chunks not yet announced to them."""
 
     def __init__(self, interval: float, lag: Lag, elsewhere: Mapping[bytes, Mapping[PeerId, int]]) -> None:
-        """`elsewhere`: by root, the chunks that others are known to have."""
+        """`elsewhere` maps each root to the chunks that other peers are known to have."""
         self._interval = interval
         self._lag = lag
         self._elsewhere = elsewhere
         self._interested: dict[bytes, dict[PeerId, None]] = {}
         self._news: dict[bytes, list[int]] = {}
         self._told_at = -NEVER
-        self.due = NEVER  # when to be woken
+        self.due = NEVER  # next wakeup
 
     def __contains__(self, root: bytes) -> bool:
         return root in self._interested
 
     def interested(self, root: bytes) -> Iterable[PeerId]:
-        """Return who pulls this root."""
+        """Return the peers that are downloading this root."""
         return self._interested.get(root, ())
 
     def add(self, root: bytes, peer: PeerId) -> None:
-        """A peer pulls this root."""
+        """Register a peer's interest in a root."""
         self._interested.setdefault(root, {})[peer] = None
 
     def remove(self, root: bytes, peer: PeerId) -> bool:
-        """A peer no longer pulls it; return whether it was the last."""
+        """Remove a peer's interest in a root; return whether it was the last one."""
         others = self._interested.get(root)
         if others is None:
             return False
@@ -101,18 +100,18 @@ class Progress:
         return True
 
     def held(self, root: bytes, index: int, now: float) -> None:
-        """One more chunk is here."""
+        """Queue the announcement of a newly verified chunk."""
         if root in self._interested:
             self._news.setdefault(root, []).append(index)
             if self.due == NEVER:
                 self.due = max(now, self._told_at + max(self._interval, self._lag.slack))
 
     def forget(self, root: bytes) -> None:
-        """What was not told yet need not be: all of it is here, or nothing."""
+        """Drop a root's pending announcements, because it is now complete or gone."""
         self._news.pop(root, None)
 
     def wake(self, now: float) -> Out:
-        """Tell what is due."""
+        """Send the announcements that are due."""
         out: Out = []
         if now < self.due:
             return out
@@ -132,15 +131,15 @@ class Progress:
 
 _Place = TypeVar("_Place")  # a chunk, or a page of the manifest
 _BURST_SECONDS = 0.015
-_PAUSE = 1.0  # seconds without a question: the next one begins something new
-_LAST_SENT = 64  # contents
-_BITMAP = 900_000  # bytes of one `Have`
-# A guess: how long a manifest page is of which the asker has an older one. It is read after it is granted.
+_PAUSE = 1.0  # seconds of idleness after which the throughput measurement restarts
+_LAST_SENT = 64  # contents per peer for which sent bytes are remembered
+_BITMAP = 900_000  # maximum bitmap bytes per `Have`
+# Estimated bytes of a manifest page sent as a delta; it is charged before the page is read.
 _FEW_CHANGES = 4096
 
 
 class Serving:
-    """The machine that gives."""
+    """The state machine for uploads."""
 
     def __init__(
         self,
@@ -156,28 +155,28 @@ class Serving:
         refers: Callable[[PeerId], bool] = lambda peer: False,
         lag: Lag | None = None,
     ) -> None:
-        """`rate`: bytes a second that may leave in all; `refers` tells who may be referred to others."""
+        """`rate` limits all sending, in bytes per second; `refers(peer)`: it supports redirects."""
         self._settings = settings
         self._inventory = inventory
         self._limit_of = limit_of
         self._lag = lag or Lag()
         self._compression = Compression()
         self.account = Account(budget or Budget(), spent or Spent())
-        # What is granted will be sent, so nothing is before its time; only late wake-ups are made up for.
+        # A granted chunk is sent at once, so allow only enough burst to make up for late wakeups.
         self._bucket = TokenBucket(rate, now, _BURST_SECONDS)
         self._queue = UploadQueue(settings.starving, weight_of, rng)
         self._requesters: dict[PeerId, Requester] = {}
-        self._waiting: dict[PeerId, Requester] = {}  # among them all whose queue is not empty
+        self._waiting: dict[PeerId, Requester] = {}  # includes every requester with a non-empty queue
         self._progress = Progress(settings.progress_interval, self._lag, inventory.elsewhere)
         self._referrals = Referrals(refers, self._requesters.__contains__)
-        self._draining: dict[bytes, int] = {}  # root -> its place, below 0
+        self._draining: dict[bytes, int] = {}  # root -> drain priority, below 0
         self._grant_at = NEVER
-        self.chunk_bytes_not_sent = 0  # since chunks were compressed
+        self.chunk_bytes_not_sent = 0  # saved by compression and deltas
 
     # --- links -----------------------------------------------------------------------
 
     def link_opened(self, peer: PeerId, now: float) -> Out:
-        """Somebody may ask now."""
+        """Register a newly linked peer as a requester."""
         pages = TokenBucket(self._settings.page_bytes_per_second, now, burst_seconds=1.0)
         bucket = TokenBucket(self._limit_of(peer), now)
         self._requesters[peer] = Requester(peer, pages, bucket, sample_start=now)
@@ -189,7 +188,7 @@ class Serving:
             requester.rtt = rtt
 
     def link_broken(self, peer: PeerId, now: float) -> Out:
-        """Forget what it asked for."""
+        """Drop all requests and interests of a disconnected peer."""
         requester = self._requesters.pop(peer, None)
         self._waiting.pop(peer, None)
         if requester is not None:
@@ -207,7 +206,7 @@ class Serving:
     # --- messages ----------------------------------------------------------------------
 
     def receive(self, message: Message, sender: PeerId, source: Address | LinkId, now: float) -> Out:
-        """Handle what pullers say."""
+        """Handle a message from a downloading peer."""
         requester = self._requesters.get(sender)
         if requester is None:
             return []
@@ -241,7 +240,7 @@ class Serving:
             return [Send(peer, Have(root, 0, 0, b""), LINK)]
         if known[1] is None:
             return [Send(peer, Have(root, 2, 0, b""), LINK)]
-        # With no chunk yet we still have the manifest to give.
+        # Even with no chunks yet, we can serve the manifest.
         bitmap = known[1].bitmap()
         return [
             Send(peer, Have(root, 1, start * 8, bitmap[start : start + _BITMAP]), LINK)
@@ -319,10 +318,10 @@ class Serving:
         ]
         return []
 
-    # --- giving -----------------------------------------------------------------------------
+    # --- granting ---------------------------------------------------------------------------------
 
     def _grant(self, now: float) -> Out:
-        """Grant whole chunks while links and bucket have room."""
+        """Grant whole chunks while the links and rate limits allow."""
         out: Out = []
         self._grant_at = NEVER
         while True:
@@ -380,32 +379,32 @@ class Serving:
             out.append(SendChunk(*chunk, True, wanted.base, least) if compress else SendChunk(*chunk))
             out += self._charge(requester, length, now)
             if self.account.left() == 0:
-                out += self._turn_away()
+                out += self._refuse_queued()
 
     def _charge(self, requester: Requester, length: int, now: float) -> Out:
-        """So many bytes leave; fewer than 0: not as many as were expected."""
+        """Charge `length` bytes to the limits and the budget; a negative value is a refund."""
         self._bucket.take(length, now)
         requester.bucket.take(length, now)
         return self.account.take(length)
 
     def may_send(self, now: float) -> float:
-        """Return in how many seconds something that is no chunk for a peer may leave; `NEVER`: not today."""
+        """Return the seconds until non-chunk traffic may be sent; `NEVER` if the budget is used up."""
         return NEVER if self.account.left() == 0 else max(0.0, self._bucket.ready_at(now) - now)
 
     def sent(self, length: int, now: float) -> Out:
-        """So many such bytes have left: they count like chunks."""
+        """Charge `length` bytes of non-chunk traffic to the rate limit and the send budget."""
         self._bucket.take(length, now)
         return self.account.take(length)
 
     def _rate_to(self, requester: Requester) -> float:
-        """Return how many bytes a second this peer can be sent, 0 while that is unknown."""
+        """Return the achievable send rate to this peer in bytes per second; 0 while unknown."""
         rates = (requester.line.rate, requester.bucket.rate, self._bucket.rate)
         return min((rate for rate in rates if rate), default=0.0)
 
     def give_first(self, roots: Sequence[bytes], now: float) -> Out:
-        """In a drain: what of these is asked for as critical goes before everything else, in this order.
+        """During a drain, serve critical requests for these roots first, in this order.
 
-        No roots: the drain is over.
+        An empty `roots` ends the drain.
         """
         places = {root: place - len(roots) for place, root in enumerate(roots)}
         if places == self._draining:
@@ -420,8 +419,8 @@ class Serving:
     def _place_in_drain(self, wanted: Wanted) -> int:
         return self._draining.get(wanted.root, 0) if wanted.priority == CRITICAL else 0
 
-    def _turn_away(self) -> Out:
-        """The byte budget has left: what is not critical is to be had elsewhere, or later."""
+    def _refuse_queued(self) -> Out:
+        """Refuse all queued non-critical requests, because the byte budget is used up."""
         out: Out = []
         for requester in self._requesters.values():
             requests = sorted({wanted.request for wanted in requester.queue if wanted.priority != CRITICAL})
@@ -440,7 +439,7 @@ class Serving:
     def chunk_sent(
         self, peer: PeerId, request: int, index: int, length: int, now: float, seconds: float = 0.0
     ) -> Out:
-        """A body left us entirely, `length` bytes; the line took `seconds` for them."""
+        """Handle a fully sent chunk of `length` bytes on the wire, which took the link `seconds`."""
         requester = self._requesters.get(peer)
         if requester is None:
             return self._grant(now)
@@ -453,7 +452,7 @@ class Serving:
         if len(requester.sent) > _LAST_SENT:
             del requester.sent[next(iter(requester.sent))]
         self._settle(requester, request, index)
-        # What is under way, and how fast it goes, is counted in whole chunks.
+        # In-flight bytes and rates are counted uncompressed.
         self._queue.sent(peer, length + saved, now)
         requester.left_at = now
         requester.throughput.moved(length + saved, now)
@@ -466,9 +465,9 @@ class Serving:
         return out + self._grant(now)
 
     def chunk_unreadable(self, peer: PeerId, request: int, root: bytes, index: int, now: float) -> Out:
-        """We could not read it, or it is no longer what was published.
+        """Refuse a chunk that we could not read, or that no longer matches what was published.
 
-        Why is for our own log: it names paths of this machine, which are nobody else's business.
+        The cause goes only to our own log, because it contains local paths.
         """
         requester = self._requesters.get(peer)
         if requester is not None:
@@ -485,12 +484,12 @@ class Serving:
     # --- progress -----------------------------------------------------------------------------
 
     def chunk_held(self, root: bytes, index: int, now: float) -> None:
-        """We verified one more chunk: those who are interested hear of it soon."""
+        """Schedule the announcement of a newly verified chunk to interested peers."""
         if root in self._inventory.partial:
             self._progress.held(root, index, now)
 
     def root_completed(self, root: bytes, now: float) -> Out:
-        """We hold all of it."""
+        """Announce to interested peers that we now have the complete content."""
         self._progress.forget(root)
         return self._tell_interested(root)
 
@@ -498,7 +497,7 @@ class Serving:
         return [message for peer in self._progress.interested(root) for message in self._have(root, peer)]
 
     def root_lost(self, root: bytes, now: float) -> Out:
-        """We no longer hold this version; if that was the last with this content, refuse what is queued."""
+        """Handle a dropped version: if it was the last with this content, refuse queued requests."""
         if self._inventory.available(root) is not None:
             return []
         self._progress.forget(root)
@@ -511,7 +510,7 @@ class Serving:
         return out
 
     def uploads(self, now: float) -> list[tuple[PeerId, list[bytes], float]]:
-        """Return who is being served: which roots, and how many bytes a second."""
+        """Return (peer, roots, bytes per second) for each peer being served."""
         return [
             (requester.peer, roots, requester.throughput.rate(requester.granted_bytes, now))
             for requester in self._requesters.values()
@@ -519,7 +518,7 @@ class Serving:
         ]
 
     def backlog(self, peer: PeerId) -> int:
-        """Return how many bytes a peer has requested that have not left yet."""
+        """Return the bytes that a peer has requested and that are not sent yet."""
         requester = self._requesters.get(peer)
         return (
             0
@@ -528,18 +527,18 @@ class Serving:
         )
 
     def sent_to(self, peer: PeerId, root: bytes) -> int:
-        """Return how many bytes of a content a peer has been sent, if that was lately."""
+        """Return the bytes of a content that were recently sent to a peer."""
         requester = self._requesters.get(peer)
         return 0 if requester is None else requester.sent.get(root, 0)
 
     def is_pulled(self, root: bytes) -> bool:
-        """Tell whether a linked peer pulls this root now."""
+        """Return whether a linked peer is downloading this root."""
         return root in self._progress or any(
             wanted.root == root for requester in self._waiting.values() for wanted in requester.queue
         )
 
     def wake(self, now: float) -> Out:
-        """Tell progress that is due; grant what the bucket allows."""
+        """Send due announcements, and grant what the rate limits allow."""
         return self._progress.wake(now) + self._grant(now)
 
     def next_wakeup(self) -> float:
@@ -548,7 +547,7 @@ class Serving:
         return due if due < self._grant_at else self._grant_at
 
     def set_limits(self, total: float | None, budget: Budget, now: float) -> Out:
-        """Change the limits of sending, in total and to each peer."""
+        """Set the total send rate limit and the budget, and reload the per-peer limits."""
         self.set_send_rate(total, now)
         out = self.account.change(budget)
         for requester in self._requesters.values():
@@ -556,18 +555,18 @@ class Serving:
         return out + self._grant(now)
 
     def set_send_rate(self, rate: float | None, now: float) -> None:
-        """Change the limit of all sending."""
+        """Set the total send rate limit."""
         self._bucket.set_rate(rate, now, _BURST_SECONDS)
 
     def limits_changed(self, peer: PeerId, now: float) -> None:
-        """A peer's card says another provider, perhaps."""
+        """Reload a peer's rate limit, since its node metadata may name another provider."""
         requester = self._requesters.get(peer)
         if requester is not None:
             requester.bucket.set_rate(self._limit_of(peer), now)
 
 
 def _refer(requester: Requester, wanted: Wanted, spent: list[int], others: list[PeerId]) -> Out:
-    """Answer every request of this asker that names one of these chunks."""
+    """Redirect the requester to `others` for the chunks in `spent`, and remove them from its queue."""
     requests, queue = {wanted.request: None}, []
     for each in requester.queue:
         if each.root == wanted.root and each.index in spent:
@@ -580,6 +579,6 @@ def _refer(requester: Requester, wanted: Wanted, spent: list[int], others: list[
 
 
 def _bases(places: Sequence[_Place], joined: bytes) -> dict[_Place, bytes]:
-    """Return the hashes that an asker named, by their places; it has nothing older where they are zeros."""
+    """Return the requester's delta base hashes by position, omitting zeros (no base)."""
     hashes = (joined[at : at + HASH_BYTES] for at in range(0, len(joined), HASH_BYTES))
     return {place: hash_ for place, hash_ in zip(places, hashes, strict=False) if any(hash_)}

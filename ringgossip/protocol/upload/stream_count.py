@@ -17,7 +17,7 @@ from collections.abc import Callable
 from ringgossip.protocol.core import NEVER
 
 LOCAL_RTT = 0.001  # seconds; below it one connection fills any link
-BACKLOG = 2**20  # bytes; less has left before further connections are open
+BACKLOG = 2**20  # bytes; a smaller backlog is sent before more connections could open
 # At 100 ms and 1 Gbit/s, 8 BBR connections beat 4, and also 16, whose startups overflow the link's queue.
 FIRST = 8
 IDLE_TIMEOUT = 10.0  # seconds without data, after which all but one connection are closed
@@ -55,7 +55,7 @@ class StreamCount:
         self._probe_at, self._cooldown = NEVER, _FIRST_COOLDOWN
 
     def backlog(self, now: float, rtt: float, limit: int, bbr: bool, senders: int = 1) -> None:
-        """More than `BACKLOG` bytes wait to be sent. `limit` is the most connections allowed.
+        """Handle a send backlog above `BACKLOG` bytes. `limit` is the maximum number of connections.
 
         `senders` links of this node, this one included, have a backlog: they fill its uplink together.
         """
@@ -67,7 +67,7 @@ class StreamCount:
             self._probe_at = self._back_off_at = now + _FIRST_PROBE
 
     def delivered(self, length: int, limited: bool, now: float, rtt: float, limit: int) -> None:
-        """The peer has received `length` more bytes; `limited`: they had to wait for the network."""
+        """Record `length` more bytes delivered; `limited` means that they had to wait for the network."""
         self._touch(now)
         self.wanted = min(self.wanted, limit)
         if self._sample_start == NEVER:

@@ -1,20 +1,20 @@
-"""Decide which chunk leaves next, to whom, and how many are on their way at once.
+"""Decide which chunk is sent next, to which peer, and how many are in flight at once.
 
-There is one order for all who ask:
+All requesters share one order:
 
-1. What is urgent goes first: what a drain brings to safety, then checkpoints, then everything else. While
-   something is under way nothing less urgent leaves: what shares an uplink with a chunk makes it late.
-2. Of that, whoever was given least for its weight and its priority word is next: twice the share is twice the
-   bytes. Who is less than one chunk ahead counts as level with the last: shares are kept to within a chunk.
-3. Of those, whoever can be given the chunk that left us least often: it spreads from many peers sooner, and
-   nobody is left with what all the others have.
-4. Of those, anybody. If all peers went through the others in one order, the first would get the same chunk
-   from several at once, and the last none.
+1. Urgency: data being saved by a drain, then checkpoints, then everything else. While a chunk is in flight,
+   nothing less urgent is sent, because sharing the uplink would delay it.
+2. Fairness: the requester that has received least, relative to its weight and its request's priority. Twice
+   the share gets twice the bytes. Requesters within one chunk of the minimum count as tied.
+3. Rarity: the requester that wants the chunk that we have sent least often. The chunk is then available from
+   more peers sooner, and peers have different chunks to exchange.
+4. Random choice. If all senders used the same order, the first requester would get the same chunk from
+   several at once, and the last one would get none.
 
-Nobody starves: who was overtaken for `starving` seconds shares up to a ninth of what leaves.
+To prevent starvation, requests that were passed over for `starving` seconds share up to a ninth of the bytes.
 
-Sources: start-time fair queueing (Goyal, Vin, Cheng 1996) for 2; for 3, that rarest first comes within
-two rounds of the least time of Mundinger, Weber, Weiss 2008 and random choice does not.
+Sources: for 2, start-time fair queueing (Goyal, Vin, Cheng 1996). For 3, rarest first comes within two rounds
+of the lower bound of Mundinger, Weber, Weiss 2008, and random choice does not.
 """
 
 from collections.abc import Callable, Sequence
@@ -31,27 +31,26 @@ from ringgossip.protocol.rate_limits import TokenBucket
 from ringgossip.protocol.upload.compression import Line
 
 # --- throughput -------------------------------------------------------------------------------
-#
-# Measure how many bytes a second a peer gets from us, pauses included, for people to look at.
+# Measure the upload rate to a peer, including pauses, for status displays.
 
-_THROUGHPUT_SAMPLE = 0.5  # seconds at least
-_SLOW = 1.0  # seconds after which a sample that has not ended says something too
+_THROUGHPUT_SAMPLE = 0.5  # minimum sample length in seconds
+_SLOW = 1.0  # seconds after which an unfinished sample lowers the reported rate
 
 
 @dataclass(slots=True)
 class Throughput:
-    """What passes, smoothed over the last samples."""
+    """A throughput estimate, smoothed over the last samples."""
 
     _rate: float = 0.0
     _since: float = 0.0
     _bytes: int = 0
 
     def begin(self, now: float) -> None:
-        """Something is to pass after nothing was: forget how fast it went before."""
+        """Reset the estimate, because a transfer starts after an idle period."""
         self._rate, self._since, self._bytes = 0.0, now, 0
 
     def moved(self, length: int, now: float) -> None:
-        """So many bytes have passed."""
+        """Record `length` bytes sent."""
         self._bytes += length
         seconds = now - self._since
         if seconds >= _THROUGHPUT_SAMPLE:
@@ -60,7 +59,7 @@ class Throughput:
             self._since, self._bytes = now, 0
 
     def rate(self, under_way: int, now: float) -> float:
-        """Return bytes a second; less and less while what is `under_way` does not pass."""
+        """Return bytes per second; the value decays while the `under_way` bytes are stuck."""
         seconds = now - self._since
         return min(self._rate, (self._bytes + under_way) / seconds) if seconds > _SLOW else self._rate
 
@@ -70,16 +69,16 @@ class Throughput:
 NORMAL = PRIORITIES.index("normal")
 CRITICAL = PRIORITIES.index("critical")
 
-_WORDS = 1000  # more than there are ranks and words
-_LOOK_AHEAD = 32  # places of a queue that are compared: this runs for every chunk
-_SHARE = 8  # times as many bytes of what is urgent leave before what it overtook for too long
+_WORDS = 1000  # larger than ranks times priorities
+_LOOK_AHEAD = 32  # queue entries compared for rarity; small, as this runs for every chunk
+_SHARE = 8  # urgent bytes sent per byte of a starved request
 
 _Key = tuple[PeerId, int, int]  # peer, request, chunk
 
 
 @dataclass(slots=True)
 class Wanted:
-    """One chunk that was asked for and is not granted yet."""
+    """A requested chunk that is not granted yet."""
 
     request: int
     root: bytes
@@ -88,24 +87,24 @@ class Wanted:
     rank: int  # of the kind
     priority: int = NORMAL
     asked_at: float = 0.0
-    drained: int = 0  # below 0: what a drain brings to safety, the smallest first
-    compressed: bool = False  # the asker takes it so
-    base: bytes = b""  # the hash of an older chunk that the asker has in its place
-    referred: int = 0  # how often the asker was sent to others in vain
+    drained: int = 0  # below 0 for data being saved by a drain; the smallest goes first
+    compressed: bool = False  # The requester accepts compression.
+    base: bytes = b""  # hash of the requester's delta base for this chunk
+    referred: int = 0  # how often the requester was redirected without success
 
     @property
     def order(self) -> int:
-        """Where it stands in its asker's queue: kinds go before words."""
+        """The sort key within a requester's queue: drain position, then kind, then priority."""
         return self.drained * _WORDS + self.rank * len(PRIORITIES) + CRITICAL - self.priority
 
     @property
     def level(self) -> int:
-        """How urgent it is, whoever asks: the smallest goes first."""
+        """The urgency across all requesters; the smallest goes first."""
         return self.drained or int(self.rank > 0)
 
     @property
     def share(self) -> float:
-        """The share of the uplink that its priority word buys."""
+        """The relative share of the uplink for its priority."""
         return share_of(PRIORITIES[self.priority])
 
 
@@ -119,7 +118,7 @@ def order_of(wanted: Wanted) -> int:
 
 @dataclass(slots=True)
 class Requester:
-    """A linked peer as one who asks; its queue is in the order in which it is served."""
+    """A linked peer as a requester; `queue` is sorted in serving order."""
 
     peer: PeerId
     pages: TokenBucket
@@ -128,46 +127,46 @@ class Requester:
     # (request, index) -> bytes, and the root that they belong to
     granted: dict[tuple[int, int], tuple[int, bytes]] = field(default_factory=dict)
     granted_bytes: int = 0
-    given: float = 0.0  # bytes over shares, since everybody's start: who was given least is next
-    served_at: float = 0.0  # when it was last given something that is not urgent, in its turn
+    given: float = 0.0  # virtual time: bytes sent divided by share; the lowest goes next
+    served_at: float = 0.0  # when it last got a non-urgent chunk in its regular turn
     rate: float = 0.0
-    rtt: float = 0.0  # of its link without queues, in seconds
+    rtt: float = 0.0  # round-trip time without queueing, in seconds
     sample_start: float = 0.0
     sample_bytes: int = 0
-    left_at: float = -NEVER  # when the last chunk left
+    left_at: float = -NEVER  # when its last chunk was sent
     interests: dict[bytes, None] = field(default_factory=dict)
     line: Line = field(default_factory=Line)
     throughput: Throughput = field(default_factory=Throughput)
-    sent: dict[bytes, int] = field(default_factory=dict)  # root -> bytes, of the last few
+    sent: dict[bytes, int] = field(default_factory=dict)  # root -> bytes sent, for the latest roots
 
     def pulled(self) -> list[bytes]:
-        """Return the roots of which it is sent something, or waits for its turn."""
+        """Return the roots for which it has granted or queued chunks."""
         return list(dict.fromkeys([root for _, root in self.granted.values()] + [w.root for w in self.queue]))
 
 
 class UploadQueue:
-    """Chooses what leaves next, and knows what is under way."""
+    """Chooses the next chunk to send, and tracks the chunks in flight."""
 
     def __init__(self, starving: float, weight_of: Callable[[PeerId], float], rng: Draw) -> None:
         self._limit = ConcurrencyLimit()
         self._starving = starving
         self._weight_of = weight_of
         self._rng = rng
-        self._reached = 0.0  # what the one who was served last had been given
-        self._urgent_bytes = 0  # that left since something else did
+        self._reached = 0.0  # virtual time of the requester served last
+        self._urgent_bytes = 0  # urgent bytes sent since the last non-urgent chunk
         self._sent: dict[bytes, bytearray] = {}  # root -> how often each chunk was sent, at most 255
-        self.again_at = NEVER  # when `take`, which found nobody, may find somebody although nothing ended
+        self.again_at = NEVER  # when to call `take` again after it returned None, if no chunk finishes
 
     def join(self, requester: Requester) -> None:
-        """It asks again. It has saved nothing up meanwhile, or it could starve the others."""
+        """Reactivate an idle requester. It gets no credit for idle time, which could starve others."""
         requester.given = max(requester.given, self._reached)
 
     def take(
         self, ready: Sequence[Requester], now: float, slack: float = 0.0
     ) -> tuple[Requester, Wanted] | None:
-        """Return who of these is next and what it gets, which leaves its queue; None: nobody now.
+        """Return the next requester and its chunk, removed from its queue; None if none may go now.
 
-        `slack`: seconds for which we may not get to grant more.
+        `slack` is the time in seconds for which CPU lag may delay the next grant.
         """
         self.again_at = NEVER
         level = min(requester.queue[0].level for requester in ready)
@@ -175,7 +174,7 @@ class UploadQueue:
             requester, place = overtaken
         elif self._limit.allows(level, now, slack, max(requester.rtt for requester in ready)):
             first = [requester for requester in ready if requester.queue[0].level == level]
-            # Of what a drain brings to safety half of two copies is none: one after the other has it.
+            # In a drain, two half copies save nothing, so serve one peer at a time.
             requester, place = (
                 (min(first, key=lambda one: one.peer), 0) if level < 0 else self._fairest(first)
             )
@@ -187,7 +186,7 @@ class UploadQueue:
         return requester, requester.queue.pop(place)
 
     def _overtaken(self, ready: Sequence[Requester], now: float) -> tuple[Requester, int] | None:
-        """Return who waited too long behind what is urgent, and the place of what it gets."""
+        """Return a requester starved by urgent traffic, and the queue position of its next chunk."""
         if not self._urgent_bytes:
             return None
         found = None
@@ -202,7 +201,7 @@ class UploadQueue:
         return found
 
     def _fairest(self, requesters: Sequence[Requester]) -> tuple[Requester, int]:
-        """Return who is next of those who are as urgent, and the place of what it gets."""
+        """Return the next of these equally urgent requesters, and the queue position of its chunk."""
         if len(requesters) == 1:
             return requesters[0], self._rarest(requesters[0].queue)[1]
         least = min(requester.given for requester in requesters)
@@ -225,9 +224,9 @@ class UploadQueue:
         return wanted.length / (wanted.share * self._weight_of(requester.peer))
 
     def _rarest(self, queue: Sequence[Wanted]) -> tuple[int, int]:
-        """Return how often the chunk was sent that should leave next, and its place.
+        """Return the send count and queue position of the least-sent chunk near the head of the queue.
 
-        Looks at what is of the same content and as urgent as the first.
+        Only chunks with the same content and order as the first are considered.
         """
         first = queue[0]
         sent = self._sent.get(first.root)
@@ -245,7 +244,11 @@ class UploadQueue:
     def granted(
         self, requester: Requester, wanted: Wanted, chunks: int | None, now: float, share: float = 1.0
     ) -> None:
-        """A chunk goes out, this `share` of it. `chunks`: how many its content has, if several pull it."""
+        """Account for a granted chunk.
+
+        `share` is its expected compression ratio. `chunks` is its content's chunk count if peers have
+        registered interest in it, otherwise None.
+        """
         self._limit.granted((requester.peer, wanted.request, wanted.index), wanted.length, wanted.level, now)
         self._urgent_bytes = self._urgent_bytes + wanted.length if wanted.level < _LAST else 0
         self._reached = max(self._reached, requester.given)
@@ -257,69 +260,69 @@ class UploadQueue:
             sent[wanted.index] = min(255, sent[wanted.index] + 1)
 
     def settled(self, peer: PeerId, request: int, index: int) -> None:
-        """A chunk has left, or will not."""
+        """Remove a chunk from those in flight, because it was sent or abandoned."""
         self._limit.settled((peer, request, index))
 
     def sent(self, peer: PeerId, length: int, now: float) -> None:
-        """So much has left for a peer."""
+        """Record `length` bytes sent to a peer."""
         self._limit.progressed(peer, now)
         self._limit.sent(length, now)
 
     def forget(self, root: bytes) -> None:
-        """Nobody pulls this content any more."""
+        """Drop the send counts of a content that no peer is downloading."""
         self._sent.pop(root, None)
 
 
-_AHEAD = 0.05  # seconds: what leaves in them may always be under way, so that no uplink waits for us
-# On a long link a chunk waits some round trips for TCP's slow start, while the uplink is idle. So what leaves
-# in so many round trips may be under way too; until the first sample, at this many bytes a second.
+_AHEAD = 0.05  # Seconds of throughput that may always be in flight, to keep the uplink busy.
+# On a high-latency link a chunk spends several round trips in TCP slow start while the uplink is idle. So 4
+# round trips of throughput may be in flight too; this rate (bytes/s) is assumed until one is measured.
 _ROUNDS, _ASSUMED_RATE = 4, 12.5e6
-_ENOUGH = 1.4  # times as much must leave, or twice as many were not worth it
-_FIRST = 1.0  # seconds of giving before the first try: what is short needs none
-_REST = 8.0  # seconds until the next try; doubles while tries bring nothing
+_MIN_GAIN = 1.4  # throughput gain required to keep a doubled limit
+_FIRST = 1.0  # seconds of sending before the first probe; short transfers need none
+_COOLDOWN = 8.0  # seconds between probes; doubles after each unsuccessful one
 _MAX_COOLDOWN = 240.0
-_STALE = 1.5  # times what all that is under way takes at the best rate that was seen
-_STALE_LEAST = 0.1  # seconds
-_STALE_UNKNOWN = 10.0  # seconds, until the first chunk has left
-_FADES = 0.9  # of the best rate is left with each that is worse
-_SELDOM = 16  # times as long as a try in vain took passes until the next: it makes chunks late
-_LONG_SAMPLE = 1.0  # seconds; fewer chunks say enough then
-_SAMPLE = 0.05  # seconds; what is measured in less is the scheduler
+_STALE = 1.5  # A chunk is stale after this multiple of (bytes in flight / best rate).
+_MIN_STALE = 0.1  # seconds
+_STALE_UNKNOWN = 10.0  # seconds, until a rate has been measured
+_FADES = 0.9  # decay of the best rate per sample
+_SELDOM = 16  # A failed probe delays chunks, so wait this multiple of its duration.
+_LONG_SAMPLE = 1.0  # seconds after which a sample needs fewer chunks
+_SAMPLE = 0.05  # seconds; shorter samples measure the scheduler, not the link
 
 
 class ConcurrencyLimit:
-    """How many chunks may be under way to all peers together: as few as fill the uplink.
+    """Limits the chunks in flight to all peers to the fewest that fill the uplink.
 
-    Chunks that share an uplink arrive late together: with one after the other, the first can be passed on
-    while the second leaves. But peers may take less than our uplink gives; then more of them must be served
-    at once. Only trying tells: twice as many are served for a while, and if hardly more leaves, it was enough
-    before. A chunk that takes far longer than the others counts no longer, so that one slow peer does not
-    keep out the rest.
+    Chunks that share an uplink all arrive late. Sent in sequence, the first can be passed on while the second
+    is being sent. But receivers may be slower than our uplink, and then more must be served at once. Only
+    probing reveals this: the limit (`places`) is doubled for a while, and halved again if throughput barely
+    rises. A chunk that takes far longer than the others stops counting, so that one slow peer does not block
+    the rest.
     """
 
     def __init__(self) -> None:
         self.places = 1
-        self.rate = 0.0  # bytes a second, of all together
-        self._best_rate = 0.0  # that was seen; it fades
-        self._latest_rate = 0.0  # of the sample under way
-        self._under_way: dict[_Key, tuple[float, int, int]] = {}  # since when, bytes, level
+        self.rate = 0.0  # total bytes per second
+        self._best_rate = 0.0  # highest recent rate; decays
+        self._latest_rate = 0.0  # rate of the current sample
+        self._under_way: dict[_Key, tuple[float, int, int]] = {}  # (start time, bytes, level)
         self._bytes = 0
-        self._before = 0.0  # the rate with half as many places, while we try; else 0
-        self._rest = _REST
+        self._before = 0.0  # during a probe, the rate at half the limit; otherwise 0
+        self._rest = _COOLDOWN
         self._try_at = NEVER
         self._start = 0.0
-        self._left_at = -NEVER  # when the last chunk left
+        self._left_at = -NEVER  # when the last chunk was sent
         self._count = self._amount = 0
-        self._was_held = False  # somebody would have been given more if there were more places
-        self.again_at = NEVER  # when one more may be allowed although nothing ended, if `allows` said no
+        self._was_held = False  # The limit blocked a grant during this sample.
+        self.again_at = NEVER  # after `allows` refused: when a chunk in flight becomes stale
 
     def allows(self, level: int, now: float, slack: float = 0.0, rtt: float = 0.0) -> bool:
-        """Tell whether one more chunk of this level may be granted: none beside what is more urgent."""
+        """Return whether another chunk of this level may go; not while a more urgent one is in flight."""
         if not self._under_way:
             return True
         patience = _STALE_UNKNOWN
         if self._best_rate:
-            patience = max(_STALE_LEAST, _STALE * self._bytes / self._best_rate)
+            patience = max(_MIN_STALE, _STALE * self._bytes / self._best_rate)
         fresh = [
             (other, since)
             for since, _, other in self._under_way.values()
@@ -329,7 +332,7 @@ class ConcurrencyLimit:
             return True
         if min(fresh)[0] == level:
             room = max(self._best_rate or _ASSUMED_RATE, self._latest_rate) * _ROUNDS * rtt - self._bytes
-            if room >= self._bytes / len(self._under_way):  # for one more of their size
+            if room >= self._bytes / len(self._under_way):  # room for one more of average size
                 return True
             if len(fresh) < self.places or self._bytes < self.rate * (_AHEAD + slack):
                 return True
@@ -338,9 +341,9 @@ class ConcurrencyLimit:
         return False
 
     def granted(self, key: _Key, length: int, level: int, now: float) -> None:
-        """A chunk goes out."""
+        """Add a chunk to those in flight."""
         if not self._under_way and now > self._left_at:
-            self._start, self._count, self._amount = now, 0, 0  # idle time is not slowness
+            self._start, self._count, self._amount = now, 0, 0  # Exclude idle time.
             if self._try_at == NEVER:
                 self._try_at = now + _FIRST
         before = self._under_way.get(key, (0.0, 0, 0))[1]
@@ -348,18 +351,18 @@ class ConcurrencyLimit:
         self._bytes += length
 
     def settled(self, key: _Key) -> None:
-        """A chunk has left, or will not."""
+        """Remove a chunk from those in flight, because it was sent or abandoned."""
         self._bytes -= self._under_way.pop(key, (0.0, 0, 0))[1]
 
     def progressed(self, peer: PeerId, now: float) -> None:
-        """A chunk has left for this peer: its next one was not slow so far, it only waited for its turn."""
+        """Restart the timer of this peer's next chunk, which was only queued behind the one just sent."""
         for key, (_, length, level) in self._under_way.items():
             if key[0] == peer:
                 self._under_way[key] = (now, length, level)
                 return
 
     def sent(self, length: int, now: float) -> None:
-        """So much has left: measure, and perhaps try more or fewer places."""
+        """Record `length` bytes sent, and adjust the limit when a sample is complete."""
         self._left_at = now
         self._count += 1
         self._amount += length
@@ -373,59 +376,59 @@ class ConcurrencyLimit:
         self._best_rate = max(self.rate, _FADES * self._best_rate)
         self._start, self._count, self._amount = now, 0, 0
         held, self._was_held = self._was_held, False
-        if self._before and self.rate < _ENOUGH * self._before:
+        if self._before and self.rate < _MIN_GAIN * self._before:
             self.places, self._before = max(1, self.places // 2), 0.0
             rest = max(self._rest, _SELDOM * seconds)
             self._try_at, self._rest = now + rest, min(_MAX_COOLDOWN, 2 * rest)
         elif self._before or (held and now >= self._try_at):
-            self._rest = _REST if self._before else self._rest
+            self._rest = _COOLDOWN if self._before else self._rest
             self.places, self._before = 2 * self.places, self.rate
 
 
 # --- referrals --------------------------------------------------------------------------------
+# Send each chunk to two peers and redirect (refer) later requesters to them, so the seed sends few copies.
 #
-# Give each chunk to two peers, and send the others to those: who has something first gives few copies.
+# A large content spreads without this, because its downloaders discover each other. A small one is complete
+# before that helps: every peer requests from the seed, and forty peers cost it forty copies. So a request for
+# a chunk that we have sent twice is answered with the peers to request it from. For a single chunk the
+# requesters form a binary tree; for several chunks each exchanges with a few partners. A requester that
+# returns because too little arrived gets the chunk from us. For a small content, it is first redirected once
+# more, to the peers that got the chunk directly from us.
 #
-# A large content spreads by itself, since its pullers hear of each other. What is short is here before that
-# helps: everybody asks the one who has it, and forty peers cost it forty copies. So who asks for a chunk that
-# left us twice is told whom to ask instead. All who want a single chunk form a tree in which each gives it to
-# two; of several chunks everybody exchanges with a few. Who comes back and says that too little came of it is
-# given the chunk; of a short content it is first sent to those who have it from us.
-#
-# Nobody is referred for what is so short that talking costs more than sending it.
+# Content so small that a redirect costs more than sending it is never redirected.
 
 COPIES = 2
 _PARTNERS = 4
-_NAMED = 64  # chunks in one referral: more the wire does not allow
-_TIMES = 2  # that a peer is referred for a short content
-_SHORT = 2**18  # bytes
-_FEW_CHUNKS = 32  # from so many on neighbours hear of a pull at once (`DownloadSettings.swarm_at_once`)
-_MAX_CHUNKS = 4096  # of one content
-_KEPT = 60.0  # seconds after the last question
-_MAX_CONTENTS = 64  # contents
+_NAMED = 64  # chunks per redirect; the wire format's limit
+_TIMES = 2  # maximum redirects of one peer for a small content
+_SHORT = 2**18  # bytes; smaller contents or chunks are never redirected
+_FEW_CHUNKS = 32  # From this many, neighbours are notified at once (`DownloadSettings.swarm_at_once`).
+_MAX_CHUNKS = 4096  # Larger contents are never redirected.
+_KEPT = 60.0  # seconds for which a content is tracked after its last grant
+_MAX_CONTENTS = 64  # contents tracked
 
 
 @dataclass(slots=True)
 class _Spread:
-    """Who has chunks of one content through us."""
+    """The peers that got chunks of one content from us, directly or by redirect."""
 
     at: float
-    seed: bool  # we had all of it before anybody got a chunk from us
-    given: dict[int, list[PeerId]] = field(default_factory=dict)  # who got a chunk from us
-    pullers: dict[PeerId, None] = field(default_factory=dict)  # these, and who was referred, as they came
+    seed: bool  # We had the complete content before we served any of it.
+    given: dict[int, list[PeerId]] = field(default_factory=dict)  # chunk -> peers that we sent it to
+    pullers: dict[PeerId, None] = field(default_factory=dict)  # served or redirected, in arrival order
 
 
 class Referrals:
-    """What left us to whom, lately."""
+    """Tracks which chunks were recently sent to which peers, and decides on redirects."""
 
     def __init__(self, understands: Callable[[PeerId], bool], linked: Callable[[PeerId], bool]) -> None:
-        """`understands` tells whether a peer may be referred to others."""
+        """`understands` returns whether a peer supports redirects."""
         self._understands = understands
         self._linked = linked
         self._spreads: dict[bytes, _Spread] = {}
 
     def given(self, peer: PeerId, wanted: Wanted, record: Record, complete: bool, now: float) -> None:
-        """This chunk of a record leaves us; `complete`: we have all of its chunks."""
+        """Record that a chunk is being sent to `peer`; `complete` means that we have the whole content."""
         if min(record.size, record.chunk_size) < _SHORT or record.size > _MAX_CHUNKS * record.chunk_size:
             return
         spread = self._spreads.pop(wanted.root, None)
@@ -441,9 +444,9 @@ class Referrals:
             takers.append(peer)
 
     def refer(self, peer: PeerId, wanted: Wanted, chunks: int, now: float) -> tuple[list[int], list[PeerId]]:
-        """Return for which chunks of this content a peer shall ask others, and whom; none: it gets this one.
+        """Return the chunks to redirect this peer for, and the peers to try; empty to serve the chunk.
 
-        Other chunks that have left often enough are named too, or it would ask for one after the other.
+        Other chunks that were sent often enough are included, or the peer would request them one by one.
         """
         spread = self._spreads.get(wanted.root)
         if spread is None or now > spread.at + _KEPT or wanted.drained or (chunks > 1 and not spread.seed):
@@ -453,7 +456,7 @@ class Referrals:
             return [], []
         if not self._is_spent(spread.given.get(first, ())) or not self._understands(peer):
             return [], []
-        # Those that left last are the rarest, which it would ask for next. Its own may be on their way.
+        # The latest are the rarest, which it would request next. Skip its own, which may be in flight.
         foreign = (at for at, takers in reversed(spread.given.items()) if at != first and peer not in takers)
         spent = [first, *islice((at for at in foreign if self._is_spent(spread.given[at])), _NAMED - 1)]
         others = [other for other in spread.pullers if other != peer and self._linked(other)]
@@ -465,5 +468,5 @@ class Referrals:
         return spent, nearest(peer, others, _PARTNERS)
 
     def _is_spent(self, takers: Sequence[PeerId]) -> bool:
-        """Tell whether enough of those who got a chunk from us are still there."""
+        """Return whether enough peers that got a chunk from us are still linked."""
         return len(takers) >= COPIES and sum(map(self._linked, takers)) >= COPIES
