@@ -66,7 +66,7 @@ def _seconds(cipher: Cipher) -> float:
     sealer.seal(plain, sealed)
     seconds = time.perf_counter() - start
     if not opener.open(sealed, opened) or opened != plain:
-        raise ValueError("it does not open what it sealed")
+        raise ValueError("it cannot decrypt what it encrypted")
     return seconds
 
 
@@ -108,7 +108,7 @@ class BodyOpener:
         """Decrypt and validate a header, or raise `PeerMisbehaved`."""
         [counter] = _COUNTER.unpack_from(data)
         if not self._next <= counter < _MAX_COUNTER:
-            raise PeerMisbehaved("a body was heard before")
+            raise PeerMisbehaved("a chunk was replayed")
         try:
             plain = self._aead.decrypt(_nonce(counter), data[_COUNTER.size :], None)
         except InvalidTag:

@@ -70,7 +70,7 @@ class BulkConnection:
         try:
             self.opener.read_head(await receive_exactly(self.socket, self.opener.head_bytes))
         except OSError as error:
-            raise OSError(f"the bulk connection ended before its first word ({error})") from None
+            raise OSError(f"the bulk connection ended during its handshake ({error})") from None
         self.socket.setblocking(True)
         timeout = struct.pack("@ll", _RECHECK_SECONDS, 0)
         self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, timeout)

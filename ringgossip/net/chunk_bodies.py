@@ -427,7 +427,7 @@ class Inbox:
         elif good is None:
             effects = core.base_lost(body.peer, body.request, body.root, body.index, now)
         elif problem is None:
-            reason = "its bytes do not have the hash they should"
+            reason = "its hash does not match the manifest"
             effects = core.chunk_bad(body.peer, body.request, body.root, body.index, reason, now)
         else:
             effects = core.chunk_unstored(body.peer, body.request, body.root, body.index, problem, now)

@@ -451,7 +451,7 @@ class Link:
             if frame is None:
                 count = await self._stream.receive_into(reader.writable())
                 if not count:
-                    return "the other side closed it" if reader.between_frames else "it ended in mid-sentence"
+                    return "the other side closed it" if reader.between_frames else "it ended in mid-message"
                 reader.received(count)
                 if self._stream.rested:
                     turn = trio.current_time()  # other tasks ran while we waited
@@ -495,7 +495,7 @@ class Link:
         before = self._header
         if piece.offset == 0:
             if before is not None:
-                raise PeerMisbehaved("began a chunk before the last was whole")
+                raise PeerMisbehaved("began a chunk before the previous one was complete")
             if not piece.total:
                 raise PeerMisbehaved("sent a chunk of no bytes")
             self._arriving = await self._inbox.begin(self.peer, piece.request, piece.index, piece.total)

@@ -325,7 +325,7 @@ class Links:
     ) -> None:
         welcome = False
         opened: Verified | Refused | TlsStream | None = Refused(
-            "it was too slow, and others waited", stranger=False
+            "its handshake was too slow while others were waiting", stranger=False
         )
         try:
             with limiter.place():
@@ -402,7 +402,7 @@ class Links:
         """Answer a dial-back that we requested, proving to the member that it reached us."""
         answer = self._host.core.answer_to_knock(token)
         if not answer:
-            return Refused("it knocked, and nobody asked it to", stranger=True)
+            return Refused("it sent a dial-back that we did not request", stranger=True)
         sock.send(answer)
         return None
 

@@ -48,7 +48,7 @@ def open_tcp(listen: Address, key: str) -> socket.socket:
     except (OSError, UnicodeError) as error:
         raise OperationFailed(
             f"{key}: cannot listen on {listen} ({getattr(error, 'strerror', None) or error}): "
-            f"end what uses it, or choose another `{key}:`"
+            f"stop the program that uses it, or choose another `{key}:`"
         ) from error
     return sock
 

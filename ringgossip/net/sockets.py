@@ -191,7 +191,7 @@ class Resolver:
             ready.set()
 
         if not self.resolve(address.host, then):
-            raise OSError(f"too many wait for the address of {address.host}")
+            raise OSError(f"too many pending name lookups to resolve {address.host}")
         await ready.wait()
         if isinstance(answers[0], OSError):
             raise answers[0]

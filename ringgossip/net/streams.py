@@ -305,7 +305,7 @@ class LinkStreams:
         for connection in channel.connections:
             timeout = LAST_IDLE_TIMEOUT if connection is last or waiting else IDLE_TIMEOUT
             if channel.stalled_for(connection, now) > STALL_TIMEOUT:
-                self.failed(connection, "its connection for chunks does not move")
+                self.failed(connection, "its connection for chunks has stalled")
             elif (
                 channel.segmented and now > connection.used_at + timeout and not channel.in_flight(connection)
             ):

@@ -96,7 +96,7 @@ class Mailbox:
             try:
                 call()
             except Exception as error:
-                self.contain("what a thread had done", error)
+                self.contain("a worker's callback", error)
 
 
 def _raise(what: str, error: Exception) -> None:
@@ -263,7 +263,7 @@ class Batches(Generic[A, T]):
                 try:
                     failed(result) if isinstance(result, Exception) else done(result)
                 except Exception as error:
-                    self._workers.mailbox.contain("what a thread had done", error)
+                    self._workers.mailbox.contain("a worker's callback", error)
             self._begin()
 
         if batch:

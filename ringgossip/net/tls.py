@@ -306,7 +306,7 @@ class Handshaker:
         except PeerMisbehaved as error:
             return Refused(str(error), stranger=True)
         except _Ended:
-            return Refused("it closed the link before its first word", stranger=False)
+            return Refused("it closed the link during the handshake", stranger=False)
         except OSError as error:
             return Refused(self._why(error), _is_verdict(error))
         verified.reader.limit = MAX_FRAME_BYTES
@@ -348,11 +348,11 @@ def _keyless(name: str, server: bool) -> str:
     if server:
         return (
             f"{name!r} has a certificate of this cluster, but none of our gossip keys: copy gossip.keys from "
-            "the credentials of a node that is well to its own, and restart it"
+            "the credentials of a healthy node to that node, and restart it"
         )
     return (
-        f"{name!r} accepts none of our gossip keys: copy gossip.keys from the credentials of a node that is "
-        "well to ours, and restart this peer"
+        f"{name!r} accepts none of our gossip keys: copy gossip.keys from the credentials of a healthy "
+        "node to this one, and restart this peer"
     )
 
 

@@ -82,7 +82,7 @@ def test_replayed_head_or_wrong_key_is_rejected() -> None:
     sealer, opener = BodySealer(KEY, AESGCM), BodyOpener(KEY, AESGCM)
     first, _ = sealed(sealer, b"one")
     opener.read_head(first)
-    with pytest.raises(PeerMisbehaved, match="heard before"):
+    with pytest.raises(PeerMisbehaved, match="was replayed"):
         opener.read_head(first)
     with pytest.raises(PeerMisbehaved, match="damaged"):
         BodyOpener(bytes(32), AESGCM).read_head(first)

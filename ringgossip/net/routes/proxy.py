@@ -29,9 +29,9 @@ _REPLIES = {
     3: "the network cannot be reached",
     4: "the host cannot be reached",
     5: "nobody listens there",
-    6: "the host is too far away",
-    7: "it makes no connections",
-    8: "it does not know such addresses",
+    6: "the TTL expired",
+    7: "it does not support CONNECT",
+    8: "it does not support this address type",
 }
 
 

@@ -104,7 +104,7 @@ class Relays:
     async def _open_leg(self, link: Link, token: bytes) -> socket.socket:
         sock = await link.open_parallel()
         if sock is None:
-            raise OSError("no second connection leads there")
+            raise OSError("its route allows no second connection")
         sock.send(LEG + token)
         return sock
 

@@ -95,7 +95,7 @@ class SshRoute:
         """Start ssh, and wait for the remote side's greeting."""
         host = self._host(dial)
         if host is None or self._is_linked(host.node):
-            raise OSError("it is linked by now")
+            raise OSError("a link to it is already open")
         async with self._few:
             ours, theirs = socket.socketpair()
             ours.setblocking(False)
