@@ -1,17 +1,15 @@
 #!/usr/bin/env python3
-"""One model from one peer to all of a cluster: what does a byte cost, however many want it?
+"""Measure one model from one peer to a whole cluster: the cost per byte as receivers are added.
 
-Every row is a cluster of its own: the time until all have a verified and synced copy, the CPU seconds of
-all peers for each GB that was received, and how many copies the first one sent. With more peers a byte
-should cost no more; the least time is then their number over the cores, times what a copy costs in the first
-row. Beside it stand as many plain rsync clients of one daemon, all at once: neither encrypted nor verified
-nor synced, and all from the first. And as many threads that only write and sync the same bytes: the share of
-the machine, whose one disk and memory all peers use.
+Each row is a separate cluster. It shows the time until all have a verified, synced copy, the CPU seconds
+of all peers per GB received, and how many copies the publisher sent. The cost per byte should not grow
+with the peers; the ideal time is receivers / cores, times the CPU cost of one copy in the first row.
+There are two baselines: as many concurrent rsync clients of one daemon (no encryption, verification or
+fsync), and as many threads that only write and sync the same bytes, since all peers share one disk.
 
-Every row receives as many bytes, so a small cluster has more rounds, and shows their mean. In a virtual
-machine a round costs twice as much when the host must first supply the memory of its page cache. That hits
-rounds of every row, and a median would jump from one value to the other. The first round, in which
-connections are opened, is also shown by itself.
+Every row receives the same total bytes, so small clusters run more rounds. Rows show means: in a VM a
+round costs twice as much when the host must first supply page cache memory, and a median would jump
+between the two values. The first round, which opens the connections, is also shown separately.
 
     python benchmarks/many_peers.py                       2, 9, 19 and 39 receivers of 100 MB and of 1 MB
     python benchmarks/many_peers.py --quick               3 receivers of 20 MB: a self-check
@@ -36,12 +34,12 @@ _IDLE = 0.01  # of a core
 
 
 class Round(NamedTuple):
-    """What one file to all cost."""
+    """The cost of sending one file to all peers."""
 
     seconds: float  # until all have a copy
     cpu_a_gb: float  # CPU seconds of all peers, for each GB received
-    cpu_a_receiver: float  # their mean; it includes what each passes on
-    copies: float  # that the first sent
+    cpu_a_receiver: float  # mean CPU seconds per receiver, including its uploads
+    copies: float  # sent by the publisher
 
 
 def publish(peers: list[RunningPeer], source: Path) -> Round:
@@ -59,7 +57,7 @@ def publish(peers: list[RunningPeer], source: Path) -> Round:
 
 
 def weights_file(path: Path, size: int) -> None:
-    """Write and sync random fp32 numbers with few exponents: like trained weights, they shrink by 7 %."""
+    """Write and sync random fp32 numbers with few exponents: like trained weights, they compress by 7 %."""
     data = bytearray(os.urandom(size))
     data[3::4] = data[3::4].translate(bytes((0x3D, 0xBD, 0x3C, 0xBC, 0x3D, 0xBD, 0x3B, 0xBE)) * 32)
     with path.open("wb") as file:
@@ -86,7 +84,7 @@ def plain_write(folder: Path, count: int, size: int) -> tuple[float, float]:
 
 
 def wait_until_idle(peers: list[RunningPeer]) -> None:
-    """Forty peers that were started at once on one machine shake hands for a while: that is no transfer."""
+    """Wait for startup handshakes to finish, so that their CPU time is not counted as transfer."""
     for _ in range(30):
         before = sum(peer.cpu() for peer in peers)
         time.sleep(1.0)
@@ -121,7 +119,8 @@ def main() -> int:
                     weights_file(source, size)
                     samples.append(publish(peers, source))
                     print(f"  {count}: {samples[-1]}", file=sys.stderr)
-                # Before the peers end: the memory that they free would be cheaper than any that they got.
+                # Measure before the peers exit: the memory that they free would be cheaper than what they
+                # got.
                 write_seconds, write_cpu = plain_write(folder, count, size)
             usual, first = Round(*map(mean, zip(*samples, strict=True))), samples[0]
             fewest = fewest or usual.cpu_a_gb

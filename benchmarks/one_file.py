@@ -1,25 +1,24 @@
 #!/usr/bin/env python3
-"""One incompressible file from A to B: cp, an rsync daemon, and ours. Table A of targets.md.
+"""Measure one incompressible file from A to B with cp, an rsync daemon, and ringgossip.
 
-"Ours" is from the call of `publish` to a copy that is verified, synced and
-visible at B, over TLS. CPU seconds are those of both ends. All tools run in
-turn in one run, because the machine is shared; compare ratios, not seconds.
-What a tool wrote leaves memory before the next one starts: a virtual machine
-whose page cache grows pays 2.4 s/GiB to its host, whoever writes (measured).
+"Ours" runs from the `publish` call until the copy is verified, synced and visible at B, over TLS. CPU
+seconds cover both ends. The tools alternate, because machine load varies: compare ratios, not seconds.
+Each tool's output is dropped from the page cache before the next starts: in a VM, growing the page
+cache costs any writer 2.4 s/GiB (measured).
 
-Where our CPU seconds go, for 1 GiB on 2 cores of an EPYC without AVX-512, by `perf` and
-the threads' clocks (load 2-3; 4.9 in all then, 3.9 at best, beside 2.4 to 2.5 of rsync + fsync):
+Our CPU seconds for 1 GiB on 2 cores of an EPYC without AVX-512, from `perf` and thread clocks
+(load average 2-3; 4.9 in total, 3.9 at best, versus 2.4 to 2.5 for rsync + fsync):
 
-    publication                  0.55  hash 0.42, read 0.13
-    A, the thread that sends     1.4   hash 0.4, seal 0.3, to the socket 0.35, read 0.15, Python 0.2
-    B, the thread that receives  2.0   hash 0.4, open 0.3, from the socket 0.3, write 0.5, Python 0.2
-    the two loops                0.9   some 240 calls of Python for each chunk at either end, from cold caches
-    B, fdatasync and index       0.1
+    publication              0.55  hash 0.42, read 0.13
+    A, sending thread        1.4   hash 0.4, encrypt 0.3, socket 0.35, read 0.15, Python 0.2
+    B, receiving thread      2.0   hash 0.4, decrypt 0.3, socket 0.3, write 0.5, Python 0.2
+    both event loops         0.9   about 240 Python calls per chunk at each end, with cold caches
+    B, fdatasync and index   0.1
 
-Bytes are cheap while one core has them: handed from thread to thread all this took 5.7 to 7.8.
-Chunks of 2 and 4 MiB have less Python and took more (4.2 and 4.5 beside 3.9). Since then the file
-has its blocks from its beginning (`fallocate`); a quiet machine took 4.2 beside 2.5. What would still
-help: fewer turns of the loops. Three hashes, seal and open alone are 1.8 s here.
+Keeping a chunk on one core matters: passing chunks between threads took 5.7 to 7.8. Chunks of 2 and
+4 MiB need fewer Python calls but took longer (4.2 and 4.5 versus 3.9). With preallocation (`fallocate`),
+an idle machine took 4.2 versus rsync's 2.5. Fewer event loop iterations would still help; three hashes,
+encryption and decryption alone take 1.8 s.
 
     python benchmarks/one_file.py               2 GiB, 3 rounds
     python benchmarks/one_file.py --quick       64 MiB, 1 round: a self-check
@@ -122,8 +121,8 @@ def main() -> int:
                     run("cp + fsync", partial(copy_and_sync, source, target), target)
                 if daemon is not None:
                     run("rsync + fsync", partial(rsync_and_sync, daemon, url, source, target), target)
-                # A content is pulled once; new bytes at the front make it a new one.
-                # In a copy: a peer repairs a published file that is overwritten, which would be measured too.
+                # Known chunks are not downloaded again, so modify every chunk. Work on a copy: a peer repairs
+                # a published file that is overwritten, which would be measured too.
                 shutil.copyfile(source, target)
                 forget_cache(source)
                 source = target.rename(folder / f"source-{number}.pth")

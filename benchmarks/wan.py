@@ -80,7 +80,7 @@ threads = [threading.Thread(target=globals()[side]) for _ in range(streams)]
 print(sum(counts) / (time.monotonic() - began))
 """
 
-# Python's own file server knows no ranges, which aria2 needs for several connections.
+# `http.server` lacks range requests, which aria2 needs for parallel connections.
 HTTP = """
 import http.server, os, re, sys
 class Ranges(http.server.BaseHTTPRequestHandler):

@@ -47,7 +47,7 @@ def collected_ids(trainer: Node) -> set[str]:
 
 
 @pytest.mark.slow
-def test_three_live_writers_of_which_one_is_killed_come_together(cluster: Cluster, tmp_path: Path) -> None:
+def test_games_of_three_live_writers_are_collected_despite_kills(cluster: Cluster, tmp_path: Path) -> None:
     trainer = cluster.node("trainer", role="training", collect=True).start()
     folders = [tmp_path / f"games-{number}" for number in (1, 2, 3)]
     nodes, writers = [], []
@@ -66,7 +66,7 @@ def test_three_live_writers_of_which_one_is_killed_come_together(cluster: Cluste
     for writer in writers[1:]:
         writer.kill()
     played = committed([Path(f"{folder}.log") for folder in folders])
-    # A game may be committed by a writer that was killed before it could say so.
+    # There may be more: a writer can be killed between a commit and its log line.
     until(lambda: collected_ids(trainer) >= played.keys(), f"all {len(played)} games")
     found = trainer.client.collected("hex8", 2)
     with closing(sqlite3.connect(found.path)) as database:
@@ -82,7 +82,7 @@ def test_three_live_writers_of_which_one_is_killed_come_together(cluster: Cluste
     assert trainer.client.status()["collected"]["left_out"].keys() <= {"unfinished"}
 
 
-def test_the_command_says_where_the_games_are_and_what_came_since(cluster: Cluster, tmp_path: Path) -> None:
+def test_collected_command_shows_the_path_and_new_games(cluster: Cluster, tmp_path: Path) -> None:
     node = selfplay.Selfplay(tmp_path / "selfplay.db")
     for number in range(3):
         node.play(f"g{number}", number)
@@ -115,7 +115,7 @@ def test_the_command_says_where_the_games_are_and_what_came_since(cluster: Clust
     with pytest.raises(UsageError, match="is collected from what others publish"):
         trainer.client.publish("games", str(since["path"]))
 
-    # What the manual shows reads each game once.
+    # The manual's example reads each game exactly once.
     [recipe] = re.findall(r"```python\n(.*?)```", TEXTS["collecting.md"], re.DOTALL)
     recipe = recipe.replace("/data/ringgossip", str(trainer.data))
 

@@ -1,4 +1,4 @@
-"""A folder is one version for real peers too."""
+"""Real peers replicate a folder as one atomic version."""
 
 import warnings
 from pathlib import Path
@@ -24,7 +24,7 @@ def test_a_folder_appears_whole_on_other_peers(cluster: Cluster, tmp_path: Path)
     cluster.meet(one, four)
     four.client.sync("models", timeout=60)
     until(lambda: four.holds(receipt.artifact), "it to be brought by sync")
-    # The plain name is enough.
+    # The name works without the trailing slash.
     assert one.client.explain("models/one/checkpoint-1200", "two")["holders"]
     assert len(one.client.artifacts("models", name="checkpoint-1200")) == 1
     assert one.client.withdraw("models/one/checkpoint-1200").name == "checkpoint-1200/"
@@ -38,7 +38,7 @@ def test_a_distributed_checkpoint_is_loaded_from_its_replica(cluster: Cluster, t
     one, two = cluster.start(2)
     weights = {"layer": torch.randn(300, 1000), "step": torch.tensor(7)}
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # of a program that is no member of a group
+        warnings.simplefilter("ignore")  # torch warns that no process group is initialised.
         dcp.save(weights, checkpoint_id=tmp_path / "step-7")
         one.client.publish("models", tmp_path / "step-7")
         there = two.client.wait_for("models", "step-7", timeout=60)

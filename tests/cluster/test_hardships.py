@@ -1,4 +1,4 @@
-"""Does a peer do its work where the world is poor: no UDP, a full disk, readers that never let go?"""
+"""Real peers in adverse conditions: blocked UDP, a full disk, and long-lived readers."""
 
 import contextlib
 import os
@@ -18,13 +18,13 @@ from ringgossip.cli.demo.data import write_checkpoint
 from ringgossip.cli.demo.story import file_hash, inspect_database
 
 MIB = 2**20
-# Rules that never stop it: what is shown here is how the store itself meets a full disk.
+# Disable the disk thresholds, to test how the store itself handles a full disk.
 NO_RULES = {"stop_percent": 100, "resume_percent": 100, "min_free_bytes": 0, "floor_bytes": 0}
 
 
 @pytest.fixture
 def small_disk(cluster: Cluster, tmp_path: Path) -> Iterator[Path]:
-    """A disk of 320 MiB; a peer leaves 256 of them free, so it can use 64."""
+    """A 320 MiB disk. The store keeps 256 MiB free, so a peer can use 64 MiB."""
     folder = tmp_path / "small-disk"
     folder.mkdir()
     command = ["mount", "-t", "tmpfs", "-o", "size=320m", "none", str(folder)]
@@ -33,12 +33,12 @@ def small_disk(cluster: Cluster, tmp_path: Path) -> Iterator[Path]:
     yield folder
     for node in cluster.nodes.values():
         node.kill()
-    # Its snapshot helper ends when it sees that its peer has.
+    # The snapshot helper exits only once it notices that its peer is gone.
     until(lambda: not subprocess.run(["umount", folder], capture_output=True).returncode, "it to be let go")
 
 
 def fill(path: Path, size: int) -> None:
-    """Write a file of another program."""
+    """Occupy `size` bytes of the disk, as another program might."""
     with path.open("wb") as file:
         for _ in range(size // MIB):
             file.write(bytes(MIB))
@@ -51,7 +51,7 @@ def fill_completely(path: Path) -> None:
             file.write(bytes(MIB))
 
 
-def test_where_udp_is_blocked_everything_goes_over_links(cluster: Cluster, tmp_path: Path) -> None:
+def test_blocked_udp_falls_back_to_tcp(cluster: Cluster, tmp_path: Path) -> None:
     ways: list[TcpOnly] = []
     try:
         nodes = [cluster.node(f"node-{number}") for number in range(1, 4)]
@@ -77,7 +77,7 @@ def test_where_udp_is_blocked_everything_goes_over_links(cluster: Cluster, tmp_p
             assert not node.events("PeerLost")
             assert not node.events("PeerSuspected")
         assert sum(way.swallowed for way in ways) > 0
-        # A crash is noticed over links alone, and a return too.
+        # A crash and a restart are detected over TCP links alone.
         nodes[2].kill()
         each(nodes[:2], lambda node: node.states()["node-3"] == "dead", "to notice the crash")
         nodes[2].start()
@@ -87,7 +87,7 @@ def test_where_udp_is_blocked_everything_goes_over_links(cluster: Cluster, tmp_p
             way.close()
 
 
-def test_a_receiver_without_room_says_so_and_takes_it_when_there_is_room(
+def test_receiver_reports_no_space_and_retries_when_space_is_freed(
     cluster: Cluster, small_disk: Path, tmp_path: Path
 ) -> None:
     origin, small, other = (cluster.node(name) for name in ("origin", "small", "other"))
@@ -103,14 +103,14 @@ def test_a_receiver_without_room_says_so_and_takes_it_when_there_is_room(
     assert (receipt.holders, receipt.missing) == (("other",), ("small",))
     until(lambda: any("room" in line for line in small.lines), "it to say that there is no room")
     assert len([line for line in small.lines if "room" in line]) <= 2
-    # Smaller things still find their place.
+    # Smaller files still fit.
     write_checkpoint(tmp_path / "narrow.pth", 4 * MIB)
     assert origin.client.publish("models", tmp_path / "narrow.pth", copies=2, timeout=TIMEOUT).fulfilled
     (small_disk / "ballast").unlink()
     everywhere([small], receipt.artifact)
 
 
-def test_a_disk_that_fills_in_the_middle_is_told_and_the_rest_comes_later(
+def test_disk_full_in_mid_transfer_is_reported_and_download_resumes(
     cluster: Cluster, small_disk: Path, tmp_path: Path
 ) -> None:
     origin, small = cluster.node("origin"), cluster.node("small")
@@ -118,7 +118,7 @@ def test_a_disk_that_fills_in_the_middle_is_told_and_the_rest_comes_later(
     small.keys |= {
         "data": str(small.data),
         "disk": NO_RULES,
-        # The file has its room from the start: a full disk shows at the next sync, up to 2.5 s later.
+        # The file is preallocated, so a full disk shows only at the next sync, up to 2.5 s later.
         "bandwidth": {"receive_bytes_per_second": 4 * MIB},
     }
     origin.start()
@@ -131,7 +131,7 @@ def test_a_disk_that_fills_in_the_middle_is_told_and_the_rest_comes_later(
     until(lambda: any("disk is full" in line for line in small.lines), "it to say that its disk is full")
     probe_rounds([small], 1)
     assert len([line for line in small.lines if "full" in line]) <= 4
-    # It is still there, and says what is wrong.
+    # The peer is still alive and reports the problem.
     assert small.sees(["origin", "small"])
     assert small.client.status()["trouble"]
     fetched = small.counter("chunk_bytes_received")
@@ -141,11 +141,11 @@ def test_a_disk_that_fills_in_the_middle_is_told_and_the_rest_comes_later(
     path = small.catalog()[artifact.text].path
     assert path is not None
     assert file_hash(Path(path)) == file_hash(tmp_path / "long.pth")
-    # What was stored before was not fetched again; the chunks that found no room were.
+    # Chunks that were already stored are not fetched again.
     assert small.counter("chunk_bytes_received") <= artifact.size
 
 
-def test_a_full_disk_is_survived_by_a_restart_too(cluster: Cluster, small_disk: Path, tmp_path: Path) -> None:
+def test_restart_on_a_full_disk_loses_nothing(cluster: Cluster, small_disk: Path, tmp_path: Path) -> None:
     origin, small = cluster.node("origin"), cluster.node("small")
     small.data = small_disk / "data"
     small.keys |= {"data": str(small.data), "disk": NO_RULES}

@@ -82,14 +82,14 @@ def test_versions_are_kept_listed_fetched_and_rolled_back(cluster: Cluster, tmp_
     with pytest.raises(OperationFailed, match="not published yet"):
         late.client.rollback("models", NAME, to=9)
 
-    # By another node than the author: the two that hold version 2 transfer nothing.
+    # Rollback by a node other than the author: the two holders of version 2 download nothing.
     received = [node.counter("chunk_bytes_received") for node in (holder, late)]
     assert "version 5" in command(late, "rollback", "models", NAME, "--to", "2")
     assert [read(wait(node, newer_than=4)) for node in (holder, late, trainer)] == [content(2)] * 3
     assert [node.counter("chunk_bytes_received") for node in (holder, late)] == received
     assert late.client.rollback("models", NAME, to=2).unchanged
 
-    # By the author, whose own file stays as it is; holders keep their history.
+    # Rollback by the author: its own file is untouched, and holders keep their history.
     receipt = trainer.client.rollback("models", NAME, to=3, copies=2, timeout=TIMEOUT)
     assert (receipt.artifact.sequence, read(receipt.artifact)) == (6, content(3))
     assert read(wait(holder, newer_than=5)) == content(3)
@@ -168,7 +168,7 @@ def test_history_beside_released_peers(cluster: Cluster, tmp_path: Path, version
     until(lambda: listed(late).get(1) == ("idle",))
     assert read(wait(late, version=1)) == content(1)
 
-    # Those releases number each author's versions by themselves.
+    # Old releases number each author's versions separately.
     publish(old, tmp_path, 3, late)
     with pytest.raises(UsageError, match="old and trainer each have a version 1"):
         wait(late, version=1)

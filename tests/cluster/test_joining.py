@@ -1,4 +1,4 @@
-"""Machines that nobody named beforehand: a token in the environment is all that they get."""
+"""Token nodes: machines that were not enrolled beforehand join with a token in the environment."""
 
 import json
 import os
@@ -19,9 +19,9 @@ from ringgossip.identity.keyring import MAX_KEYS, KeyRing
 
 
 class Machine(Node):
-    """A machine of an autoscaler: it knows a token, and where it is.
+    """An autoscaled machine that knows only a token and its own address.
 
-    `typed`: somebody runs `join -` there, and pastes the token.
+    With `typed`, it runs `join -` and reads the token from standard input.
     """
 
     def __init__(self, cluster: Cluster, token: str, number: int = 1, typed: bool = False) -> None:
@@ -78,9 +78,7 @@ def model(folder: Path, name: str) -> Path:
     return folder / name
 
 
-def test_a_token_in_the_environment_makes_machines_members_until_it_is_revoked(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_token_admits_machines_until_it_is_revoked(cluster: Cluster, tmp_path: Path) -> None:
     one, two = cluster.start(2)
     token = token_of(cluster, one, names="vast-*", output=str(tmp_path / "token"))
     assert token["token"] is None
@@ -95,17 +93,17 @@ def test_a_token_in_the_environment_makes_machines_members_until_it_is_revoked(
     assert f"{machine.name} ({socket.gethostname()})" in shown
     cluster.meet(one, two, machine)
 
-    # It gives and takes, as any other.
+    # It downloads and publishes like any other member.
     everywhere((machine,), one.client.publish("models", model(tmp_path, "best.pth")).artifact)
     games = machine.client.publish("games", large_games(tmp_path / "selfplay.db", 1), copies=2, timeout=60)
     assert games.copies == 2
     everywhere((one, two), games.artifact)
 
-    # But no models: loading one can run its author's code.
+    # But it may not publish models: loading one can run its author's code.
     with pytest.raises(OperationFailed, match="may publish only games, npz: start it again with a new token"):
         machine.client.publish("models", model(tmp_path, "draft.pth"))
 
-    # Another one by the same line, and the first started again: it is who it was.
+    # A second machine with the same token gets a new name; the first keeps its name on restart.
     other = Machine(cluster, str(token["token"]), 2, typed=True).start()
     assert other.name != machine.name
     name = machine.name
@@ -116,7 +114,7 @@ def test_a_token_in_the_environment_makes_machines_members_until_it_is_revoked(
     assert machine.client.publish("games", tmp_path / "selfplay.db").unchanged
     assert not any(node.counter("protocol_errors") for node in (one, two, machine, other))
 
-    # No process that it starts gets the token, and no log says it.
+    # The token reaches no child process and no log.
     children = children_of(machine.pid)
     assert children, "the one that reads databases"
     assert not any(b"RINGGOSSIP_JOIN" in Path(f"/proc/{pid}/environ").read_bytes() for pid in children)
@@ -130,7 +128,7 @@ def test_a_token_in_the_environment_makes_machines_members_until_it_is_revoked(
             f"{node.name} to shut both out",
         )
     each((machine, other), lambda node: node.events("CertificateExpires", not_after=0), "to hear of it")
-    # With a new token it is who it was, and its games are back.
+    # With a new token the machine keeps its name and can publish its games again.
     until(lambda: not one.client.artifacts("games"), "the games to be listed no more")
     machine.stop()
     machine.token = str(token_of(cluster, two, names="vast-*")["token"])
@@ -140,7 +138,7 @@ def test_a_token_in_the_environment_makes_machines_members_until_it_is_revoked(
     again = machine.client.publish("games", tmp_path / "selfplay.db", copies=2, timeout=60)
     assert (again.copies, again.artifact.sequence) == (2, 2)
 
-    # One machine of many, by its name.
+    # Revoke a single machine by name.
     command("revoke", cluster.authority, machine.name, "--data", one.data)
     told = until(lambda: machine.events("CertificateExpires", not_after=0), "it to hear that it is out")
     assert "without the folder `credentials` in its data it joins anew" in told[0]["reason"]
@@ -153,7 +151,7 @@ def test_a_token_in_the_environment_makes_machines_members_until_it_is_revoked(
     assert late.name not in one.states()
 
 
-def test_a_peer_of_the_first_version_goes_on_as_before(cluster: Cluster, tmp_path: Path) -> None:
+def test_0_1_peer_is_unaffected_by_token_nodes(cluster: Cluster, tmp_path: Path) -> None:
     new, old, other = (cluster.node(name) for name in ("new", "old", "other"))
     for node, python in ((new, None), (old, python_of("0.1.0")), (other, None)):
         node.start(python=python)
@@ -164,7 +162,7 @@ def test_a_peer_of_the_first_version_goes_on_as_before(cluster: Cluster, tmp_pat
     assert set(theirs.holders) == {"new", "other"}
     ours = old.client.publish("models", model(tmp_path, "old.pth"), copies=2, timeout=60).artifact
     everywhere((new, other, machine), ours)
-    # It compares its catalog and its list of members with the others, finds them equal, and is told no lies.
+    # The old peer never sees the token node, and its catalog and member digests still match.
     assert machine.name not in old.states()
     assert theirs.artifact.text not in old.catalog()
     assert command("explain", theirs.artifact.text, "old", "--data", new.data)["code"] == "unknown_origin"
@@ -179,7 +177,7 @@ def test_a_peer_of_the_first_version_goes_on_as_before(cluster: Cluster, tmp_pat
     assert old.sees(["new", "old", "other"])
 
 
-# The steps of a change of gossip keys, in tenths of seconds rather than a minute.
+# Shorten the phases of key rotation from a minute to tenths of a second.
 HASTY: Program = (
     "-c",
     """
@@ -191,7 +189,7 @@ main()
 )
 
 
-def test_any_number_of_new_gossip_keys_shuts_out_nobody_who_joined(cluster: Cluster, tmp_path: Path) -> None:
+def test_token_nodes_survive_any_number_of_key_rotations(cluster: Cluster, tmp_path: Path) -> None:
     one = cluster.node("one").start(program=HASTY)
     token = str(token_of(cluster, one, may="models")["token"])
     here, away = (Machine(cluster, token, number).start() for number in (1, 2))
@@ -201,7 +199,7 @@ def test_any_number_of_new_gossip_keys_shuts_out_nobody_who_joined(cluster: Clus
         command("rotate-keys", cluster.authority, "--data", one.data)
         new = KeyRing.parse((cluster.authority / GOSSIP_KEYS).read_text()).used.hex()
         until(lambda new=new: one.client.status()["gossip_key"] == new, "it to use the key")
-    # Who is enrolled now never saw the key of the token's time, nor does who joins by it now.
+    # Nodes that enroll or join now never saw the key that was current when the token was made.
     late = cluster.node("late").start(program=HASTY)
     here.stop()
     nodes = (one, late, here.start(), away.start(), Machine(cluster, token, 3).start())

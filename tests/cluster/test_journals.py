@@ -1,7 +1,6 @@
-"""Are live databases of both kinds of journal copied whole, and is their owner left alone?
+"""Live databases in WAL and rollback mode replicate consistently, without disturbing their writer.
 
-A writer process commits all the while; what is published must be a moment that
-it had committed. Source: field notes, incident 1; design section 7.
+A writer process commits continuously. Every published snapshot must be a state that it committed.
 """
 
 import random
@@ -20,7 +19,7 @@ from waiting import TIMEOUT, until
 from ringgossip.cli.demo.story import inspect_database
 from ringgossip.client import Artifact
 
-# Each starts while its writer commits; a round of commits takes some milliseconds.
+# Each overlaps with the writer's commits, which take a few milliseconds per round.
 PUBLICATIONS = 6
 
 
@@ -30,7 +29,7 @@ def nodes(shared_cluster: Cluster) -> Iterator[list[Node]]:
 
 
 def mode_bytes(path: Path) -> bytes:
-    """Return bytes 18 and 19 of the header: the journal mode in the file. Its writer has ended."""
+    """Return header bytes 18 and 19, which hold the journal mode. No writer may be active."""
     with path.open("rb") as file:
         return file.read(20)[18:20]
 
@@ -42,7 +41,7 @@ def replica(node: Node, artifact: Artifact) -> Path:
 
 
 @pytest.mark.parametrize("mode", ["wal", "delete"])
-def test_every_copy_of_a_live_database_is_a_committed_moment(
+def test_every_replica_of_a_live_database_is_a_committed_state(
     nodes: list[Node], shared_cluster: Cluster, tmp_path: Path, mode: str
 ) -> None:
     database, log = tmp_path / f"{mode}.db", tmp_path / "committed"
@@ -58,7 +57,7 @@ def test_every_copy_of_a_live_database_is_a_committed_moment(
             assert integrity == "ok"
             assert was_committed(count, read_committed(log))
             assert mode_bytes(path) == b"\x01\x01"
-            # Opening it, as anybody would, left nothing beside it.
+            # Opening the replica left no WAL or journal file.
             assert not list(path.parent.glob(f"{path.name}-*"))
             seen.add(count)
     assert len(seen) > PUBLICATIONS // 2, "the writer stood still: nothing was shown"
@@ -79,7 +78,7 @@ def test_a_hot_journal_of_a_killed_writer_is_read_through_sqlite(
     nodes: list[Node], tmp_path: Path, mode: str
 ) -> None:
     database = tmp_path / f"hot-{mode}.db"
-    # It dies in the middle of a transaction that has reached the file, or its WAL, already.
+    # The writer dies in a transaction that has already spilled to the file or its WAL.
     dying = f"""
 import os, random, sys
 sys.path.insert(0, {str(Path(__file__).parents[1] / "helpers")!r})
@@ -106,7 +105,7 @@ os.kill(os.getpid(), 9)
     copied.close()
 
 
-def test_only_changed_chunks_of_the_next_snapshot_travel(nodes: list[Node], tmp_path: Path) -> None:
+def test_next_snapshot_transfers_only_changed_chunks(nodes: list[Node], tmp_path: Path) -> None:
     database = create_games_db(tmp_path / "changes.db", "wal")
     add_games(database, 2000, random.Random(1))
     first = nodes[0].client.publish("games", tmp_path / "changes.db", copies=2, timeout=TIMEOUT)
@@ -118,6 +117,6 @@ def test_only_changed_chunks_of_the_next_snapshot_travel(nodes: list[Node], tmp_
     assert second.fulfilled
     assert second.artifact.sequence == first.artifact.sequence + 1
     travelled = nodes[1].counter("chunk_bytes_received") - before
-    # The page of the game, the page with the change counter, and nothing near the whole.
+    # Only a few chunks: the game's page and the page with the change counter.
     assert 0 < travelled <= 6 * 64 * 1024
     database.close()

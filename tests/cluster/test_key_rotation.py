@@ -1,4 +1,4 @@
-"""Does one command give every peer a new gossip key, without a restart and without losing one?"""
+"""`rotate-keys` gives every peer a new gossip key, without restarts or lost members."""
 
 import json
 import subprocess
@@ -11,7 +11,7 @@ from waiting import until
 from ringgossip.identity.authority import GOSSIP_KEYS
 from ringgossip.identity.keyring import KeyRing
 
-# The same steps, in seconds rather than a minute.
+# Shorten the phases of key rotation from a minute to seconds.
 HASTY: Program = (
     "-c",
     """
@@ -24,7 +24,7 @@ main()
 
 
 def opening(node: Node) -> int:
-    """Return how many keys open packets there, by what it has written down."""
+    """Return how many keys the node accepts for decryption, according to its key file."""
     ring = KeyRing.parse((node.data / "gossip.keys").read_text().partition("\n")[2])
     return sum(ring.opens(name) for name in ring.ids())
 
@@ -34,7 +34,7 @@ def test_one_command_gives_all_members_a_new_gossip_key(cluster: Cluster, tmp_pa
     cluster.meet(here, there, away)
     old = here.client.status()["gossip_key"]
     away.stop()
-    # The authority's folder and the peer are on two machines, as they should be.
+    # Pipe the order, as when the authority and the peer are on different machines.
     command = [sys.executable, "-m", "ringgossip", "rotate-keys"]
     piped = [*command, str(cluster.authority), "-o", "-"]
     order = subprocess.run(piped, capture_output=True, text=True, timeout=60, check=True).stdout
@@ -45,14 +45,14 @@ def test_one_command_gives_all_members_a_new_gossip_key(cluster: Cluster, tmp_pa
     assert new.used.hex() != old
     each((here, there), lambda node: node.client.status()["gossip_key"] == new.used.hex(), "to use the key")
     each((here, there), lambda node: opening(node) == 1, "to open nothing sealed with the old one")
-    # It was away, and knows the old key alone. Another is enrolled only now.
+    # One node missed the rotation and has only the old key; another is enrolled after it.
     away.start(program=HASTY)
     late = cluster.node("late").start(program=HASTY)
     nodes = (here, there, away, late)
     cluster.meet(*nodes)
     each(nodes, lambda node: node.client.status()["gossip_key"] == new.used.hex(), "to use the key")
     until(lambda: opening(away) == opening(late) == 1, "those to open nothing else either")
-    # A restart remembers it, although the credentials hold the old one.
+    # The new key survives a restart, although the credentials hold the old one.
     there.stop()
     there.start()
     assert there.client.status()["gossip_key"] == new.used.hex()

@@ -1,7 +1,7 @@
-"""Does a peer that is killed at any instant lose nothing, show nothing torn, and fetch nothing twice?
+"""A peer killed at any instant loses no data, exposes no torn file, and fetches no synced chunk twice.
 
-Five real processes, a writer that fills a database all the while, and SIGKILL at
-random instants of transfers. Source: design section 7 (crash model), promises S1 and S3.
+Five real processes, a writer that keeps filling a database, and SIGKILL at random points of transfers.
+Covers promises S1 and S3.
 """
 
 import random
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 
 KILLS = 20
 SIZE = 40 * 2**20
-# A transfer of some seconds: the store syncs each 2 s, and only what was synced can be proven to be kept.
+# Transfers must last several seconds: the store syncs every 2 s, and only synced chunks are durable.
 RATE = 10 * 2**20
 GAMES = "games/node-1/selfplay.db"
 MODEL = "models/node-1/best.pth"
@@ -93,17 +93,17 @@ def test_twenty_kills_at_random_instants_lose_and_tear_nothing(cluster: Cluster,
         integrity, count = inspect_database(Path(path))
         assert integrity == "ok"
         assert was_committed(count, committed)
-    # Else the kills came before anything was synced, and nothing was shown.
+    # Otherwise every kill came before the first sync, and the test checked nothing.
     assert kept > 0
     print(f"{kills} kills, {kept / 2**20:.0f} MiB were synced at them")
 
 
 def check_kept(before: dict[str, Artifact], left: Remains) -> None:
-    """What a peer said it holds is in the index of its remains; nothing it knew is older there."""
+    """Assert that the killed peer's index has every copy that it reported as complete."""
     for text, artifact in before.items():
         if artifact.complete:
             assert left.held[text] >= artifact.sequence, f"{text}@{artifact.sequence} was complete"
-        # A record is written in the background: a sequence that was heard of may be heard of again.
+        # Records are persisted in the background, so the newest one may be missing.
         assert artifact.sequence - left.known.get(text, 0) <= 1
 
 
@@ -119,7 +119,7 @@ def check_nothing_lost(node: Node, left: Remains) -> None:
 
 
 def check_fetched_once(node: Node, left: Remains) -> None:
-    """What a process has fetched since its start is no more than what had not been synced before."""
+    """Assert that the peer has fetched only bytes that were not synced before its restart."""
     fetched = node.counter("chunk_bytes_received")
     rest = 0
     for text, artifact in node.catalog().items():

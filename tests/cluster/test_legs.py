@@ -1,6 +1,6 @@
-"""Whatever is blocked between two machines, does data take the next way, until none is left?
+"""Route fallback: when one route between two machines is blocked, data takes the next.
 
-Real processes, each in a network namespace of its own, in which nftables closes one way after the other.
+Each peer is a real process in its own network namespace, where nftables blocks one route after another.
 """
 
 import os
@@ -40,7 +40,7 @@ def lan() -> Iterator[Lan]:
         made.close()
 
 
-def test_each_way_that_is_blocked_leaves_the_next(
+def test_each_blocked_route_falls_back_to_the_next(
     lan: Lan, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     make_cluster(tmp_path, *lan.address)
@@ -69,7 +69,7 @@ def test_each_way_that_is_blocked_leaves_the_next(
             "giver": {"seeds": seeds, "want": [], "chunks": f"{giver_at}:{WEB}"},
             "taker": {"seeds": seeds, "ssh": [login], "proxy": f"socks5://{third_at}:{SOCKS}"},
         }
-        # Nobody gets in to the taker, as behind NAT; datagrams pass neither way.
+        # The receiver accepts no connections from the sender, as behind NAT; UDP is blocked both ways.
         lan.block("taker", "giver", f"tcp dport {PORT}")
         lan.block("taker", "giver", "meta l4proto udp")
         lan.block("giver", "taker", "meta l4proto udp")
@@ -103,7 +103,7 @@ def test_each_way_that_is_blocked_leaves_the_next(
         proxy.kill()
         arrives_by("ssh")
         lan.block("giver", "taker", f"tcp dport {sshd.port}")
-        # Now only the third is left, which does not connect others until its file allows it.
+        # Only a relay through the third peer remains, which is off until its node.yaml enables it.
         file = tmp_path / "late.pth"
         file.write_bytes(os.urandom(1_000_000))
         giver.client.publish("models", file)
@@ -114,9 +114,9 @@ def test_each_way_that_is_blocked_leaves_the_next(
         third.send(signal.SIGHUP)
         taker.client.wait_for("models", "late.pth", timeout=TIMEOUT)
         assert third.client.status()["forwarding"]["bytes_today"] > 1_000_000
-        # Ways that this link's dial did not even try are named too.
+        # Failed routes are listed even if this link's dial skipped them.
         [link] = [link for link in taker.client.status()["links"] if link["route"] == "relay"]
         assert set(link["failed"]) == {"direct", "https", "proxy", "ssh"}
-        # The shortest way is taken again when it is open.
+        # The direct route is used again once it is unblocked.
         lan.open("giver")
         until(lambda: way() == "direct")

@@ -1,4 +1,4 @@
-"""Do many small files arrive, and does a peer stay small? Field notes, incidents 21 and 22."""
+"""Many small files replicate, and a peer's descriptors, threads and memory stay bounded."""
 
 import random
 from concurrent.futures import ThreadPoolExecutor
@@ -15,7 +15,7 @@ FILES = 1000
 
 
 def proc_io(node: Node) -> int:
-    """Return the bytes that its process has read so far, from caches too."""
+    """Return the bytes that the peer has read so far, including page cache hits."""
     for line in Path(f"/proc/{node.pid}/io").read_text().splitlines():
         name, _, value = line.partition(": ")
         if name == "rchar":
@@ -29,12 +29,13 @@ def complete(node: Node) -> int:
 
 @pytest.mark.slow
 def test_a_thousand_small_files_arrive_and_a_restart_hashes_none(cluster: Cluster, tmp_path: Path) -> None:
-    # Scrubbing reads them on purpose, slowly; here nobody should.
+    # Disable scrubbing, which would read the files.
     origin, *others = cluster.start(3, scrub={"bytes_per_second": 0})
     folder = tmp_path / "small"
     folder.mkdir()
     for number in range(FILES):
-        write_npz(folder / f"{number:04}.npz", 30)  # together far more than the index, which is read
+        # in total much larger than the index, which is read at startup
+        write_npz(folder / f"{number:04}.npz", 30)
     size = sum(path.stat().st_size for path in folder.iterdir())
     with ThreadPoolExecutor(8) as programs:
         list(programs.map(lambda path: origin.client.publish("npz", path), sorted(folder.iterdir())))
@@ -44,15 +45,15 @@ def test_a_thousand_small_files_arrive_and_a_restart_hashes_none(cluster: Cluste
         node.start()
         assert complete(node) == FILES
     cluster.meet(origin, *others)
-    # Give it time to do what it should not do.
+    # Leave time for any unwanted rehashing.
     probe_rounds((origin, others[0]), 3)
     read = {node.name: proc_io(node) for node in (origin, others[0])}
     assert [node.counter("chunk_bytes_received") for node in (origin, others[0])] == [0, 0]
-    # The program itself reads some MB at its start, as this one does; files would come on top.
+    # Baseline: an empty peer also reads some MB at startup.
     bare = cluster.node("bare", seeds=[f"{cluster.host}:9"]).start()
     allowed = proc_io(bare) + size // 4
     assert max(read.values()) < allowed, f"files have {size} bytes"
-    # Nor does publishing all of them again hash or move any.
+    # Republishing unchanged files neither hashes nor transfers them.
     before = proc_io(origin)
     with ThreadPoolExecutor(8) as programs:
         again = list(
@@ -63,7 +64,7 @@ def test_a_thousand_small_files_arrive_and_a_restart_hashes_none(cluster: Cluste
 
 
 def shape(node: Node) -> tuple[int, int, int]:
-    """Return how many descriptors and threads its process has, and its resident bytes."""
+    """Return the peer's open descriptors, threads and resident bytes."""
     status = dict(line.split(":", 1) for line in Path(f"/proc/{node.pid}/status").read_text().splitlines())
     return (
         len(list(Path(f"/proc/{node.pid}/fd").iterdir())),
@@ -91,14 +92,14 @@ def test_descriptors_threads_and_memory_stay_flat_while_much_is_published(
             last = nodes[0].client.publish("games", tmp_path / "g.db", copies=2, timeout=TIMEOUT)
             assert last.fulfilled
 
-    # Pools fill, caches warm up, the allocator finds its size.
+    # Warm up pools, caches and the allocator.
     publish(40)
     before = [shape(node) for node in nodes]
     publish(100)
     everywhere(nodes, nodes[0].catalog()[f"games/{nodes[0].name}/g.db"])
     at_first = dict(zip((node.name for node in nodes), before))
     each(nodes, lambda node: shape(node)[0] <= at_first[node.name][0] + 3, "to close what it opened")
-    # trio keeps a thread that has nothing to do for ten seconds.
+    # trio keeps idle threads for ten seconds.
     each(nodes, lambda node: shape(node)[1] <= at_first[node.name][1] + 2, "to end idle threads")
     for node, (files, threads, memory) in zip(nodes, before):
         now = shape(node)
@@ -107,6 +108,6 @@ def test_descriptors_threads_and_memory_stay_flat_while_much_is_published(
     for node in nodes:
         held = [path for path in node.data.rglob("*") if path.is_file()]
         assert len(held) < 60, "superseded versions pile up"
-        # The version before of each of the three artifacts may stay: the next is written into it.
+        # Each of the three artifacts may keep its previous version's file for reuse.
         assert len(list((node.data / "partial").iterdir())) <= 3
     database.close()

@@ -1,7 +1,7 @@
-"""Ten nodes of every sort: is everything exactly where the rules say, and does `explain` agree?
+"""Placement on ten nodes with mixed roles matches the rules, and `explain` agrees.
 
-What should be where is written down here by hand, rule by rule; only who of several
-equals is chosen to hold a copy is reckoned, from the members' cards, by `strategy` alone.
+The expected placement is spelled out here rule by rule. Only the choice among equivalent holders is
+computed, by the placement code from the node metadata.
 """
 
 import os
@@ -25,7 +25,7 @@ from ringgossip.protocol.policy.wanting import Census
 MB = 1_000_000
 LIMIT = 5 * MB
 COPIES = 3
-# Whoever runs this may have a full disk: only the node that is meant to minds.
+# Disable the disk thresholds on most nodes, in case the test machine's disk is nearly full.
 ROOMY = {"stop_percent": 100, "resume_percent": 100, "floor_bytes": 0}
 NODES: dict[str, dict[str, Any]] = {
     "head": {"role": "coordinator"},
@@ -42,7 +42,7 @@ NODES: dict[str, dict[str, Any]] = {
 
 
 def _small_disk(folder: Path) -> Iterator[dict[str, object]]:
-    """A disk of its own that is nearly full; where nobody may mount, a rule by which any disk is."""
+    """Yield `disk:` settings for a nearly full tmpfs; if mounting fails, ones that any disk violates."""
     folder.mkdir()
     command = ["mount", "-t", "tmpfs", "-o", "size=1000m", "tmpfs", str(folder)]
     if subprocess.run(command, capture_output=True, check=False).returncode:
@@ -69,7 +69,7 @@ def nodes(shared_cluster: Cluster) -> Iterator[dict[str, Node]]:
             if name == "full-1":
                 shared_cluster.nodes[name].data = small / "data"
         everybody = list(shared_cluster.nodes.values())
-        # Ten at once would wait for each other's imports.
+        # Start in batches: ten simultaneous starts slow each other down.
         for few in (everybody[:4], everybody[4:7], everybody[7:]):
             for node in few:
                 node.start(wait=False)
@@ -92,7 +92,7 @@ def _agree(nodes: dict[str, Node]) -> bool:
 
 
 def census(node: Node, kind: str) -> Census:
-    """Reckon from what one node knows of all cards."""
+    """Build the placement census from one node's view of the members."""
     found = []
     for member in node.client.members():
         free, share = member["disk_free"], min(member["disk_used"], 0.99)
@@ -133,13 +133,13 @@ def publish(nodes: dict[str, Node], folder: Path) -> list[Artifact]:
     return made
 
 
-TAKES_ALL = ("train-1", "thin-1", "full-1")  # by their role; and one of the pair
-MAY_HOLD = ("vast-1", "vast-2", "play-1", "play-2")  # when those are too few
+TAKES_ALL = ("train-1", "thin-1", "full-1")  # by their role, as does one node of PAIR
+MAY_HOLD = ("vast-1", "vast-2", "play-1", "play-2")  # when those give too few copies
 PAIR = ("nfs-1", "nfs-2")
 
 
 def by_hand(kind: str, origin: str, chosen: set[str]) -> dict[str, str]:
-    """Return node -> the code of `explain`, as the rules say; `chosen` settles who of equals is meant."""
+    """Return the expected `explain` code per node; `chosen` breaks ties between equivalent holders."""
     codes = {"head": "coordinator"}
     takers = TAKES_ALL if kind == "models" else TAKES_ALL[:2]
     if kind != "models":
@@ -150,7 +150,7 @@ def by_hand(kind: str, origin: str, chosen: set[str]) -> dict[str, str]:
     if kind == "models":
         codes |= dict.fromkeys(MAY_HOLD, "role")  # self-play nodes take models
     else:
-        # A copy at the origin's own place is none; of the pair one place counts.
+        # A copy in the origin's failure domain does not count, and the NFS pair counts as one domain.
         places = [name for name in takers if name != origin] + ([] if origin in PAIR else ["nfs"])
         missing = max(0, COPIES - len(places))
         holding = [name for name in MAY_HOLD if name in chosen and name != origin]
@@ -184,7 +184,7 @@ def test_everything_is_exactly_where_the_rules_say_and_explain_agrees(
 
 
 def _agrees(nodes: dict[str, Node], artifact: Artifact, codes: dict[str, str]) -> None:
-    """`explain` says the same of every node, whoever is asked: itself, the origin, or the coordinator."""
+    """Check that the node itself, the origin and the coordinator all give the same `explain` answer."""
     for name, node in nodes.items():
         for asked in (nodes["head"], nodes[artifact.origin], node):
             until(
@@ -198,12 +198,12 @@ def _says(asked: Node, artifact: Artifact, name: str, codes: dict[str, str]) -> 
     has = codes[name] in ("origin", "role", "holder")
     assert (answer["code"], answer["wanted"]) == (codes[name], has), answer["sentence"]
     assert answer["sentence"].startswith(f"{name} "), answer["sentence"]
-    # Who holds it is heard on links, a moment later.
+    # Holder lists arrive over links slightly later.
     return bool(answer["held"] == has)
 
 
 def _shows(nodes: dict[str, Node], artifact: Artifact, expected: list[str]) -> None:
-    """Who of the pair did not pull reads the very file of the one that did."""
+    """Check that the NFS node that did not download reads its partner's file."""
     [puller] = set(PAIR) & set(expected)
     other = nodes[next(name for name in PAIR if name != puller)]
     shown = other.client.wait_for(artifact.kind, artifact.name, origin=artifact.origin, timeout=TIMEOUT)

@@ -1,4 +1,4 @@
-"""Does a receipt say the truth about who holds a copy, also when holders die? Promise S6."""
+"""Receipts list exactly the nodes that hold a copy, even when holders die (promise S6)."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -22,7 +22,7 @@ def test_copies_are_on_disk_when_the_call_returns(nodes: list[Node], tmp_path: P
     assert receipt.copies == 4
     assert sorted(receipt.holders) == [node.name for node in nodes[1:]]
     assert receipt.missing == ()
-    # The proof is what a power cut would leave: three of them die this very moment.
+    # Kill three holders immediately, then check what their indexes contain.
     for node in nodes[2:]:
         node.kill()
     for node in nodes[2:]:
@@ -70,7 +70,7 @@ def test_a_holder_that_died_after_its_receipt_counts_again_when_it_is_back(
     assert again.fulfilled
 
 
-def test_more_copies_than_there_are_peers_is_said_and_not_hidden(nodes: list[Node], tmp_path: Path) -> None:
+def test_more_copies_than_peers_gives_an_unfulfilled_receipt(nodes: list[Node], tmp_path: Path) -> None:
     write_npz(tmp_path / "many.npz", 200)
     assert nodes[0].client.publish("npz", tmp_path / "many.npz", copies=4, timeout=TIMEOUT).fulfilled
     receipt = nodes[0].client.publish("npz", tmp_path / "many.npz", copies=9, timeout=2)

@@ -1,7 +1,4 @@
-"""Is a peer that goes and comes back, or leaves, seen for what it does, and does it end when told to?
-
-Source: design sections 6 and 9 (signals).
-"""
+"""Other peers detect restarts, crashes and graceful leaves, and a busy peer exits on a signal."""
 
 import signal
 from collections.abc import Iterator
@@ -32,7 +29,7 @@ def everybody_is_back(nodes: list[Node], shared_cluster: Cluster) -> None:
 
 
 def told(nodes: list[Node], kind: str, name: str) -> list[int]:
-    """Return how many such events about this peer each of these has told."""
+    """Return how many events of this kind about `name` each node has emitted."""
     return [len(node.events(kind, name=name)) for node in nodes]
 
 
@@ -59,7 +56,7 @@ def test_a_restart_at_another_port_is_seen(nodes: list[Node], shared_cluster: Cl
     assert told(others, "PeerLost", moved.name) == lost
 
 
-def test_what_is_published_after_a_move_reaches_the_one_that_moved(
+def test_replication_continues_after_an_address_change(
     nodes: list[Node], shared_cluster: Cluster, tmp_path: Path
 ) -> None:
     moved = nodes[3]
@@ -73,13 +70,13 @@ def test_what_is_published_after_a_move_reaches_the_one_that_moved(
     assert receipt.fulfilled, receipt
 
 
-def test_a_graceful_leave_is_no_death(nodes: list[Node]) -> None:
+def test_graceful_leave_raises_no_suspicion(nodes: list[Node]) -> None:
     *others, leaving = nodes
     before = [told(others, kind, leaving.name) for kind in ("PeerLost", "PeerSuspected")]
     leaving.stop()
     each(others, lambda node: node.states()[leaving.name] == "left", "to hear the goodbye")
     assert all(node.event("PeerLeft", name=leaving.name) for node in others)
-    # Longer than a probe would need to find out, and to suspect.
+    # Long enough for a failed probe to raise a suspicion.
     probe_rounds(others, 3)
     assert [told(others, kind, leaving.name) for kind in ("PeerLost", "PeerSuspected")] == before
 
@@ -93,7 +90,7 @@ def test_a_crash_is_noticed_and_a_return_heals_it(nodes: list[Node]) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_peer_in_the_middle_of_work_leaves_without_finishing_it(
+def test_signal_stops_a_peer_in_mid_transfer(
     nodes: list[Node], tmp_path: Path, number: signal.Signals
 ) -> None:
     leaving = nodes[2]

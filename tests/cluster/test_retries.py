@@ -1,7 +1,4 @@
-"""Do what users asked for, and how long it is put off, outlive a SIGKILL? On real processes and disks.
-
-Source: field notes, incident 13; reference, "Fallback Chain" (queue for retry).
-"""
+"""Explicit requests and their retry backoff survive SIGKILL, on real processes and disks."""
 
 import resource
 from pathlib import Path
@@ -18,7 +15,7 @@ MB = 1_000_000
 
 
 def npz(node: Node, folder: Path, name: str, size: int) -> Artifact:
-    """Publish a small array file that nobody takes by itself; return it."""
+    """Publish and return an npz file, a kind that no node here replicates on its own."""
     import numpy
 
     path = folder / name
@@ -28,13 +25,13 @@ def npz(node: Node, folder: Path, name: str, size: int) -> Artifact:
     return node.catalog()[f"npz/{node.name}/{name}"]
 
 
-def test_what_was_asked_for_and_its_back_off_outlive_a_sigkill(cluster: Cluster, tmp_path: Path) -> None:
+def test_requests_and_their_backoff_survive_sigkill(cluster: Cluster, tmp_path: Path) -> None:
     origin, killed, absent = cluster.start(3, want=["models"], copies=0)
     small, large = npz(origin, tmp_path, "small.npz", MB // 10), npz(origin, tmp_path, "large.npz", 8 * MB)
     for artifact in (small, large):
         until(lambda text=artifact.text: text in killed.catalog(), f"{artifact.text} to be known")
 
-    # A disk that takes no file of more than 4 MB: what the kernel refuses is put off, longer each time.
+    # Limit files to 4 MB, so that the large download fails and is retried with backoff.
     resource.prlimit(killed.pid, resource.RLIMIT_FSIZE, (4 * MB, 4 * MB))
 
     def large_failed() -> bool:

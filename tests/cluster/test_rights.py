@@ -1,4 +1,4 @@
-"""Can a node replace a model that it has no right to publish, and is it seen when an author changes?"""
+"""Publish rights are enforced by receivers, and a change of author is reported."""
 
 import json
 import os
@@ -14,7 +14,7 @@ from ringgossip.errors import OperationFailed
 from ringgossip.identity.authority import enroll
 
 NAME = "canonical_hex8_2p.pth"
-# A peer whose author took out the check of its own rights.
+# A modified peer that skips the check of its own rights.
 HOSTILE: Program = (
     "-c",
     """
@@ -57,7 +57,7 @@ def test_no_node_replaces_a_model_that_it_may_not_publish(
     cluster.meet(*nodes)
     false = selfplay.client.publish("models", model(tmp_path / "b")).artifact
     until(lambda: reader.events("ArtifactNotPermitted", artifact=false.text), "the reader to say so")
-    # The event and the log go different ways: either may be there first.
+    # The event and the log line can appear in either order.
     said = "is not listed: its author may not publish it"
     until(lambda: any(said in line for line in reader.lines), "the log to say so")
     assert reader.client.wait_for("models", NAME).root == real.root
@@ -66,7 +66,7 @@ def test_no_node_replaces_a_model_that_it_may_not_publish(
     assert (shown.unlisted, shown.path) == ("not_permitted", None)
 
 
-def test_a_change_of_author_is_told_and_seen_and_either_can_be_asked_for(
+def test_author_change_is_reported_and_both_versions_are_available(
     cluster: Cluster, nodes: list[Node], tmp_path: Path
 ) -> None:
     trainer, reader, _ = nodes
@@ -87,7 +87,7 @@ def test_a_change_of_author_is_told_and_seen_and_either_can_be_asked_for(
         check=True,
     )
     assert {one["newer_by"] for one in json.loads(said.stdout)["artifacts"]} == {"", "second"}
-    # Its own next version is no change; the first author's is one.
+    # A new version by the same author is no change of author; one by the first author is.
     second.client.publish("models", model(tmp_path / "b"), copies=3, timeout=60)
     trainer.client.publish("models", model(tmp_path / "a"), copies=3, timeout=60)
     back = {"origin": "trainer", "before": "second"}

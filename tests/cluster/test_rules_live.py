@@ -1,4 +1,4 @@
-"""Plans, a provider's notice, a drain that takes too long, and `keep` read again: on six real peers."""
+"""Push plans, termination notices, drain timeouts and reloading `keep`, on six real peers."""
 
 import os
 import random
@@ -38,7 +38,7 @@ class _Gone(BaseHTTPRequestHandler):
 
 @pytest.fixture(scope="module")
 def provider() -> Iterator[HTTPServer]:
-    """A provider's address for notices: 404 until `said`."""
+    """A mock termination notice endpoint: 404 until `said` is set."""
     server = HTTPServer(("127.0.0.1", 0), _Gone)
     server.said = False  # type: ignore[attr-defined]
     Thread(target=server.serve_forever, daemon=True).start()
@@ -86,9 +86,7 @@ def pushes(node: Node, kind: str) -> list[tuple[str, set[str]]]:
     ]
 
 
-def test_what_is_published_is_pushed_by_the_row_of_its_node_and_kind(
-    nodes: dict[str, Node], tmp_path: Path
-) -> None:
+def test_push_plan_depends_on_node_and_kind(nodes: dict[str, Node], tmp_path: Path) -> None:
     takers = set(nodes) - {"head"}
     for name in ("train", "vast-1", "head"):
         publish(nodes[name], tmp_path, "games", f"{name}.db")
@@ -105,9 +103,7 @@ def test_what_is_published_is_pushed_by_the_row_of_its_node_and_kind(
     everywhere([nodes[name] for name in takers], head)
 
 
-def test_a_role_that_changes_while_it_runs_moves_data_by_the_new_rules_and_the_new_plan(
-    nodes: dict[str, Node], tmp_path: Path
-) -> None:
+def test_role_change_applies_the_new_rules_and_plan(nodes: dict[str, Node], tmp_path: Path) -> None:
     head = nodes["head"]
     config = head.folder / f"{head.name}.yaml"
     before = config.read_text()
@@ -127,9 +123,7 @@ def test_a_role_that_changes_while_it_runs_moves_data_by_the_new_rules_and_the_n
     assert head.holds(artifact), "and nothing is taken from it"
 
 
-def test_keep_that_is_read_again_lets_go_what_others_pledge_to_keep(
-    nodes: dict[str, Node], tmp_path: Path
-) -> None:
+def test_reloaded_keep_evicts_replicas_that_others_keep(nodes: dict[str, Node], tmp_path: Path) -> None:
     node = nodes["play-1"]
     held = [publish(nodes["train"], tmp_path, "models", f"{number}.pth") for number in range(3)]
     for artifact in held:
@@ -143,7 +137,7 @@ def test_keep_that_is_read_again_lets_go_what_others_pledge_to_keep(
     assert all(nodes["play-2"].holds(artifact) for artifact in held)
 
 
-def test_a_notice_in_a_file_brings_what_only_that_node_has_to_safety(
+def test_termination_notice_file_triggers_a_drain(
     nodes: dict[str, Node], shared_cluster: Cluster, tmp_path: Path
 ) -> None:
     node = nodes["vast-1"]
@@ -157,7 +151,7 @@ def test_a_notice_in_a_file_brings_what_only_that_node_has_to_safety(
     assert node.alive, "the provider ends it, not we"
 
 
-def test_a_drain_with_more_to_do_than_time_ends_and_says_what_is_not_safe(
+def test_drain_times_out_and_lists_under_replicated_artifacts(
     nodes: dict[str, Node], provider: HTTPServer, tmp_path: Path
 ) -> None:
     node = nodes["vast-2"]
@@ -167,6 +161,6 @@ def test_a_drain_with_more_to_do_than_time_ends_and_says_what_is_not_safe(
     assert noticed["source"].startswith("http://127.0.0.1:")
     [drained] = until(lambda: node.events("DrainCompleted"), "the drain to end")
     assert [artifact.text] == [text.partition("@")[0] for text in drained["below"]]
-    # And so at SIGTERM: it ends, and the last lines name it.
+    # Likewise on SIGTERM: the peer exits, and its last log lines name the artifact.
     node.stop()
     assert any(artifact.text in line for line in node.lines[-4:]), node.lines[-4:]

@@ -1,4 +1,4 @@
-"""Weights that a program saves come to others as they were then, in order, and while it trains on."""
+"""`save` and `latest` on real peers: weights arrive as they were at the call, in order, in the background."""
 
 import asyncio
 import json
@@ -41,7 +41,7 @@ def test_torch_is_imported_only_when_it_is_used() -> None:
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
-def test_what_was_saved_arrives_though_training_goes_on(pair: tuple[Node, Node]) -> None:
+def test_save_snapshots_the_weights_at_the_call(pair: tuple[Node, Node]) -> None:
     trainer, actor = pair
     model = torch.nn.Linear(300, 300)
     optimizer = torch.optim.Adam(model.parameters())
@@ -101,11 +101,11 @@ def test_saves_keep_their_order_and_a_busy_reader_gets_the_last(pair: tuple[Node
     weights["step"] += 1
     save(trainer.client, weights, "ordered.pth", copies=1).result(60)
     assert [version.artifact.sequence for version in now] == [7]
-    # A version that is mapped stays whole, whatever comes later.
+    # A memory-mapped version stays intact when newer ones arrive.
     assert found.state_dict["step"].sum() == 6000
 
 
-def test_what_is_written_needs_no_memory_any_more(
+def test_snapshot_memory_is_freed_once_written(
     pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written, write = [], ringgossip.torch._write
@@ -117,10 +117,10 @@ def test_what_is_written_needs_no_memory_any_more(
     monkeypatch.setattr("ringgossip.torch._write", watched)
     saving = save(pair[0].client, {"a": torch.ones(1000)}, "freed.pth", copies=5, timeout=600)
     until(lambda: written and written[0]() is None, "the copy to be let go")
-    assert not saving.done()  # It waits for copies, until the cluster ends.
+    assert not saving.done()  # It waits for five copies, which never arrive.
 
 
-def test_errors_of_the_background_reach_the_program(pair: tuple[Node, Node], tmp_path: Path) -> None:
+def test_background_errors_reach_the_caller(pair: tuple[Node, Node], tmp_path: Path) -> None:
     client = pair[0].client
     (tmp_path / "file").touch()
     saving = save(client, {"a": torch.ones(1)}, "bad.pth", folder=tmp_path / "file")
@@ -130,7 +130,8 @@ def test_errors_of_the_background_reach_the_program(pair: tuple[Node, Node], tmp
     saving = save(client, {"a": threading.get_ident}, "bad.pth", folder=tmp_path, quality=7.0)
     with pytest.raises(UsageError, match="quality"):
         saving.result(60)
-    save(client, {"a": torch.ones(1)}, "bad.pth", folder=tmp_path).result(60)  # It was told once.
+    # The error is raised only once.
+    save(client, {"a": torch.ones(1)}, "bad.pth", folder=tmp_path).result(60)
     assert {path.name for path in tmp_path.iterdir()} == {"file", "bad.pth"}
     for name in ("../up.pth", "folder/"):
         with pytest.raises(UsageError, match="name"):
@@ -183,7 +184,7 @@ def test_the_program_of_the_manual_does_what_it_says(pair: tuple[Node, Node]) ->
 
 
 def config(cluster: Cluster, name: str) -> Path:
-    """Return the node.yaml of a node that a program shall run."""
+    """Write and return the node.yaml for an embedded peer."""
     path = cluster.folder / f"{name}.yaml"
     path.write_text(json.dumps(cluster.node(name).keys))  # JSON is YAML.
     return path
@@ -220,7 +221,7 @@ def test_the_last_save_of_a_program_with_its_own_peer_is_published(cluster: Clus
 
 
 @pytest.mark.parametrize("moment", ["wait_for", "is_zipfile"])
-def test_weights_are_those_of_their_version_although_a_newer_one_comes_meanwhile(pair, monkeypatch, moment):
+def test_weights_match_their_version_when_a_newer_one_races(pair, monkeypatch, moment):
     (trainer, actor), name = pair, f"overtaken-{moment}.pth"
     owner = type(actor.client) if moment == "wait_for" else ringgossip.torch.zipfile
     real = getattr(owner, moment)

@@ -1,4 +1,4 @@
-"""Two nodes on one disk, each its own process: one pulls, the other shows the file where it can read it."""
+"""Two peers on one shared disk: one downloads, and the other returns the path of that copy."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,7 +14,7 @@ MB = 1_000_000
 
 @pytest.fixture(scope="module")
 def nodes(shared_cluster: Cluster) -> Iterator[dict[str, Node]]:
-    """An origin, and a pair whose data lie on one disk, which each sees at a place of its own."""
+    """An origin, and two nodes that mount the same disk at different paths."""
     disk = shared_cluster.folder / "disk"
     disk.mkdir()
     shared_cluster.node("origin", want=None, role="coordinator")
@@ -29,12 +29,12 @@ def nodes(shared_cluster: Cluster) -> Iterator[dict[str, Node]]:
     for node in found.values():
         node.ready()
     shared_cluster.meet(*found.values())
-    # Of a pair that shares a disk one is chosen, once both stand still.
+    # One node of the pair is chosen to download once both have settled.
     until(lambda: all(node.states() for node in found.values()), "all to answer")
     yield found
 
 
-def test_one_pulls_and_the_other_reads_the_very_file(nodes: dict[str, Node], tmp_path: Path) -> None:
+def test_one_node_downloads_and_the_other_reads_the_same_file(nodes: dict[str, Node], tmp_path: Path) -> None:
     model = tmp_path / "best.pth"
     write_checkpoint(model, 3 * MB)
     artifact = nodes["origin"].client.publish("models", model, copies=1, timeout=TIMEOUT).artifact
@@ -47,14 +47,14 @@ def test_one_pulls_and_the_other_reads_the_very_file(nodes: dict[str, Node], tmp
     assert shown.path is not None and f"mount-of-{other.name}/{puller.name}/replicas" in shown.path
     assert Path(shown.path).read_bytes() == model.read_bytes()
     assert Path(shown.path).stat().st_ino == Path(puller.catalog()[artifact.text].path or "").stat().st_ino
-    # No byte moved, and no copy is counted: the origin knows of one place.
+    # The other node downloaded nothing and does not count as a copy.
     assert other.counter("chunk_bytes_received") == before == 0
     assert not other.holds(artifact)
     assert set(shown.holders) == {"origin", puller.name}
     assert [other.event("ArtifactShown", via=puller.name)] == other.events("ArtifactShown")
     told = other.client.explain(artifact.text, other.name)
     assert (told["code"], told["held"]) == ("storage_group", False) and shown.path in told["sentence"]
-    # The one who pulled goes: the other has a copy of its own soon.
+    # When the downloading node leaves, the other fetches its own copy.
     puller.stop()
     until(lambda: other.holds(artifact), "the other to take over")
     own = other.client.wait_for("models", "best.pth")

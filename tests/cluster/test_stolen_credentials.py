@@ -1,6 +1,6 @@
-"""Is whoever holds credentials that have ended shut out everywhere, and is nothing lost by it?
+"""Replaced or revoked credentials are refused by every peer, and no data is lost.
 
-The thief's peer is a modified one: it does not care that its name was enrolled again.
+The thief runs a modified peer that ignores the re-enrollment of its name.
 """
 
 import json
@@ -55,7 +55,7 @@ def command(*words: object) -> dict[str, object]:
 
 
 def is_out(node: Node, name: str = "gpu") -> bool:
-    """Tell whether no live member of this name is known there."""
+    """Return whether the node knows no live member with this name."""
     return node.states().get(name, "left") in ("left", "dead")
 
 
@@ -70,7 +70,7 @@ def others(cluster: Cluster) -> list[Node]:
     return cluster.start(2)
 
 
-def test_a_copy_of_replaced_credentials_is_shut_out_and_its_blocked_name_goes_on(
+def test_reenrolling_locks_out_the_thief_and_frees_blocked_names(
     cluster: Cluster, others: list[Node], tmp_path: Path
 ) -> None:
     gpu = cluster.node("gpu").start()
@@ -103,7 +103,7 @@ def test_a_copy_of_replaced_credentials_is_shut_out_and_its_blocked_name_goes_on
     assert len(refused) < 5 and "the name 'gpu' was enrolled again" in refused[0]
 
 
-def test_one_command_shuts_a_node_out_everywhere_also_where_nobody_was_at_home(
+def test_revocation_reaches_peers_that_were_offline(
     cluster: Cluster, others: list[Node], tmp_path: Path
 ) -> None:
     gpu = cluster.node("gpu").start()
@@ -121,7 +121,7 @@ def test_one_command_shuts_a_node_out_everywhere_also_where_nobody_was_at_home(
     assert secret.text not in gpu.catalog()
     until(lambda: not gpu.client.status()["healthy"], "the node to know it")
     assert "the authority retired the name 'gpu'" in gpu.client.status()["verdict"]
-    # Enrolled again, it is a member like any other; what lies in its folders is published anew.
+    # After re-enrollment the node is a normal member, and republishes its shared folders.
     gpu.kill()
     enroll(cluster.authority, "gpu", Path(gpu.keys["credentials"]))
     (tmp_path / "shared").mkdir()

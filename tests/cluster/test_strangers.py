@@ -1,6 +1,6 @@
-"""Is whoever is no member refused in one clear line, counted, and without any effect? Promise S7.
+"""Unauthenticated peers are refused, counted and logged once, with no other effect (promise S7).
 
-And members that break the rules: a modified peer publishes names that leave the store.
+Also covers a modified member that publishes names which would escape the store.
 """
 
 import contextlib
@@ -23,7 +23,7 @@ from ringgossip.identity.certificate import AuthorityCertificate
 from ringgossip.identity.credentials import ALPN, name_key, server_name
 from ringgossip.identity.files import first_pem
 
-# A peer whose author took the checks of names out.
+# A modified peer without name validation.
 ROGUE: Program = (
     "-c",
     """
@@ -56,7 +56,7 @@ def nodes(shared_cluster: Cluster) -> Iterator[list[Node]]:
 
 @pytest.fixture(autouse=True)
 def they_go_on(nodes: list[Node], tmp_path: Path) -> Iterator[None]:
-    """After whatever a stranger did, everybody sees everybody and data still moves."""
+    """After each test, check that all members see each other and still replicate."""
     yield
     each(nodes, lambda node: node.sees(other.name for other in nodes), "to see all others")
     name = f"after-{random.getrandbits(40):x}.npz"
@@ -65,7 +65,7 @@ def they_go_on(nodes: list[Node], tmp_path: Path) -> Iterator[None]:
 
 
 def refused(node: Node, reason: str) -> list[str]:
-    """Return its log lines about strangers that were refused for this reason."""
+    """Return the node's log lines about unauthenticated peers refused for this reason."""
     told = ("refused an unauthenticated peer at", "refused unauthenticated peers, ")
     return [line for line in node.lines if any(words in line for words in told) and reason in line]
 
@@ -88,7 +88,7 @@ def test_plain_text_is_refused_in_one_line_however_often_it_comes(nodes: list[No
     assert len(refused(node, "plain text")) == 1
 
 
-def test_silent_connections_neither_keep_members_out_nor_stay(nodes: list[Node], tmp_path: Path) -> None:
+def test_idle_connections_time_out_and_do_not_block_members(nodes: list[Node], tmp_path: Path) -> None:
     node = nodes[1]
     with contextlib.ExitStack() as stack:
         silent = [
@@ -105,7 +105,7 @@ def test_silent_connections_neither_keep_members_out_nor_stay(nodes: list[Node],
                 assert stranger.recv(1) == b""
 
 
-def test_random_datagrams_are_counted_and_told_once(nodes: list[Node]) -> None:
+def test_random_datagrams_are_counted_and_logged_once(nodes: list[Node]) -> None:
     node = nodes[0]
     before = node.counter("strangers_refused")
     rng = random.Random(1)
@@ -116,12 +116,12 @@ def test_random_datagrams_are_counted_and_told_once(nodes: list[Node]) -> None:
                 sender.sendto(rng.randbytes(rng.randrange(1, 1500)), place(node))
             until(lambda sent=sent: node.counter("strangers_refused") >= before + sent, "them to be counted")
     lines = [line for line in node.lines if "refused an unauthenticated peer" in line]
-    # One for each way in which garbage can be wrong.
+    # One line for each kind of malformed datagram.
     assert len(lines) <= 10
     assert all(len(line) < 200 and line.isprintable() for line in lines)
 
 
-def test_an_expired_certificate_is_refused_and_said_so(
+def test_expired_certificate_is_refused_and_logged(
     nodes: list[Node], shared_cluster: Cluster, tmp_path: Path
 ) -> None:
     folder = enroll(
@@ -151,7 +151,7 @@ def test_an_expired_certificate_is_refused_and_said_so(
 
 
 @pytest.mark.parametrize("name", ["ringrift", "elsewhere"])
-def test_a_peer_of_another_cluster_stays_outside(
+def test_peer_of_another_cluster_is_refused(
     nodes: list[Node], second_cluster: Callable[..., Cluster], name: str
 ) -> None:
     foreign = second_cluster(name)
@@ -163,7 +163,7 @@ def test_a_peer_of_another_cluster_stays_outside(
     each(nodes, lambda node: stranger.name not in node.states(), "to know it not")
     assert list(stranger.states()) == [stranger.name]
     probe_rounds(nodes, 2)
-    # Datagrams and connections, each way, each reason: few lines, whatever is tried.
+    # Logging stays bounded across transports, directions and reasons.
     assert len(stranger.lines) <= 6
     assert len([line for line in nodes[0].lines if "refused an unauthenticated peer" in line]) <= 20
     assert not stranger.client.artifacts()
@@ -181,18 +181,18 @@ def test_a_wrong_gossip_key_is_refused_counted_and_named(
     until(lambda: nodes[0].counter("strangers_refused") >= before + 2, "it to be counted, again and again")
     until(lambda: refused(nodes[0], "gossip keys"), "a line here")
     until(lambda: [line for line in wrong.lines if "copy gossip.keys from" in line], "a line there")
-    # It knows nobody, nobody knows it, and it says so itself.
+    # The peer is isolated in both directions, and reports that itself.
     assert list(wrong.states()) == ["wrong-key"]
     each(nodes, lambda node: "wrong-key" not in node.states(), "to know it not")
     status = wrong.client.status()
     assert not status["healthy"]
-    # By its name, or by its address where it is not told names any more.
+    # The verdict names the member, or gives its address if names are no longer disclosed.
     who = f"(node-1|{re.escape(nodes[0].address)})"
     assert re.match(
         rf"no member accepts our gossip key \({who} said so\): copy gossip.keys", status["verdict"]
     )
     assert len(refused(nodes[0], "gossip keys")) <= 4
-    # What it says is what helps.
+    # Following the advice fixes the problem.
     wrong.stop()
     shutil.copy(shared_cluster.authority / "gossip.keys", credentials / "gossip.keys")
     wrong.start()

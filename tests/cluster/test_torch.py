@@ -1,4 +1,4 @@
-"""Can everything that torch saves be published, and loaded again from a replica? Asked of a real torch."""
+"""Every format that real torch saves can be published and loaded from a replica."""
 
 import struct
 import zipfile
@@ -20,7 +20,7 @@ def torch() -> Any:
 
 
 def saved(torch: Any, way: str, path: Path) -> Path:
-    """Save a small model in one of the ways that people do."""
+    """Save a small model in the format `way`."""
     module = torch.nn.Sequential(torch.nn.Linear(3, 4), torch.nn.BatchNorm1d(4))
     if way == "state_dict":
         torch.save(module.state_dict(), path)
@@ -61,7 +61,7 @@ def test_what_torch_saves_is_accepted(torch: Any, tmp_path: Path, way: str, said
 
 
 @pytest.mark.parametrize("lost", [1, 22, 98, 2_000])
-def test_what_torch_saved_is_refused_when_its_end_was_lost(torch: Any, tmp_path: Path, lost: int) -> None:
+def test_truncated_checkpoint_is_refused(torch: Any, tmp_path: Path, lost: int) -> None:
     path = saved(torch, "state_dict", tmp_path / "model.pth")
     path.write_bytes(path.read_bytes()[:-lost])
     with pytest.raises(ArtifactRefused, match="cut short or still being written"):
@@ -84,7 +84,7 @@ def test_the_checkpoint_of_the_demo_is_laid_out_as_torch_does(torch: Any, tmp_pa
 
 
 def layout(path: Path) -> list[Any]:
-    """Return what a zip says of its members and of its end, but for what depends on the pickle's length."""
+    """Return a zip's member headers and end records, without fields that depend on the pickle's length."""
     content = path.read_bytes()
     with zipfile.ZipFile(path) as archive:
         members = []

@@ -1,4 +1,4 @@
-"""Do the programs of the recipes page do what it says, with real torch? They are run as they stand there."""
+"""Run the programs of the recipes page unmodified, with real torch."""
 
 import random
 import re
@@ -26,14 +26,14 @@ PROGRAMS = {
 
 
 class Programs:
-    """Starts programs of the page beside nodes, and ends them."""
+    """Starts the page's programs next to nodes, and kills them on close."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._running: list[subprocess.Popen[bytes]] = []
 
     def start(self, name: str, node: Node, *arguments: object) -> "subprocess.Popen[bytes]":
-        """Run one on the machine of `node`."""
+        """Start the program `name`, connected to `node`."""
         folder = self._folder / f"{node.name}-{name}-{len(self._running)}"
         folder.mkdir()
         (folder / f"{name}.py").write_text(PROGRAMS[name])
@@ -154,7 +154,7 @@ def test_what_the_trainer_of_hugging_face_saves_is_published(cluster: Cluster, p
 def test_the_callback_for_ray_publishes_a_checkpoint(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With Ray's own classes, but without its processes: they ask for the way to other machines."""
+    """Use Ray's classes without starting Ray, whose processes probe external network routes."""
     monkeypatch.setenv("RAY_TRAIN_V2_ENABLED", "1")
     train = pytest.importorskip("ray.train")
     trainer, player = cluster.start(2)

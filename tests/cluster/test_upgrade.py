@@ -10,7 +10,7 @@ from games import large_games
 from releases import each_release, python_of
 from waiting import TIMEOUT
 
-# What a program does that adds a kind to its peers.
+# A peer program that registers an extra kind.
 WITH_REPLAYS = """
 import sys
 from ringgossip.cli import main
@@ -41,7 +41,7 @@ def test_old_and_new_peers_replicate_in_both_directions_and_upgrade_in_place(
     other.start(python=released)
     cluster.meet(old, new, other)
     assert version_at(released) == version
-    # The first of a fresh peer, which waits until it has compared its catalog with somebody's.
+    # A fresh peer's first publish waits for one catalog comparison.
     (tmp_path / "first.pth").write_bytes(os.urandom(1000))
     assert new.client.publish("models", tmp_path / "first.pth", copies=2, timeout=TIMEOUT).copies == 2
     for node in (old, new):
@@ -60,13 +60,13 @@ def test_old_and_new_peers_replicate_in_both_directions_and_upgrade_in_place(
     published = old.client.publish("models", tmp_path / "old.pth").artifact
     assert published.sequence == 2
     everywhere((new, other), published)
-    # A kind that only the two know; the third hears nothing of it.
+    # Only two peers know this kind; the old release is sent nothing about it.
     assert new.client.publish("replays", tmp_path / "old.pth", copies=1, timeout=60).holders == ("old",)
     assert new.client.status()["kinds"]["unknown_at"] == {"replays": ["other"]}
     assert other.counter("protocol_errors") == 0
 
 
-def test_peers_of_0_1_hear_nothing_of_folders_and_go_on(cluster: Cluster, tmp_path: Path) -> None:
+def test_0_1_peers_are_sent_no_folders_and_keep_working(cluster: Cluster, tmp_path: Path) -> None:
     released = python_of("0.1.0")
     old, new, other = (cluster.node(name) for name in ("old", "new", "other"))
     old.start(python=released)
@@ -77,7 +77,7 @@ def test_peers_of_0_1_hear_nothing_of_folders_and_go_on(cluster: Cluster, tmp_pa
     receipt = new.client.publish("models", folder, copies=1, timeout=60)
     assert receipt.holders == ("other",)
     assert new.client.explain(receipt.artifact.text, "old")["code"] == "unknown_folders"
-    # What it knows goes on as before, in both directions, also after a comparison of catalogs.
+    # Plain files still replicate in both directions, also after a catalog comparison.
     for node in (old, new):
         (tmp_path / f"{node.name}.pth").write_bytes(os.urandom(2**20))
         everywhere((old, new, other), node.client.publish("models", tmp_path / f"{node.name}.pth").artifact)
@@ -89,7 +89,7 @@ def test_peers_of_0_1_hear_nothing_of_folders_and_go_on(cluster: Cluster, tmp_pa
     assert (other.client.artifacts("models", name="checkpoint-1/")[0]).complete
 
 
-def test_folders_travel_between_0_2_and_us_and_survive_an_upgrade(cluster: Cluster, tmp_path: Path) -> None:
+def test_folders_replicate_with_0_2_and_survive_an_upgrade(cluster: Cluster, tmp_path: Path) -> None:
     old, new = cluster.node("old").start(python=python_of("0.2.0")), cluster.node("new").start()
     cluster.meet(old, new)
     for node in (old, new):

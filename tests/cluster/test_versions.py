@@ -1,7 +1,4 @@
-"""Whose is a name, and what becomes of its history? `--replace`, unchanged content, fresh stores, clones.
-
-Source: design sections 4 (fresh disk, certificates' generations) and 9 (publish).
-"""
+"""Name ownership and version history: `--replace`, unchanged content, wiped stores and cloned machines."""
 
 import random
 import shutil
@@ -57,7 +54,7 @@ def test_another_file_under_a_name_needs_replace(nodes: list[Node], tmp_path: Pa
 
 def test_names_that_differ_only_in_case_are_refused(nodes: list[Node], tmp_path: Path) -> None:
     write_npz(tmp_path / "Case.npz", 10)
-    # Everybody has it before the next test counts what moves.
+    # Wait for all copies, because the next test counts transferred bytes.
     nodes[0].client.publish("npz", tmp_path / "Case.npz", copies=2, timeout=TIMEOUT)
     with pytest.raises(OperationFailed, match=r"Case\.npz"):
         nodes[0].client.publish("npz", tmp_path / "Case.npz", name="case.npz")
@@ -76,7 +73,7 @@ def test_unchanged_content_is_the_same_version_and_moves_nothing(nodes: list[Nod
     shutil.copy(tmp_path / "same.pth", tmp_path / "beside")
     (tmp_path / "beside").replace(tmp_path / "same.pth")
     assert client.publish("models", tmp_path / "same.pth", board_type="hex8").unchanged
-    # Only what is said of it changes: a new version with the same root.
+    # Only the metadata changes: a new version with the same root.
     said = client.publish("models", tmp_path / "same.pth", board_type="square8", copies=2, timeout=TIMEOUT)
     assert said.fulfilled
     assert said.artifact.sequence == first.artifact.sequence + 1
@@ -86,7 +83,7 @@ def test_unchanged_content_is_the_same_version_and_moves_nothing(nodes: list[Nod
     assert [node.counter("chunk_bytes_received") for node in nodes] == moved
 
 
-def test_a_fresh_store_of_a_known_origin_undoes_no_history(
+def test_wiped_origin_continues_its_sequence_and_old_data_is_kept(
     nodes: list[Node], shared_cluster: Cluster, tmp_path: Path
 ) -> None:
     *others, origin = nodes
@@ -96,7 +93,7 @@ def test_a_fresh_store_of_a_known_origin_undoes_no_history(
         assert before.fulfilled
     large = inspect_database(path)[1]
     assert before.artifact.sequence == 3
-    # The machine is imaged again: its store is gone, and its program starts with an empty database.
+    # The machine is reimaged: its store is gone, and its program starts a new, small database.
     origin.kill()
     shutil.rmtree(origin.data)
     path.unlink()
@@ -109,12 +106,12 @@ def test_a_fresh_store_of_a_known_origin_undoes_no_history(
         held = node.catalog()[after.artifact.text]
         assert held.sequence == after.artifact.sequence
         assert held.path is not None
-        # What it lost is still there, whole, under its own name, and somebody was told.
+        # The lost version is kept intact as `name@sequence`, and the shrink is reported.
         kept = Path(f"{held.path}@{before.artifact.sequence}")
         assert inspect_database(kept) == ("ok", large)
         assert node.event("ArtifactShrank", artifact=after.artifact.text)
         assert node.logs("does not continue the version before it")
-    # What others keep of it survives their restart, and many more versions.
+    # The kept version survives a restart and further versions.
     for seed in (10, 11, 12):
         last = origin.client.publish("games", games(path, 5, seed), copies=2, timeout=TIMEOUT)
     others[0].kill()
@@ -195,7 +192,7 @@ def test_a_higher_generation_takes_the_name_over_at_once(
     each(others, lambda node: node.events("NameTakenOver", name=old.name), "to be told")
     for node in others:
         assert [member["name"] for member in node.client.members()].count(old.name) == 1
-    # The new one has a new key, and its predecessor's artifacts are still believed.
+    # The new node has a new key, but its predecessor's records remain valid.
     everywhere([new], before.artifact)
     write_npz(tmp_path / "before.npz", 20)
     after = new.client.publish("npz", tmp_path / "before.npz", copies=2, timeout=TIMEOUT)
@@ -203,15 +200,15 @@ def test_a_higher_generation_takes_the_name_over_at_once(
     assert after.artifact.sequence > before.artifact.sequence
 
 
-def test_a_publisher_killed_at_any_instant_never_goes_back(cluster: Cluster, tmp_path: Path) -> None:
-    """What anybody heard of was on its disk before; the next publication is above it."""
+def test_sequence_never_goes_back_after_a_kill(cluster: Cluster, tmp_path: Path) -> None:
+    """A record is persisted before it is announced, so sequences never go back."""
     origin, *others = cluster.start(3)
     path = create_games_db(tmp_path / "g.db", "wal")
     rng = random.Random()
     highest = 0
     for _ in range(5):
         add_games(path, 50, rng)
-        # In a process of its own, as a trainer would; it dies with its peer.
+        # Publish from a separate process, which fails when the peer is killed.
         publishing = cluster.publish(origin, "games", tmp_path / "g.db")
         until(lambda: publishing.poll() is not None or rng.random() < 0.02, "a random instant")  # noqa: B023
         origin.kill()

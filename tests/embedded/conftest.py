@@ -1,4 +1,4 @@
-"""What do the tests of embedding share? A node's configuration, and programs that have its peer."""
+"""Fixtures for the embedding tests: a node.yaml, and host programs that embed its peer."""
 
 import os
 import subprocess
@@ -27,7 +27,7 @@ def node(enrolled: Path, tmp_path: Path) -> Path:
 
 
 class Program:
-    """A user's program in a process of its own: `print` in it is heard here, line by line."""
+    """A user's program in a separate process, controlled through standard input and output."""
 
     def __init__(self, code: str, *arguments: object, script: Path | None = None) -> None:
         if script is None:
@@ -55,7 +55,7 @@ class Program:
         self.process.stdin.flush()
 
     def end(self) -> tuple[int, str]:
-        """Return its exit code and what it still said."""
+        """Wait for the program to exit; return its exit code and remaining output."""
         said, _ = self.process.communicate(timeout=60)
         return self.process.returncode, said.strip()
 

@@ -1,4 +1,4 @@
-"""A program that never rests keeps its peer from nothing, and who is killed leaves nothing behind."""
+"""A CPU-bound host program does not block its peer, and killing either leaves nothing behind."""
 
 import os
 import random
@@ -61,7 +61,7 @@ with ringgossip.run_in_thread(sys.argv[1]) as peer:
 
 @pytest.fixture
 def other(node: Path, enrolled: Path, tmp_path: Path) -> Iterator[PeerProcess]:
-    """Another node, which the program's peer knows."""
+    """Another node, configured as the embedded peer's seed."""
     peer = PeerProcess(write_config(enrolled, "other", data=str(tmp_path / "other"))).ready()
     node.write_text(node.read_text() + f'seeds: ["{peer.address}"]\n')
     yield peer

@@ -1,4 +1,4 @@
-"""A program on a machine that nobody named: one variable, and the peer that it embeds is a member."""
+"""An embedded peer joins with only a token, from an environment variable or an argument."""
 
 import os
 import subprocess
@@ -27,7 +27,7 @@ def seed(tmp_path: Path) -> Iterator[PeerProcess]:
 
 @pytest.fixture
 def token(seed: PeerProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Return a token, as the environment of this process holds it too."""
+    """Return a join token, and set it in this process's environment."""
     text = make_token(tmp_path / "authority", "spot-*", seeds=(str(seed.address),)).text()
     monkeypatch.setattr(environment, "_taken", "")
     monkeypatch.setenv("RINGGOSSIP_JOIN", text)
@@ -38,7 +38,7 @@ def token(seed: PeerProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 
 def secret_in_processes(token: str, pid: int) -> bool:
-    """Tell whether a peer's process or one that it started has the token in its environment or command."""
+    """Return whether the token is in the environment or command line of the peer or its children."""
     children = [
         int(child)
         for task in Path(f"/proc/{pid}/task").iterdir()
@@ -59,7 +59,7 @@ def test_one_variable_makes_a_program_a_member(seed: PeerProcess, token: str, tm
         assert name.startswith("spot-")
         assert peer.wait_for("models", "best.pth", timeout=TIMEOUT).complete
         assert not secret_in_processes(token, peer.status()["pid"])
-        # What this program starts inherits nothing either, and uses the same peer.
+        # The host program's children do not inherit the token either, and share the same peer.
         code = (
             "import os, ringgossip; assert 'RINGGOSSIP_JOIN' not in os.environ\n"
             "with ringgossip.run_in_thread() as peer: print(peer.name, ringgossip.connect().status()['pid'])"

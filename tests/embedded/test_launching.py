@@ -1,4 +1,4 @@
-"""The data folder of a node.yaml is guessed well enough to find a peer that runs there."""
+"""Finding the data folder in a node.yaml without a YAML parser, to locate a running peer."""
 
 from pathlib import Path
 
@@ -18,7 +18,7 @@ from ringgossip.embedded.attachment import file_version, guess_data
         ("data:", ""),
     ],
 )
-def test_a_line_names_the_folder(line: str, folder: str, tmp_path: Path) -> None:
+def test_data_folder_is_guessed_from_the_data_line(line: str, folder: str, tmp_path: Path) -> None:
     path = tmp_path / "node.yaml"
     path.write_text(f"cluster: x\n{line}\nnode: y\n")
     assert guess_data(path) == folder.format(here=tmp_path, above=tmp_path.parent)

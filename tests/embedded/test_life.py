@@ -24,7 +24,7 @@ with ringgossip.run_in_thread(sys.argv[1]) as peer:
 
 
 def runs(pid: int) -> bool:
-    """Tell whether a process is there; a zombie is."""
+    """Return whether the process exists, even as a zombie."""
     return Path(f"/proc/{pid}").exists()
 
 
@@ -64,9 +64,7 @@ def test_a_killed_peer_is_one_clear_error_and_the_next_call_starts_it_again(
 
 
 @pytest.mark.linux
-def test_a_killed_peer_is_started_again_for_a_program_that_asks_nothing(
-    node: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_killed_peer_restarts_without_a_call(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(attachment, "_MIN_UPTIME", 0.0)
     with ringgossip.run_in_thread(node) as peer:
         pid = peer.status()["pid"]
@@ -74,10 +72,10 @@ def test_a_killed_peer_is_started_again_for_a_program_that_asks_nothing(
         until(lambda: lock_holder(str(node.parent / "data")) not in ("", str(pid)))
 
 
-def test_a_peer_that_stops_for_a_reason_says_it_and_stays_stopped(node: Path) -> None:
+def test_deliberate_stop_is_reported_and_not_restarted(node: Path) -> None:
     data = node.parent / "data"
     with pytest.raises(OperationFailed, match="enough of it"), ringgossip.run_in_thread(node) as peer:
-        # What a peer leaves that stops by itself.
+        # Write the file that a peer leaves when it stops deliberately.
         (data / "stopped").write_text("enough of it\n")
         os.kill(peer.status()["pid"], signal.SIGKILL)
         until(lambda: peer.closed)
@@ -85,7 +83,7 @@ def test_a_peer_that_stops_for_a_reason_says_it_and_stays_stopped(node: Path) ->
             peer.artifacts()
 
 
-def test_what_opening_raises_is_raised_here(node: Path) -> None:
+def test_startup_errors_are_raised_in_the_host(node: Path) -> None:
     text = node.read_text()
     node.write_text(f"{text}colour: blue\n")
     with (

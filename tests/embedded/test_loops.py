@@ -25,7 +25,7 @@ in_both_loops = pytest.mark.parametrize(
 
 
 @in_both_loops
-def test_the_verbs_answer_with_the_objects_of_a_peer(run: Run, node: Path, tmp_path: Path) -> None:
+def test_methods_return_the_same_types_as_a_peer(run: Run, node: Path, tmp_path: Path) -> None:
     (tmp_path / "a.pth").write_bytes(b"weights")
 
     async def main() -> None:
@@ -65,7 +65,7 @@ def test_the_verbs_answer_with_the_objects_of_a_peer(run: Run, node: Path, tmp_p
 
 
 @in_both_loops
-def test_a_peer_that_stops_for_a_reason_cancels_the_block_and_raises_why(run: Run, node: Path) -> None:
+def test_deliberate_stop_cancels_the_block_and_raises(run: Run, node: Path) -> None:
     async def main() -> None:
         async with ringgossip.open_peer(node) as peer:
             (node.parent / "data" / "stopped").write_text("a clone of it runs\n")
@@ -78,7 +78,7 @@ def test_a_peer_that_stops_for_a_reason_cancels_the_block_and_raises_why(run: Ru
 
 
 @in_both_loops
-def test_who_gives_up_takes_the_call_back(run: Run, node: Path) -> None:
+def test_cancelled_call_leaves_the_peer_usable(run: Run, node: Path) -> None:
     async def main() -> None:
         async with ringgossip.open_peer(node) as peer:
             if _in_trio():
@@ -94,7 +94,7 @@ def test_who_gives_up_takes_the_call_back(run: Run, node: Path) -> None:
     run(main)
 
 
-def test_a_program_waits_for_more_things_than_the_socket_takes_strangers(node: Path, tmp_path: Path) -> None:
+def test_concurrent_waits_may_exceed_the_connection_limit(node: Path, tmp_path: Path) -> None:
     async def main() -> None:
         async with ringgossip.open_peer(node) as peer:
             waiting = [peer.wait_for("models", f"{number}.pth", timeout=TIMEOUT) for number in range(100)]
@@ -110,7 +110,7 @@ def test_a_program_waits_for_more_things_than_the_socket_takes_strangers(node: P
     asyncio.run(main())
 
 
-def test_who_is_cancelled_while_the_peer_starts_leaves_none(node: Path) -> None:
+def test_cancellation_during_startup_leaves_no_peer(node: Path) -> None:
     async def main() -> None:
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.05), ringgossip.open_peer(node):

@@ -1,4 +1,4 @@
-"""Programs embed a peer in many places: each of these once hung, was refused or started itself again."""
+"""Embedding from scripts, notebooks, forks, worker pools and frozen programs."""
 
 import multiprocessing
 import os
@@ -13,7 +13,7 @@ import ringgossip
 from ringgossip.client.connection import lock_holder
 from ringgossip.embedded.attachment import find_python, module_path
 
-# Without a guard, as many write them: a child that imported it would start one more.
+# No `__main__` guard, as is common: a child that imported the script would start another peer.
 SCRIPT = """
 import sys, ringgossip
 print("begins", flush=True)
@@ -44,7 +44,7 @@ with ringgossip.run_in_thread(sys.argv[1]) as peer:
 """
 
 
-# As web servers do it: opened with the module, and closed by nobody.
+# As in web servers: opened at import time and never closed.
 MODULE = """
 import sys, ringgossip
 opened = ringgossip.run_in_thread(sys.argv[1])
@@ -59,7 +59,7 @@ PROGRAMS = {"script": SCRIPT, "notebook": NOTEBOOK, "pre-fork": FORKS, "module":
 def test_a_program_has_its_peer(
     code: str, as_file: bool, node: Path, tmp_path: Path, program: Callable[..., Any]
 ) -> None:
-    # Names of the standard library in the script's own folder are the script's alone.
+    # A file in the script's folder must not shadow the peer's standard library.
     (tmp_path / "secrets.py").write_text("raise SystemExit('not this one')")
     ran = program(code, node, script=tmp_path / "play.py" if as_file else None)
     status, said = ran.end()
@@ -79,7 +79,7 @@ def test_pools_of_workers_share_a_peer(method: str, node: Path) -> None:
         assert pool.map(_healthy, [node] * 4) == [True] * 4
 
 
-def test_a_frozen_program_has_it_in_a_thread_and_is_told_what_that_costs(
+def test_frozen_program_runs_the_peer_in_a_thread_and_warns(
     node: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "frozen", True, raising=False)
@@ -90,21 +90,21 @@ def test_a_frozen_program_has_it_in_a_thread_and_is_told_what_that_costs(
         assert peer.health_check().healthy
 
 
-def test_a_program_with_python_inside_is_not_started_as_python(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_embedding_executable_is_not_used_as_the_interpreter(monkeypatch: pytest.MonkeyPatch) -> None:
     ours = find_python()
     monkeypatch.setattr(sys, "executable", "/usr/sbin/uwsgi")
     found = find_python()
     assert found is not None and Path(found).samefile(str(ours))
 
 
-def test_the_folder_of_the_script_is_looked_through_last(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_script_folder_is_last_on_the_module_path(monkeypatch: pytest.MonkeyPatch) -> None:
     script = Path("/srv/training")
     monkeypatch.setattr(sys.modules["__main__"], "__file__", str(script / "train.py"), raising=False)
     monkeypatch.setattr(sys, "path", [str(script), "/lib/somewhere"])
     assert module_path() == ["/lib/somewhere", str(script)]
 
 
-def test_workers_of_a_data_loader_have_it(node: Path) -> None:
+def test_data_loader_workers_can_use_the_peer(node: Path) -> None:
     data = pytest.importorskip("torch.utils.data")
 
     class Positions(data.Dataset):

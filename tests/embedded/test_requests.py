@@ -1,4 +1,4 @@
-"""An embedded peer takes and returns what the peer in its process takes and returns."""
+"""The embedded proxy has the same arguments and results as the real `Peer`."""
 
 import inspect
 import json
@@ -64,11 +64,11 @@ DRAINED = DrainResult(False, 1, ({"artifact": "models/a/b"},), 0.5)
 
 
 def crossed(answer: Any) -> Any:
-    """Return plain data as it comes out of the socket."""
+    """Round-trip data through JSON, as the socket does."""
     return json.loads(json.dumps(answer))
 
 
-def test_what_comes_back_is_what_the_peer_returned() -> None:
+def test_results_survive_the_socket_round_trip() -> None:
     no_facts = replace(MEMBER, facts=MemberFacts(()))
     members = [crossed(member_to_json(member)) for member in (MEMBER, no_facts)]
     assert requests.members().read(None, members) == (MEMBER, no_facts)
@@ -122,7 +122,7 @@ PLAIN = (
 
 
 @pytest.mark.parametrize("verb", [*WAITED_FOR, *PLAIN, "retire", "notify"])
-def test_the_verbs_take_the_same_arguments(verb: str) -> None:
+def test_methods_have_the_same_signatures(verb: str) -> None:
     def arguments(kind: type) -> list[tuple[str, Any, Any]]:
         signature = inspect.signature(getattr(kind, verb))
         return [(each.name, each.default, each.kind) for each in signature.parameters.values()][1:]

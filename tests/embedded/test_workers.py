@@ -1,4 +1,4 @@
-"""Many workers of one machine have one peer: the first starts it, the last ends it."""
+"""Workers on one machine share one peer: the first starts it, and it stops with the last."""
 
 import os
 from collections.abc import Callable
@@ -62,7 +62,9 @@ def test_a_standalone_peer_is_used_and_left_running(node: Path) -> None:
 
 
 @pytest.mark.trio
-async def test_a_peer_too_old_to_be_shared_is_in_use(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_peer_too_old_to_share_is_reported_as_in_use(
+    node: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(Attachments, "calls", {})
     async with open_peer(node, embedded=False):
         with pytest.raises(StoreError, match=f"is in use by process {os.getpid()}: stop it, or choose"):

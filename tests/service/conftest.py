@@ -1,4 +1,4 @@
-"""What do the tests of the doors share? A cluster of two nodes, and what a peer of it is told."""
+"""Fixtures for the service tests: credentials for two nodes, and a `PeerConfig` factory."""
 
 from collections.abc import Callable
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The control socket: who may speak to a peer, what is answered, and where the socket lies."""
+"""The control socket: access control, requests and replies, and its path."""
 
 import json
 import os
@@ -32,7 +32,7 @@ Make = Callable[..., PeerConfig]
 
 
 class Program:
-    """The other end of the socket, without the manners of our own client."""
+    """A raw connection to the socket, without the client's validation."""
 
     def __init__(self, stream: trio.SocketStream) -> None:
         self.stream = stream
@@ -69,7 +69,7 @@ async def opened(config: PeerConfig) -> AsyncIterator[Peer]:
 
 
 @pytest.mark.trio
-async def test_one_connection_asks_many_questions(config: Make) -> None:
+async def test_one_connection_serves_many_calls(config: Make) -> None:
     async with opened(config()) as peer:
         requester = await program(peer.config.data)
         for _ in range(3):
@@ -97,7 +97,7 @@ async def test_one_connection_asks_many_questions(config: Make) -> None:
     ],
 )
 @pytest.mark.trio
-async def test_a_wrong_call_is_answered_with_what_is_wrong(
+async def test_invalid_call_gets_a_specific_error(
     config: Make, call: object, arguments: dict[str, Any], text: str
 ) -> None:
     async with opened(config()) as peer:
@@ -110,7 +110,7 @@ async def test_a_wrong_call_is_answered_with_what_is_wrong(
     "sent", [b"hello\n", b"[]\n", b"x" * (MAX_REQUEST + 1), b"\xff\n", b"[" * 60_000 + b"\n"]
 )
 @pytest.mark.trio
-async def test_nonsense_is_hung_up_on_and_others_are_still_answered(config: Make, sent: bytes) -> None:
+async def test_malformed_request_closes_only_its_connection(config: Make, sent: bytes) -> None:
     async with opened(config()) as peer:
         vandal, requester = await program(peer.config.data), await program(peer.config.data)
         await vandal.stream.send_all(sent)
@@ -151,7 +151,7 @@ async def test_busy_connections_are_bounded_and_a_hang_up_ends_its_call(config: 
 
 
 @pytest.mark.trio
-async def test_a_program_that_floods_during_its_call_is_hung_up_on(config: Make) -> None:
+async def test_client_that_floods_during_a_call_is_disconnected(config: Make) -> None:
     async with opened(config()) as peer:
         vandal = await program(peer.config.data)
         await vandal.say("wait_for", kind="models", name="never.pth", timeout=600)
@@ -161,14 +161,14 @@ async def test_a_program_that_floods_during_its_call_is_hung_up_on(config: Make)
 
 
 class Thing:
-    """An artifact as far as the socket cares."""
+    """A minimal stand-in for an artifact."""
 
     def as_dict(self) -> dict[str, int]:
         return {"size": 1}
 
 
 class Odd:
-    """A peer with a bug, and with more artifacts than one line should hold."""
+    """A fake peer with a bug in `status`, and more artifacts than fit in one message."""
 
     def __init__(self) -> None:
         self.faults: list[str] = []
@@ -200,7 +200,7 @@ async def test_a_long_list_comes_in_parts(tmp_path: Path) -> None:
 
 
 @pytest.mark.trio
-async def test_a_program_that_takes_no_answer_does_not_keep_the_peer_from_closing(tmp_path: Path) -> None:
+async def test_client_that_does_not_read_cannot_block_shutdown(tmp_path: Path) -> None:
     with trio.fail_after(TIMEOUT):
         async with odd_program(tmp_path) as requester:
             await requester.stream.send_all(b'{"call": "artifacts"}\n' * 500)
@@ -208,7 +208,7 @@ async def test_a_program_that_takes_no_answer_does_not_keep_the_peer_from_closin
 
 
 @pytest.mark.trio
-async def test_a_bug_in_one_call_is_told_and_the_peer_goes_on(tmp_path: Path) -> None:
+async def test_exception_in_a_call_is_reported_and_contained(tmp_path: Path) -> None:
     async with odd_program(tmp_path) as requester:
         error = (await requester.ask("status"))["error"]
         assert error["kind"] == "OperationFailed"
@@ -217,7 +217,7 @@ async def test_a_bug_in_one_call_is_told_and_the_peer_goes_on(tmp_path: Path) ->
 
 
 @pytest.mark.trio
-async def test_listening_says_that_it_listens_and_then_tells(config: Make) -> None:
+async def test_listen_acknowledges_and_then_streams_events(config: Make) -> None:
     async with opened(config()) as peer:
         requester = await program(peer.config.data)
         assert await requester.ask("listen") == {"progress": {}}
@@ -230,7 +230,7 @@ async def test_listening_says_that_it_listens_and_then_tells(config: Make) -> No
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can pretend to be somebody else")
 @pytest.mark.linux
 @pytest.mark.trio
-async def test_another_user_is_turned_away_even_where_the_mode_lets_him_in(config: Make) -> None:
+async def test_other_user_is_refused_despite_an_open_file_mode(config: Make) -> None:
     async with opened(config()) as peer:
         path = Path((peer.config.data / "socket").read_text().strip())
         path.chmod(0o777)
@@ -266,7 +266,7 @@ async def test_every_call_has_a_method_of_the_client() -> None:
 
 
 @pytest.mark.trio
-async def test_a_program_that_hangs_up_while_it_is_told_of_progress_is_no_bug(caplog) -> None:
+async def test_disconnect_during_progress_logs_no_error(caplog) -> None:
     ours, theirs = trio.testing.memory_stream_pair()
     talk = _Talk(_Connection(cast(trio.SocketStream, ours), trio.CancelScope(), Lines(MAX_REQUEST)))
 
@@ -276,14 +276,14 @@ async def test_a_program_that_hangs_up_while_it_is_told_of_progress_is_no_bug(ca
             note("hash", 1, 2)
             await trio.sleep_forever()
 
-    # Nothing looks whether it hung up: whoever tells of progress meets it first.
+    # Disable the disconnect watcher, so that the progress reporter hits the closed socket first.
     talk._watch = lambda scope: trio.sleep_forever()  # type: ignore[method-assign]
     with pytest.raises(HangUp), trio.fail_after(TIMEOUT):
         await talk.during(publish, cast(Peer, None), {})
     assert not caplog.records
 
 
-# --- place ---------------------------------------------------------------------------------
+# --- the socket's path ----------------------------------------------------------------------------
 
 
 def named(data: Path) -> Path:
@@ -309,7 +309,7 @@ def test_a_path_that_is_too_long_for_the_kernel_gets_a_private_folder_elsewhere(
 
 
 def leave_behind(data: Path) -> Path:
-    """Let a process end without a chance to clean up."""
+    """Bind the socket in a child that exits without cleanup; return the stale path."""
     child = os.fork()
     if child == 0:
         try:
@@ -322,7 +322,7 @@ def leave_behind(data: Path) -> Path:
 
 
 @pytest.mark.parametrize("depth", [0, 2])
-def test_what_a_killed_peer_left_is_replaced(tmp_path: Path, depth: int) -> None:
+def test_stale_socket_is_replaced(tmp_path: Path, depth: int) -> None:
     data = tmp_path.joinpath(*["z" * 100] * depth)
     data.mkdir(parents=True, exist_ok=True)
     left = leave_behind(data)
@@ -332,7 +332,7 @@ def test_what_a_killed_peer_left_is_replaced(tmp_path: Path, depth: int) -> None
     assert not left.exists()
 
 
-def test_a_naming_file_with_other_words_in_it_deletes_nothing(tmp_path: Path) -> None:
+def test_pointer_file_naming_a_regular_file_deletes_nothing(tmp_path: Path) -> None:
     precious = tmp_path / "control.sock"
     data = tmp_path / "data"
     data.mkdir()

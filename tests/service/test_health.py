@@ -1,4 +1,4 @@
-"""Does the verdict name the worst thing first, and what to do about it?"""
+"""The health verdict names the worst problem first, and what to do about it."""
 
 from dataclasses import replace
 
@@ -38,18 +38,18 @@ WELL = Facts(
 )
 
 
-def test_a_peer_with_everything_is_well() -> None:
+def test_peer_with_all_artifacts_is_healthy() -> None:
     judgement = judge(WELL)
     assert (judgement.status, judgement.healthy) == (HEALTHY, True)
     assert judgement.message == "gpu-1 is healthy: 5 members alive, all 12 artifacts here"
 
 
-def test_a_peer_that_wants_no_more_does_not_say_that_all_is_here() -> None:
+def test_unwanted_artifacts_are_not_reported_as_present() -> None:
     judgement = judge(replace(WELL, here=3))
     assert judgement.message == "gpu-1 is healthy: 5 members alive, 3 of 12 artifacts here, the rest unwanted"
 
 
-def test_files_that_are_not_published_are_counted_and_make_nobody_ill() -> None:
+def test_skipped_files_are_counted_but_healthy() -> None:
     judgement = judge(replace(WELL, skipped=2))
     assert judgement.status == HEALTHY
     assert judgement.message.endswith(
@@ -57,23 +57,23 @@ def test_files_that_are_not_published_are_counted_and_make_nobody_ill() -> None:
     )
 
 
-def test_a_spent_byte_budget_is_said_by_who_has_it_and_by_who_waits_for_it() -> None:
+def test_spent_budget_is_reported_by_sender_and_receiver() -> None:
     spent = "byte budget spent until 2026-12-01 00:00 UTC"
     judgement = judge(replace(WELL, budget=spent))
     assert (judgement.status, judgement.healthy) == (DEGRADED, True)
     assert judgement.message.startswith(spent)
-    # Something else may move meanwhile.
+    # Other transfers may be making progress at the same time.
     judgement = judge(replace(WELL, missing=1, moving=True, stalled=("games/a/b", f"gpu-2: {spent}")))
     assert judgement.message.endswith(f"1 artifact is on the way (games/a/b is stalled: gpu-2: {spent})")
 
 
-def test_a_lone_peer_without_seeds_is_well() -> None:
+def test_lone_peer_without_seeds_is_healthy() -> None:
     judgement = judge(replace(WELL, members_alive=1, seeds=0))
     assert judgement.status == HEALTHY
     assert "alone, with no seeds to ask" in judgement.message
 
 
-def test_a_seed_that_answers_and_is_no_member_is_not_said_to_be_silent() -> None:
+def test_refused_seed_is_not_reported_as_silent() -> None:
     refused = ("10.0.0.1:7946", "it belongs to another cluster of the same name")
     judgement = judge(replace(WELL, members_alive=1, seed_refused=refused))
     assert (judgement.status, judgement.healthy) == (DEGRADED, True)
@@ -90,13 +90,13 @@ def test_a_peer_whose_seeds_are_silent_is_degraded_only_after_a_while() -> None:
     assert "none of 2 seeds answers; check" in judgement.message
 
 
-def test_a_peer_whose_gossip_key_nobody_accepts_cannot_do_its_work_and_says_what_to_do() -> None:
+def test_rejected_gossip_key_is_unhealthy_with_advice() -> None:
     judgement = judge(replace(WELL, members_alive=1, keys_refused="gpu-2"))
     assert judgement.status == UNHEALTHY
     assert "no member accepts our gossip key (gpu-2 said so): copy gossip.keys" in judgement.message
 
 
-def test_one_member_with_another_key_makes_nobody_else_ill() -> None:
+def test_one_member_with_a_wrong_key_leaves_others_healthy() -> None:
     assert judge(replace(WELL, keys_refused="gpu-9")).status == HEALTHY
 
 
@@ -123,7 +123,7 @@ def test_the_message_says_what_stalls_and_why() -> None:
     assert "1 artifact is missing (models/b/m.pth: no holder is reachable)" in judge(facts).message
 
 
-def test_who_waits_for_the_byte_budget_of_another_is_not_told_to_bring_it_back() -> None:
+def test_stall_on_a_holders_budget_advises_raising_it() -> None:
     spent = ("models/b/m.pth", "b: byte budget spent until 2026-11-29 00:00 UTC")
     said = judge(replace(WELL, missing=1, last_completed=None, stalled=spent)).message
     assert "raise `budget:` there" in said and "bring a holder back" not in said
@@ -134,7 +134,7 @@ def test_more_failures_than_half_of_the_successes_is_degraded(failed: int, statu
     assert judge(replace(WELL, failed=failed, missing=1)).status == status
 
 
-def test_failures_that_were_made_good_are_forgotten() -> None:
+def test_failures_are_ignored_once_nothing_is_missing() -> None:
     assert judge(replace(WELL, failed=50, missing=0)).status == HEALTHY
 
 
@@ -145,7 +145,7 @@ def test_more_than_a_tenth_of_verifications_failing_is_degraded(disproven: int, 
     assert ("vast-3: check its disk" in judgement.message) == (status == DEGRADED)
 
 
-def test_a_disk_that_stops_everything_is_unhealthy_and_one_that_still_takes_some_is_degraded() -> None:
+def test_disk_error_is_unhealthy_or_degraded_if_transfers_progress() -> None:
     full = replace(WELL, storage=("no space left on /data", 990.0), missing=2)
     judgement = judge(full)
     assert (judgement.status, judgement.healthy) == (UNHEALTHY, False)
@@ -169,7 +169,7 @@ def test_a_peer_that_lost_all_members_is_alone() -> None:
     assert judgement.message.startswith("alone: none of 2 members answers; check that they run")
 
 
-def test_kinds_that_a_full_disk_keeps_out_are_named_with_what_to_do() -> None:
+def test_kinds_refused_by_a_full_disk_are_named() -> None:
     judgement = judge(replace(WELL, refused=("games", "npz")))
     assert judgement.status == DEGRADED
     assert judgement.message == (
@@ -178,19 +178,19 @@ def test_kinds_that_a_full_disk_keeps_out_are_named_with_what_to_do() -> None:
 
 
 @pytest.mark.parametrize(("since", "status"), [(900.0, HEALTHY), (800.0, DEGRADED)])
-def test_a_snapshot_that_is_put_off_for_long_is_degraded(since: float, status: str) -> None:
+def test_long_deferred_snapshot_is_degraded(since: float, status: str) -> None:
     judgement = judge(replace(WELL, deferred=("games.db is locked", since)))
     assert judgement.status == status
     assert (judgement.message == "no snapshot for 200 s: games.db is locked") == (status == DEGRADED)
 
 
 @pytest.mark.parametrize(("ended", "status"), [(False, DEGRADED), (True, UNHEALTHY)])
-def test_a_certificate_that_ends_says_what_to_run(ended: bool, status: str) -> None:
+def test_expiring_certificate_says_what_to_run(ended: bool, status: str) -> None:
     judgement = judge(replace(WELL, certificate=("it ends; run `ringgossip enroll`", ended)))
     assert (judgement.status, judgement.message) == (status, "it ends; run `ringgossip enroll`")
 
 
-def test_whoever_waits_behind_an_open_breaker_is_told_for_whom_and_why() -> None:
+def test_open_circuit_breaker_is_reported_with_holder_and_reason() -> None:
     why = (
         "n0, the only node that has it, cannot be reached (dial: timed out); it is tried again in 42 s. Check"
     )

@@ -1,4 +1,4 @@
-"""Are all doors of a real peer open while it runs, and closed afterwards?"""
+"""A real peer serves its control socket and status pages while it runs, and closes them afterwards."""
 
 import base64
 import hashlib
@@ -74,14 +74,14 @@ async def test_every_page_answers_and_has_its_row_in_the_manual(config: Make) ->
         code, body = await fetch(address, "/none")
         assert code == 404
         pages = [word for word in body.decode().split() if word.startswith("/")]
-        # Of a page that goes on for ever its head is enough.
+        # Use HEAD, because the live feed streams.
         codes = [(await fetch(address, page, method="HEAD"))[0] for page in pages]
         assert codes == [200] * len(pages)
     manual = (Path(ringgossip.__file__).parent / "docs" / "operation.md").read_text()
     assert re.findall(r"^\| `(/[\w/]*)` \|", manual, re.MULTILINE) == pages
 
 
-async def test_the_page_runs_its_own_script_alone_and_answers_nobody_else(config: Make) -> None:
+async def test_page_allows_only_its_own_script_and_known_hosts(config: Make) -> None:
     address = free_address()
     async with ringgossip.open_peer(config(status=address)):
         for page in ("/", "/cluster", "/cluster/live", "/cluster/artifacts"):
@@ -92,13 +92,13 @@ async def test_the_page_runs_its_own_script_alone_and_answers_nobody_else(config
     [script] = re.findall("<script>(.*?)</script>", text, re.DOTALL)
     own = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
     assert code == 200 and f"script-src 'sha256-{own}';" in headers["content-security-policy"]
-    # Nothing that is data could become a tag, and nothing comes from elsewhere.
+    # The page never interprets data as HTML, and loads nothing external.
     assert not re.search(
         r"innerHTML|outerHTML|insertAdjacent|document\.write|eval\(|https?://(?!www\.w3\.org)", text
     )
 
 
-async def test_an_open_status_address_is_warned_of_and_knows_the_names_of_its_node(config: Make) -> None:
+async def test_public_status_address_warns_and_accepts_node_names(config: Make) -> None:
     port = free_address().port
     here = Address("127.0.0.1", port)
     settings = config(status=Address("0.0.0.0", port), status_names=("peer.example",))
@@ -118,7 +118,7 @@ async def test_an_open_status_address_is_warned_of_and_knows_the_names_of_its_no
         assert peer.status()["warnings"] == []
 
 
-async def test_it_is_said_since_when_something_is_missing(config: Make, tmp_path: Path) -> None:
+async def test_status_reports_how_long_artifacts_are_missing(config: Make, tmp_path: Path) -> None:
     slow = Bandwidth(send_bytes_per_second=500_000)
     path = tmp_path / "large.npz"
     async with (
@@ -163,7 +163,7 @@ async def test_a_node_yaml_is_enough(config: Make, tmp_path: Path) -> None:
         assert peer.name == "alice"
 
 
-async def test_what_goes_wrong_inside_comes_out_as_it_is(config: Make) -> None:
+async def test_exceptions_in_the_block_propagate_unchanged(config: Make) -> None:
     with pytest.raises(KeyError, match="mine"):
         async with ringgossip.open_peer(config()):
             raise KeyError("mine")
@@ -173,13 +173,13 @@ async def test_what_goes_wrong_inside_comes_out_as_it_is(config: Make) -> None:
     assert isinstance(caught.value.exceptions[0], KeyError)
 
 
-async def test_two_peers_on_one_folder_are_one_too_many(config: Make) -> None:
+async def test_second_peer_on_one_folder_is_refused(config: Make) -> None:
     settings = config()
     async with ringgossip.open_peer(settings) as peer:
         with pytest.raises(StoreError):
             async with ringgossip.open_peer(settings):
                 pass
-        # The loser has not taken the control socket away.
+        # The failed second peer must not remove the control socket.
         client = await trio.to_thread.run_sync(ringgossip.connect, settings.data)
         assert (await trio.to_thread.run_sync(client.status))["pid"] == peer.status()["pid"]
 

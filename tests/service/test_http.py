@@ -1,4 +1,4 @@
-"""Do the pages answer whoever asks properly, and hang up on the rest?"""
+"""The status HTTP server: valid and malformed requests, connection limits, Host checks and feeds."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -51,7 +51,7 @@ def get(path: str, method: str = "GET", more: str = "") -> bytes:
     return f"{method} {path} HTTP/1.1\r\nHost: localhost\r\n{more}\r\n".encode()
 
 
-async def test_a_page_is_got() -> None:
+async def test_get_returns_the_page() -> None:
     async with served() as address:
         answer = await ask(address, get("/health?x=1"))
     head, _, body = answer.partition(b"\r\n\r\n")
@@ -80,14 +80,14 @@ async def test_no_page_is_404_also_for_other_methods() -> None:
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "DELETE", "OPTIONS"])
-async def test_nothing_can_be_changed(method: str) -> None:
+async def test_write_methods_get_405(method: str) -> None:
     async with served() as address:
         answer = await ask(address, get("/health", method, "Content-Length: 0\r\n"))
     assert answer.startswith(b"HTTP/1.1 405")
     assert b"allow: get, head" in answer.lower()
 
 
-async def test_one_connection_asks_many_times() -> None:
+async def test_one_connection_serves_pipelined_requests() -> None:
     async with served() as address:
         answer = await ask(address, get("/health") * 3)
     assert answer.count(b"HTTP/1.1 200") == 3
@@ -104,7 +104,7 @@ async def test_one_connection_asks_many_times() -> None:
     ],
     ids=["words", "tls", "long head", "long body", "endless body"],
 )
-async def test_nonsense_is_refused_and_others_are_still_answered(sent: bytes) -> None:
+async def test_malformed_request_does_not_affect_others(sent: bytes) -> None:
     async with served() as address:
         try:
             answer = await ask(address, sent)
@@ -114,7 +114,7 @@ async def test_nonsense_is_refused_and_others_are_still_answered(sent: bytes) ->
         assert b"200 " in await ask(address, get("/health"))
 
 
-async def test_a_silent_connection_is_hung_up_on(autojump_clock: trio.testing.MockClock) -> None:
+async def test_idle_connection_times_out(autojump_clock: trio.testing.MockClock) -> None:
     async with served() as address, await trio.open_tcp_stream(address.host, address.port) as stream:
         await stream.send_all(b"GET /hea")
         before = trio.current_time()
@@ -125,13 +125,13 @@ async def test_a_silent_connection_is_hung_up_on(autojump_clock: trio.testing.Mo
         assert trio.current_time() - before <= 11.0
 
 
-async def test_whoever_holds_all_places_makes_room_for_one_more() -> None:
+async def test_connection_limit_evicts_the_longest_idle() -> None:
     async with served() as address:
         silent = [await trio.open_tcp_stream(address.host, address.port) for _ in range(MAX_CONNECTIONS)]
         await trio.testing.wait_all_tasks_blocked(0.05)
         for _ in range(3):
             assert b"200 " in await ask(address, get("/health"))
-        # The one that said nothing for longest went, the latest did not.
+        # The longest-idle connection was closed; the newest was not.
         with trio.fail_after(TIMEOUT):
             assert await silent[0].receive_some(1) == b""
             await silent[-1].send_all(get("/health"))
@@ -140,7 +140,7 @@ async def test_whoever_holds_all_places_makes_room_for_one_more() -> None:
             await stream.aclose()
 
 
-async def test_whoever_asks_again_and_again_is_not_the_one_who_goes() -> None:
+async def test_active_connection_is_not_evicted() -> None:
     async with served() as address:
         busy = await trio.open_tcp_stream(address.host, address.port)
         others = []
@@ -188,14 +188,14 @@ async def test_a_local_address_answers_under_local_names(host: str) -> None:
 
 
 @pytest.mark.parametrize("host", [*NO_NAMES, "10.0.0.7:8790", "[2001:db8::1]", "gpu-1"])
-async def test_a_local_address_answers_under_no_other_name_since_a_browser_may_be_led_here(host: str) -> None:
+async def test_loopback_refuses_other_host_names_against_dns_rebinding(host: str) -> None:
     async with served(outside=["gpu-1"]) as address:
         head, _, body = (await ask(address, named(host))).partition(b"\r\n\r\n")
     assert head.startswith(b"HTTP/1.1 421 ")
     assert b"`status_names:` in node.yaml" in body and body.count(b"\n") == 1
 
 
-async def test_an_address_that_others_reach_answers_monitors_and_says_that_it_is_open() -> None:
+async def test_public_address_serves_monitors_and_warns() -> None:
     said: list[str] = []
     async with served(EVERYWHERE, names=["status.example"], outside=["gpu-1"], warn=said.append) as address:
         for host in (*LOCAL, "10.0.0.7:8790", "[2001:db8::1]", "gpu-1:8790", "Status.Example"):
@@ -214,14 +214,14 @@ async def test_a_configured_name_holds_for_a_local_address_too() -> None:
     assert said == []
 
 
-async def test_a_page_of_somebody_else_is_refused_by_its_origin() -> None:
+async def test_cross_origin_request_is_refused() -> None:
     async with served() as address:
         for origin in ("https://evil.example", "null", "http://10.0.0.7"):
             assert b" 403 " in await ask(address, named("localhost", f"Origin: {origin}\r\n"))
         assert b"200 " in await ask(address, named("localhost", "Origin: http://127.0.0.1:3000\r\n"))
 
 
-async def test_a_monitor_that_names_no_host_is_answered() -> None:
+async def test_request_without_host_header_is_served() -> None:
     async with served() as address:
         assert b"200 " in await ask(address, b"GET /health HTTP/1.0\r\n\r\n")
 
@@ -229,7 +229,7 @@ async def test_a_monitor_that_names_no_host_is_answered() -> None:
 # --- feeds -----------------------------------------------------------------------------------
 
 
-async def test_a_feed_tells_what_is_new_once_and_then_that_it_lives(
+async def test_feed_sends_each_change_once_and_then_keepalives(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     said = iter([b"1", b"1", b"2", *[b"3"] * 10_000])
@@ -245,7 +245,7 @@ async def test_a_feed_tells_what_is_new_once_and_then_that_it_lives(
             stream = await trio.open_tcp_stream(at.host, at.port)
             await stream.send_all(get("/live"))
             answer = b""
-            # It ends by itself, as it should: a browser comes again, and finds no fault.
+            # The feed ends cleanly, so that a browser reconnects without an error.
             while not answer.endswith(b"0\r\n\r\n"):
                 answer += await stream.receive_some()
             await stream.aclose()
@@ -256,7 +256,7 @@ async def test_a_feed_tells_what_is_new_once_and_then_that_it_lives(
     assert told.count(b": nothing new") > 5
 
 
-async def test_a_page_hears_what_it_is_asked() -> None:
+async def test_page_receives_the_decoded_query() -> None:
     async def echo(query: Query) -> Page:
         return json_page(dict(query))
 

@@ -1,4 +1,4 @@
-"""Can curl, and whoever else speaks HTTP, fetch files, go on after a break, and see which version it is?"""
+"""The HTTPS file port: downloads with curl and browsers, ranges, ETags and authentication."""
 
 import base64
 import hashlib
@@ -37,7 +37,7 @@ SIZE = 5_000_000
 
 
 class Visitor:
-    """Somebody outside of the cluster, who has the certificate of the port and perhaps the token."""
+    """An HTTPS client that trusts the port's certificate and can present the token or a node certificate."""
 
     def __init__(self, peer: Peer) -> None:
         assert peer.contents.port is not None
@@ -59,7 +59,7 @@ class Visitor:
         return connection.getresponse()
 
     async def ask(self, path: str, member: Path | None = None, method: str = "GET", **headers: str) -> Any:
-        """Return status, headers and body; the token is shown unless a header says otherwise."""
+        """Return status, headers and body. The token is sent unless `member` or an auth header is given."""
         said = {name.replace("_", "-"): value for name, value in headers.items()}
         if member is None:
             said.setdefault("authorization", f"Bearer {self.token}")
@@ -77,7 +77,7 @@ class Visitor:
 
 @pytest.fixture(autouse=True)
 def publishes_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A new peer that is alone waits for others who may know what it published before: here is nobody."""
+    """Shorten the time that a fresh, lone peer waits to learn of its earlier publications."""
     monkeypatch.setattr("ringgossip.protocol.catalog.authorship.ALONE", 0.1)
 
 
@@ -96,7 +96,7 @@ def basic(token: str) -> str:
 
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
-async def test_curl_fetches_a_file_and_goes_on_after_a_break(published, tmp_path: Path) -> None:
+async def test_curl_downloads_and_resumes(published, tmp_path: Path) -> None:
     visitor, file, artifact = published
     got = tmp_path / "got"
     url = f"https://localhost:{visitor.port}/models/alice/model.pth"
@@ -146,7 +146,7 @@ async def test_a_browser_finds_a_file_and_downloads_it(published, tmp_path: Path
     await trio.to_thread.run_sync(visit)
 
 
-async def test_a_range_is_what_was_asked_for(published) -> None:
+async def test_range_requests_return_the_requested_bytes(published) -> None:
     visitor, file, artifact = published
     data, tag = file.read_bytes(), f'"{artifact.root}"'
     ask = partial(visitor.ask, "/models/alice/model.pth")
@@ -161,7 +161,7 @@ async def test_a_range_is_what_was_asked_for(published) -> None:
         status, headers, body = await ask(range=said)
         assert (status, body) == (206, expected), said
         assert headers["content-range"].endswith(f"/{SIZE}") and headers["etag"] == tag
-    # What cannot be a range, or is one of another version, gets the whole file.
+    # An invalid range, or one for another version, gets the whole file.
     for more in ({"range": "bytes=5-1"}, {"range": "lines=1-2"}, {"range": "bytes=1-2,5-6"}):
         assert (await ask(**more))[::2] == (200, data)
     assert (await ask(range="bytes=5-", if_range='"of another version"'))[::2] == (200, data)
@@ -175,7 +175,7 @@ async def test_a_range_is_what_was_asked_for(published) -> None:
     )
 
 
-async def test_what_is_wrong_is_said_in_one_line_and_by_the_status(published) -> None:
+async def test_errors_have_a_status_code_and_one_line(published) -> None:
     visitor, _, artifact = published
     path, root = "/models/alice/model.pth", artifact.root
     for where, more, status, words in (
@@ -201,7 +201,7 @@ async def test_what_is_wrong_is_said_in_one_line_and_by_the_status(published) ->
     assert (await visitor.ask(path, authorization=basic(visitor.token), method="HEAD"))[0] == 200
 
 
-async def test_the_hash_that_people_have_tools_for(published, tmp_path: Path) -> None:
+async def test_sha256_query_returns_sha256sum_format(published, tmp_path: Path) -> None:
     visitor, file, _ = published
     expected = f"{hashlib.sha256(file.read_bytes()).hexdigest()}  model.pth\n".encode()
     for _ in range(2):
@@ -221,7 +221,7 @@ async def test_members_need_no_token_and_others_no_certificate(
     assert (await visitor.ask(path))[0] == 200
 
 
-async def test_who_is_refused_reads_why_though_it_speaks_late(published, tmp_path: Path) -> None:
+async def test_refused_client_gets_the_tls_alert_even_if_it_sends_late(published, tmp_path: Path) -> None:
     visitor, *_ = published
     create_cluster(tmp_path / "other", CLUSTER)
     member = enroll(tmp_path / "other", "bob", tmp_path / "bob")
@@ -239,7 +239,7 @@ async def test_who_is_refused_reads_why_though_it_speaks_late(published, tmp_pat
         await trio.to_thread.run_sync(speak_late)
 
 
-async def test_folders_are_listed_for_people_and_programs(published) -> None:
+async def test_folders_are_listed_as_html_and_json(published) -> None:
     visitor, _, artifact = published
     status, headers, body = await visitor.ask("/")
     assert status == 200 and b'<a href="models/">' in body
@@ -284,9 +284,7 @@ async def test_a_folder_is_served_file_by_file(config: Make, tmp_path: Path) -> 
         assert (await visitor.ask("/models/alice/run%201/none/"))[0] == 404
 
 
-async def test_a_file_that_changes_while_it_is_read_ends_too_early_and_not_wrong(
-    config: Make, tmp_path: Path
-) -> None:
+async def test_file_changed_during_download_is_truncated_not_corrupted(config: Make, tmp_path: Path) -> None:
     file = tmp_path / "model.pth"
     data = os.urandom(48_000_000)  # more than two sockets and the buffers between them hold
     file.write_bytes(data)
@@ -313,7 +311,7 @@ async def test_a_file_that_changes_while_it_is_read_ends_too_early_and_not_wrong
         assert resumed[::2] == (200, new)
 
 
-async def test_what_leaves_by_https_counts_against_the_budget(config: Make, tmp_path: Path) -> None:
+async def test_https_traffic_counts_against_the_budget(config: Make, tmp_path: Path) -> None:
     file = tmp_path / "model.pth"
     file.write_bytes(os.urandom(SIZE))
     async with open_peer(config(chunks=ANY, budget=Budget(send_bytes_per_day=SIZE // 2))) as peer:
@@ -325,7 +323,7 @@ async def test_what_leaves_by_https_counts_against_the_budget(config: Make, tmp_
         assert status == 503 and b"the budget of this node is spent" in body
 
 
-async def test_a_certificate_of_ones_own_is_used_and_ours_keeps_its_key(config: Make) -> None:
+async def test_custom_certificate_is_used_and_generated_one_keeps_its_key(config: Make) -> None:
     settings = config(chunks=ANY)
     folder = settings.data / "https"
     async with open_peer(settings):
@@ -362,7 +360,7 @@ async def test_without_a_token_only_members_are_let_in(config: Make, enrolled: P
         assert (await visitor.ask("/", enrolled / "bob"))[0] == 200
 
 
-async def test_who_comes_into_a_crowd_is_told_to_come_again(config: Make, monkeypatch) -> None:
+async def test_connection_limit_returns_503(config: Make, monkeypatch) -> None:
     monkeypatch.setattr("ringgossip.service.https.MAX_CONNECTIONS", 0)
     async with open_peer(config(chunks=ANY)) as peer:
         status, _, body = await Visitor(peer).ask("/")

@@ -1,4 +1,4 @@
-"""Can a Prometheus read what we say, under the names that dashboards draw?"""
+"""The Prometheus output parses, and has the metric names that dashboards use."""
 
 import ast
 import re
@@ -54,13 +54,13 @@ def test_the_five_names_of_the_dashboards_are_there() -> None:
     assert found[("sync_queue_depth", labels("games", "", "receive"))] == 2
 
 
-def test_a_holder_with_odd_letters_in_its_name_is_quoted() -> None:
+def test_special_characters_in_labels_are_escaped() -> None:
     found = samples(Metrics(collector("n", {})).text())
     assert found[("sync_operations_total", labels("models", 'a"b\\c', "send"))] == 1
 
 
 @pytest.mark.linux
-def test_everything_the_peer_counts_and_its_process_is_there() -> None:
+def test_peer_counters_and_process_metrics_are_exported() -> None:
     found = samples(Metrics(collector("n", {"chunk_bytes_sent": 7, "odd name_total": 1})).text())
     assert found[("ringgossip_chunk_bytes_sent_total", ())] == 7
     assert found[("ringgossip_odd_name_total", ())] == 1
@@ -82,14 +82,14 @@ def test_every_series_is_there_before_anything_happened() -> None:
     assert ("ringgossip_events_total", (("event", "Signal"),)) not in found
 
 
-def test_what_is_counted_is_told_also_by_the_names_of_the_convention() -> None:
+def test_counters_are_also_exported_under_conventional_names() -> None:
     found = samples(Metrics(collector("n", {"chunk_bytes_received": 7, "datagram_bytes_sent": 3})).text())
     assert found[("ringgossip_received_bytes_total", ())] == 7
     assert found[("ringgossip_chunk_bytes_received_total", ())] == 7
     assert found[("ringgossip_sent_datagram_bytes_total", ())] == 3
 
 
-def test_every_counter_of_the_code_has_its_meaning_here() -> None:
+def test_every_counter_in_the_code_has_a_description() -> None:
     package = Path(ringgossip.__file__).parent
     calls = [
         node
@@ -111,7 +111,7 @@ def test_every_counter_of_the_code_has_its_meaning_here() -> None:
     assert counted == set(COUNTERS)
 
 
-def test_a_histogram_grows_with_its_bounds() -> None:
+def test_histogram_buckets_are_cumulative() -> None:
     found = samples(Metrics(collector("n", {})).text())
     buckets = [
         value

@@ -1,4 +1,4 @@
-"""Do counts of events, and what a watch makes of them, say how a peer is?"""
+"""Aggregation of events into the counts behind metrics and the health verdict."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -71,7 +71,7 @@ def test_an_artifact_whose_holders_are_away_is_no_failed_transfer() -> None:
     assert counted.outcomes == {}
 
 
-def test_waiting_for_spent_byte_budgets_is_no_failed_transfer_unless_somebody_failed_too() -> None:
+def test_stall_on_spent_budgets_alone_is_not_a_failure() -> None:
     counted, _ = tally()
     spent = f"vast-1: {spent_until(Budget(send_bytes_per_day=1), Spent(3, 1), 3)}"
     counted.hear(events.TransferStalled(MODEL, 1, f"{spent}; {spent}"))
@@ -81,7 +81,7 @@ def test_waiting_for_spent_byte_budgets_is_no_failed_transfer_unless_somebody_fa
     assert counted.outcomes == {MODEL: False}
 
 
-def test_what_flows_again_has_not_failed() -> None:
+def test_resumed_transfer_is_not_a_failure() -> None:
     counted, _ = tally()
     counted.hear(events.ArtifactCompleted("models/a/b", 1, 5000, "/r"))
     counted.hear(events.TransferStalled(MODEL, 1, "no answer"))
@@ -99,7 +99,7 @@ def test_bad_chunks_and_rejected_files_are_failed_verifications() -> None:
     assert counted.failures[("models", "vast-2", RECEIVED)] == 1
 
 
-def test_a_disk_is_well_again_when_it_took_an_artifact() -> None:
+def test_storage_error_clears_when_an_artifact_completes() -> None:
     counted, _ = tally()
     counted.hear(events.StorageTrouble("full"))
     assert counted.storage is not None
@@ -107,7 +107,7 @@ def test_a_disk_is_well_again_when_it_took_an_artifact() -> None:
     assert counted.storage is None
 
 
-def test_what_went_wrong_long_ago_is_forgotten() -> None:
+def test_old_failures_leave_the_window() -> None:
     counted, _ = tally()
     for number in range(60):
         counted.hear(events.TransferStalled(f"{MODEL}{number}", 1, "no holder"))
@@ -116,7 +116,7 @@ def test_what_went_wrong_long_ago_is_forgotten() -> None:
     assert len(counted.outcomes) == 50 and all(counted.outcomes.values())
 
 
-def test_names_from_outside_cannot_fill_the_memory() -> None:
+def test_label_cardinality_is_bounded() -> None:
     counted, _ = tally()
     for number in range(11_000):
         counted.hear(events.CopyConfirmed(MODEL, 1, f"holder-{number}"))
@@ -136,14 +136,14 @@ def test_a_peer_that_saw_many_names_still_counts_the_newest_ones() -> None:
     assert len(counted._sizes) == _MAX_TRANSFERS
 
 
-def test_what_was_withdrawn_stalls_no_more() -> None:
+def test_withdrawal_clears_a_stall() -> None:
     counted, _ = tally()
     counted.hear(events.TransferStalled(MODEL, 1, "nobody has it"))
     counted.hear(events.ArtifactWithdrawn(MODEL, 2))
     assert not counted.stalled
 
 
-def test_a_snapshot_is_put_off_since_the_first_time_and_taken_when_nothing_is_heard() -> None:
+def test_snapshot_deferral_dates_from_the_first_event_and_expires() -> None:
     counted, clock = tally()
     counted.hear(events.SnapshotDeferred("/a/games.db", "it is locked"))
     clock.now += 40.0
@@ -160,7 +160,7 @@ def test_a_snapshot_is_put_off_since_the_first_time_and_taken_when_nothing_is_he
 
 
 @pytest.mark.trio
-async def test_of_strangers_only_a_seed_counts_the_latest_and_not_for_ever(
+async def test_latest_refused_seed_is_reported_until_it_expires(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     seeds = tuple(Address(f"10.0.0.{number}", 7946) for number in (1, 2, 3))
