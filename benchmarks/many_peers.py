@@ -128,10 +128,10 @@ def main() -> int:
             row = {
                 "receivers": str(count),
                 "last copy, s": f"{usual.seconds:.1f}",
-                "of least": f"{usual.seconds / least:.2f}",
+                "of ideal": f"{usual.seconds / least:.2f}",
                 "CPU s/GB": f"{usual.cpu_a_gb:.1f}",
                 f"of {counts[0]}'s": f"{usual.cpu_a_gb / fewest:.2f}",
-                "CPU s a receiver": f"{usual.cpu_a_receiver:.2f}",
+                "CPU s/receiver": f"{usual.cpu_a_receiver:.2f}",
                 "copies from first": f"{usual.copies:.1f}",
                 "first round, s": f"{first.seconds:.1f}",
                 "its CPU s/GB": f"{first.cpu_a_gb:.1f}",
@@ -146,7 +146,7 @@ def main() -> int:
             rows.append(row)
     print(f"One file of {size / 1e6:.0f} MB to all of a cluster, {rounds} round(s) at {max(counts)}, means")
     print(table(list(rows[0]), [list(row.values()) for row in rows]))
-    print("Targets at 39 receivers of 100 MB: both ratios 1.5, 0.5 CPU s a receiver, 2 copies from the first")
+    print("Targets at 39 receivers of 100 MB: both ratios 1.5, 0.5 CPU s/receiver, 2 copies from the first")
     return 0
 
 
