@@ -1,10 +1,10 @@
-"""Does a world that begins in the middle begin at rest?"""
+"""`acquaint` starts a simulated cluster in its steady state."""
 
 from ringgossip.simulation import World
 from ringgossip.simulation.world import acquaint
 
 
-def test_those_who_are_acquainted_have_one_catalog_and_nothing_to_compare() -> None:
+def test_acquainted_peers_share_a_catalog_and_start_no_walks() -> None:
     world = World(6, seed=3, seeds=())
     world.start()
     acquaint(world.nodes)

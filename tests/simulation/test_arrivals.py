@@ -1,4 +1,4 @@
-"""Machines that come and go as a file of a user says."""
+"""Arrival logs: simulated machines start and stop as a user's CSV file specifies."""
 
 import json
 from pathlib import Path
@@ -27,7 +27,7 @@ def write(folder: Path, log: str = LOG, story: str = STORY) -> Path:
     return folder / "story.yaml"
 
 
-def test_seconds_and_dates_say_the_same(tmp_path: Path) -> None:
+def test_seconds_and_dates_give_the_same_intervals(tmp_path: Path) -> None:
     def stays(log: str, speed: float = 1.0) -> dict[str, object]:
         write(tmp_path, log)
         return dict(read_arrivals(tmp_path / "spot.csv", 100.0, speed))
@@ -46,7 +46,7 @@ def test_seconds_and_dates_say_the_same(tmp_path: Path) -> None:
     assert stays("x,start,end\na,0,4\na,3,10\nb,5,\na,20,\na,30,40\n") == expected
 
 
-def test_a_log_of_events_says_the_same(tmp_path: Path) -> None:
+def test_event_log_gives_the_same_intervals(tmp_path: Path) -> None:
     log = (
         "time,instance-id,state,region\n"
         "2026-03-01T14:00:00Z,a,pending,eu\n"
@@ -63,7 +63,7 @@ def test_a_log_of_events_says_the_same(tmp_path: Path) -> None:
     }  # fmt: skip
 
 
-def test_machines_come_and_go_as_the_file_says(tmp_path: Path) -> None:
+def test_machines_start_and_stop_as_logged(tmp_path: Path) -> None:
     story = read_story(write(tmp_path))
     assert story.names == ["training-0", "training-1", "training-2", "i-1", "i-2"]
     trace: list[TraceLine] = []
@@ -74,11 +74,11 @@ def test_machines_come_and_go_as_the_file_says(tmp_path: Path) -> None:
     ]  # fmt: skip
     assert run.passed and run.outcome is not None and run.outcome.gone == ("i-1",)
     assert run.history.seen[PeerSuspected.__name__] and PeerLeft.__name__ not in run.history.seen
-    # Whoever came ten seconds later did not wait for ten seconds.
+    # A machine that starts ten seconds later does not add ten seconds to the copy time.
     assert run.measures["copies"] == 4 and run.measures["copy_seconds_last"] < 3
 
 
-def test_with_notice_a_machine_drains_and_says_goodbye(tmp_path: Path) -> None:
+def test_machine_with_notice_drains_and_leaves(tmp_path: Path) -> None:
     story = read_story(write(tmp_path, story=STORY.replace("spot.csv", "spot.csv, notice: 3")))
     trace: list[TraceLine] = []
     run = run_story(story, 1, trace=trace)
@@ -87,7 +87,7 @@ def test_with_notice_a_machine_drains_and_says_goodbye(tmp_path: Path) -> None:
     assert run.passed and run.history.seen[PeerLeft.__name__]
 
 
-def test_nobody_may_be_left(tmp_path: Path) -> None:
+def test_all_machines_may_terminate(tmp_path: Path) -> None:
     story = write(tmp_path, "n,start,end\na,0,5\nb,0,6\n", "peers: [{arrivals: spot.csv}]\nsafety: 9\n")
     run = run_story(read_story(story), 1)
     assert run.passed and run.outcome is not None and run.outcome.gone == ("a", "b")
@@ -113,21 +113,21 @@ def test_nobody_may_be_left(tmp_path: Path) -> None:
         ("name,start,end\na,50,\n", " no machine is running in the first 20 seconds"),
     ],
 )
-def test_what_is_wrong_has_file_line_and_column(tmp_path: Path, log: str, said: str) -> None:
+def test_error_has_file_line_and_column(tmp_path: Path, log: str, said: str) -> None:
     with pytest.raises(ConfigError) as caught:
         read_story(write(tmp_path, log))
     [line] = str(caught.value).splitlines()
     assert line.startswith(f"{tmp_path}/story.yaml:2:48: peers[1].arrivals: {tmp_path}/spot.csv:{said}")
 
 
-def test_keys_that_mean_nothing_are_told(tmp_path: Path) -> None:
+def test_inapplicable_keys_are_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"peers\[1\]\.count: the file of `arrivals` names these peers"):
         read_story(write(tmp_path, story=STORY.replace("spot.csv", "spot.csv, count: 3")))
     with pytest.raises(ConfigError, match=r"peers\[0\]\.speed: requires `arrivals: FILE`"):
         read_story(write(tmp_path, story=STORY.replace("count: 3", "count: 3, speed: 3")))
 
 
-def test_runs_with_other_data_are_runs_of_something_else(
+def test_changed_arrival_log_is_a_different_sweep(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     story = write(tmp_path)

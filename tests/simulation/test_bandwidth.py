@@ -1,4 +1,4 @@
-"""Carriers against arithmetic, against each other, and against exact max-min fairness."""
+"""Bandwidth models (carriers), checked against arithmetic, each other and exact max-min fairness."""
 
 from collections.abc import Sequence
 from random import Random
@@ -19,7 +19,7 @@ def max_min_rates(
 ) -> list[float]:
     """Return the max-min fair rate of every flow `(source, target)`; `inf` where nothing limits it.
 
-    Fills all flows alike until a link is full, fixes the flows on it, and goes on with the rest.
+    Progressive filling: raise all rates equally until a link saturates, fix its flows, and repeat.
     Source: Bertsekas and Gallager, Data Networks (1992), section 6.5.2.
     """
     rates = [float("inf")] * len(flows)
@@ -48,7 +48,7 @@ def max_min_rates(
 
 
 class Pipe:
-    """A stream with no delay that notes what it gets."""
+    """A zero-latency stream that records what it receives."""
 
     def __init__(self, kernel: Kernel, carrier: Carrier, source: int, target: int) -> None:
         self.kernel, self.carrier, self.source, self.target = kernel, carrier, source, target
@@ -101,7 +101,7 @@ def build(
 
 @pytest.mark.parametrize("kind", [Pieces, Fluid])
 @pytest.mark.parametrize(("up", "down"), [(MB, None), (None, MB), (MB, 4 * MB), (4 * MB, MB)])
-def test_a_body_takes_its_length_over_the_slower_end(
+def test_transfer_time_is_set_by_the_slower_end(
     kind: type[Pieces] | type[Fluid], up: float | None, down: float | None
 ) -> None:
     kernel, carrier = build(kind, [up, None], [None, down])
@@ -114,7 +114,7 @@ def test_a_body_takes_its_length_over_the_slower_end(
 
 
 @pytest.mark.parametrize("kind", [Pieces, Fluid, Unlimited])
-def test_bodies_of_one_stream_come_in_the_order_sent_and_each_says_when_it_left(kind: Any) -> None:
+def test_bodies_arrive_in_order_and_report_departure(kind: Any) -> None:
     kernel, carrier = build(kind, [MB, None], [None, MB])
     pipe = Pipe(kernel, carrier, 0, 1)
     for item in range(5):
@@ -123,7 +123,7 @@ def test_bodies_of_one_stream_come_in_the_order_sent_and_each_says_when_it_left(
     assert [item for item, _ in pipe.arrived] == list(range(5)) == [item for item, _ in pipe.left]
 
 
-def test_a_world_queues_where_a_line_has_a_limit() -> None:
+def test_world_selects_a_queueing_carrier_for_limited_links() -> None:
     assert isinstance(World([PeerSpec("a", up=1e6), PeerSpec("b")]).carrier, Pieces)
     assert isinstance(World([PeerSpec("a", down=1e6)], carrier="fluid").carrier, Fluid)
     assert isinstance(World(2).carrier, Unlimited)
@@ -137,7 +137,7 @@ def test_without_limits_there_is_no_queue() -> None:
     assert pipe.arrived[0][1] < 1e-3
 
 
-def test_control_passes_ahead_of_bodies_but_not_of_the_piece_under_way() -> None:
+def test_control_messages_overtake_bodies_after_the_current_piece() -> None:
     kernel, carrier = build(Pieces, [MB, None], [None, None])
     bulk, other = Pipe(kernel, carrier, 0, 1), Pipe(kernel, carrier, 0, 1)
     carrier.body(bulk, "body", 1_000_000)
@@ -150,7 +150,7 @@ def test_control_passes_ahead_of_bodies_but_not_of_the_piece_under_way() -> None
     assert 0.1 < heard[0] < 0.1 + one_piece + 0.001
 
 
-def test_control_passes_ahead_of_bodies_in_the_receivers_queue_too() -> None:
+def test_control_messages_overtake_bodies_at_the_receiver() -> None:
     kernel, carrier = build(Pieces, [None, None, None], [None, MB, None])
     bulk, other = Pipe(kernel, carrier, 0, 1), Pipe(kernel, carrier, 2, 1)
     carrier.body(bulk, "body", 1_000_000)
@@ -191,15 +191,15 @@ def test_a_closed_stream_frees_its_share(kind: type[Pieces] | type[Fluid]) -> No
     assert not first.arrived
 
 
-def test_max_min_gives_what_can_be_worked_out_by_hand() -> None:
-    # 1 is limited by its own uplink; what it leaves of the shared downlink goes to 0.
+def test_max_min_rates_match_hand_calculation() -> None:
+    # Peer 1 is limited by its own uplink; peer 0 gets the rest of the shared downlink.
     assert max_min_rates([(0, 2), (1, 2)], [100.0, 10.0, None], [None, None, 50.0]) == [40.0, 10.0]
     assert max_min_rates([(0, 1), (0, 2), (0, 1)], [30.0, None, None], [None] * 3) == [10.0] * 3
     assert max_min_rates([(0, 1)], [None, None], [None, None]) == [float("inf")]
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_pieces_share_as_exact_max_min_fairness_does(seed: int) -> None:
+def test_pieces_carrier_approximates_max_min_fairness(seed: int) -> None:
     generator = Random(seed)
     peers = 8
     rates: list[float | None] = [MB * (1 + 9 * generator.random()) for _ in range(2 * peers)]
@@ -213,7 +213,7 @@ def test_pieces_share_as_exact_max_min_fairness_does(seed: int) -> None:
     start = [pipe.bytes for pipe in pipes]
     kernel.run(40.0)
     measured = [(pipe.bytes - before) / 30.0 for pipe, before in zip(pipes, start, strict=True)]
-    # Short queues make single shares a little unequal; the sum and the typical flow must be right.
+    # Short queues make individual shares slightly unequal, but the sum and the median must match.
     ratios = sorted(m / e for m, e in zip(measured, exact, strict=True))
     assert sum(measured) == pytest.approx(sum(exact), rel=0.03)
     assert ratios[len(ratios) // 2] == pytest.approx(1.0, abs=0.05)
@@ -221,7 +221,7 @@ def test_pieces_share_as_exact_max_min_fairness_does(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_the_fluid_share_never_exceeds_a_link_and_finishes_near_the_exact_time(seed: int) -> None:
+def test_fluid_carrier_respects_limits_and_matches_pieces(seed: int) -> None:
     generator = Random(seed)
     peers = 6
     rates: list[float | None] = [MB * (1 + 3 * generator.random()) for _ in range(2 * peers)]
@@ -242,7 +242,7 @@ def test_the_fluid_share_never_exceeds_a_link_and_finishes_near_the_exact_time(s
 def exact_times(
     flows: list[tuple[int, int]], sizes: list[float], up: list[float | None], down: list[float | None]
 ) -> list[float]:
-    """When each flow ends if all share max-min fairly, worked out anew whenever one ends."""
+    """Return each flow's end time under max-min fairness, recomputing the rates whenever a flow ends."""
     left, now, ends = dict(enumerate(sizes)), 0.0, [0.0] * len(flows)
     while left:
         rates = dict(zip(left, max_min_rates([flows[number] for number in left], up, down), strict=True))
@@ -258,7 +258,7 @@ def exact_times(
 
 @pytest.mark.parametrize(("kind", "tolerance"), [(Pieces, 0.05), (Fluid, 0.10)])
 @pytest.mark.parametrize("seed", range(3))
-def test_half_and_nine_tenths_of_bodies_end_when_exact_max_min_fairness_says(
+def test_median_and_p90_finish_times_match_max_min_fairness(
     kind: type[Pieces] | type[Fluid], tolerance: float, seed: int
 ) -> None:
     generator = Random(seed)
@@ -291,7 +291,7 @@ def test_bodies_leave_no_faster_than_congestion_control_allows(kind: Any) -> Non
     assert [when for _, when in pipe.arrived] == pytest.approx([1.0, 2.0, 3.0], abs=0.02)
 
 
-def test_a_body_that_loss_makes_slow_is_announced_by_its_first_piece_and_lets_messages_pass() -> None:
+def test_loss_limited_body_signals_first_piece_and_lets_messages_pass() -> None:
     kernel = Kernel(1)
     carrier = Unlimited(kernel)
     for _ in range(2):

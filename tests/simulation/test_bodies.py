@@ -1,9 +1,9 @@
-"""What becomes of simulated chunks when a link ends?"""
+"""Simulated chunk transfers when a link closes."""
 
 from ringgossip.simulation import PeerSpec, World
 
 
-def test_a_second_link_that_loses_takes_nothing_from_the_one_in_use():
+def test_closing_a_duplicate_link_keeps_transfers_on_the_active_one():
     world = World([PeerSpec(name, up=1e6) for name in "ab"], seed=1, seeds=())
     world.start()
     winner, loser = sorted(world.nodes, key=lambda node: node.certificate.peer_id)

@@ -1,4 +1,4 @@
-"""The checks themselves: each is given a history that breaks its promise, and one that does not."""
+"""The invariant checks: each gets one history that breaks its promise and one that does not."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -28,7 +28,7 @@ KERNEL.add_owner()
 
 @dataclass
 class Witness:
-    """The parts of a node that checks look at."""
+    """The parts of a simulated node that the checks read."""
 
     index: int
     signer: FakeSigner
@@ -47,7 +47,7 @@ class Witness:
 
 @dataclass
 class Court:
-    """Two witnesses and the checks."""
+    """Two stub nodes and the checks that observe them."""
 
     alice: Any = field(default_factory=lambda: Witness(0, CLUSTER.enroll("alice")))
     bob: Any = field(default_factory=lambda: Witness(1, CLUSTER.enroll("bob")))
@@ -88,7 +88,7 @@ def hold(disk: Disk, record: Record) -> None:
     assert disk.finalise(record, keep_predecessor=False)[0]
 
 
-def test_s1_a_file_with_a_chunk_missing_or_rotten_must_not_become_visible() -> None:
+def test_s1_detects_visible_file_with_missing_or_corrupt_chunk() -> None:
     court, record = Court(), record_of()
     pull(court.bob.disk, record, 3)
     court.broken("S1", lambda: court.checks.before_visible(court.bob, record))
@@ -98,7 +98,7 @@ def test_s1_a_file_with_a_chunk_missing_or_rotten_must_not_become_visible() -> N
     court.broken("S1", lambda: court.checks.before_visible(court.bob, record))
 
 
-def test_s1_a_file_must_be_what_its_record_says() -> None:
+def test_s1_detects_content_that_differs_from_the_record() -> None:
     court, record = Court(), record_of()
     pull(court.bob.disk, record)
     other = new_content("other", 4 * 65536, 65536)
@@ -106,14 +106,14 @@ def test_s1_a_file_must_be_what_its_record_says() -> None:
     court.broken("S1", lambda: court.checks.before_visible(court.bob, record))
 
 
-def test_s1_nothing_becomes_visible_out_of_nothing() -> None:
+def test_s1_detects_visible_version_without_content() -> None:
     court, record = Court(), record_of()
     court.broken("S1", lambda: court.checks.before_visible(court.bob, record))
     hold(court.bob.disk, record)
     court.checks.before_visible(court.bob, record_of(2))  # only the metadata is new
 
 
-def test_s2_the_newest_and_the_pinned_are_not_dropped() -> None:
+def test_s2_detects_dropping_newest_or_pinned_version() -> None:
     court = Court()
     hold(court.bob.disk, record_of(1))
     court.broken("S2", lambda: court.checks.before_drop(court.bob, record_of(1)))
@@ -124,7 +124,7 @@ def test_s2_the_newest_and_the_pinned_are_not_dropped() -> None:
 
 
 @pytest.mark.parametrize("deed", ["change", "delete", "add"])
-def test_s2_a_users_files_stay_as_the_user_left_them(deed: str) -> None:
+def test_s2_detects_changes_to_user_files(deed: str) -> None:
     court = Court()
     court.alice.disk.stage(CONTENT, "/user/a.pth", True)
     court.checks.user_wrote(court.alice, "/user/a.pth", CONTENT.root)
@@ -139,7 +139,7 @@ def test_s2_a_users_files_stay_as_the_user_left_them(deed: str) -> None:
     court.broken("S2", court.checks.user_files_untouched)
 
 
-def test_s2_what_is_evicted_is_anothers_and_somebody_else_has_it() -> None:
+def test_s2_detects_evicting_last_copy_or_own_file() -> None:
     court, record = Court(), record_of()
     hold(court.bob.disk, record)
     with pytest.raises(PromiseBroken, match=r"S2 .* the last copy there is"):
@@ -153,7 +153,7 @@ def test_s2_what_is_evicted_is_anothers_and_somebody_else_has_it() -> None:
     court.broken("S2", lambda: court.checks.before_evict(court.bob, record))
 
 
-def test_s3_two_peers_do_not_admit_two_records_of_one_sequence() -> None:
+def test_s3_detects_two_records_with_one_sequence() -> None:
     court = Court()
     court.step(court.alice, Published(1, record_of(1), unchanged=False))
     court.step(court.bob, Persist(record_of(1)))
@@ -162,21 +162,21 @@ def test_s3_two_peers_do_not_admit_two_records_of_one_sequence() -> None:
     court.step(court.bob, Persist(record_of(1, stamp=2)))
 
 
-def test_s3_a_sequence_never_goes_back_at_one_peer() -> None:
+def test_s3_detects_announced_sequence_going_back() -> None:
     court = Court()
     court.step(court.bob, Tell(ArtifactAnnounced(TEXT, 2, 100)))
     court.step(court.alice, Tell(ArtifactAnnounced(TEXT, 1, 100)))
     court.broken("S3", lambda: court.step(court.bob, Tell(ArtifactAnnounced(TEXT, 1, 100))))
 
 
-def test_s3_what_is_visible_never_goes_back() -> None:
+def test_s3_detects_visible_version_going_back() -> None:
     court = Court()
     hold(court.bob.disk, record_of(2))
     court.step(court.bob, Tell(ArtifactCompleted(TEXT, 2, 100, "path")))
     court.broken("S3", lambda: court.step(court.bob, Tell(ArtifactCompleted(TEXT, 1, 100, "path"))))
 
 
-def test_s4_only_chunks_that_were_asked_for_are_given_and_only_once() -> None:
+def test_s4_detects_unrequested_or_duplicate_chunk() -> None:
     court, record = Court(), record_of()
     alice, bob = court.alice.certificate.peer_id, court.bob.certificate.peer_id
     give = SendChunk(bob, 7, record.root, 2, 65536)
@@ -188,7 +188,7 @@ def test_s4_only_chunks_that_were_asked_for_are_given_and_only_once() -> None:
     court.broken("S4", lambda: court.step(court.alice, give))
 
 
-def test_s6_a_confirmed_copy_is_on_its_holders_disk_or_was_taken_by_a_fault() -> None:
+def test_s6_detects_confirmed_copy_that_never_existed() -> None:
     court = Court()
     confirmed = Tell(CopyConfirmed(TEXT, 1, "bob"))
     pull(court.bob.disk, record_of())
@@ -200,12 +200,13 @@ def test_s6_a_confirmed_copy_is_on_its_holders_disk_or_was_taken_by_a_fault() ->
     court.step(court.alice, confirmed)
 
 
-def test_s6_a_confirmed_copy_that_the_next_power_cut_may_take_is_told() -> None:
+def test_s6_detects_confirmed_copy_that_is_not_synced() -> None:
     court = Court()
     pull(court.bob.disk, record_of())
     court.bob.disk.lying = True
     assert court.bob.disk.finalise(record_of(), keep_predecessor=False)[0]
-    court.step(court.alice, Tell(CopyConfirmed(TEXT, 1, "bob")))  # no software can see through such a disk
+    # software cannot detect a disk that fakes fsync
+    court.step(court.alice, Tell(CopyConfirmed(TEXT, 1, "bob")))
     court.bob.disk.lying = False
     court.broken("S6", lambda: court.step(court.alice, Tell(CopyConfirmed(TEXT, 1, "bob"))))
     court.bob.disk.sync()
@@ -225,7 +226,7 @@ def test_s6_a_confirmed_copy_that_the_next_power_cut_may_take_is_told() -> None:
         (PeerSpec("a", role="training"), False),
     ],
 )
-def test_s4_nobody_receives_what_its_settings_refuse(spec: PeerSpec, refused: bool) -> None:
+def test_s4_detects_receiving_a_refused_kind(spec: PeerSpec, refused: bool) -> None:
     world = World([spec])
     world.start()
     step = partial(world.checks.after_step, world.nodes[0], [Reserve(record_of())])

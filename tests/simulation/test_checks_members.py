@@ -1,4 +1,4 @@
-"""The checks of views, strangers and bounds: broken histories are told, good ones are let through."""
+"""Checks of membership, authentication and resource bounds: they flag bad histories and pass good ones."""
 
 from collections.abc import Callable
 from typing import Any
@@ -29,22 +29,22 @@ def broken(promise: str, deed: Callable[[], object]) -> None:
     assert caught.value.promise == promise
 
 
-def test_whoever_fell_comes_back_only_with_more_than_it_fell_with(world: World) -> None:
+def test_recovery_without_higher_incarnation_is_a_resurrection(world: World) -> None:
     checks, node = MemberChecks(world, world.checks), world.nodes[0]
     checks.fell(node, PeerLost("peer-1"))
     broken("no_resurrection", lambda: checks.rose(node, PeerRecovered("peer-1")))
-    checks.rose(node, PeerRecovered("peer-1"))  # nobody knows of a fall any more
+    checks.rose(node, PeerRecovered("peer-1"))  # the death is no longer on record
 
 
-def test_beliefs_do_not_go_back(world: World) -> None:
+def test_incarnation_going_back_is_detected(world: World) -> None:
     checks, node = MemberChecks(world, world.checks), world.nodes[0]
     checks.believes(node, 1, "peer-1", (7, 3))
     checks.believes(node, 1, "peer-1", (8, 0))
-    checks.believes(node, 2, "peer-1", (7, 0))  # a new life of the observer knows nothing
+    checks.believes(node, 2, "peer-1", (7, 0))  # a restarted observer starts with no state
     broken("monotone_incarnations", lambda: checks.believes(node, 1, "peer-1", (7, 9)))
 
 
-def test_a_death_of_one_that_runs_is_false_unless_a_wall_stands_between(world: World) -> None:
+def test_death_of_running_member_is_false_unless_partitioned(world: World) -> None:
     checks = MemberChecks(world, world.checks, no_false_death=True)
     node = world.nodes[0]
     broken("no_false_death", lambda: checks.fell(node, PeerLost("peer-1")))
@@ -54,7 +54,7 @@ def test_a_death_of_one_that_runs_is_false_unless_a_wall_stands_between(world: W
     assert (checks.false_deaths, checks.deaths_across_walls) == (1, 1)
 
 
-def test_a_death_that_began_behind_a_wall_is_the_walls_doing_also_after_it_went(world: World) -> None:
+def test_death_suspected_during_partition_is_not_false_after_healing(world: World) -> None:
     checks, node = MemberChecks(world, world.checks), world.nodes[0]
     world.plan([Partition(world.now, (0,), one_way=True)])
     world.run(0.1)
@@ -67,7 +67,7 @@ def test_a_death_that_began_behind_a_wall_is_the_walls_doing_also_after_it_went(
     assert (checks.false_deaths, checks.deaths_across_walls, checks.false_suspicions) == (1, 1, 0)
 
 
-def test_s7_a_stranger_among_the_members_is_told() -> None:
+def test_s7_detects_unauthenticated_member() -> None:
     world = World([PeerSpec("a"), PeerSpec("b"), PeerSpec("foreign", stranger=True)], seed=1)
     checks = MemberChecks(world, world.checks)
     world.start()
@@ -78,19 +78,19 @@ def test_s7_a_stranger_among_the_members_is_told() -> None:
     told = ArtifactAnnounced("models/foreign/x.pth", 1, 100)
     broken("S7", lambda: checks.announced(world.nodes[0], told))
     checks.announced(world.nodes[2], told)
-    world.nodes[1].stranger = True  # who was counted as a member is one of others
+    world.nodes[1].stranger = True  # an accepted member now belongs to another cluster
     checks._looked_at.clear()
     broken("S7", checks.look)
 
 
-def test_s7_who_is_made_to_speak_of_strangers_without_end_is_told(world: World) -> None:
+def test_s7_detects_unbounded_refusal_events(world: World) -> None:
     checks, node = MemberChecks(world, world.checks), world.nodes[0]
     for _ in range(100):
         checks.complained(node, StrangerRefused("10.0.0.9:1", "why"))
     broken("S7", lambda: checks.complained(node, StrangerRefused("10.0.0.9:1", "why")))
 
 
-def test_s5_more_chunks_than_may_wait_at_a_link_are_told(
+def test_s5_detects_too_many_queued_chunks(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     checks, node = BoundChecks(world, world.checks), world.nodes[0]
@@ -103,7 +103,7 @@ def test_s5_more_chunks_than_may_wait_at_a_link_are_told(
     broken("S5", lambda: checks.granted(node, chunk))
 
 
-def test_s5_too_much_in_flight_and_too_many_datagrams_are_told(world: World) -> None:
+def test_s5_detects_excess_bytes_in_flight_and_datagrams(world: World) -> None:
     checks = BoundChecks(world, world.checks)
     checks.look()
     checks.in_flight(world.nodes[0], 64 * 2**20)
@@ -112,7 +112,7 @@ def test_s5_too_much_in_flight_and_too_many_datagrams_are_told(world: World) -> 
     broken("S5", checks.look)
 
 
-def test_s5_a_table_beyond_its_limit_is_told(world: World) -> None:
+def test_s5_detects_table_over_its_limit(world: World) -> None:
     checks, core = BoundChecks(world, world.checks), world.nodes[0].core
     assert core is not None
     table: dict[Any, Any] = core._troubles._told
@@ -120,7 +120,7 @@ def test_s5_a_table_beyond_its_limit_is_told(world: World) -> None:
     broken("S5", checks.look)
 
 
-def test_quiet_is_two_datagrams_a_second_and_no_chunks(world: World) -> None:
+def test_quiet_detects_chunks_and_excess_datagrams(world: World) -> None:
     quiet = Quiet(world)
     world.run(5.0)
     assert quiet.problems() == []
@@ -132,21 +132,21 @@ def test_quiet_is_two_datagrams_a_second_and_no_chunks(world: World) -> None:
     assert any("datagrams" in line for line in quiet.problems())
 
 
-def test_s5_a_table_that_nobody_named_is_found_and_may_not_grow_without_reason(world: World) -> None:
+def test_s5_detects_growth_of_unlisted_table(world: World) -> None:
     checks, core = BoundChecks(world, world.checks), world.nodes[0].core
     assert core is not None
     world.publish(0, "models", "best.pth", size=1_000_000)
     world.run(5.0)
     checks.check_all_tables()
     core.repair.strangers_seen = dict.fromkeys(range(64))  # type: ignore[attr-defined]
-    world.crash(1)  # what was found of another core is not looked at any more
+    world.crash(1)  # tables of a crashed core are no longer checked
     fresh = BoundChecks(world, world.checks)
     fresh.check_all_tables()
     core.repair.strangers_seen |= dict.fromkeys(range(1000))  # type: ignore[attr-defined]
     broken("S5", fresh.check_all_tables)
 
 
-def test_every_table_that_has_a_limit_of_its_own_is_there(world: World) -> None:
+def test_every_table_with_an_explicit_limit_is_found(world: World) -> None:
     assert world.nodes[0].core is not None
     found = find_tables(world.nodes[0].core)
     assert len(found) > 60 and set(MAX_SIZES) <= set(found)
@@ -154,7 +154,7 @@ def test_every_table_that_has_a_limit_of_its_own_is_there(world: World) -> None:
     assert some <= set(found)
 
 
-def test_a_table_whose_holder_is_gone_is_no_table_any_more(world: World) -> None:
+def test_table_disappears_with_its_owner(world: World) -> None:
     core, tables, path = world.nodes[0].core, Tables(), "anti_entropy._walking.open_steps"
     assert core is not None
     core.anti_entropy._walking = _Walking(core.me, 1, [], 9.0)
@@ -163,7 +163,7 @@ def test_a_table_whose_holder_is_gone_is_no_table_any_more(world: World) -> None
     assert path not in dict(tables.sizes(0, core))
 
 
-def test_s5_a_table_in_the_entries_of_another_may_not_grow_without_reason_either(world: World) -> None:
+def test_s5_detects_growth_of_nested_table(world: World) -> None:
     checks, node = BoundChecks(world, world.checks), world.nodes[0]
     assert node.core is not None
     [one, *_] = node.core.serving._requesters.values()

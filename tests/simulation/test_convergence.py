@@ -1,4 +1,4 @@
-"""What must come true in the end: each of L1, L2, L3 and quiet is given a world in which it does not hold."""
+"""Liveness checks: L1, L2, L3 and quiet each get a world that violates them."""
 
 from pathlib import Path
 
@@ -17,7 +17,7 @@ NAME = "models/peer-0/best.pth"
 
 @pytest.fixture
 def world() -> World:
-    """Return a world of three in which all is well, and all hold one file."""
+    """Return a converged world of three peers that all hold one file."""
     made = World(3, seed=1)
     made.start()
     made.run(3.0)
@@ -27,7 +27,7 @@ def world() -> World:
     return made
 
 
-def test_l1_catalogs_that_differ_are_told(world: World) -> None:
+def test_l1_detects_differing_catalogs(world: World) -> None:
     world.plan([Partition(world.now, (0,), seconds=None)])
     world.run(0.1)
     world.publish(0, "npz", "data.npz", size=100_000)
@@ -36,7 +36,7 @@ def test_l1_catalogs_that_differ_are_told(world: World) -> None:
     assert world.settle(60.0) is not None
 
 
-def test_l1_a_copy_that_somebody_wants_and_has_not_is_told(world: World) -> None:
+def test_l1_detects_missing_wanted_copy(world: World) -> None:
     [held] = world.nodes[1].disk.holdings.values()
     world.nodes[1].disk.lose(held.record)
     assert data_problems(world) == [f"L1: peer-1 lacks {NAME} 1"]
@@ -45,19 +45,19 @@ def test_l1_a_copy_that_somebody_wants_and_has_not_is_told(world: World) -> None
     assert data_problems(world) == [], "nobody has it: nothing can be asked for"
 
 
-def test_l1_what_was_asked_to_be_published_and_is_not_is_told(world: World) -> None:
+def test_l1_detects_unfinished_publication(world: World) -> None:
     world.nodes[2].pause()
     world.publish(2, "npz", "data.npz", size=100_000)
     world.run(1.0)
     assert data_problems(world) == ["L1: peer-2 has not published npz/peer-2/data.npz"]
 
 
-def test_l2_views_that_are_not_those_who_run_are_told(world: World) -> None:
+def test_l2_detects_wrong_member_views(world: World) -> None:
     world.crash(2)
     assert view_problems(world)[0] == "L2: peer-0 does not see [], wrongly sees ['peer-2']"
 
 
-def test_l3_too_few_copies_and_breakers_that_stay_open_are_told(world: World) -> None:
+def test_l3_detects_missing_copies_and_open_breakers(world: World) -> None:
     [held] = world.nodes[1].disk.holdings.values()
     world.nodes[1].disk.lose(held.record)
     assert copy_problems(world) == [f"L3: {NAME} has 1 of 2 copies"]
@@ -68,7 +68,7 @@ def test_l3_too_few_copies_and_breakers_that_stay_open_are_told(world: World) ->
     assert copy_problems(world)[1:] == ["L3: peer-2 has an open breaker for peer-0 by link: timed out"]
 
 
-def test_quiet_is_also_silence_on_links(world: World) -> None:
+def test_quiet_detects_traffic_on_links(world: World) -> None:
     world.run(10.0)
     quiet, node = Quiet(world), world.nodes[0]
     world.run(3.0)
@@ -83,7 +83,7 @@ def test_quiet_is_also_silence_on_links(world: World) -> None:
     assert line.startswith("quiet: 5") and line.endswith(" bytes/s per peer on links, 400 at most")
 
 
-def test_only_a_core_is_healed_and_the_others_stay_dark(tmp_path: Path) -> None:
+def test_liveness_heals_only_the_core_subset(tmp_path: Path) -> None:
     path = tmp_path / "story.yaml"
     path.write_text("peers: 8\nsafety: 5\nliveness: {within: 60, core: 0.25}\n")
     runs = [run_story(read_story(path), seed) for seed in range(4)]
@@ -92,7 +92,7 @@ def test_only_a_core_is_healed_and_the_others_stay_dark(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("step", [0.25, 3.0])
-def test_settling_takes_until_the_last_change_however_seldom_one_looks(step: float) -> None:
+def test_settle_time_is_independent_of_poll_interval(step: float) -> None:
     world = World(5, seed=1)
     world.start()
     world.run(4.0)

@@ -1,4 +1,4 @@
-"""A sweep on Dask: a cluster of two workers on this machine gives what one process gives."""
+"""Sweeps on a local two-worker Dask cluster give the same results as one process."""
 
 from pathlib import Path
 
@@ -12,7 +12,7 @@ pytest.importorskip("distributed")
 
 
 @pytest.mark.slow
-def test_two_workers_of_a_local_cluster_find_what_one_process_finds(tmp_path: Path) -> None:
+def test_local_dask_cluster_matches_single_process(tmp_path: Path) -> None:
     path = tmp_path / "small.yaml"
     path.write_text("peers: 3\nsafety: 3\nliveness: {within: 30}\n")
     story = read_story(path)
@@ -29,7 +29,7 @@ def test_a_running_scheduler_sweeps_and_writes_the_same_rows(tmp_path: Path) -> 
     path = tmp_path / "small.yaml"
     path.write_text("peers: 3\nsafety: 3\nliveness: {within: 30}\n")
     asked = ["simulate", str(path), "--sweep", "peers=2,4", "--seeds", "0..1"]
-    # Workers that are processes of their own, as on other machines.
+    # Workers run in separate processes, as they would on other machines.
     with LocalCluster(n_workers=2, threads_per_worker=1, host="127.0.0.1", dashboard_address=None) as cluster:
         dask = ["--engine", "dask", "--scheduler", cluster.scheduler_address, "--jobs", "2"]
         assert main([*asked, *dask, "--csv", str(tmp_path / "there.csv")]) == 0

@@ -1,4 +1,4 @@
-"""When one way after the other is cut, does a simulated peer go on by the next?"""
+"""Detours: when one route after another is cut, a simulated peer continues over the next."""
 
 import pytest
 
@@ -24,14 +24,14 @@ def cut(world: World, word: str, **keys: object) -> None:
 
 
 def arrives(world: World, name: str, within: float) -> float | None:
-    """Publish at the giver; return how long it took until the taker had it."""
+    """Publish on the giver; return the seconds until the taker has it, or None on timeout."""
     if name not in [record.name for record in world.nodes[0].core.inventory.versions()]:
         world.publish(0, "models", name, size=2_000_000)
     held = world.nodes[1].core.inventory.versions
     return world.run_until(lambda: name in [record.name for record in held()], within)
 
 
-def test_data_goes_by_the_way_that_is_open() -> None:
+def test_data_takes_the_open_route() -> None:
     world = cluster()
     assert arrives(world, "plain", 10.0) is not None
     cut(world, "partition", seconds=1000.0)
@@ -43,7 +43,7 @@ def test_data_goes_by_the_way_that_is_open() -> None:
 
 
 @pytest.mark.parametrize("outage", [120.0, 250.0, 450.0])
-def test_however_long_there_was_no_way_it_moves_within_a_minute_of_the_first(outage: float) -> None:
+def test_transfer_resumes_within_a_minute_after_any_outage(outage: float) -> None:
     world = cluster()
     cut(world, "partition", seconds=2000.0)
     world.run(30.0)

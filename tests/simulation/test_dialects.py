@@ -1,4 +1,4 @@
-"""Peers of other versions, and packets that do not open: what is said to whom, and what is not understood."""
+"""Simulated peers of other releases, and packets that fail to decrypt."""
 
 from typing import Any
 
@@ -14,7 +14,7 @@ from ringgossip.wire.messages import HaveMore, Message
 
 
 def opened(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str, type[Message]]]:
-    """Return a list that fills with who understood what of whom."""
+    """Return a list that collects (receiver, sender, message type) for every decoded message."""
     heard: list[tuple[str, str, type[Message]]] = []
     open_ = Node._open
 
@@ -42,7 +42,7 @@ def told(specs: list[PeerSpec], weather: Weather | None = None) -> World:
     return world
 
 
-def test_an_older_version_lacks_messages_both_ways_and_all_get_everything(
+def test_older_release_converges_without_newer_messages(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     heard = opened(monkeypatch)
@@ -55,7 +55,7 @@ def test_an_older_version_lacks_messages_both_ways_and_all_get_everything(
     assert any(kind is HaveMore for to, by, kind in heard if "peer-1" not in (to, by))
 
 
-def test_an_older_version_hears_nothing_of_folders_and_all_others_agree_about_them() -> None:
+def test_folders_are_hidden_from_older_release_only() -> None:
     specs = [PeerSpec(f"peer-{i}", version="older" if i == 1 else "current") for i in range(5)]
     world = told(specs)
     for index in (0, 2):
@@ -75,14 +75,14 @@ def test_an_older_version_hears_nothing_of_folders_and_all_others_agree_about_th
     assert "protocol_errors" not in core.counters
 
 
-def test_a_newer_version_says_more_fields_and_is_understood() -> None:
+def test_extra_fields_of_newer_release_are_accepted() -> None:
     world = told([PeerSpec("peer-0"), PeerSpec("peer-1", version="newer")])
     old, new = (node.shared.wire.frame(HaveMore(bytes(32), (1,)), node.dialect)[0] for node in world.nodes)
     assert type(new) is bytes and decode(new) == HaveMore(bytes(32), (1,)) == old
     assert len(new) > len(encode(HaveMore(bytes(32), (1,)))) and not world.problems()
 
 
-def test_a_damaged_packet_does_not_open_and_is_counted() -> None:
+def test_damaged_packet_is_refused_and_counted() -> None:
     world = World(2, seed=1)
     world.start()
     world.run(3.0)

@@ -1,4 +1,4 @@
-"""A simulated store: what lasts, what a crash takes, what is refused."""
+"""The simulated disk: durability, what a crash loses, and refused writes."""
 
 from random import Random
 
@@ -28,7 +28,7 @@ def content(label: str = "x", chunks: int = 8) -> Manifest:
 
 
 def filled(disk: Disk, manifest: Manifest, sequence: int = 1) -> Record:
-    """Pull a whole file."""
+    """Download a complete file onto `disk` and return its record."""
     record = record_of(manifest, sequence)
     assert disk.reserve(record) is None
     disk.begin(record, manifest)
@@ -38,7 +38,7 @@ def filled(disk: Disk, manifest: Manifest, sequence: int = 1) -> Record:
     return record
 
 
-def test_a_store_is_born_once_and_remembers_its_holdings() -> None:
+def test_store_keeps_its_id_and_holdings_across_opens() -> None:
     disk = Disk(DiskTimes())
     restored = disk.open(Random(1))
     assert restored.fresh and len(restored.store) == 8
@@ -48,7 +48,7 @@ def test_a_store_is_born_once_and_remembers_its_holdings() -> None:
     assert again.paths == {(*record.key, 1): "replicas/models/origin/a.pth"}
 
 
-def test_a_file_that_is_not_whole_does_not_become_visible() -> None:
+def test_incomplete_file_does_not_become_visible() -> None:
     disk = Disk(DiskTimes())
     manifest = content()
     record = record_of(manifest)
@@ -78,7 +78,7 @@ def test_synced_chunks_survive_a_crash_and_some_others_do_not() -> None:
     assert min(kept) == 0 and max(kept) == 4
 
 
-def test_a_torn_chunk_is_there_and_false_until_it_is_hashed_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_torn_chunk_is_found_by_rehashing(monkeypatch: pytest.MonkeyPatch) -> None:
     disk, manifest = Disk(DiskTimes()), content()
     record = record_of(manifest)
     disk.begin(record, manifest)
@@ -94,7 +94,7 @@ def test_a_torn_chunk_is_there_and_false_until_it_is_hashed_again(monkeypatch: p
     assert disk.partials[record.root].have == 0xFF & ~torn and not disk.damaged
 
 
-def test_a_disk_that_lies_has_synced_nothing() -> None:
+def test_disk_that_fakes_fsync_loses_data_in_a_crash() -> None:
     disk, manifest = Disk(DiskTimes()), content()
     record = record_of(manifest)
     disk.lying = True
@@ -108,7 +108,7 @@ def test_a_disk_that_lies_has_synced_nothing() -> None:
     assert disk.partials[record.root].have != 0xFF and not disk.lying
 
 
-def test_a_killed_process_loses_nothing_that_the_system_has() -> None:
+def test_process_crash_keeps_unsynced_writes() -> None:
     disk = Disk(DiskTimes())
     manifest = content()
     record = record_of(manifest)
@@ -120,7 +120,7 @@ def test_a_killed_process_loses_nothing_that_the_system_has() -> None:
     assert record.key in disk.records
 
 
-def test_a_crash_takes_the_latest_entries_of_the_index_first() -> None:
+def test_crash_loses_the_newest_index_entries_first() -> None:
     found = set()
     for seed in range(40):
         disk = Disk(DiskTimes())
@@ -159,7 +159,7 @@ def test_chunks_of_another_version_are_copied_rather_than_fetched() -> None:
     assert (copied, failed) == (copying & ~(1 << same[0]), 1 << same[0])
 
 
-def test_a_newer_version_takes_the_path_and_the_old_one_stays_until_dropped() -> None:
+def test_newer_version_takes_the_path_and_old_stays_until_dropped() -> None:
     disk = Disk(DiskTimes())
     first, second = filled(disk, content("1"), 1), filled(disk, content("2"), 2)
     paths = {held.record.sequence: held.path for held in disk.holdings.values()}
@@ -182,7 +182,7 @@ def test_dropping_never_touches_the_users_file() -> None:
     assert set(disk.user_files) == {"/user/1", "/user/2"}
 
 
-def test_space_is_refused_when_the_disk_is_full_and_given_back() -> None:
+def test_full_disk_refuses_reservations_until_space_is_released() -> None:
     disk = Disk(DiskTimes(capacity=1024 * KIB))
     first, second = record_of(content("1")), record_of(content("2"), name="b.pth")
     third = record_of(content("3"), name="c.pth")
@@ -193,7 +193,7 @@ def test_space_is_refused_when_the_disk_is_full_and_given_back() -> None:
 
 
 @pytest.mark.parametrize("trouble", ["no space left on the disk", "input/output error"])
-def test_a_disk_in_trouble_refuses_every_write_and_loses_nothing(trouble: str) -> None:
+def test_failing_disk_refuses_writes_and_keeps_data(trouble: str) -> None:
     disk = Disk(DiskTimes())
     manifest = content()
     record = record_of(manifest)
@@ -205,7 +205,7 @@ def test_a_disk_in_trouble_refuses_every_write_and_loses_nothing(trouble: str) -
     assert disk.begin(record, manifest)[0] == 1
 
 
-def test_a_rotten_chunk_is_read_as_something_else() -> None:
+def test_corrupt_chunk_reads_with_another_hash() -> None:
     disk = Disk(DiskTimes())
     manifest = content()
     record = filled(disk, manifest)
@@ -217,7 +217,7 @@ def test_a_rotten_chunk_is_read_as_something_else() -> None:
 
 
 @pytest.mark.parametrize(("chunks_of_room", "kept"), [(300, True), (210, False)])
-def test_a_receiver_keeps_a_spare_for_patches_until_its_room_is_needed(
+def test_spare_delta_base_is_kept_until_space_is_needed(
     chunks_of_room: int, kept: bool
 ) -> None:
     disk = Disk(DiskTimes(capacity=chunks_of_room * 64 * KIB))

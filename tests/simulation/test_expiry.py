@@ -1,4 +1,4 @@
-"""Does a certificate that ends put its node outside, without anybody coming and going while clocks differ?"""
+"""Certificate expiry excludes a node, without membership flapping when clocks differ."""
 
 from ringgossip.events import Event, PeerLost, PeerRecovered, PeerSuspected, StrangerRefused
 from ringgossip.protocol.membership.member_states import LENIENT
@@ -6,7 +6,7 @@ from ringgossip.simulation import World
 from ringgossip.simulation.specs import PeerSpec
 
 DAY = 86_400
-LIFE = DAY + 300  # of the certificate of peer-4
+LIFE = DAY + 300  # lifetime of peer-4's certificate
 
 
 def a_world() -> World:
@@ -20,7 +20,7 @@ def a_world() -> World:
 
 
 def states(world: World, name: str = "peer-4") -> list[str]:
-    """Return what each of the others believes of it."""
+    """Return the state of member `name` as each of the first four peers sees it."""
     found = []
     for node in world.nodes[:4]:
         assert node.core is not None
@@ -29,7 +29,7 @@ def states(world: World, name: str = "peer-4") -> list[str]:
 
 
 def told(world: World, kind: type[Event], since: float = 0.0) -> list[Event]:
-    """Return what the four others were told of this kind."""
+    """Return the events of type `kind` that the first four peers emitted."""
     return [
         event
         for node in world.nodes[:4]
@@ -39,19 +39,19 @@ def told(world: World, kind: type[Event], since: float = 0.0) -> list[Event]:
 
 
 def set_clocks(world: World, wall: float) -> None:
-    """Let a day or a week pass on every wall clock."""
+    """Advance every wall clock by `wall` seconds."""
     for node in world.nodes:
         node.clock.wall_offset += wall
 
 
-def test_whoever_has_expired_by_one_clock_only_is_out_there_and_nobody_comes_and_goes() -> None:
+def test_expiry_by_one_clock_excludes_locally_without_flapping() -> None:
     world = a_world()
     world.run(200)
     world.publish(4, "models", "mine.pth", size=3_000_000)
     world.run(60)
     assert states(world) == ["alive"] * 4
     world.run(300)
-    # A day ahead, peer-1 sees it over; by the other clocks its day has only begun.
+    # Only peer-1, whose clock is a day ahead, sees the certificate as expired.
     assert states(world) == ["alive", "left", "alive", "alive"]
     began = world.now
     world.run(300)
@@ -60,10 +60,10 @@ def test_whoever_has_expired_by_one_clock_only_is_out_there_and_nobody_comes_and
         assert told(world, kind, began) == []
     refused = [event.reason for _, event in world.nodes[1].told if isinstance(event, StrangerRefused)]
     assert "the certificate of 'peer-4' has expired (is a clock wrong?): enroll it again" in refused
-    assert len(refused) <= 60  # once in half a minute for each thing that is refused
+    assert len(refused) <= 60  # at most one event per 30 seconds for each refusal reason
 
 
-def test_when_all_clocks_say_so_it_has_left_everywhere_and_its_records_stay() -> None:
+def test_expiry_by_all_clocks_excludes_everywhere_and_keeps_records() -> None:
     world = a_world()
     world.run(30)
     ticket = world.publish(4, "models", "mine.pth", size=3_000_000)
@@ -88,7 +88,7 @@ def test_when_all_clocks_say_so_it_has_left_everywhere_and_its_records_stay() ->
         assert node.core.catalog.certificate(world.nodes[4].certificate.peer_id) is not None
 
 
-def test_a_clock_that_was_wrong_finds_everybody_back() -> None:
+def test_corrected_clock_readmits_the_member() -> None:
     world = a_world()
     world.run(30)
     world.nodes[0].clock.wall_offset += 2 * DAY

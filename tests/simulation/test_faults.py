@@ -1,4 +1,4 @@
-"""Every fault that a story may name: it begins, does what it says, and leaves nothing behind."""
+"""Every fault that a story can name has its documented effect and is fully undone when it ends."""
 
 from dataclasses import replace
 from itertools import pairwise
@@ -33,12 +33,12 @@ MB = 1_000_000
 
 
 def fault(word: str, **keys: Any) -> Fault:
-    """Return a fault as a story says it."""
+    """Build a fault from its story syntax."""
     return build(word, {"at": 0.0, **keys}, [f"peer-{number}" for number in range(6)])
 
 
 def running(peers: int = 5, **more: Any) -> World:
-    """Return a world in which all have seen all."""
+    """Return a world whose membership has converged."""
     world = World(peers, seed=1, **more)
     world.start()
     world.run(3.0)
@@ -47,7 +47,7 @@ def running(peers: int = 5, **more: Any) -> World:
 
 
 def begin(world: World, word: str, **keys: Any) -> None:
-    """Let a fault begin at once, and end by itself."""
+    """Start a fault now. It ends on its own."""
     keys.setdefault("at", world.now)
     world.plan([fault(word, **keys)])
     world.run(0.0)
@@ -58,7 +58,7 @@ def told(world: World, peer: int, kind: type[Event]) -> list[Event]:
 
 
 def passes(world: World) -> set[tuple[int, int]]:
-    """Return the ways that are open."""
+    """Return the (source, target) pairs that no partition blocks."""
     peers, network = range(len(world.nodes)), world.network
     return {(i, j) for i in peers for j in peers if i != j and network.wall_between(i, j) is None}
 
@@ -68,7 +68,7 @@ def test_every_fault_has_a_test_here() -> None:
     assert [word for word in FAULTS if f'"{word}"' not in source] == []
 
 
-# --- walls ----------------------------------------------------------------------------------------
+# --- partitions -----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -82,7 +82,7 @@ def test_every_fault_has_a_test_here() -> None:
         ("bridge", {"peer": 0}, {(1, 2), (1, 3), (1, 4)}),
     ],
 )
-def test_a_wall_stands_between_whom_it_names_both_ways_and_falls(
+def test_partition_blocks_both_directions_and_heals(
     word: str, keys: dict[str, Any], cut: set[tuple[int, int]]
 ) -> None:
     world = World(5, seed=1)
@@ -101,7 +101,7 @@ def test_a_wall_stands_between_whom_it_names_both_ways_and_falls(
         ("bridge", {"peer": 4}, {(0, 2), (0, 3), (1, 2), (1, 3)}),
     ],
 )
-def test_a_wall_of_one_way_lets_the_other_way_pass(
+def test_one_way_partition_passes_the_other_direction(
     word: str, keys: dict[str, Any], cut: set[tuple[int, int]]
 ) -> None:
     world = World(5, seed=1)
@@ -114,7 +114,7 @@ def test_a_wall_of_one_way_lets_the_other_way_pass(
     [("partition", {"group": [0]}), ("ring_cut", {"reach": 1}), ("bridge", {"peer": 4})],
 )
 @pytest.mark.parametrize("one_way", [False, True])
-def test_walls_cut_what_is_in_flight(word: str, keys: dict[str, Any], one_way: bool) -> None:
+def test_partition_drops_packets_in_flight(word: str, keys: dict[str, Any], one_way: bool) -> None:
     world = World(5, seed=1, weather=Weather(latency=Constant(1.0)))
     got: list[str] = []
     world.network.listen(2, lambda payload, source, damaged: got.append(payload))
@@ -125,7 +125,7 @@ def test_walls_cut_what_is_in_flight(word: str, keys: dict[str, Any], one_way: b
     assert got == [] and world.network.fate == {"wall": 1}
 
 
-def test_a_stream_stalls_at_a_wall_and_goes_on_when_it_falls_in_time() -> None:
+def test_stream_stalls_during_partition_and_resumes() -> None:
     world = running(2, carrier="pieces")
     world.limit(0, up=1.0 * MB, down=None)
     world.publish(0, "models", "best.pth", size=5 * MB)
@@ -133,12 +133,13 @@ def test_a_stream_stalls_at_a_wall_and_goes_on_when_it_falls_in_time() -> None:
     before = world.counter("chunk_bytes_received")
     begin(world, "partition", group=[0], seconds=8.0)
     world.run(7.9)
-    assert world.counter("chunk_bytes_received") - before < 1.1 * MB  # what had passed already
+    # bytes that were already past the partition
+    assert world.counter("chunk_bytes_received") - before < 1.1 * MB
     world.run(10.0)
     assert told(world, 1, ArtifactCompleted)
 
 
-def test_a_partition_may_hold_what_it_stops() -> None:
+def test_partition_can_hold_packets_until_it_heals() -> None:
     world = World(3, seed=1)
     got: list[str] = []
     world.network.listen(2, lambda payload, source, damaged: got.append(payload))
@@ -150,7 +151,7 @@ def test_a_partition_may_hold_what_it_stops() -> None:
     assert got == ["late"]
 
 
-def test_a_clog_holds_one_way_and_gives_up_what_it_held() -> None:
+def test_clog_delays_one_direction() -> None:
     world = World(3, seed=1)
     got: list[str] = []
     for index in range(3):
@@ -164,9 +165,9 @@ def test_a_clog_holds_one_way_and_gives_up_what_it_held() -> None:
     assert "0 to 1" in got
 
 
-def test_swizzled_peers_are_clogged_one_by_one_and_freed_one_by_one_in_orders_of_chance() -> None:
+def test_swizzle_clogs_and_frees_peers_in_random_order() -> None:
     def course(seed: int) -> tuple[list[int], list[int]]:
-        """Return who was cut off after each second, first to last, and who was free again."""
+        """Return the order in which peers were clogged and the order in which they were freed."""
         world = World(4, seed=seed)
         begin(world, "swizzle", peers=[0, 1, 2, 3], step=1.0, seconds=6.0)
         clogged: list[int] = []
@@ -184,7 +185,7 @@ def test_swizzled_peers_are_clogged_one_by_one_and_freed_one_by_one_in_orders_of
     assert any(freed != sorted(freed) for _, freed in courses), "not all at one instant"
     assert all(sorted(one) == sorted(other) == [0, 1, 2, 3] for one, other in courses)
     assert len({tuple(one) for one, _ in courses}) > 2 and any(one != other for one, other in courses)
-    # Who is not named is drawn: about half of all.
+    # Without `peers`, about half of the peers are chosen at random.
     world = World(40, seed=1)
     world.plan([Swizzle(0.0, step=0.1, seconds=10.0)])
     world.run(9.0)
@@ -203,10 +204,10 @@ def test_a_flapping_peer_comes_and_goes() -> None:
     assert world.network.reachable(0, 2)
 
 
-# --- links, doors, addresses ----------------------------------------------------------------------
+# --- links, firewalls, addresses ------------------------------------------------------------------
 
 
-def test_a_reset_takes_both_ends_and_a_half_open_link_only_one() -> None:
+def test_reset_closes_both_ends_and_half_open_only_one() -> None:
     world = running(3)
     assert ends_of(world.links, 0, 1) and ends_of(world.links, 1, 0)
     begin(world, "half_open", one=0, other=1)
@@ -217,7 +218,7 @@ def test_a_reset_takes_both_ends_and_a_half_open_link_only_one() -> None:
     assert not ends_of(world.links, 1, 2) and not ends_of(world.links, 2, 1)
 
 
-def test_a_detour_leads_links_around_a_wall_while_it_lasts() -> None:
+def test_detour_routes_links_around_a_partition() -> None:
     world = running(3)
     begin(world, "partition", group=[0], others=[1], seconds=200.0)
     world.run(40.0)
@@ -228,7 +229,7 @@ def test_a_detour_leads_links_around_a_wall_while_it_lasts() -> None:
     assert world.run_until(lambda: not ends_of(world.links, 0, 1), 60.0) is not None
 
 
-def test_a_closed_door_keeps_open_links_and_opens_again_though_two_overlap(
+def test_close_door_blocks_only_new_links_and_may_overlap(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     world = running(3)
@@ -247,7 +248,7 @@ def test_a_closed_door_keeps_open_links_and_opens_again_though_two_overlap(
     assert world.network.accepts[1]
 
 
-def test_of_two_faults_that_overlap_each_lasts_as_long_as_it_says() -> None:
+def test_overlapping_faults_keep_their_own_durations() -> None:
     world = World([PeerSpec("peer-0", up=4e6), PeerSpec("peer-1")], seed=1, carrier="pieces")
     world.start()
     node, network = world.nodes[0], world.network
@@ -275,7 +276,7 @@ def test_of_two_faults_that_overlap_each_lasts_as_long_as_it_says() -> None:
     assert seen() == usual
 
 
-def test_a_firewall_blocks_datagrams_and_leaves_those_blocked_that_always_were() -> None:
+def test_block_udp_restores_the_previous_state() -> None:
     world = World([PeerSpec("peer-0"), PeerSpec("peer-1", udp_blocked=True), PeerSpec("peer-2")], seed=1)
     for peer in (0, 1):
         begin(world, "block_udp", peer=peer, seconds=5.0)
@@ -284,7 +285,7 @@ def test_a_firewall_blocks_datagrams_and_leaves_those_blocked_that_always_were()
     assert world.network.udp_blocked == [False, True, False]
 
 
-def test_who_moves_is_found_at_its_new_address() -> None:
+def test_moved_peer_is_found_at_its_new_address() -> None:
     world = running(4)
     old = world.network.addresses[3]
     begin(world, "move", peer=3)
@@ -296,7 +297,7 @@ def test_who_moves_is_found_at_its_new_address() -> None:
     assert member.facts.addresses[0] == world.network.addresses[3]
 
 
-def test_who_gets_another_address_and_is_not_told_is_found_there_all_the_same() -> None:
+def test_peer_moved_without_restart_is_found() -> None:
     world = running(5)
     old, boot = world.network.addresses[3], world.kernel.boot(3)
     begin(world, "move", peer=3, restart=False)
@@ -312,7 +313,7 @@ def test_who_gets_another_address_and_is_not_told_is_found_there_all_the_same() 
     assert world.run_until(lambda: not world.problems(), 20.0) is not None
 
 
-def test_bad_weather_adds_to_the_weather_that_is_and_goes_away() -> None:
+def test_bad_weather_adds_to_base_conditions_and_ends() -> None:
     world = World(2, seed=1, weather=Weather(loss=0.2, corruption=0.1))
     begin(world, "bad_weather", loss=0.1, duplication=0.3, reordering=0.4, burst=True, seconds=5.0)
     weather = world.network.weather
@@ -322,7 +323,7 @@ def test_bad_weather_adds_to_the_weather_that_is_and_goes_away() -> None:
     assert world.network.weather == world.fair_weather
 
 
-def test_a_thin_line_is_thin_for_a_while() -> None:
+def test_thin_line_limits_bandwidth_temporarily() -> None:
     specs = [PeerSpec("peer-0", up=4.0 * MB), PeerSpec("peer-1")]
     world = World(specs, seed=1, carrier="pieces")
 
@@ -343,7 +344,7 @@ def test_a_thin_line_is_thin_for_a_while() -> None:
 # --- processes, machines, clocks ------------------------------------------------------------------
 
 
-def test_a_crash_takes_the_process_the_machine_or_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_crash_affects_process_machine_or_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     world = running(4)
     world.publish(0, "games", "games.db", size=300_000)
     world.run(5.0)
@@ -366,7 +367,7 @@ def test_a_crash_takes_the_process_the_machine_or_the_disk(monkeypatch: pytest.M
     assert all(node.running for node in world.nodes)
 
 
-def test_who_leaves_is_not_taken_for_dead() -> None:
+def test_leaving_peer_is_not_declared_dead() -> None:
     world = running(3)
     begin(world, "leave", peer=2, seconds=5.0)
     world.run(2.0)
@@ -375,7 +376,7 @@ def test_who_leaves_is_not_taken_for_dead() -> None:
     assert world.nodes[2].running and not world.problems()
 
 
-def test_a_paused_process_does_nothing_and_then_all_that_waited() -> None:
+def test_paused_process_handles_its_backlog_on_resume() -> None:
     world = running(3)
     node = world.nodes[1]
     begin(world, "pause", peer=1, seconds=5.0)
@@ -386,7 +387,7 @@ def test_a_paused_process_does_nothing_and_then_all_that_waited() -> None:
     assert not node._inbox and world.network.packets_sent[1] > sent
 
 
-def test_a_slow_process_takes_its_time_for_every_input() -> None:
+def test_slow_process_delays_every_input() -> None:
     world = running(3)
     steps: list[float] = []
     core = world.nodes[1].core
@@ -420,12 +421,12 @@ def test_clocks_jump_drift_and_step() -> None:
     world.restart(3)
     core = world.nodes[3].core
     assert core is not None
-    # The wall clock is a thousand seconds behind, and yet the new life is a later one.
+    # The boot number increases although the wall clock is 1000 seconds behind.
     assert core._boot == EPOCH + 1
     assert world.run_until(lambda: not world.problems(), 10.0) is not None
 
 
-def test_the_power_goes_for_many_and_all_boot_within_a_moment() -> None:
+def test_power_cut_stops_peers_and_boots_them_together() -> None:
     world = running(5)
     begin(world, "power_cut", peers=[1, 2, 3, 4], seconds=5.0, within=1.0)
     assert [node.running for node in world.nodes] == [True, False, False, False, False]
@@ -439,7 +440,7 @@ def test_the_power_goes_for_many_and_all_boot_within_a_moment() -> None:
     assert not any(node.running for node in world.nodes)
 
 
-def test_churn_takes_one_after_the_other_and_leaves_two() -> None:
+def test_churn_keeps_at_least_two_peers_running() -> None:
     world = running(4)
     begin(world, "churn", every=1.0, away=4.0, seconds=20.0)
     down = []
@@ -454,7 +455,7 @@ def test_churn_takes_one_after_the_other_and_leaves_two() -> None:
 # --- disks ----------------------------------------------------------------------------------------
 
 
-def test_a_disk_in_trouble_takes_nothing_and_can_also_refuse_to_be_read() -> None:
+def test_disk_trouble_fails_writes_and_optionally_reads() -> None:
     world = running(3)
     begin(world, "disk_trouble", peer=1, reason="input/output error", seconds=6.0)
     begin(world, "disk_trouble", peer=0, reads=True, seconds=3.0)
@@ -470,7 +471,7 @@ def test_a_disk_in_trouble_takes_nothing_and_can_also_refuse_to_be_read() -> Non
     assert world.settle(60.0) is not None
 
 
-def test_a_copy_that_cannot_be_read_is_got_from_somebody_else() -> None:
+def test_unreadable_copy_is_fetched_from_another_holder() -> None:
     world = running(4)
     world.crash(3)
     world.publish(0, "models", "best.pth", size=4 * MB)
@@ -487,7 +488,7 @@ def test_a_slow_disk_makes_every_sync_wait() -> None:
     assert world.run_until(lambda: world.publications[ticket].answered_at is not None, 9.0) is not None
     publication = world.publications[ticket]
     assert publication.answered_at is not None and publication.answered_at - publication.asked_at > 0.5
-    # Another fault may make it slower to read meanwhile: each changes only what is its own.
+    # A concurrent fault may change the read time: each fault restores only its own field.
     world.nodes[0].disk.times = replace(world.nodes[0].disk.times, read=0.1)
     world.run(6.0)
     assert world.nodes[0].disk.times == DiskTimes(read=0.1)
@@ -504,7 +505,7 @@ def test_rot_damages_one_chunk_of_one_copy() -> None:
 
 
 @pytest.mark.parametrize("word", ["torn_writes", "lost_writes"])
-def test_what_a_power_cut_tore_or_a_lying_disk_lost_is_found_out_and_fetched_again(word: str) -> None:
+def test_torn_or_lost_writes_are_detected_and_refetched(word: str) -> None:
     world = running(3, carrier="pieces")
     world.limit(0, up=2.0 * MB, down=None)
     world.publish(0, "npz", "data.npz", size=20 * MB)
@@ -517,16 +518,16 @@ def test_what_a_power_cut_tore_or_a_lying_disk_lost_is_found_out_and_fetched_aga
         world.run(0.2)
     assert not world.nodes[1].running
     kept = partial.have.bit_count()
-    assert 0 < kept < 20 and not world.nodes[1].disk.damaged  # what was torn does not count
+    assert 0 < kept < 20 and not world.nodes[1].disk.damaged  # torn chunks are discarded
     assert world.settle(60.0) is not None
     assert told(world, 1, ArtifactCompleted)
 
 
-# --- liars ----------------------------------------------------------------------------------------
+# --- Byzantine peers ------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("way", LIES)
-def test_a_liar_is_found_out_and_all_others_agree(way: str) -> None:
+def test_liar_is_detected_and_honest_peers_converge(way: str) -> None:
     world = running(5, carrier="pieces")
     for index in range(5):
         world.limit(index, up=3.0 * MB, down=None)
@@ -540,18 +541,18 @@ def test_a_liar_is_found_out_and_all_others_agree(way: str) -> None:
     assert world.settle(90.0) is not None, world.problems()
     seen = {
         "chunks": any(told(world, peer, BadChunk) for peer in range(5)),
-        # Nobody can tell an old word from a late one: it only does no harm.
+        # A replay looks like a delayed message, so it is not detected, only harmless.
         "replay": len(world.nodes[2].caught) > 5 and world.network.packets_sent[2] > 200 + before[2],
         "digests": any(told(world, peer, PeerProtocolError) for peer in range(5)),
         "records": world.counter("protocol_errors") > 0,
-        "slander": True,  # refuted, see `test_slander_is_refuted`
+        "slander": True,  # refuted, see `test_false_accusation_is_refuted`
     }
     assert seen[way]
     assert [(record.name, record.sequence) for record in records()] == [("best.pth", 1)]
     assert not world.nodes[2].catching and not world.nodes[2].disk.false_chunks
 
 
-def test_slander_is_refuted() -> None:
+def test_false_accusation_is_refuted() -> None:
     world = running(4)
     core = world.nodes[0].core
     assert core is not None
@@ -566,7 +567,7 @@ def test_slander_is_refuted() -> None:
 
 
 @pytest.mark.parametrize("stolen", [False, True])
-def test_a_false_author_is_admitted_and_what_ends_its_rights_ends_its_versions(stolen: bool) -> None:
+def test_false_authors_records_are_unlisted_without_its_rights(stolen: bool) -> None:
     world = World([PeerSpec(f"peer-{i}", may=("games",) if i == 2 else None) for i in range(4)], seed=1)
     world.start()
     world.run(3.0)
@@ -593,7 +594,7 @@ def test_a_false_author_is_admitted_and_what_ends_its_rights_ends_its_versions(s
     assert world.settle(60.0) is not None, world.problems()
 
 
-def test_a_knock_is_turned_away_and_counted() -> None:
+def test_unauthenticated_traffic_is_refused_and_counted() -> None:
     world = running(3)
     begin(world, "knocking", peer=1, rate=20.0, seconds=5.0)
     world.run(6.0)

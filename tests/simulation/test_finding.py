@@ -1,4 +1,4 @@
-"""Finding and shrinking: sweeps, seeds that differ from themselves, least plans, and the first difference."""
+"""Finding bugs: seed sweeps, nondeterminism detection, shrinking fault plans and comparing traces."""
 
 from collections.abc import Sequence
 from concurrent.futures import Executor, Future, ProcessPoolExecutor
@@ -49,13 +49,13 @@ def test_a_sweep_runs_every_seed_and_one_in_twenty_twice(tmp_path: Path) -> None
     assert sum(map(is_run_twice, range(10_000))) in range(400, 600)
 
 
-def test_what_no_seed_reaches_fails_the_batch(tmp_path: Path) -> None:
+def test_unreached_sometimes_promise_fails_the_batch(tmp_path: Path) -> None:
     story = read_story(small(tmp_path, SMALL.replace("[ArtifactCompleted]", "[NameTakenOver]")))
     batch = sweep(story, range(2), Here())
     assert batch.never == ["NameTakenOver"] and not batch.failed and not batch.passed
 
 
-def test_a_seed_that_differs_from_itself_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nondeterministic_seed_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     told = 0
 
     def drifting(story: Any, seed: int, **more: Any) -> Any:
@@ -72,7 +72,7 @@ def test_a_seed_that_differs_from_itself_is_found(tmp_path: Path, monkeypatch: p
 
 
 class Interrupted(Here):
-    """Ctrl-C comes with the fifth job."""
+    """Raises `KeyboardInterrupt` when the fifth job is submitted."""
 
     def __init__(self) -> None:
         self.jobs = 0
@@ -84,14 +84,14 @@ class Interrupted(Here):
         return super().submit(fn, *args, **kwargs)
 
 
-def test_ctrl_c_keeps_what_is_finished_and_says_where_to_go_on(tmp_path: Path) -> None:
+def test_ctrl_c_keeps_results_and_reports_resume_seed(tmp_path: Path) -> None:
     batch = sweep(read_story(small(tmp_path)), range(20), Interrupted())
     assert batch.interrupted and not batch.passed
     assert batch.outcomes and batch.resume_at == max(batch.outcomes) + 1
 
 
 class Slow(Executor):
-    """Each job is done when its owner has looked twice; Ctrl-C comes with the look after the fourth job."""
+    """Jobs finish only when polled with `look`, which raises `KeyboardInterrupt` after the fourth job."""
 
     def __init__(self) -> None:
         self.jobs: list[tuple[Future[Any], Any]] = []
@@ -110,13 +110,13 @@ class Slow(Executor):
             raise KeyboardInterrupt
 
 
-def test_what_was_finished_when_ctrl_c_came_is_kept_though_nobody_had_taken_it(tmp_path: Path) -> None:
+def test_ctrl_c_keeps_finished_but_uncollected_results(tmp_path: Path) -> None:
     slow = Slow()
     batch = sweep(read_story(small(tmp_path)), range(20), slow, jobs=2, waiting=slow.look)
     assert batch.interrupted and sorted(batch.outcomes) == [0, 1, 2, 3] and batch.resume_at == 4
 
 
-def test_a_killed_worker_does_not_take_what_is_finished_with_it(tmp_path: Path) -> None:
+def test_killed_worker_keeps_finished_results(tmp_path: Path) -> None:
     def kill(batch: sweeping.Batch) -> None:
         if len(batch.outcomes) >= 2:
             for worker in list(pool._processes.values()):
@@ -130,11 +130,11 @@ def test_a_killed_worker_does_not_take_what_is_finished_with_it(tmp_path: Path) 
 
 
 class KilledWorker(Exception):
-    """What Dask raises, of this name."""
+    """Stands in for the Dask exception of the same name."""
 
 
 @pytest.mark.parametrize("error", [KilledWorker("gone"), ZeroDivisionError("a bug")])
-def test_a_worker_of_dask_that_is_killed_leaves_what_is_finished_and_a_bug_is_no_such(
+def test_killed_dask_worker_keeps_results_and_other_errors_propagate(
     tmp_path: Path, error: Exception
 ) -> None:
     class Killing(Here):
@@ -154,7 +154,7 @@ def test_a_worker_of_dask_that_is_killed_leaves_what_is_finished_and_a_bug_is_no
         assert sorted(batch.outcomes) == [0, 1] and batch.broken == "gone" and batch.resume_at == 2
 
 
-def test_a_sweep_in_this_process_tells_of_each_seed_before_the_next_begins(tmp_path: Path) -> None:
+def test_in_process_sweep_reports_each_seed_before_the_next(tmp_path: Path) -> None:
     told: list[object] = []
 
     class Heard(Progress):
@@ -170,7 +170,7 @@ def test_a_sweep_in_this_process_tells_of_each_seed_before_the_next_begins(tmp_p
 # --- shrinking ------------------------------------------------------------------------------------
 
 
-def test_a_plan_shrinks_to_the_faults_that_a_failure_needs_and_these_get_simple() -> None:
+def test_plan_shrinks_to_minimal_simplified_faults() -> None:
     plan: list[Fault] = [Pause(float(at), at % 5, 3.7) for at in range(20)]
     plan.insert(7, Crash(7.123, 3, 8.25, machine=True))
     plan.insert(15, Partition(13.377, (0, 1, 4), (), 17.3))
@@ -186,7 +186,7 @@ def test_a_plan_shrinks_to_the_faults_that_a_failure_needs_and_these_get_simple(
     assert isinstance(least[1], Partition) and least[1].group == (4,)
 
 
-def test_a_failure_that_needs_no_fault_shrinks_to_nothing_and_a_budget_ends_the_search() -> None:
+def test_shrinking_reaches_empty_plan_and_respects_its_budget() -> None:
     plan: list[Fault] = [Pause(float(at), 0) for at in range(50)]
     assert shrink(plan, lambda faults: True) == []
     budget = Budget(tries=7)
@@ -194,7 +194,7 @@ def test_a_failure_that_needs_no_fault_shrinks_to_nothing_and_a_budget_ends_the_
     assert budget.used == 7
 
 
-def test_ctrl_c_ends_a_search_with_what_it_has() -> None:
+def test_ctrl_c_returns_the_smallest_plan_so_far() -> None:
     plan: list[Fault] = [Pause(float(at), at % 5) for at in range(40)]
     budget, tries = Budget(), 0
 
@@ -209,7 +209,7 @@ def test_ctrl_c_ends_a_search_with_what_it_has() -> None:
     assert budget.interrupted and tries == 6 and plan[3] in least and len(least) < 10
 
 
-def test_a_shrunk_plan_is_a_story_that_runs_as_the_seed_did(tmp_path: Path) -> None:
+def test_saved_shrunk_story_reproduces_the_run(tmp_path: Path) -> None:
     path = small(tmp_path)
     story = read_story(path)
     plan: list[Fault] = [Crash(3.5, 1, 2.0), Partition(4.0, (0,), seconds=3.0)]
@@ -222,7 +222,7 @@ def test_a_shrunk_plan_is_a_story_that_runs_as_the_seed_did(tmp_path: Path) -> N
 # --- comparing ------------------------------------------------------------------------------------
 
 
-def test_what_differs_late_in_a_long_event_is_shown() -> None:
+def test_difference_late_in_a_long_event_is_shown() -> None:
     def event(end: str) -> list[TraceLine]:
         return [(1.0, 0, 0, 0, "alike " * 500 + end)]
 
@@ -233,7 +233,7 @@ def test_what_differs_late_in_a_long_event_is_shown() -> None:
     assert same is not None and same.one != same.other
 
 
-def test_two_runs_of_a_seed_are_the_same_and_of_two_seeds_part_somewhere(tmp_path: Path) -> None:
+def test_traces_match_for_one_seed_and_differ_between_seeds(tmp_path: Path) -> None:
     story = read_story(small(tmp_path))
 
     def trace(seed: int) -> list[TraceLine]:

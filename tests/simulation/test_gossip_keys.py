@@ -1,11 +1,11 @@
-"""Does the gossip key decide who belongs here, on links as with datagrams, and can it be changed?"""
+"""The gossip key is required on links as well as for datagrams, and can be rotated."""
 
 from ringgossip.events import GossipKeysRefused, PeerLost, StrangerRefused
 from ringgossip.simulation import World
 from ringgossip.simulation.specs import PeerSpec
 
 
-def test_a_good_certificate_alone_lets_nobody_in() -> None:
+def test_valid_certificate_without_gossip_key_is_refused() -> None:
     keyless_one = PeerSpec("keyless", stranger=True, certified=True)
     world = World([*[PeerSpec(f"peer-{i}") for i in range(4)], keyless_one])
     world.start()
@@ -23,25 +23,25 @@ def test_a_good_certificate_alone_lets_nobody_in() -> None:
         assert [member.name for member in node.core.membership.members() if member.name == "keyless"] == []
     refusals = [event for _, event in world.nodes[0].told if isinstance(event, StrangerRefused)]
     assert any("'keyless' has none of our gossip keys" in event.reason for event in refusals)
-    # Every 30 seconds at most for each reason, however often it knocks.
+    # At most one event per reason every 30 seconds, however often the peer connects.
     assert len(refusals) <= 6
 
 
-def test_a_change_of_keys_in_three_steps_is_noticed_by_nobody() -> None:
+def test_three_step_key_rotation_causes_no_disruption() -> None:
     world = World(5)
     world.start()
     world.run(10)
     old, new = world.nodes[0].keys[0], "the new key"
 
     def step(keys: list[str]) -> None:
-        """One after the other gets these keys and starts again, as a rolling restart does."""
+        """Give each node `keys` in a rolling restart."""
         for index, node in enumerate(world.nodes):
             world.leave(index)
             world.run(1)
             node.keys = keys
             world.restart(index)
             world.run(4)
-            # While only a part has taken the step, everybody is linked with everybody.
+            # The cluster stays converged while only some nodes have the new keys.
             assert world.problems() == []
 
     for keys in ([old, new], [new, old], [new]):

@@ -1,6 +1,6 @@
-"""What a program adds to a story works with public names alone: partners, promises and measures.
+"""Story hooks (partners, promises and measures) work with public names only.
 
-A fault of one's own is in `test_library.py`; the manual has an example of each, which `test_readme.py` runs.
+`test_library.py` covers custom faults. The manual has an example of each, which `test_readme.py` runs.
 """
 
 import pickle
@@ -54,10 +54,10 @@ def everywhere(world: World) -> Sequence[str]:
     return [node.name for node in world.nodes if not node.disk.holdings]
 
 
-def test_news_goes_the_way_that_a_program_chooses(story: Story) -> None:
+def test_partners_hook_chooses_gossip_targets(story: Story) -> None:
     usual = run_story(story.using(measures={"news": news}), 1)
     ring = run_story(story.using(measures={"news": news}, partners=next_one), 1)
-    # One hop after the other, instead of one for all; until probes show that catalogs differ.
+    # The record travels hop by hop around the ring, until probes reveal that catalogs differ.
     assert usual.measures["record_seconds_all"] < 0.2 < 0.5 < ring.measures["record_seconds_all"]
     known = sorted((copy.at, copy.peer) for copy in ring.history.records)
     assert [peer for _, peer in known[:2]] == [0, 1], "the publisher told the next one"
@@ -66,12 +66,12 @@ def test_news_goes_the_way_that_a_program_chooses(story: Story) -> None:
     assert ring.hash == run_story(story.using(partners=next_one), 1).hash != usual.hash
 
 
-def test_a_partner_that_nobody_sees_is_refused(story: Story) -> None:
+def test_unknown_partner_is_refused(story: Story) -> None:
     run = run_story(story.using(partners=lambda *_: ["nobody"]), 1)
     assert run.crash is not None and "partners: 'nobody' is not a member that peer-" in run.crash
 
 
-def test_a_promise_of_a_program_breaks_a_run(story: Story) -> None:
+def test_custom_always_promise_can_fail_a_run(story: Story) -> None:
     kept = run_story(story.using(always={"few_files": few_files}), 1)
     [promise] = [each for each in kept.promises if each.name == "few_files"]
     assert promise.passed and promise.sentence == "Nobody has more than its share"
@@ -80,7 +80,7 @@ def test_a_promise_of_a_program_breaks_a_run(story: Story) -> None:
     assert greedy.promises[-3].detail.startswith("no_files is broken at 0.5")
 
 
-def test_a_promise_that_comes_true_has_its_moment(story: Story) -> None:
+def test_custom_eventually_promise_reports_its_time(story: Story) -> None:
     own = story.using(eventually={"everywhere": (everywhere, 20.0)})
     late = run_story(read_story(Path(story.file), {"workload.publish.at": 3.95}).using(
         eventually={"everywhere": (everywhere, 20.0)}), 1)  # fmt: skip
@@ -92,7 +92,7 @@ def test_a_promise_that_comes_true_has_its_moment(story: Story) -> None:
     assert broken.failure == "never" and "1 left, for example: no" in broken.promises[-1].detail
 
 
-def test_stories_take_it_along_to_other_workers(story: Story) -> None:
+def test_hooks_survive_pickling_to_workers(story: Story) -> None:
     own = story.using(partners=next_one, measures={"news": news})
     again: Story = pickle.loads(pickle.dumps(own))
     assert again.hooks == own.hooks and again.scaled(5).hooks == own.hooks
@@ -101,7 +101,7 @@ def test_stories_take_it_along_to_other_workers(story: Story) -> None:
     assert all(outcome.measures["news"] > 0 for outcome in batch.outcomes.values())
 
 
-def test_names_that_are_taken_are_refused(story: Story) -> None:
+def test_duplicate_hook_names_are_refused(story: Story) -> None:
     for hooks in ({"always": {"S1": few_files}}, {"measures": {"copies": news}}):
         with pytest.raises(UsageError, match=r"there is a promise or measure '.*' already"):
             story.using(**hooks)

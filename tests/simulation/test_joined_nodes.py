@@ -1,4 +1,4 @@
-"""Machines that joined by a token, in a cluster that is being upgraded: is anybody taken for a liar?"""
+"""Token nodes in a cluster with older peers cause no protocol errors."""
 
 from pathlib import Path
 from typing import Any
@@ -13,7 +13,7 @@ STORY = Path(__file__).parent.parent.parent / "simulations" / "joined_nodes.yaml
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_older_peers_blame_nobody_and_all_others_share_all(
+def test_token_nodes_converge_without_protocol_errors_on_older_peers(
     monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     blamed: list[str] = []

@@ -1,4 +1,4 @@
-"""Virtual time: events in order, alarms, boots, generators and the run's hash."""
+"""The simulation kernel: event order, alarms, boots, random generators and the run hash."""
 
 from random import Random
 
@@ -6,7 +6,7 @@ from ringgossip.simulation.kernel import ALARM, ANY_BOOT, NEVER, NOBODY, OTHER, 
 from ringgossip.simulation.world import World
 
 
-def test_events_happen_in_order_of_time_and_those_of_one_instant_in_order_of_asking() -> None:
+def test_events_run_in_time_order_then_fifo() -> None:
     kernel = Kernel(1)
     seen: list[tuple[float, str]] = []
     for when, name in ((2.0, "c"), (1.0, "a"), (1.0, "b"), (3.0, "d")):
@@ -17,7 +17,7 @@ def test_events_happen_in_order_of_time_and_those_of_one_instant_in_order_of_ask
     assert kernel.next_time() == 3.0
 
 
-def test_an_event_asked_for_in_the_past_happens_now() -> None:
+def test_event_scheduled_in_the_past_runs_now() -> None:
     kernel = Kernel(1)
     kernel.run(5.0)
     seen: list[float] = []
@@ -104,7 +104,7 @@ def test_generators_differ_by_every_label_and_repeat_for_the_same_ones() -> None
     assert Kernel(8).generator("loss", 3).random() != first[0]
 
 
-def test_who_publishes_less_because_of_a_fault_does_not_change_what_others_publish() -> None:
+def test_one_peers_publications_do_not_change_anothers_content() -> None:
     def second_version(also: bool) -> bytes:
         world = World(2, seed=1)
         world.start()
@@ -122,7 +122,7 @@ def test_the_first_draws_of_a_seed_are_the_same_on_every_python() -> None:
     assert (generator.random(), generator.getrandbits(32)) == (0.9868456650019626, 2493376580)
 
 
-def test_shuffling_changes_the_order_of_one_instant_only_and_repeats_for_a_seed() -> None:
+def test_shuffle_reorders_only_simultaneous_events_deterministically() -> None:
     def order(seed: int, shuffle: bool) -> list[int]:
         kernel = Kernel(seed, shuffle=shuffle)
         seen: list[int] = []
@@ -136,7 +136,7 @@ def test_shuffling_changes_the_order_of_one_instant_only_and_repeats_for_a_seed(
     assert sorted(order(1, True)[:10]) == list(range(10)) != order(1, True)[:10]
 
 
-def test_the_run_hash_depends_on_what_happened_to_whom_and_when() -> None:
+def test_run_hash_covers_event_owner_and_time() -> None:
     def run(owner: int, kind: int, detail: int, text: str, when: float) -> str:
         kernel = Kernel(1)
         kernel.run(when)
@@ -152,7 +152,7 @@ def test_the_run_hash_depends_on_what_happened_to_whom_and_when() -> None:
     assert len(changed | {base}) == 6
 
 
-def test_what_is_asked_for_at_the_end_of_time_never_happens_and_running_until_then_ends() -> None:
+def test_events_at_infinity_never_run_and_run_terminates() -> None:
     kernel = Kernel(1)
     seen: list[str] = []
     kernel.at(NEVER, NOBODY, ANY_BOOT, seen.append, "never")
@@ -162,7 +162,7 @@ def test_what_is_asked_for_at_the_end_of_time_never_happens_and_running_until_th
     assert (seen, kernel.now, kernel.next_time()) == (["soon"], 1.0, NEVER)
 
 
-def test_whenever_events_are_asked_for_they_happen_in_order() -> None:
+def test_randomly_scheduled_events_run_in_order() -> None:
     kernel, generator = Kernel(1), Random(5)
     asked: list[tuple[float, int]] = []
     happened: list[tuple[float, int]] = []
@@ -170,7 +170,7 @@ def test_whenever_events_are_asked_for_they_happen_in_order() -> None:
     def happen(number: int) -> None:
         happened.append((kernel.now, number))
         if len(asked) < 3000:
-            # From the same instant to far beyond what is put in order at a time.
+            # Delays range from zero to far beyond the window that the kernel sorts at once.
             ask(kernel.now + generator.choice((0.0, 0.001, 0.02, 0.5)) * generator.random())
 
     def ask(when: float) -> None:

@@ -1,4 +1,4 @@
-"""Round trip times that users measured: what peers get of them, and what is wrong with a table."""
+"""Latency matrices of measured round-trip times: the resulting delays, and errors in the file."""
 
 from pathlib import Path
 from random import Random
@@ -44,16 +44,16 @@ def test_a_packet_takes_half_of_the_round_trip(tmp_path: Path, text: str) -> Non
     latency = read_matrix(table(tmp_path, text)).among(PEERS)
     pairs = [(0, 1), (1, 0), (0, 3), (3, 0), (2, 3), (1, 2)]
     delays = [latency.delay(*pair, Random(1)) for pair in pairs]
-    # Of what both sides measured, the mean; within a region of which nothing is known, 1 ms.
+    # The mean of both directions' measurements; 1 ms within a region that has none.
     assert delays == pytest.approx([0.005, 0.005, 0.041, 0.041, 0.045, 0.001])
     assert [latency.mean(*pair, Random(1)) for pair in pairs] == delays
 
 
-def test_news_takes_what_the_table_says(tmp_path: Path) -> None:
+def test_propagation_time_follows_the_matrix(tmp_path: Path) -> None:
     table(tmp_path, "ms,a,eu,us\na\neu,200\nus,200,200\n")
     (tmp_path / "story.yaml").write_text(STORY)
     story = read_story(tmp_path / "story.yaml")
-    # The publisher writes it down, and tells all three others at once.
+    # The publisher persists the record, then sends it to the three others at once.
     assert 0.1 < run_story(story, 1).measures["record_seconds_all"] < 0.11
     slower = read_story(tmp_path / "story.yaml", {"network.latency.jitter": 0.5})
     assert 0.11 < run_story(slower, 1).measures["record_seconds_all"] < 0.16
@@ -78,7 +78,7 @@ def test_news_takes_what_the_table_says(tmp_path: Path) -> None:
         ('ms,a,"eu\n', "1:1: a quotation mark is opened and not closed"),
     ],
 )
-def test_what_is_wrong_has_file_line_and_column(tmp_path: Path, text: str, said: str) -> None:
+def test_error_has_file_line_and_column(tmp_path: Path, text: str, said: str) -> None:
     path = table(tmp_path, text)
     (tmp_path / "story.yaml").write_text(STORY)
     with pytest.raises(ConfigError) as caught:
@@ -87,7 +87,7 @@ def test_what_is_wrong_has_file_line_and_column(tmp_path: Path, text: str, said:
     assert line.startswith(f"{tmp_path}/story.yaml:4:20: network.latency: {path}:{said}")
 
 
-def test_every_peer_must_stand_somewhere(tmp_path: Path) -> None:
+def test_every_peer_needs_a_row(tmp_path: Path) -> None:
     table(tmp_path, "ms,a,eu,uk\na\neu,5\nuk,5,5\n")
     (tmp_path / "story.yaml").write_text(STORY)
     with pytest.raises(ConfigError, match=r"rtt.csv has no row of 'c' nor of 'us'$"):
@@ -96,6 +96,6 @@ def test_every_peer_must_stand_somewhere(tmp_path: Path) -> None:
         read_story(tmp_path / "story.yaml", {"network.latency.matrix": "none.csv"})
 
 
-def test_a_time_is_missing_only_for_those_who_need_it(tmp_path: Path) -> None:
+def test_missing_entry_is_allowed_if_unused(tmp_path: Path) -> None:
     matrix = read_matrix(table(tmp_path, "ms,a,eu,us\na\neu,5\nus,80,\n"))
     assert matrix.among(PEERS[:3]).delay(0, 2, Random(1)) == 0.0025

@@ -1,4 +1,4 @@
-"""The simulator in a user's own tests: promises that are watched, plans that are drawn."""
+"""The simulator as a library in a user's tests: promise checks, generated fault plans and custom faults."""
 
 import pickle
 from dataclasses import dataclass
@@ -30,7 +30,7 @@ def running(**more: bool) -> World:
     return world
 
 
-def test_a_table_that_grows_without_end_is_seen_while_time_passes() -> None:
+def test_unbounded_table_is_detected_during_run() -> None:
     world = running()
     core = world.nodes[1].core
     assert core is not None
@@ -39,7 +39,7 @@ def test_a_table_that_grows_without_end_is_seen_while_time_passes() -> None:
         world.run(1.0)
 
 
-def test_a_resurrection_and_a_false_death_are_seen() -> None:
+def test_resurrection_and_false_death_are_detected() -> None:
     world = running()
     node = world.nodes[0]
     world.checks.after_step(node, [Tell(PeerLost("peer-1"))])
@@ -50,7 +50,7 @@ def test_a_resurrection_and_a_false_death_are_seen() -> None:
         world.checks.after_step(world.nodes[0], [Tell(PeerLost("peer-1"))])
 
 
-def test_a_rule_that_is_forgotten_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ignored_rule_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Rules, "may_receive", lambda *_: YES)
     monkeypatch.setattr(Rules, "wanting", lambda *_: YES)
     world = World([PeerSpec("a"), PeerSpec("b"), PeerSpec("chief", role="coordinator")], seed=1)
@@ -61,7 +61,7 @@ def test_a_rule_that_is_forgotten_is_seen(monkeypatch: pytest.MonkeyPatch) -> No
         world.run(5.0)
 
 
-def test_watching_changes_nothing() -> None:
+def test_checks_do_not_change_the_run() -> None:
     worlds = [kind(4, seed=3) for kind in (World, plain.World)]
     for world in worlds:
         world.start()
@@ -75,7 +75,7 @@ def test_watching_changes_nothing() -> None:
 
 
 @pytest.mark.parametrize("checks", [MemberChecks, BoundChecks, RuleChecks])
-def test_a_story_looks_again_and_again(checks: type, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_story_repeats_checks(checks: type, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     looks: list[float] = []
     look = checks.look  # type: ignore[attr-defined]
     monkeypatch.setattr(checks, "look", lambda one: looks.append(one._world.now) or look(one))  # type: ignore[func-returns-value]
@@ -84,7 +84,7 @@ def test_a_story_looks_again_and_again(checks: type, monkeypatch: pytest.MonkeyP
     assert len(looks) >= 12 and max(b - a for a, b in pairwise(looks)) <= 0.5
 
 
-def test_plans_come_out_short_and_long_and_shrink_to_what_matters() -> None:
+def test_generated_plans_vary_in_length_and_shrink() -> None:
     lengths: list[int] = []
 
     @settings(max_examples=100, derandomize=True, database=None, deadline=None)
@@ -99,7 +99,7 @@ def test_plans_come_out_short_and_long_and_shrink_to_what_matters() -> None:
     assert least == [Crash(2.0, least[0].peer, least[0].seconds)]  # type: ignore[attr-defined]
 
 
-# --- a fault of one's own ---------------------------------------------------------------------
+# --- custom faults --------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,10 +114,10 @@ class ForgetName(Fault):
         world.kernel.after(1.0, world.nodes[self.peer].resume)
 
 
-del FAULTS["forget_name"]  # other tests look at all that ringgossip has
+del FAULTS["forget_name"]  # other tests iterate over all built-in faults
 
 
-def test_a_fault_of_ones_own_works_wherever_a_built_in_one_does(
+def test_custom_fault_works_like_a_built_in_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(FAULTS, "forget_name", ForgetName)
@@ -130,7 +130,7 @@ def test_a_fault_of_ones_own_works_wherever_a_built_in_one_does(
     run = run_story(story, seed=1, timeline=True)
     assert run.passed and run.as_dict()["faults"] == [{"forget_name": {"at": 4.0, "peer": 1}}]
     assert run.as_dict()["seen"]["forget_name"] == 1 and all(each.passed for each in run.promises)
-    # As a plan, in a question, in a shortened story and in another process.
+    # It also works in a plan, a what-if question, a shrunk story and after pickling.
     planned = run_story(story, 1, plan=[ForgetName(3.0, 2)])
     assert planned.as_dict()["seen"]["forget_name"] == 1
     assert suppose(story, "forget_name: {peer: 2}").plan()[-1] == ForgetName(3.0, 2)

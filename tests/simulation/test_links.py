@@ -1,4 +1,4 @@
-"""Links: opening, order, walls, resets, and machines that vanish without a word."""
+"""Simulated links: handshakes, ordering, partitions, resets and silent machine failures."""
 
 from typing import Any
 
@@ -13,7 +13,7 @@ from ringgossip.simulation.net.network import Constant, Network, Uniform, Wall, 
 
 
 class Speaker:
-    """One side that notes everything it hears, with the time."""
+    """A link endpoint that records every callback with its time."""
 
     def __init__(self, kernel: Kernel, index: int) -> None:
         self.kernel = kernel
@@ -69,7 +69,7 @@ class Speaker:
 
 
 class Pair:
-    """Two speakers, a network, and a link if one is dialled."""
+    """Two endpoints on a simulated network."""
 
     def __init__(self, weather: Weather | None = None, rate: float | None = None) -> None:
         self.kernel = Kernel(1)
@@ -104,7 +104,7 @@ class Pair:
         self.network.raise_wall(Wall("w", frozenset({0}), frozenset({1})))
 
 
-def test_opening_takes_two_round_trips_and_the_acceptor_hears_of_it_half_a_trip_later() -> None:
+def test_handshake_takes_two_round_trips_and_acceptor_half_more() -> None:
     pair = Pair()
     dialler, acceptor = pair.dial()
     pair.kernel.run(1.0)
@@ -116,7 +116,7 @@ def test_opening_takes_two_round_trips_and_the_acceptor_hears_of_it_half_a_trip_
     ("presence", "reason", "when"),
     [(Presence.REFUSING, "connection refused", 0.2), (Presence.SILENT, "timed out", 5.0)],
 )
-def test_a_dead_process_refuses_and_a_dead_machine_says_nothing(
+def test_dead_process_refuses_and_dead_machine_times_out(
     presence: Presence, reason: str, when: float
 ) -> None:
     pair = Pair()
@@ -126,7 +126,7 @@ def test_a_dead_process_refuses_and_a_dead_machine_says_nothing(
     assert (dialler.heard, dialler.times) == ([("dial failed", reason)], [pytest.approx(when)])
 
 
-def test_a_peer_that_cannot_accept_lets_diallers_time_out_and_can_dial_itself() -> None:
+def test_non_accepting_peer_times_out_dials_but_can_dial_out() -> None:
     pair = Pair()
     pair.network.accepts[1] = False
     dialler, hidden = pair.dial()
@@ -137,7 +137,7 @@ def test_a_peer_that_cannot_accept_lets_diallers_time_out_and_can_dial_itself() 
     assert hidden.heard == [("opened", ("certificate 0", True))]
 
 
-def test_a_stranger_is_refused_by_whoever_dislikes_the_certificate() -> None:
+def test_rejected_certificate_fails_the_dial() -> None:
     pair = Pair()
     pair.speakers[1].dislikes = "certificate 0"
     dialler, acceptor = pair.dial()
@@ -163,7 +163,7 @@ def test_messages_stay_in_order_under_jitter_and_loss() -> None:
     assert acceptor.heard[1:] == [("message", number) for number in range(200)]
 
 
-def test_a_body_is_announced_by_its_first_piece_and_its_sender_hears_when_it_has_left() -> None:
+def test_body_reports_first_piece_last_piece_and_departure() -> None:
     pair = Pair(rate=100_000.0)
     dialler, acceptor = pair.open()
     pair.links.send_body(dialler.end, Body(1, b"r", 7, 50_000, b"h"))  # type: ignore[arg-type]
@@ -175,7 +175,7 @@ def test_a_body_is_announced_by_its_first_piece_and_its_sender_hears_when_it_has
     assert (dialler.heard, dialler.times) == ([("sent", 7)], [pytest.approx(1.5, abs=0.01)])
 
 
-def test_a_wall_stalls_a_stream_which_goes_on_when_it_falls_in_time() -> None:
+def test_stream_stalls_during_partition_and_resumes() -> None:
     pair = Pair()
     dialler, acceptor = pair.open()
     pair.wall()
@@ -204,7 +204,7 @@ def test_a_stream_stalled_too_long_breaks_at_both_ends() -> None:
     assert len(dialler.heard) == 1
 
 
-def test_closing_delivers_what_was_sent_and_is_heard_on_the_other_side_only() -> None:
+def test_close_flushes_sent_data_and_notifies_only_the_other_side() -> None:
     pair = Pair()
     dialler, acceptor = pair.open()
     pair.links.send(acceptor.end, "late", 50)  # type: ignore[arg-type]
@@ -237,7 +237,7 @@ def test_a_machine_that_dies_is_noticed_only_when_something_is_sent() -> None:
     assert (dialler.heard, dialler.times) == ([("broken", "timed out")], [pytest.approx(120.1)])
 
 
-def test_a_machine_that_is_back_resets_connections_it_does_not_know() -> None:
+def test_rebooted_machine_resets_stale_connections() -> None:
     pair = Pair()
     dialler, acceptor = pair.open()
     acceptor.presence = Presence.SILENT
@@ -252,7 +252,7 @@ def test_a_machine_that_is_back_resets_connections_it_does_not_know() -> None:
     assert acceptor.heard == []
 
 
-def test_a_paused_peer_finishes_the_handshake_when_it_goes_on() -> None:
+def test_paused_peer_finishes_handshake_on_resume() -> None:
     pair = Pair()
     pair.speakers[1].paused = True
     dialler, _ = pair.dial()
@@ -263,7 +263,7 @@ def test_a_paused_peer_finishes_the_handshake_when_it_goes_on() -> None:
     assert dialler.heard == [("opened", ("certificate 1", True))]
 
 
-def test_a_reset_in_between_breaks_both_ends_at_once() -> None:
+def test_network_reset_breaks_both_ends() -> None:
     pair = Pair()
     dialler, acceptor = pair.open()
     pair.links.send(dialler.end, "lost", 50)  # type: ignore[arg-type]

@@ -24,12 +24,12 @@ from ringgossip.simulation.world import World
 
 MB = 1_000_000
 NAME = "models/p-0/m.pth"
-AT = 12.0  # a store that is alone for so long may publish
+AT = 12.0  # an isolated fresh store may publish after this many seconds
 SEEN: dict[str, None] = {}  # the measures that a test here has computed
 
 
 def cluster(**more: object) -> World:
-    """Return four peers of which the first has published 1 MB at second `AT`, and nobody else knows it."""
+    """Return four unconnected peers, of which the first published 1 MB at second `AT`."""
     specs = [PeerSpec(f"p-{number}", up=MB, down=MB, **more) for number in range(4)]  # type: ignore[arg-type]
     world = World(specs, seed=1, seeds=())
     world.start()
@@ -58,10 +58,10 @@ def test_times_are_counted_from_the_moment_of_publishing() -> None:
     expect(found, record_seconds_half=0.2, record_seconds_99=0.3, record_seconds_all=0.3)
     # One uplink of 1 MB/s sends 1 MB in a second, and no receiver can be quicker.
     expect(found, bound_ratio=4)
-    # Of three who want it two have it: more than half, and not 90 %.
+    # Two of the three peers that want it have it: more than half, but under 90%.
     some = figures(world, History(copies[:3]))
     assert some["copy_seconds_median"] == 2 and "copy_seconds_90" not in some
-    # Who never knew it has no time; two of three are more than half.
+    # A peer that never got the record has no time; two of three still give the median.
     partly = figures(world, History(copies, known[:2]))
     assert partly["record_seconds_half"] == 0.2 and "record_seconds_all" not in partly
 
@@ -69,13 +69,13 @@ def test_times_are_counted_from_the_moment_of_publishing() -> None:
 @pytest.mark.parametrize(
     ("count", "share", "right"), [(4, 0.5, 2), (5, 0.5, 3), (10, 0.9, 9), (100, 0.99, 99), (1, 0.1, 1)]
 )
-def test_a_percentile_is_the_value_with_which_that_share_is_complete(
+def test_percentile_uses_nearest_rank(
     count: int, share: float, right: int
 ) -> None:
     assert percentile(range(1, count + 1), share) == right
 
 
-def test_bytes_that_were_received_are_compared_with_those_of_the_copies() -> None:
+def test_overhead_compares_received_bytes_with_useful_bytes() -> None:
     world = cluster()
     recorder = Recorder(world)
     [publication] = world.publications.values()
@@ -87,8 +87,8 @@ def test_bytes_that_were_received_are_compared_with_those_of_the_copies() -> Non
 
     came(0, 1, 0, MB)
     came(0, 2, 0, MB)
-    came(1, 2, 0, MB)  # a second time
-    came(0, 3, 0, MB // 2)  # and never the rest
+    came(1, 2, 0, MB)  # a duplicate
+    came(0, 3, 0, MB // 2)  # an incomplete copy
     history = recorder.finish()
     history.copies = [Copy(3.0, peer, NAME, 1, MB) for peer in (0, 1, 2)]
     expect(figures(world, history), chunk_bytes=3.5 * MB, useful_bytes=2 * MB, overhead=0.75)
@@ -125,7 +125,7 @@ def test_suspicions_and_deaths_are_false_if_the_member_runs_and_can_be_reached()
     def told(observer: int, *events: PeerSuspected | PeerLost) -> None:
         world.checks.after_step(world.nodes[observer], [Tell(event) for event in events])
 
-    told(1, PeerSuspected("p-2"), PeerLost("p-2"))  # which runs
+    told(1, PeerSuspected("p-2"), PeerLost("p-2"))  # p-2 is running
     world.crash(3, machine=True)
     told(1, PeerSuspected("p-3"), PeerLost("p-3"))
     world.network.raise_wall(Wall("wall", frozenset({0}), frozenset({2})))
@@ -134,7 +134,7 @@ def test_suspicions_and_deaths_are_false_if_the_member_runs_and_can_be_reached()
     expect(found, suspicions=3, false_suspicions=1, false_deaths=1, deaths_across_walls=1)
 
 
-def test_a_publication_is_lost_if_nobody_is_left_who_has_it() -> None:
+def test_publication_without_surviving_holder_is_lost() -> None:
     world = cluster()
     world.nodes[1].disk.holdings.clear()
     world.gone[0] = None
@@ -147,18 +147,18 @@ def test_ratios_compare_the_medians_of_the_same_publications() -> None:
     world = cluster()
     world.nodes[1].told.append((1.0, TrainingStarted("p-1")))
     copies = [Copy(AT + at, peer, NAME, 1, MB) for peer, at in ((1, 1.0), (2, 4.0), (3, 6.0))]
-    # 1 s at the peer that trains; 4 and 6 at the others, 5 in the middle.
+    # 1 s on the training peer; 4 s and 6 s on the others, with a median of 5 s.
     expect(figures(world, History(copies)), training_ratio=0.2)
     spot = cluster()
     spot.specs[0] = replace(spot.specs[0], ephemeral=True)
     spot.publish(2, "models", "n.pth", size=MB)
     spot.run(0.1)
     late = [Copy(AT + 1 + at, peer, "models/p-2/n.pth", 1, MB) for peer, at in ((1, 8.0), (3, 12.0))]
-    # Of an ephemeral node: 1, 4 and 6 s; of another: 8 and 12.
+    # From the ephemeral origin: 1, 4 and 6 s. From the persistent one: 8 and 12 s.
     expect(figures(spot, History(copies + late)), drain_ratio=0.4)
 
 
-def test_calls_of_sync_are_judged_by_their_answers() -> None:
+def test_sync_measures_come_from_sync_reports() -> None:
     world = cluster()
     members, requests = MemberChecks(world, world.checks), Requests(world)
     asked = SyncRequest(data_type="models", targets=("p-3",), priority="high")
@@ -169,7 +169,7 @@ def test_calls_of_sync_are_judged_by_their_answers() -> None:
     for node in world.nodes[1:]:
         node.disk.holdings.clear()
     found = measure(world, History(), members, requests, {})
-    # Both asked for what p-3 does not have.
+    # Both requests are for an artifact that p-3 lacks.
     expect(found, syncs_failed=1, sync_seconds_urgent=7, asked_missing=2, pulls_at_a_time=2, errands_left=0)
 
 
@@ -189,9 +189,9 @@ def run_of(folder: Path, text: str) -> Run:
 
 
 @pytest.mark.parametrize("peers", [10, 100])
-def test_a_cluster_has_settled_with_the_last_copy_however_large_it_is(tmp_path: Path, peers: int) -> None:
+def test_settle_time_ends_with_the_last_copy_at_any_size(tmp_path: Path, peers: int) -> None:
     found = run_of(tmp_path, STORY.format(peers=peers)).measures
-    # Published 0.01 s before faults stop; this is when the rest begins to count.
+    # Published 0.01 s before faults stop, and settle time counts from when they stop.
     expect(found, settle_seconds=found["copy_seconds_last"] - 0.01)
     assert found["settle_seconds"] > 0
 
@@ -199,14 +199,14 @@ def test_a_cluster_has_settled_with_the_last_copy_however_large_it_is(tmp_path: 
 def test_every_measure_was_computed_here_and_is_in_the_manual() -> None:
     manual = Path(ringgossip.__file__).parent / "docs/simulation.md"
     assert set(MEASURES) - set(re.findall(r"`(\w+)`", manual.read_text(encoding="utf-8"))) == set()
-    if len(SEEN) > 12:  # else somebody runs a part of this file
+    if len(SEEN) > 12:  # otherwise only part of this file was run
         assert set(MEASURES) - set(SEEN) == set()
 
 
-# --- what was not looked at -------------------------------------------------------------------
+# --- unchecked promises ---------------------------------------------------------------------------
 
 
-def test_what_nobody_looked_at_is_not_told_as_held(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unchecked_promise_is_not_reported_as_passed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     text = STORY.format(peers=3) + "promises: {limits: {overhead: 1, syncs_failed: 0}}\n"
     whole = run_of(tmp_path, text)
     assert [each.passed for each in whole.promises if each.name == "syncs_failed"] == [None] and whole.passed

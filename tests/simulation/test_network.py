@@ -1,4 +1,4 @@
-"""Packets: delay, loss, doubling, damage, walls, translated addresses."""
+"""The simulated network: delay, loss, duplication, corruption, partitions and NAT."""
 
 from dataclasses import dataclass, field
 from typing import Any
@@ -22,7 +22,7 @@ from ringgossip.simulation.net.network import (
 
 @dataclass
 class Air:
-    """A network of a few listeners that note what they get."""
+    """A network of a few listeners that record what they receive."""
 
     weather: Weather
     peers: int = 3
@@ -64,13 +64,13 @@ def test_the_stated_share_of_packets_is_lost(burst: BurstLoss | None) -> None:
     air.kernel.run(10.0)
     assert len(air.got[1]) == pytest.approx(3200, abs=150)
     assert air.network.fate["lost"] == 4000 - len(air.got[1])
-    # In bursts a loss makes the next one likely.
+    # With burst loss, one lost packet makes the next loss likely.
     got = set(air.payloads(1))
     pairs = sum(1 for n in range(3999) if n not in got and n + 1 not in got)
     assert (pairs / (4000 - len(got)) > 0.6) is (burst is not None)
 
 
-def test_packets_are_doubled_damaged_and_overtaken_when_the_weather_says_so() -> None:
+def test_packets_are_duplicated_corrupted_and_reordered() -> None:
     air = Air(Weather(latency=Constant(0.01), duplication=0.5, corruption=0.1, reordering=0.3))
     for number in range(1000):
         air.send(0, 1, number)
@@ -82,7 +82,7 @@ def test_packets_are_doubled_damaged_and_overtaken_when_the_weather_says_so() ->
     assert damaged / len(payloads) == pytest.approx(0.1, abs=0.04)
 
 
-def test_a_packet_longer_than_the_path_allows_is_lost() -> None:
+def test_packet_over_the_mtu_is_lost() -> None:
     air = Air(Weather(mtu=1280))
     air.send(0, 1, "fits", 1280)
     air.send(0, 1, "does not", 1281)
@@ -90,7 +90,7 @@ def test_a_packet_longer_than_the_path_allows_is_lost() -> None:
     assert air.payloads(1) == ["fits"]
 
 
-def test_a_wall_stops_one_direction_and_what_is_in_flight() -> None:
+def test_wall_blocks_one_direction_including_packets_in_flight() -> None:
     air = Air(Weather(latency=Constant(1.0)))
     air.send(0, 1, "in flight")
     air.kernel.run(0.5)
@@ -105,7 +105,7 @@ def test_a_wall_stops_one_direction_and_what_is_in_flight() -> None:
     assert air.payloads(1) == ["after"]
 
 
-def test_what_a_wall_holds_goes_on_when_it_is_gone() -> None:
+def test_held_packets_are_delivered_when_the_wall_drops() -> None:
     air = Air(Weather(latency=Constant(1.0)))
     air.network.raise_wall(Wall("hold", frozenset({0}), frozenset({1}), hold=True))
     air.network.raise_wall(Wall("other", frozenset({2}), frozenset({0})))
@@ -120,7 +120,7 @@ def test_what_a_wall_holds_goes_on_when_it_is_gone() -> None:
     assert air.payloads(1) == [0, 1, 2, 3, 4]
 
 
-def test_a_peer_behind_translation_hears_only_those_it_has_talked_to_lately() -> None:
+def test_nat_passes_only_replies_to_recent_traffic() -> None:
     air = Air(Weather(latency=Constant(0.1), mapping_seconds=30.0))
     air.network.accepts[1] = False
     air.send(0, 1, "too early")
@@ -156,7 +156,7 @@ def test_a_peer_that_moves_is_found_only_at_its_new_address() -> None:
     assert air.payloads(1) == ["new"]
 
 
-def test_taking_one_fault_away_does_not_change_the_chance_of_others() -> None:
+def test_loss_of_one_sender_is_unaffected_by_other_traffic() -> None:
     def losses(extra: bool) -> list[Any]:
         air = Air(Weather(loss=0.3))
         for number in range(200):
@@ -169,7 +169,7 @@ def test_taking_one_fault_away_does_not_change_the_chance_of_others() -> None:
     assert sorted(losses(False)) == sorted(losses(True))
 
 
-def test_senders_are_not_lucky_together() -> None:
+def test_losses_are_independent_between_senders() -> None:
     air = Air(Weather(loss=0.5))
     for number in range(200):
         for sender in (0, 2):
@@ -179,7 +179,7 @@ def test_senders_are_not_lucky_together() -> None:
     assert len(arrived[0] & arrived[1]) == pytest.approx(50, abs=25)
 
 
-def test_what_a_stream_loses_is_sent_again_ever_later() -> None:
+def test_stream_retransmissions_back_off_exponentially() -> None:
     air = Air(Weather(latency=Constant(0.1), loss=0.5, retransmit_after=0.2))
     delays = [round(air.network.stream_delay(0, 1), 6) for _ in range(2000)]
     for delay, share in ((0.1, 0.5), (0.3, 0.25), (0.7, 0.125), (1.5, 0.0625)):
@@ -192,13 +192,13 @@ def test_latency_models_have_the_median_and_range_they_name() -> None:
     generator = Kernel(3).generator("latency")
     drawn = sorted(Lognormal(0.02, 0.5).delay(0, 1, generator) for _ in range(4001))
     assert drawn[2000] == pytest.approx(0.02, rel=0.05)
-    # One deviation of the logarithm up: a share of 84 %.
+    # One standard deviation above the mean of the logarithm is the 84th percentile.
     assert drawn[3365] == pytest.approx(0.02 * 2.718281828**0.5, rel=0.08)
     drawn = [Uniform(1.0, 2.0).delay(0, 1, generator) for _ in range(1000)]
     assert 1.0 <= min(drawn) < 1.05 < 1.95 < max(drawn) <= 2.0
 
 
-def test_regions_are_as_far_apart_as_is_said_and_other_pairs_keep_a_distance_of_their_own() -> None:
+def test_region_latency_is_as_configured_and_stable_per_pair() -> None:
     regions = Regions(["eu", "us", "us", "us"], {("us", "eu"): 0.1}, near=0.001)
     generator = Kernel(3).generator("latency")
     assert {regions.delay(*pair, generator) for pair in ((0, 1), (1, 0), (0, 2))} == {0.1}

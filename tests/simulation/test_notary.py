@@ -1,4 +1,4 @@
-"""Fake cryptography: free, and still impossible to get past."""
+"""The simulator's fake signer: it costs almost nothing and still rejects forgeries."""
 
 import pytest
 
@@ -9,7 +9,7 @@ AUTHORITY = Authority("ringrift")
 ALICE, BOB = AUTHORITY.enroll("alice"), AUTHORITY.enroll("bob")
 
 
-def test_a_signature_proves_its_signer_and_its_data() -> None:
+def test_signature_binds_signer_and_data() -> None:
     signature = ALICE.sign(b"data")
     assert len(signature) == 64
     assert BOB.verify(ALICE.certificate, signature, b"data")
@@ -28,7 +28,7 @@ def test_a_certificate_is_read_only_if_our_authority_signed_it() -> None:
     assert not BOB.verify(stranger.certificate, stranger.sign(b"data"), b"data")
 
 
-def test_a_name_given_out_again_has_another_key_and_a_higher_generation() -> None:
+def test_re_enrolled_name_has_new_key_and_higher_generation() -> None:
     again = AUTHORITY.enroll("alice", generation=2)
     assert again.certificate.generation == 2
     assert again.certificate.peer_id != ALICE.certificate.peer_id

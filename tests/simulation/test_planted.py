@@ -1,8 +1,7 @@
-"""Would a bug be found? Bugs are planted in machines, one at a time, and a few seeds must show each.
+"""Mutation tests: each planted bug must break a promise in the simulator.
 
-Each is one that production code could have: it stands in a machine, or in what
-performs its effects, and is planted here and nowhere else. Beside it stands how
-many of the first 1,000 seeds it takes until the first that shows it.
+Every bug is plausible in production code, and is patched into a state machine or into the driver
+that runs its effects. `BUGS` gives, for each, the first of 1,000 seeds that exposes it.
 """
 
 import re
@@ -146,7 +145,7 @@ def _nothing(*_: Any, **__: Any) -> list[Any]:
 
 
 def finished_one_chunk_early(patch: pytest.MonkeyPatch) -> None:
-    """A pull is taken for whole while its last chunk is still asked for."""
+    """A download counts as complete while its last chunk is still outstanding."""
 
     def complete(pull: Pull) -> bool:
         here = pull.phase is Phase.PULLING and not pull.needed and not pull.copying
@@ -156,7 +155,7 @@ def finished_one_chunk_early(patch: pytest.MonkeyPatch) -> None:
 
 
 def stored_unverified(patch: pytest.MonkeyPatch) -> None:
-    """Who writes a chunk does not look at its hash."""
+    """Chunks are written without checking their hash."""
     ends, written = Bodies.ends, Bodies._written
     wrong: dict[tuple[int, bytes, int], bytes] = {}
 
@@ -179,7 +178,7 @@ def stored_unverified(patch: pytest.MonkeyPatch) -> None:
 
 
 def newest_dropped(patch: pytest.MonkeyPatch) -> None:
-    """Of two versions the wrong one is taken for superseded."""
+    """The newest version is dropped instead of the superseded one."""
     drop_unpulled = Versions.drop_unpulled
 
     def wrong(versions: Versions, now: float) -> Any:
@@ -190,7 +189,7 @@ def newest_dropped(patch: pytest.MonkeyPatch) -> None:
 
 
 def replica_over_the_users_file(patch: pytest.MonkeyPatch) -> None:
-    """A replica is put where its origin has the file, not into our own folder."""
+    """A replica is written to the origin's path instead of our data folder."""
     finalise = Disk.finalise
 
     def wrong(disk: Disk, record: Record, keep_predecessor: bool) -> Any:
@@ -201,7 +200,7 @@ def replica_over_the_users_file(patch: pytest.MonkeyPatch) -> None:
 
 
 def number_told_before_it_is_synced(patch: pytest.MonkeyPatch) -> None:
-    """Our own record is written and not synced: after a power cut its number is given out again."""
+    """Our own record is not synced, so its sequence is reused after a power cut."""
     put_record = Disk.put_record
 
     def unsynced(disk: Disk, record: Record, *, ours: bool) -> None:
@@ -213,7 +212,7 @@ def number_told_before_it_is_synced(patch: pytest.MonkeyPatch) -> None:
 
 
 def wrong_chunk_given(patch: pytest.MonkeyPatch) -> None:
-    """The chunk beside the one that was asked for is given."""
+    """The chunk after the requested one is sent."""
     grant = Serving._grant
 
     def wrong(serving: Serving, now: float) -> list[Any]:
@@ -227,19 +226,19 @@ def wrong_chunk_given(patch: pytest.MonkeyPatch) -> None:
 
 
 def eligibility_not_asked(patch: pytest.MonkeyPatch) -> None:
-    """A coordinator takes what others take: nobody asks whether it may."""
+    """Eligibility is never checked, so a coordinator receives everything."""
     patch.setattr(Rules, "may_receive", lambda *_: YES)
     patch.setattr(Rules, "wanting", lambda *_: YES)
 
 
 def budget_ignored(patch: pytest.MonkeyPatch) -> None:
-    """Neither the bytes in flight nor the window of a link end the asking."""
+    """Requests ignore both the in-flight budget and the per-link window."""
     patch.setattr(RequestScheduler, "_limit", lambda scheduler, *_: scheduler._settings.request_chunks)
     patch.setattr(Source, "window", lambda *_: 2**40)
 
 
 def copy_not_synced(patch: pytest.MonkeyPatch) -> None:
-    """A whole file is renamed and said to be there before it is synced."""
+    """A complete file is renamed and announced before it is synced."""
     finalise = Disk.finalise
 
     def unsynced(disk: Disk, record: Record, keep_predecessor: bool) -> Any:
@@ -269,7 +268,7 @@ def receipt_before_the_rename(patch: pytest.MonkeyPatch) -> None:
 
 
 def key_not_asked_on_links(patch: pytest.MonkeyPatch) -> None:
-    """A good certificate opens a link, whatever gossip key its owner has: nobody can be left outside."""
+    """A valid certificate opens a link without the gossip key, so no node can be locked out."""
     shake = Links._handshake
 
     def trusting(links: Links, source: Any, address: Any, expected: Any, target: int, started: float) -> None:
@@ -283,12 +282,12 @@ def key_not_asked_on_links(patch: pytest.MonkeyPatch) -> None:
 
 
 def every_knock_is_told(patch: pytest.MonkeyPatch) -> None:
-    """A stranger makes us speak as often as it likes."""
+    """Events about unauthenticated peers are not rate limited."""
     patch.setattr("ringgossip.protocol.rate_limits.STRANGERS_INTERVAL", 0.0)
 
 
 def nothing_compared_nothing_told(patch: pytest.MonkeyPatch) -> None:
-    """Nobody tells news, nobody compares: a catalog stays as it is."""
+    """Rumors and anti-entropy are both disabled, so catalogs never converge."""
     patch.setattr(AntiEntropy, "wake", _nothing)
     patch.setattr(AntiEntropy, "heard_root", _nothing)
     patch.setattr(AntiEntropy, "next_wakeup", lambda *_: NEVER)
@@ -296,12 +295,12 @@ def nothing_compared_nothing_told(patch: pytest.MonkeyPatch) -> None:
 
 
 def never_refuted(patch: pytest.MonkeyPatch) -> None:
-    """Whoever hears that it is suspected or dead lets it be said."""
+    """A node never refutes reports that it is suspect or dead."""
     patch.setattr(LocalNode, "hear", lambda *_: False)
 
 
 def copies_not_heard(patch: pytest.MonkeyPatch) -> None:
-    """What others say of their copies is not listened to."""
+    """Holdings reports from other peers are ignored."""
     patch.setattr(ReplicaMap, "receive", lambda *_: ([], []))
 
 
@@ -311,7 +310,7 @@ def last_word_wins(patch: pytest.MonkeyPatch) -> None:
 
 
 def the_dead_come_back(patch: pytest.MonkeyPatch) -> None:
-    """Of one incarnation not the gravest word counts, but the last one."""
+    """Within one incarnation, the latest update wins instead of the most severe state."""
 
     def is_overridden_by(standing: Standing, boot: int, incarnation: int, state: int) -> bool:
         here = (standing.card.boot, standing.incarnation)
@@ -321,7 +320,7 @@ def the_dead_come_back(patch: pytest.MonkeyPatch) -> None:
 
 
 def news_for_ever(patch: pytest.MonkeyPatch) -> None:
-    """What everybody knows is told on and on."""
+    """Rumors never expire."""
     wake = Rumors.wake
 
     def endless(rumors: Rumors, now: float) -> list[Any]:
@@ -335,12 +334,12 @@ def news_for_ever(patch: pytest.MonkeyPatch) -> None:
 
 
 def no_time_to_refute(patch: pytest.MonkeyPatch) -> None:
-    """A suspicion is believed as soon as it is there."""
+    """A suspicion times out immediately."""
     patch.setattr(Suspicion, "deadline", property(lambda suspicion: suspicion.started))
 
 
 def a_table_that_grows(patch: pytest.MonkeyPatch) -> None:
-    """Whatever is heard is remembered, in a table that nobody named."""
+    """Every received message is appended to a table that has no declared limit."""
     receive = PeerCore.receive
 
     def remembered(core: PeerCore, *heard: Any) -> list[Any]:

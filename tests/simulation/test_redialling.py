@@ -1,4 +1,4 @@
-"""How soon is a link dialled again that ended? By whether it was ever used."""
+"""Redial delay after a link closes depends on whether the link was ever used."""
 
 from typing import Any
 
@@ -13,7 +13,7 @@ from ringgossip.simulation.world import World
 
 
 @pytest.mark.parametrize("kind", [World, MembersWorld])
-def test_a_link_that_breaks_again_and_again_and_is_needed_is_there_again_at_once(kind: type[World]) -> None:
+def test_needed_link_is_redialled_immediately_after_each_break(kind: type[World]) -> None:
     world = kind(2, seed=3)
     world.start()
     world.run(5.0)
@@ -28,7 +28,7 @@ def test_a_link_that_breaks_again_and_again_and_is_needed_is_there_again_at_once
         assert core.dialing.peers() == [other.certificate.peer_id], f"not after break {number + 1}"
 
 
-def test_who_has_no_room_for_a_link_is_not_dialled_without_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_peer_at_its_link_limit_is_redialled_with_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     opened, usual = 0, Node.on_link_opened
 
     def counted(node: Node, *link: Any) -> None:
@@ -40,5 +40,5 @@ def test_who_has_no_room_for_a_link_is_not_dialled_without_end(monkeypatch: pyte
     world = World(8, seed=3, settings=ProtocolSettings(links=LinkSettings(most_links=3)))
     world.start()
     world.run(60.0)
-    # Twelve links fill all; each of the other sixteen pairs tries a few times a minute.
+    # Twelve links use up all slots; each of the other sixteen pairs retries a few times a minute.
     assert 24 <= opened < 600

@@ -1,4 +1,4 @@
-"""Does an origin hear of copies at peers with which it can never have a link?"""
+"""An origin learns of copies on peers that it can never link to, through a relay."""
 
 import pytest
 
@@ -12,7 +12,7 @@ ALL = RuleSettings(want=tuple(KINDS))
 
 
 def a_world(closed: int = 4, opened: int = 1) -> World:
-    """Peers that nobody can dial, and few that accept connections: `open-0` first."""
+    """Return `opened` peers that accept connections, followed by `closed` peers that do not."""
     specs = [PeerSpec(f"open-{i}", rules=ALL) for i in range(opened)]
     specs += [PeerSpec(f"closed-{i}", accepts=False, rules=ALL) for i in range(closed)]
     world = World(specs, seed=5, seeds=range(opened), wire="real")
@@ -22,7 +22,7 @@ def a_world(closed: int = 4, opened: int = 1) -> World:
 
 
 def holders(world: World, origin: int, ticket: int) -> list[str]:
-    """Return whom the origin's receipt names."""
+    """Return the holders listed in the origin's receipt."""
     core, record = world.nodes[origin].core, world.publications[ticket].record
     if core is None or record is None:
         return []
@@ -35,7 +35,7 @@ def record_of(world: World, ticket: int) -> Record:
     return record
 
 
-def test_a_receipt_counts_holders_that_cannot_be_linked_as_soon_as_they_hold_it() -> None:
+def test_receipt_counts_unlinkable_holders_promptly() -> None:
     world = a_world()
     ticket = world.publish(1, "models", "best.pth", size=3_000_000)
     others = ["closed-1", "closed-2", "closed-3", "open-0"]
@@ -46,9 +46,9 @@ def test_a_receipt_counts_holders_that_cannot_be_linked_as_soon_as_they_hold_it(
     assert world.settle(within=60) is not None
 
 
-def test_what_was_lost_on_its_way_comes_with_the_next_comparison() -> None:
+def test_dropped_report_is_repaired_by_digest_comparison() -> None:
     world = a_world()
-    # Nobody passes news on; digests and lists come through.
+    # The relay drops every report for now; later digests and lists get through.
     relay = world.nodes[0].core
     assert relay is not None
     passing, relay.relaying._may_pass = relay.relaying._may_pass, lambda *word: False  # type: ignore[method-assign]
@@ -59,7 +59,7 @@ def test_what_was_lost_on_its_way_comes_with_the_next_comparison() -> None:
     assert world.run_until(lambda: len(holders(world, 1, ticket)) == 4, within=90) is not None
 
 
-def test_a_copy_that_is_gone_and_a_holder_that_starts_anew_are_heard_of_too() -> None:
+def test_lost_copy_and_origin_restart_are_handled_through_the_relay() -> None:
     world = a_world()
     ticket = world.publish(1, "games", "games.db", size=1_000_000)
     assert world.run_until(lambda: len(holders(world, 1, ticket)) == 4, within=15) is not None
@@ -69,17 +69,17 @@ def test_a_copy_that_is_gone_and_a_holder_that_starts_anew_are_heard_of_too() ->
     node.give(4, 0, node.core.copy_lost, record, "damaged by the test")
     gone = world.run_until(lambda: "closed-1" not in holders(world, 1, ticket), within=1, step=0.05)
     assert gone is not None
-    # It is pulled again, and said again.
+    # The copy is downloaded and reported again.
     assert world.run_until(lambda: "closed-1" in holders(world, 1, ticket), within=30) is not None
     world.crash(1)
     world.run(3)
     world.restart(1)
-    # The origin has forgotten who holds what: the comparison tells it.
+    # The restarted origin has forgotten the holders, and relearns them by digest comparison.
     assert world.run_until(lambda: len(holders(world, 1, ticket)) == 4, within=90) is not None
 
 
 @pytest.mark.parametrize("opened", [1, 3])
-def test_what_is_said_through_others_stays_little(opened: int) -> None:
+def test_idle_relay_traffic_is_low(opened: int) -> None:
     world = a_world(closed=6, opened=opened)
     for number in range(20):
         world.publish(opened, "models", f"{number}.pth", size=100_000)
@@ -91,7 +91,7 @@ def test_what_is_said_through_others_stays_little(opened: int) -> None:
     assert idle < 2000, f"{idle:.0f} bytes a second and peer, at rest"
 
 
-def test_who_has_no_link_to_an_author_counts_only_its_newest_version_as_held_there() -> None:
+def test_unlinked_author_is_counted_as_holder_of_newest_version_only() -> None:
     world = a_world(closed=2)
     author, reader = world.nodes[1].core, world.nodes[2].core
     assert author is not None and reader is not None and not reader.dialing.linked(author.me)

@@ -1,6 +1,6 @@
-"""The same seed gives the same run: now, tomorrow, under every hash seed and on every Python we support.
+"""The same seed gives the same run under every hash seed and on every supported Python.
 
-`python tests/helpers/replay.py --write` pins the hashes anew, after a change that is meant to alter runs.
+After a change that is meant to alter runs, re-pin the hashes: `python tests/helpers/replay.py --write`.
 """
 
 import json
@@ -11,7 +11,7 @@ import sys
 import pytest
 import replay
 
-# Interpreters of other versions that have the dependencies, as `.ci/run` makes them.
+# Other Python versions with the dependencies installed, as set up by `.ci/run`.
 OTHERS = [path for path in os.environ.get("RINGGOSSIP_OTHER_PYTHONS", "").split(os.pathsep) if path]
 
 
@@ -27,7 +27,7 @@ def told_by(python: str, hash_seed: int) -> dict[str, str]:
     return hashes
 
 
-def test_runs_are_those_that_were_pinned_under_another_hash_seed_too() -> None:
+def test_runs_match_pinned_hashes_under_another_hash_seed() -> None:
     pinned = json.loads(replay.PINNED.read_text())
     assert told_by(sys.executable, 4711) == pinned, "meant so? then: python tests/helpers/replay.py --write"
 

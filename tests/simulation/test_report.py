@@ -1,4 +1,4 @@
-"""Is the report whole, and can a person read it? The second half asks a real browser."""
+"""The simulator's HTML report is complete and readable. Some tests render it in a real browser."""
 
 import base64
 import re
@@ -53,7 +53,7 @@ def page() -> str:
     return render([a_run(1), a_run(2, passed=False)])
 
 
-def test_a_timeline_has_every_copy_and_what_was_said_of_the_killed() -> None:
+def test_timeline_has_copies_suspicions_and_faults() -> None:
     timeline = a_run(1).timeline
     [published] = timeline.publications
     assert {name for _, name in published.copies} == {f"peer-{number}" for number in range(1, 5)}
@@ -63,7 +63,7 @@ def test_a_timeline_has_every_copy_and_what_was_said_of_the_killed() -> None:
     assert len(timeline.faults) == 2
 
 
-def test_who_has_a_later_version_lacks_nothing() -> None:
+def test_later_version_counts_as_a_copy_of_the_earlier() -> None:
     world, samples = World(3, seed=1), Samples()
     world.start()
     world.run(2.0)
@@ -78,7 +78,7 @@ def test_who_has_a_later_version_lacks_nothing() -> None:
     assert (late, "peer-2") in second.copies, "it never had the first"
 
 
-def test_the_page_needs_nothing_else_and_closes_what_it_opens(page: str) -> None:
+def test_page_is_self_contained_and_well_formed(page: str) -> None:
     open_tags: list[str] = []
 
     class Reader(HTMLParser):
@@ -107,7 +107,7 @@ def test_the_page_shows_the_seed_that_failed_and_every_chart(page: str) -> None:
         assert f"<h2>{heading}" in page
 
 
-def test_little_use_of_a_wide_line_is_seen_and_its_share_is_said() -> None:
+def test_link_usage_chart_is_scaled_to_its_peak() -> None:
     timeline = replace(a_run(1).timeline, uplinks=(1e10,) * 5)
     drawn, most = use_of_lines(timeline)
     assert 0.0 < most < 0.01 and 'fill-opacity="1.00"' in drawn
@@ -115,7 +115,7 @@ def test_little_use_of_a_wide_line_is_seen_and_its_share_is_said() -> None:
     assert full == 1.0 and 'fill-opacity="1.00"' in whole
 
 
-def test_what_was_published_and_what_the_busiest_links_carried_is_said_in_numbers() -> None:
+def test_page_lists_publications_and_busiest_links() -> None:
     report = a_run(1)
     page = render([report])
     [published] = report.timeline.publications
@@ -133,7 +133,7 @@ def test_a_report_of_several_seeds_says_how_to_run_the_one_it_shows() -> None:
     assert "simulate s --seeds 1..2<" in head and "simulate s --seed 1<" in head
 
 
-def test_ticks_are_round_and_within() -> None:
+def test_ticks_are_round_and_in_range() -> None:
     assert ticks(0.0, 10.0, 5) == [0.0, 2.0, 4.0, 6.0, 8.0, 10.0]
     assert ticks(0.0, 0.0) == [0.0]
     said = [number_text(value) for value in (0, 0.25, 5_678.4, 12_345, 2.5e6, 3e9)]
@@ -147,7 +147,7 @@ def test_a_long_name_keeps_the_number_at_its_end() -> None:
     assert names[0] != names[1]
 
 
-def test_a_link_that_carried_most_is_full_in_the_map_and_one_that_carried_nothing_is_not_there() -> None:
+def test_matrix_opacity_follows_traffic_and_omits_idle_links() -> None:
     drawn = matrix(["a", "b", "c"], {(0, 1): 1.0, (2, 0): 0.2}, "x").partition("tight")[0]
     assert re.findall(r'fill-opacity="([\d.]+)" d="M[^M"]*"', drawn) == ["0.3", "1.0"]
     assert drawn.count("<path") == 2
@@ -161,7 +161,7 @@ def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 @pytest.mark.parametrize("width", [1280, 400])
-def test_a_browser_shows_the_page_without_a_complaint(
+def test_page_renders_in_a_browser_without_errors(
     browser: Browser, page: str, tmp_path: Path, width: int, scheme: str
 ) -> None:
     file = tmp_path / "report.html"
@@ -170,14 +170,14 @@ def test_a_browser_shows_the_page_without_a_complaint(
     browser.post("/url", {"url": file.as_uri()})
     until(lambda: browser.run("return document.readyState") == "complete", "the page to load")
     assert browser.post("/se/log", {"type": "browser"}) == []
-    # Nothing is wider than the screen: not the page, and no chart in a frame of its own.
+    # Neither the page nor any chart's frame overflows horizontally.
     assert browser.run("return document.documentElement.scrollWidth") <= width
     beyond = "e => e.getBoundingClientRect().right > innerWidth || e.getBoundingClientRect().left < 0"
     beyond += " || (e.tagName == 'FIGURE' && e.scrollWidth > e.clientWidth)"
     assert browser.run(f"return [...document.body.querySelectorAll('*')].filter({beyond}).length") == 0
     shown = "s => s.getBoundingClientRect().width > 0"
     assert browser.run(f"return [...document.querySelectorAll('figure div svg')].filter({shown}).length") >= 9
-    # Words of charts are not shrunk below what can be read.
+    # Chart labels stay large enough to read.
     words = f"[...document.querySelectorAll('svg text')].filter({shown})"
     assert browser.run(f"return Math.min(...{words}.map(t => t.getBoundingClientRect().height))") >= 10
     colours = "const s = getComputedStyle(document.body); return [s.backgroundColor, s.color]"
@@ -193,7 +193,7 @@ def promise(name: str, kind: str, passed: bool) -> dict[str, object]:
     return {"name": name, "kind": kind, "passed": passed, "sentence": "so it is", "detail": ""}
 
 
-def test_what_only_some_seeds_must_reach_is_judged_over_all_of_them() -> None:
+def test_sometimes_promises_are_judged_across_seeds() -> None:
     reports = [a_run(1), a_run(2)]
     for report, times in zip(reports, (0, 3), strict=True):
         result: Any = report.result
@@ -206,7 +206,7 @@ def test_what_only_some_seeds_must_reach_is_judged_over_all_of_them() -> None:
     assert "never seen" in render(reports[:1]) and "no seed ever" not in render(reports[:1])
 
 
-def test_the_head_says_what_broke_and_how_far_from_the_bound_it_was() -> None:
+def test_summary_shows_broken_promises_and_bound_ratio() -> None:
     report = a_run(1)
     result: Any = report.result
     result |= {"passed": False, "promises": [promise("S3", "always", False)], "crash": "KeyError: <x>"}
@@ -216,7 +216,7 @@ def test_the_head_says_what_broke_and_how_far_from_the_bound_it_was() -> None:
     assert "times the theoretical minimum</dt><dd>1.25" in page
 
 
-def test_only_a_suspicion_of_one_that_runs_and_can_be_reached_is_false() -> None:
+def test_suspicion_is_false_only_for_running_reachable_member() -> None:
     world = World(4, seed=1)
     members = MemberChecks(world, world.checks)
     world.start()
@@ -234,7 +234,7 @@ def test_only_a_suspicion_of_one_that_runs_and_can_be_reached_is_false() -> None
 
 
 @pytest.mark.parametrize("carrier", ["unlimited", "pieces", "fluid"])
-def test_what_leaves_an_uplink_is_never_more_than_it_allows(carrier: str) -> None:
+def test_uplink_usage_never_exceeds_its_limit(carrier: str) -> None:
     limit = None if carrier == "unlimited" else 2e6
     world = World([PeerSpec(f"p-{i}", up=limit, rules=RuleSettings(want=tuple(KINDS))) for i in range(3)],
                   seed=1, carrier=carrier)  # fmt: skip
@@ -249,12 +249,12 @@ def test_what_leaves_an_uplink_is_never_more_than_it_allows(carrier: str) -> Non
     found = uses(collect(world, samples, world.now))
     assert 16e6 <= sum(use.total for use in found) < 24e6
     if limit is not None:
-        # A piece that is under way at a look counts as gone.
+        # A piece in flight at sampling time counts as sent.
         assert limit * 0.8 < found[0].mean <= found[0].highest <= limit * 1.05
         assert max(found[0].course) <= limit * 1.05
 
 
-def test_names_of_faults_do_not_lie_on_each_other() -> None:
+def test_fault_labels_do_not_overlap() -> None:
     faults = [(f"fault{number}: x", float(number % 7), float(number % 7 + 1)) for number in range(30)]
     for drawn in lanes(faults, [("a", [])], 9.0, 10.0, "x").split('<div class="tight">'):
         taken: dict[str, list[tuple[float, float]]] = {}

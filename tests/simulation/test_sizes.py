@@ -1,4 +1,4 @@
-"""A message is as long as the sum of its fields says: compared with the codec, for every kind of message."""
+"""`packed_size` equals the length of the real encoding, for every message type."""
 
 from typing import Any
 
@@ -10,7 +10,7 @@ from ringgossip.simulation.net.links import packed_size
 from ringgossip.wire.codec import Shape, encode, shapes_of
 from ringgossip.wire.messages import TAGS, Bytes, Items, Message, Text, Whole
 
-# Around each length and each number at which msgpack takes a longer header.
+# Values on both sides of each boundary at which msgpack uses a longer header.
 EDGES = (0, 1, 15, 16, 31, 32, 127, 128, 255, 256, 65_535, 65_536, 2**32 - 1, 2**32, 2**63 - 1)
 
 
@@ -39,7 +39,7 @@ def value_of(shape: Shape) -> st.SearchStrategy[Any]:
 
 
 @pytest.mark.parametrize("kind", TAGS, ids=lambda kind: kind.__name__)
-def test_a_message_is_as_long_as_its_fields_say(kind: type[Message]) -> None:
+def test_packed_size_matches_encoded_length(kind: type[Message]) -> None:
     @given(st.tuples(*(value_of(shape) for shape in shapes_of(kind).values())))
     def holds(values: tuple[Any, ...]) -> None:
         message = kind(*values)

@@ -1,4 +1,4 @@
-"""What a story may say, and what is told of one that is wrong: one line, with file, line and column."""
+"""Story files: what they accept, and one-line errors with file, line and column."""
 
 from dataclasses import fields, replace
 from pathlib import Path
@@ -84,7 +84,7 @@ def complaint(tmp_path: Path, text: str) -> str:
         ("a: [\n", "/story.yaml:2:1: is not valid YAML: expected the node content, but found '<stream end>'"),
     ],
 )
-def test_what_is_wrong_is_one_line_with_its_place(tmp_path: Path, text: str, line: str) -> None:
+def test_error_is_one_line_with_its_location(tmp_path: Path, text: str, line: str) -> None:
     assert complaint(tmp_path, text).splitlines()[0].startswith(line)
 
 
@@ -101,7 +101,7 @@ workload: [{publish: {by: 1, size: '300000', at: '2'}}]
     )
 
 
-def test_everything_that_is_wrong_is_told_at_once_in_the_order_of_the_file(tmp_path: Path) -> None:
+def test_all_errors_are_reported_in_file_order(tmp_path: Path) -> None:
     text = "peers: 3\nfaults:\n  - crash: {at: 3, peer: 7}\n  - pause: {at: 3, peer: 8}\nquick: 1\n"
     assert [line.split(":")[1] for line in complaint(tmp_path, text).splitlines()] == ["3", "4"]
 
@@ -115,7 +115,7 @@ def test_every_story_we_ship_can_be_read_and_scaled(path: Path) -> None:
         assert len(story.scaled(story.quick).specs) == story.quick
 
 
-def test_all_stories_that_were_promised_are_there() -> None:
+def test_all_required_stories_are_shipped() -> None:
     assert {path.stem for path in STORIES} >= {
         "cold_start", "flash_crowd", "steady_selfplay", "lossy_network", "partition_and_heal",
         "rolling_restart", "thin_uplink", "spot_termination", "nat_heavy", "liar", "full_disks",
@@ -123,7 +123,7 @@ def test_all_stories_that_were_promised_are_there() -> None:
     }  # fmt: skip
 
 
-def test_groups_have_numbers_and_keep_their_shares_when_the_story_grows(tmp_path: Path) -> None:
+def test_groups_are_numbered_and_scale_proportionally(tmp_path: Path) -> None:
     text = (
         "peers:\n  - {count: 2, role: training}\n  - {count: 6, name: gpu, up: 10 Mbit/s}\n"
         "  - {name: boss, role: coordinator}\nnetwork: {carrier: pieces}\n"
@@ -137,7 +137,7 @@ def test_groups_have_numbers_and_keep_their_shares_when_the_story_grows(tmp_path
         story.scaled(2)
 
 
-def test_a_plan_names_a_peer_that_a_smaller_story_lacks(tmp_path: Path) -> None:
+def test_scaling_below_a_faults_peer_is_an_error(tmp_path: Path) -> None:
     story = read_story(story_of(tmp_path, "peers: 6\nfaults:\n  - pause: {at: 3, peer: 5}\n"))
     with pytest.raises(ConfigError, match=r"story\.yaml:3:20: pause\.peer: there is no peer 5"):
         story.scaled(4)
@@ -149,7 +149,7 @@ def test_sizes_and_rates_have_units(tmp_path: Path) -> None:
     assert isinstance(task, Publish) and task.size == 3 * 2**19
 
 
-def test_the_users_own_cluster_file_is_a_cast() -> None:
+def test_cluster_file_provides_the_peers() -> None:
     story = read_story(next(path for path in STORIES if path.stem == "real_cluster"))
     specs = {spec.name: spec for spec in story.specs}
     assert len(specs) == 42 and sum(not spec.accepts for spec in specs.values()) == 16
@@ -158,7 +158,7 @@ def test_the_users_own_cluster_file_is_a_cast() -> None:
 
 
 @pytest.mark.parametrize("word", FAULTS)
-def test_every_fault_becomes_yaml_and_comes_back(word: str) -> None:
+def test_every_fault_round_trips_through_yaml(word: str) -> None:
     names = [f"peer-{number}" for number in range(6)]
     needed = {"at": 3.25, "peer": 1, "one": 2, "other": 3, "group": [0, "peer-4"]}
     known = {field.name for field in fields(FAULTS[word])}
@@ -169,7 +169,7 @@ def test_every_fault_becomes_yaml_and_comes_back(word: str) -> None:
     assert as_data(fault)[word] == keys
 
 
-def test_a_swarms_plan_becomes_yaml_and_comes_back() -> None:
+def test_swarm_plan_round_trips_through_yaml() -> None:
     names = [f"peer-{number}" for number in range(6)]
     for seed in range(50):
         plan = draw_plan(World(1, seed=seed).kernel.generator("plan"), 6, 2.0, 30.0)
@@ -177,19 +177,19 @@ def test_a_swarms_plan_becomes_yaml_and_comes_back() -> None:
         assert [build(word, keys, names) for word, keys in again] == plan
 
 
-def test_a_seed_draws_which_faults_there_are_and_then_how_often_each() -> None:
+def test_swarm_draws_fault_kinds_and_then_their_frequencies() -> None:
     kinds = ("pause", "crash", "reset", "udp")
     plans = [
         [type(fault) for fault in draw_plan(Kernel(seed).generator("plan"), 6, 2, 30, kinds, 40)]
         for seed in range(200)
     ]
     assert {len(set(plan)) for plan in plans} == {0, 1, 2, 3, 4}
-    # Of two kinds that are there, one often comes three times as often as the other.
+    # In plans with two fault kinds, one is often three times as frequent as the other.
     pairs = [sorted(map(plan.count, set(plan))) for plan in plans if len(set(plan)) == 2 and len(plan) > 15]
     assert sum(less * 3 < more for less, more in pairs) > len(pairs) / 5
 
 
-def test_a_swarm_names_faults_as_plans_do_and_by_their_short_words(tmp_path: Path) -> None:
+def test_swarm_accepts_full_and_short_fault_names(tmp_path: Path) -> None:
     def drawn(kinds: str) -> list[Fault]:
         text = f"peers: 3\nswarm: {{kinds: {kinds}, most: 9, start: 1, end: 9}}\nsafety: 10\n"
         swarm = read_story(story_of(tmp_path, text)).swarm
@@ -202,12 +202,12 @@ def test_a_swarm_names_faults_as_plans_do_and_by_their_short_words(tmp_path: Pat
         drawn("[clok]")
 
 
-def test_a_fault_without_what_it_needs_is_refused() -> None:
+def test_fault_without_required_key_is_refused() -> None:
     with pytest.raises(PlanError, match="partition needs 'group'"):
         build("partition", {"at": 1}, ["a", "b"])
 
 
-def test_latency_may_go_by_regions_and_each_cast_has_its_own_distances(tmp_path: Path) -> None:
+def test_region_latency_follows_the_scaled_peer_list(tmp_path: Path) -> None:
     text = (
         "peers:\n  - {count: 2, name: eu, region: eu}\n  - {count: 2, name: us, provider: us}\n"
         "network: {latency: {regions: {near: 0.001, far: 0.5, jitter: 0, between: [[us, eu, 0.09]]}}}\n"
@@ -218,7 +218,7 @@ def test_latency_may_go_by_regions_and_each_cast_has_its_own_distances(tmp_path:
     generator = World(1).kernel.generator("x")
     delays = [weather.latency.delay(*pair, generator) for pair in ((0, 1), (2, 3), (0, 2), (3, 1))]
     assert max(delays[:2]) < 0.0014 and 0.06 <= min(delays[2:]) <= max(delays[2:]) <= 0.12
-    assert weather.latency.delay(2, 0, generator) == delays[2]  # sticky
+    assert weather.latency.delay(2, 0, generator) == delays[2]  # stable per pair
     small = story.scaled(2).weather_there().latency
     assert small.delay(0, 1, generator) > 0.06, "one of each region, though these numbers were neighbours"
     assert run_story(story, 1).hash == run_story(story, 1).hash
@@ -233,12 +233,12 @@ def test_latency_may_go_by_regions_and_each_cast_has_its_own_distances(tmp_path:
         ("{region: {}}", "'region' is none of uniform, lognormal, regions, matrix; did you mean 'regions'?"),
     ],
 )
-def test_wrong_regions_are_told(tmp_path: Path, latency: str, said: str) -> None:
+def test_invalid_regions_are_reported(tmp_path: Path, latency: str, said: str) -> None:
     line = complaint(tmp_path, f"network:\n  latency: {latency}\n")
     assert line.startswith(f"/story.yaml:2:12: network.latency: {said}")
 
 
-def test_every_key_of_the_network_arrives_there(tmp_path: Path) -> None:
+def test_every_network_key_is_applied(tmp_path: Path) -> None:
     text = (
         "network: {latency: 0.02, loss: 0.1, burst: [0.1, 0.2, 0.3], duplication: 0.2, reordering: 0.3,\n"
         "  reorder_delay: 0.4, corruption: 0.5, mtu: 1300, mapping_seconds: 20, carrier: fluid, wire: real}\n"
@@ -251,7 +251,7 @@ def test_every_key_of_the_network_arrives_there(tmp_path: Path) -> None:
     )  # fmt: skip
 
 
-def test_a_story_reaches_every_setting_of_the_protocol(tmp_path: Path) -> None:
+def test_story_sets_protocol_settings(tmp_path: Path) -> None:
     text = """
 peers: [{count: 2}, {name: b, want: [npz], send_limit: 5 MB}]
 settings:
@@ -264,7 +264,7 @@ safety: 3
     world = World(story.specs, settings=story.settings)
     world.start()
     settings = [node.core.rules.settings for node in world.nodes if node.core is not None]
-    # A group's own word wins.
+    # A group's own setting takes precedence.
     assert [each.want for each in settings] == [("models",), ("models",), ("npz",)]
     assert {(each.copies, each.bandwidth.peer_bytes_per_second) for each in settings} == {(1, 1000)}
     assert (story.copies, story.settings.gossip.fanout, story.settings.download.in_flight) == (1, 0, 2e6)
@@ -291,5 +291,5 @@ safety: 3
         ),
     ],
 )
-def test_a_wrong_setting_is_one_line_with_its_place(tmp_path: Path, said: str, line: str) -> None:
+def test_invalid_setting_is_one_line_with_its_location(tmp_path: Path, said: str, line: str) -> None:
     assert complaint(tmp_path, f"peers: 3\nsettings:\n  {said}\n").startswith(f"/story.yaml:{line}")

@@ -1,4 +1,4 @@
-"""Whoever looks for a cause finds it: faults where a promise broke, names in a trace, and the last events."""
+"""Debugging aids: active faults in failure messages, readable traces, and `--explain`."""
 
 import json
 from dataclasses import replace
@@ -43,7 +43,7 @@ def story(file: Path) -> Story:
     return read_story(file)
 
 
-def test_where_a_promise_breaks_the_faults_then_are_named(story: Story) -> None:
+def test_broken_promise_names_the_active_faults(story: Story) -> None:
     [broken] = [each for each in run_story(story, 1).promises if each.name == "L1"]
     assert broken.broken and "spot-1 does not know models/trainer/x.pth 1" in broken.detail
     assert broken.detail.endswith(
@@ -71,7 +71,7 @@ def test_a_trace_has_names_and_whole_messages(story: Story) -> None:
     assert "partition: group spot-1" in said
 
 
-def test_only_what_was_asked_for_is_kept(story: Story) -> None:
+def test_selection_filters_the_trace(story: Story) -> None:
     def kept(*asked: str) -> list[TraceLine]:
         trace = Selection(asked, story.names)
         run_story(story, 1, trace=trace)
@@ -99,18 +99,18 @@ def test_only_what_was_asked_for_is_kept(story: Story) -> None:
         ("spot-0", "'spot-0': write peer=NAME, kind=WORD or time=FROM..UNTIL"),
     ],
 )
-def test_what_cannot_be_asked_for_is_told(story: Story, asked: str, said: str) -> None:
+def test_invalid_selection_is_reported(story: Story, asked: str, said: str) -> None:
     with pytest.raises(UsageError) as refused:
         Selection([asked], story.names)
     assert said in str(refused.value)
 
 
-def test_a_broken_promise_is_explained_by_what_happened_to_whom_it_names(story: Story) -> None:
+def test_broken_promise_is_explained_by_relevant_events(story: Story) -> None:
     found = explain(story, 1, "L1")
     assert found.promise.broken and found.about == ("spot-1", "models/trainer/x.pth")
     texts = [text for *_, text in found.events]
     assert "partition: group spot-1" in texts
-    # All that a peer did, and only about that file.
+    # Apart from faults and verbs, only that peer's events about that file are listed.
     for when, owner, kind, _, text in found.events:
         concerns = owner == 2 and "models/trainer/x.pth" in text
         assert KIND_NAMES[kind] in ("fault", "verb") or concerns, text
@@ -127,7 +127,7 @@ def test_a_promise_that_held_is_explained_by_what_made_it_true(file: Path) -> No
     assert explain(story, 1, "suspicions").events[-1][4].startswith("PeerSuspected(")
 
 
-def test_the_command_says_it_in_text_and_json(file: Path, capsys: Captured) -> None:
+def test_explain_command_prints_text_and_json(file: Path, capsys: Captured) -> None:
     asked = ["simulate", str(file), "--seed", "1"]
     assert main([*asked, "--explain", "L1"]) == 1
     told = capsys.readouterr().out
@@ -150,7 +150,7 @@ def test_a_saved_trace_has_the_names_of_peers(file: Path, tmp_path: Path, capsys
     assert "--only requires --trace" in capsys.readouterr().err
 
 
-def test_the_text_says_what_the_report_draws(file: Path, capsys: Captured) -> None:
+def test_text_output_covers_the_reports_sections(file: Path, capsys: Captured) -> None:
     assert main(["simulate", str(file), "--seed", "1"]) == 1
     told = capsys.readouterr().out
     for part in (

@@ -1,4 +1,4 @@
-"""May a story say what users ask of peers, and is what came of it measured?"""
+"""User requests (`sync`, `signal`) in stories, and the measures of their outcome."""
 
 from pathlib import Path
 
@@ -31,7 +31,7 @@ def read(tmp_path: Path, text: str):  # type: ignore[no-untyped-def]
     return read_story(path)
 
 
-def test_what_was_asked_for_is_measured_and_is_where_it_should_be(tmp_path: Path) -> None:
+def test_sync_request_is_fulfilled_and_measured(tmp_path: Path) -> None:
     run = run_story(read(tmp_path, STORY), 1)
     assert run.passed, run.failure
     assert run.measures["syncs_failed"] == run.measures["asked_missing"] == run.measures["errands_left"] == 0
@@ -39,7 +39,7 @@ def test_what_was_asked_for_is_measured_and_is_where_it_should_be(tmp_path: Path
     assert run.measures["pulls_at_a_time"] == 1
 
 
-def test_what_did_not_come_is_counted_and_comes_later(tmp_path: Path) -> None:
+def test_failed_sync_is_counted_and_delivered_later(tmp_path: Path) -> None:
     text = STORY.replace("faults: []", "faults: [{crash: {at: 5, peer: 2, seconds: 8, machine: true}}]")
     text = text.replace("at: 6}", "timeout: 1, at: 5.5}").replace("safety: 8", "safety: 30")
     run = run_story(read(tmp_path, text), 1)
@@ -59,7 +59,7 @@ def test_what_did_not_come_is_counted_and_comes_later(tmp_path: Path) -> None:
         ("sync: {peers: 1, data_type: movies}", "workload[1].sync.data_type"),
     ],
 )
-def test_a_wrong_word_is_one_line(tmp_path: Path, said: str, line: str) -> None:
+def test_invalid_request_is_reported_with_its_location(tmp_path: Path, said: str, line: str) -> None:
     text = STORY.replace("sync: {peers: 1, data_type: npz, targets: [2], priority: high, at: 6}", said)
     with pytest.raises(ConfigError) as caught:
         read(tmp_path, text)

@@ -1,4 +1,4 @@
-"""Does a peer wake as early as the earliest of its machines, though it does not ask them all each time?"""
+"""A peer's cached next wakeup always equals the earliest wakeup of its state machines."""
 
 from pathlib import Path
 
@@ -27,4 +27,4 @@ def test_after_every_input_the_next_wakeup_is_the_earliest_of_all_machines(
     story = read_story(STORIES / f"{name}.yaml")
     run = run_story(story.scaled(story.quick) if story.quick is not None else story, 3)
     assert run.crash is None, run.crash
-    assert min(answers) > 100, answers  # both ways to the answer were tried
+    assert min(answers) > 100, answers  # both the cached and the recomputed path ran

@@ -1,4 +1,4 @@
-"""What happens to my cluster if ...? A cluster file is a story, a question is a fault or a task more."""
+"""What-if questions: a cluster file becomes a story, and each question adds a fault or a task."""
 
 from pathlib import Path
 
@@ -30,7 +30,7 @@ def hosts_of(tmp_path: Path, text: str = HOSTS) -> Path:
     return path
 
 
-def test_a_cluster_file_is_an_ordinary_day_of_its_hosts(tmp_path: Path) -> None:
+def test_cluster_file_becomes_a_story_with_default_workload(tmp_path: Path) -> None:
     story = read_story(hosts_of(tmp_path))
     assert story.names == ["gpu-1", "gpu-2", "gpu-3", "big-1", "boss"] and story.seeds == (0, 3, 4)
     assert [(task.kind, task.by) for task in story.tasks if isinstance(task, Publish)] == [
@@ -47,7 +47,7 @@ def test_a_cluster_file_is_an_ordinary_day_of_its_hosts(tmp_path: Path) -> None:
     ("host", "why"),
     [("status: retired", "is ready"), ("status: ready, nat_blocked: true", "that is ready can be dialled")],
 )
-def test_a_cluster_file_of_which_nobody_can_be_found_is_one_line_of_that_file(
+def test_cluster_file_without_usable_seed_is_an_error(
     tmp_path: Path, host: str, why: str
 ) -> None:
     with pytest.raises(ConfigError) as caught:
@@ -55,7 +55,7 @@ def test_a_cluster_file_of_which_nobody_can_be_found_is_one_line_of_that_file(
     assert str(caught.value).endswith(f"hosts.yaml:2:3: hosts: none {why}: there is nothing to simulate")
 
 
-def test_what_is_asked_is_added_to_a_story_when_all_is_well(tmp_path: Path) -> None:
+def test_question_adds_a_fault_or_task_to_the_story(tmp_path: Path) -> None:
     story = suppose(read_story(hosts_of(tmp_path)), "power_cut: {peers: {accepts: false, share: 0.5}}")
     [cut] = story.plan()
     assert as_data(cut) == {"power_cut": {"at": 60.0, "peers": [1]}}
@@ -90,7 +90,7 @@ def test_what_is_asked_is_added_to_a_story_when_all_is_well(tmp_path: Path) -> N
         ("crash: {", "--if:1:9: is not valid YAML"),
     ],
 )
-def test_what_cannot_be_asked_is_one_line(tmp_path: Path, text: str, line: str) -> None:
+def test_invalid_question_is_a_one_line_error(tmp_path: Path, text: str, line: str) -> None:
     with pytest.raises(ConfigError) as caught:
         suppose(read_story(hosts_of(tmp_path)), text)
     assert str(caught.value).startswith(line) and "\n" not in str(caught.value)
@@ -105,7 +105,7 @@ def story_of(tmp_path: Path, text: str) -> Path:
     return path
 
 
-def test_a_fault_of_one_peer_may_name_many_and_happens_to_each(tmp_path: Path) -> None:
+def test_single_peer_fault_expands_over_a_selector(tmp_path: Path) -> None:
     text = "peers: [{count: 3, name: a, storage_group: nfs}, {count: 3, name: b, accepts: false}]\nfaults:\n"
     text += "  - disk_trouble: {at: 2, peer: {storage_group: nfs}}\n"
     text += "  - partition: {at: 3, group: {accepts: false}}\n"
@@ -123,7 +123,7 @@ def test_a_fault_of_one_peer_may_name_many_and_happens_to_each(tmp_path: Path) -
     assert story.carrier == "pieces", "a thin line is a queue"
 
 
-def test_the_answer_names_what_is_gone_lost_and_too_few(tmp_path: Path) -> None:
+def test_outcome_lists_gone_nodes_and_lost_or_short_artifacts(tmp_path: Path) -> None:
     text = (
         "peers: [{count: 4, name: gpu, role: selfplay, up: 100 kbit/s}]\ncopies: 2\nworkload:\n"
         "  - publish: {by: gpu-0, kind: games, name: a.db, size: 10 KB, at: 3}\n"
@@ -143,7 +143,7 @@ def test_the_answer_names_what_is_gone_lost_and_too_few(tmp_path: Path) -> None:
     assert "  gone      3 of 4 nodes: gpu-1, gpu-2, gpu-3" in said
 
 
-def test_what_to_do_is_said_of_each_promise_that_broke(tmp_path: Path) -> None:
+def test_each_broken_promise_gets_advice(tmp_path: Path) -> None:
     text = "peers: 3\nfaults:\n  - partition: {at: 4, group: [1], seconds: null}\nsafety: 30\n"
     text += "promises: {eventually: {L2: 0.25}, limits: {suspicions: 0}}\n"
     story = read_story(story_of(tmp_path, text))
@@ -153,7 +153,7 @@ def test_what_to_do_is_said_of_each_promise_that_broke(tmp_path: Path) -> None:
     assert said[-1] == "This failed: see BROKEN above."
 
 
-def test_the_answer_names_who_is_full_and_what_took_longest(tmp_path: Path) -> None:
+def test_outcome_names_full_disks_and_the_slowest_copy(tmp_path: Path) -> None:
     text = (
         "peers: [{count: 3, name: gpu, want: all}, {name: slow, want: all, down: 80 kbit/s}]\ncopies: 3\n"
         "workload:\n  - publish: {by: 0, kind: games, name: a.db, size: 100 KB, at: 5}\n"
@@ -177,7 +177,7 @@ def test_simulated_hosts_keep_every_rule_of_the_cluster_file(tmp_path: Path) -> 
     assert dict(boss.rules.bandwidth.globs) == {"gpu-3": 3e6}, "and what others give it"
 
 
-def test_what_a_stranger_publishes_is_nobodys_and_not_lost(tmp_path: Path) -> None:
+def test_publication_of_foreign_peer_is_not_counted_as_lost(tmp_path: Path) -> None:
     text = "peers: [{count: 2, name: a}, {name: foreign, stranger: true}]\nsafety: 6\nworkload:\n"
     text += "  - publish: {by: foreign, kind: games, name: x.db, size: 10 KB, at: 3}\n"
     left = run_story(read_story(story_of(tmp_path, text)), 1).outcome

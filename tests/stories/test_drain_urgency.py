@@ -1,6 +1,6 @@
-"""What is pulled first of what many have? As the drain urgency of the sources says. Whole peers.
+"""Download order and bandwidth shares follow the drain urgency of the sources, on full peers.
 
-The reader's line is what is thin, by its own `receive_bytes_per_second`; every source has enough to give.
+The bottleneck is the reader's `receive_bytes_per_second`; every source has spare bandwidth.
 """
 
 from random import Random
@@ -18,16 +18,16 @@ from ringgossip.simulation import World
 from ringgossip.simulation.node import Node
 from ringgossip.simulation.specs import PeerSpec
 
-LINE = 1e6  # bytes a second, of the reader
+LINE = 1e6  # the reader's limit, in bytes per second
 CHUNK = 65536
 
 
 def thin_reader(seed: int = 1, places: int | None = None, **reader: Any) -> World:
-    """A reader of everything, a machine that may vanish and one that stays; nobody else holds anything."""
+    """Return a world with a rate-limited reader, an ephemeral source and a persistent source."""
     rules = RuleSettings(
         want=("games", "models"), copies=0, bandwidth=Bandwidth(receive_bytes_per_second=LINE)
     )
-    # No write-through: what is offered as urgent goes before what is not, whatever both weigh.
+    # Disable write-through: urgent offers would go first regardless of weight.
     giver = RuleSettings(want=(), copies=0, strategy="hybrid")
     world = World(
         [
@@ -45,7 +45,7 @@ def thin_reader(seed: int = 1, places: int | None = None, **reader: Any) -> Worl
 
 
 def urgencies(world: World, quality: float | None = None) -> dict[str, float]:
-    """Return the weights with which the reader drains both."""
+    """Return the drain urgency that the reader assigns to each source."""
     core = world.nodes[0].core
     assert core is not None
     found = {}
@@ -57,7 +57,7 @@ def urgencies(world: World, quality: float | None = None) -> dict[str, float]:
 
 
 class Taken:
-    """Bytes that the reader takes from whom, and what is whole there, in order."""
+    """Records the bytes that the reader receives from each source, and the order of completion."""
 
     def __init__(self, world: World) -> None:
         self.bytes: dict[str, int] = {}
@@ -81,7 +81,7 @@ class Taken:
             self.whole.append(ArtifactKey.parse(effect.event.artifact))
 
 
-def test_sources_share_a_thin_line_as_their_drain_urgency_says() -> None:
+def test_sources_share_the_receive_limit_by_drain_urgency() -> None:
     world = thin_reader()
     for peer in (1, 2):
         world.publish(peer, "games", "games.db", size=40_000_000, chunk_size=CHUNK)
@@ -93,11 +93,11 @@ def test_sources_share_a_thin_line_as_their_drain_urgency_says() -> None:
     ratio = weights["spot"] / weights["stays"]
     assert taken.bytes["spot"] / taken.bytes["stays"] == pytest.approx(ratio, rel=0.05)
     assert sum(taken.bytes.values()) > 0.95 * 20.0 * LINE, "and the line is full"
-    # Who weighs less waits no longer than its share says, and one chunk more.
+    # The lighter source waits no longer than its share implies, plus one chunk.
     assert taken.longest["stays"] <= (ratio + 2) * CHUNK / LINE + 0.3
 
 
-def test_what_a_machine_that_may_vanish_has_comes_sooner_in_the_ratio_of_weights() -> None:
+def test_ephemeral_sources_files_arrive_first_in_proportion_to_weight() -> None:
     shares = []
     for seed in range(16):
         world = thin_reader(seed, places=1)
@@ -108,9 +108,9 @@ def test_what_a_machine_that_may_vanish_has_comes_sooner_in_the_ratio_of_weights
             world.publish(peer, "games", f"{number}.db", size=150_000, chunk_size=CHUNK)
         assert world.run_until(lambda taken=taken: len(taken.whole) >= 30, 30.5) is not None  # type: ignore[misc]
         shares.append(sum(key.origin == "spot" for key in taken.whole[:30]) / 30)
-    # Half of all are drawn and none is put back (Wallenius' distribution: the rest of each shrinks as its
-    # weight says), and one place in nine goes to what waits longest, whoever has it. The weights are those
-    # of the moment in which all began to wait: nothing had been pulled of either yet.
+    # Half of the files are drawn by weight without replacement (Wallenius' distribution), and one slot in
+    # nine goes to the oldest entry regardless of source. The weights are those at the time of queueing,
+    # before anything was downloaded from either source.
     reader = world.nodes[0].core
     assert reader is not None
     sources = [reader.rules.candidate(node.certificate.peer_id) for node in world.nodes[1:3]]
@@ -121,7 +121,7 @@ def test_what_a_machine_that_may_vanish_has_comes_sooner_in_the_ratio_of_weights
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_model_of_one_source_is_not_late_because_others_have_games_for_us(seed: int) -> None:
+def test_model_is_not_delayed_by_games_from_other_sources(seed: int) -> None:
     def seconds(games: bool) -> float:
         world = thin_reader(seed)
         if games:
@@ -133,5 +133,5 @@ def test_a_model_of_one_source_is_not_late_because_others_have_games_for_us(seed
         assert done is not None
         return world.now - began
 
-    # What was asked for games before, and the debt of one chunk of either kind.
+    # Allow for game chunks that were already requested, and one chunk of rate-limit debt.
     assert seconds(games=True) - seconds(games=False) <= 0.5 + (4 * CHUNK) / LINE

@@ -1,7 +1,6 @@
-"""Five whole peers in the made world: what is published reaches everybody, whatever happens meanwhile.
+"""End-to-end scenarios with five simulated peers: every publication reaches all peers despite faults.
 
-Promises are checked after every step; these stories say what happens, and that
-it ends well within a stated virtual time.
+Promises are checked after every step. Each test also bounds the virtual time to converge.
 """
 
 import pytest
@@ -17,7 +16,7 @@ MB = 1_000_000
 
 
 def together(world: World, within: float = 5.0) -> World:
-    """Start everybody and wait until all see all."""
+    """Start all peers and wait until membership has converged."""
     world.start()
     assert world.run_until(lambda: not world.problems(), within) is not None, world.problems()
     return world
@@ -27,7 +26,7 @@ def holders(world: World, key: ArtifactKey, sequence: int) -> list[int]:
     return [node.index for node in world.nodes if node.disk.holds(key, sequence)]
 
 
-def test_what_one_publishes_everybody_soon_holds() -> None:
+def test_publication_reaches_all_peers() -> None:
     world = together(World(5, seed=1, wire="real"))
     ticket = world.publish(0, "models", "best.pth", size=20 * MB)
     assert world.run_until(lambda: world.publications[ticket].answered_at is not None, 1.0) is not None
@@ -38,7 +37,7 @@ def test_what_one_publishes_everybody_soon_holds() -> None:
         assert [type(event) for _, event in node.told].count(ArtifactCompleted) == 1
 
 
-def test_of_the_next_version_only_what_changed_travels() -> None:
+def test_next_version_transfers_only_deltas() -> None:
     world = together(World(5, seed=2))
     world.publish(0, "games", "games.db", size=20 * MB)
     assert world.settle(10.0) is not None
@@ -51,7 +50,7 @@ def test_of_the_next_version_only_what_changed_travels() -> None:
     assert 0.015 < moved / (4 * 20 * MB) / changed < 0.03, "the others have the old version too"
 
 
-def test_loss_doubling_and_damage_delay_nothing_for_long() -> None:
+def test_cluster_converges_despite_loss_duplication_and_corruption() -> None:
     weather = Weather(loss=0.3, duplication=0.1, reordering=0.3, corruption=0.02)
     world = World(5, seed=3, wire="real", weather=weather)
     world.start()
@@ -61,7 +60,7 @@ def test_loss_doubling_and_damage_delay_nothing_for_long() -> None:
     assert world.run_until(lambda: not world.problems(), 60.0) is not None, world.problems()
 
 
-def test_two_halves_go_on_by_themselves_and_meet_again() -> None:
+def test_partitioned_halves_progress_and_converge_after_healing() -> None:
     world = together(World(5, seed=4))
     world.plan([Partition(world.now, (0, 1), seconds=60.0)])
     world.run(30.0)
@@ -96,7 +95,7 @@ def test_a_peer_that_dies_in_the_middle_of_a_transfer_resumes_it(machine: bool) 
     assert [event.missing for event in started] == [39, 39 - kept]
 
 
-def test_the_origin_dies_and_what_it_gave_to_one_reaches_the_others() -> None:
+def test_copy_spreads_after_the_origin_dies() -> None:
     world = together(World(5, seed=6, carrier="pieces"))
     for index in range(5):
         world.limit(index, up=4.0 * MB, down=None)
@@ -122,7 +121,7 @@ def test_a_wiped_origin_learns_its_history_before_it_publishes_again() -> None:
     assert record is not None and record.sequence == 4
 
 
-def test_a_rotten_copy_is_never_spread() -> None:
+def test_corrupt_copy_is_never_spread() -> None:
     world = together(World(5, seed=8))
     world.crash(4)
     world.publish(0, "games", "games.db", size=2 * MB)
@@ -135,7 +134,7 @@ def test_a_rotten_copy_is_never_spread() -> None:
     assert not world.nodes[4].disk.damaged
 
 
-def test_a_full_disk_is_told_and_the_rest_goes_on_and_it_catches_up() -> None:
+def test_peer_with_full_disk_does_not_block_others_and_catches_up() -> None:
     world = together(World(5, seed=9))
     world.plan([DiskTrouble(world.now, 2, seconds=30.0)])
     world.run(0.1)

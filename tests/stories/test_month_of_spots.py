@@ -16,7 +16,7 @@ from ringgossip.simulation import read_story, run_story
 
 STORY = Path(__file__).parents[2] / "simulations" / "month_of_spots.yaml"
 
-# The same plot in a quarter of the time. Uploads are slow enough that most spots die in mid-transfer.
+# The same scenario in a quarter of the time. Uploads are slow enough that most spots die in mid-transfer.
 WEEK = """
 peers:
   - {name: archive, role: training}

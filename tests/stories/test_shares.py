@@ -1,4 +1,4 @@
-"""Who is served when an uplink is thin? Checkpoints, then as weights say; nobody starves. Whole peers."""
+"""Sharing a slow uplink, on full peers: checkpoints go first, the rest by weight, and no peer starves."""
 
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -19,15 +19,15 @@ from ringgossip.simulation.stories.story import Publish, Story
 from ringgossip.simulation.stories.workload import Requests, schedule
 
 FOLDER = Path(__file__).parents[2] / "simulations"
-UPLINK = 1e6  # bytes a second, of the holder
+UPLINK = 1e6  # the holder's uplink, in bytes per second
 GAMES_CHUNK = 65536
 MODEL_CHUNK = 262144
 ROUND_TRIP = 0.02
-AHEAD = 0.02  # what may be granted before the chunk under way has left
+AHEAD = 0.02  # seconds of data that may be granted while a chunk is still being sent
 
 
 def thin_holder(*readers: PeerSpec) -> World:
-    """A holder with a thin uplink, and readers that have nothing but its games, and hardly give them on."""
+    """Return a world with a holder on a slow uplink, and `readers`."""
     holder = PeerSpec("holder", "training", up=UPLINK, down=20e6, rules=RuleSettings(copies=0))
     world = World([holder, *readers], seed=1, carrier="pieces", seeds=(0,))
     world.start()
@@ -36,14 +36,14 @@ def thin_holder(*readers: PeerSpec) -> World:
 
 
 def reader(name: str, **more: Any) -> PeerSpec:
-    """Return a peer that pulls games and gives none on."""
+    """Return a peer that downloads games and uploads almost nothing."""
     limit = Bandwidth(send_bytes_per_second=1000.0)
     rules = RuleSettings(want=("games",), copies=0, bandwidth=limit)
     return PeerSpec(name, up=10e6, down=20e6, rules=rules, **more)
 
 
 class Given:
-    """What the holder gives to whom, and how long each waits between two chunks."""
+    """Records the bytes that the holder sends to each peer, and each peer's longest gap between chunks."""
 
     def __init__(self, world: World) -> None:
         self.bytes: dict[str, int] = {}
@@ -63,14 +63,14 @@ class Given:
 
 @dataclass
 class Arrivals:
-    """When chunks of a model begin to arrive at the player, and when it is whole; after its publication."""
+    """Seconds from a model's publication until each chunk starts to arrive, and until it is complete."""
 
     chunks: list[float] = field(default_factory=list)
     whole: float = 0.0
 
 
 def arrivals(story: Story, seed: int) -> Arrivals:
-    """Tell a story up to the moment at which the player has its model."""
+    """Run a story until the player has its model."""
     world = World(
         story.specs, seed=seed, weather=story.weather_there(), carrier=story.carrier, seeds=story.seeds
     )
@@ -99,12 +99,12 @@ def arrivals(story: Story, seed: int) -> Arrivals:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_no_chunk_of_a_model_leaves_more_than_one_chunk_time_later_than_alone(seed: int) -> None:
+def test_games_delay_model_chunks_by_at_most_one_chunk_time(seed: int) -> None:
     story = read_story(FOLDER / "critical_models.yaml")
     models = tuple(task for task in story.tasks if isinstance(task, Publish) and task.kind == "models")
     alone = arrivals(replace(story, tasks=models), seed)
     beside = arrivals(story, seed)
-    # Two chunks of games, which are half of a chunk of this model and an eighth of one in production.
+    # Two game chunks equal half a chunk of this model, or an eighth of one in production.
     allowed = 2 * GAMES_CHUNK / UPLINK + AHEAD + ROUND_TRIP
     assert allowed < MODEL_CHUNK / UPLINK
     late = [there - here for here, there in zip(alone.chunks, beside.chunks, strict=True)]
@@ -112,7 +112,7 @@ def test_no_chunk_of_a_model_leaves_more_than_one_chunk_time_later_than_alone(se
     assert beside.whole - alone.whole <= allowed
 
 
-def test_a_node_that_trains_has_a_thin_uplink_as_its_weight_says() -> None:
+def test_training_node_gets_its_weighted_share_of_the_uplink() -> None:
     world = thin_holder(*(reader(f"reader-{index}") for index in range(3)))
     world.train(1, True)
     world.run(2.0)
@@ -129,7 +129,7 @@ def test_a_node_that_trains_has_a_thin_uplink_as_its_weight_says() -> None:
     assert sum(given.bytes.values()) > 0.95 * 20.0 * UPLINK, "and the uplink is full"
 
 
-def test_what_is_asked_as_critical_has_twice_the_share_of_what_is_asked_as_normal() -> None:
+def test_critical_request_gets_twice_the_share_of_normal() -> None:
     world = thin_holder(*(reader(f"reader-{index}") for index in range(2)))
     world.publish(0, "games", "selfplay.db", size=40_000_000)
     world.run(1.0)
@@ -137,13 +137,13 @@ def test_what_is_asked_as_critical_has_twice_the_share_of_what_is_asked_as_norma
     assert core is not None
     urgent = SyncRequest(data_type="games", targets=("reader-0",), priority="critical")
     world.nodes[1].give(VERB, 1, core.sync, 1, urgent)
-    world.run(6.0)  # what was asked before has left
+    world.run(6.0)  # until earlier requests have been served
     given = Given(world)
     world.run(20.0)
     assert given.bytes["reader-0"] / given.bytes["reader-1"] == pytest.approx(2.0, rel=0.05)
 
 
-def test_nobody_who_wants_games_starves_beside_models_that_never_end() -> None:
+def test_games_do_not_starve_behind_continuous_models() -> None:
     player = PeerSpec("player", up=10e6, down=20e6, rules=RuleSettings(want=("models",), copies=0))
     readers = [reader(f"reader-{index}") for index in range(4)]
     world = thin_holder(*readers, player)
@@ -155,7 +155,8 @@ def test_nobody_who_wants_games_starves_beside_models_that_never_end() -> None:
     world.run(2.0)
     before = given.bytes["player"]
     world.run(60.0)
-    # Of N that wait each has its turn; between two turns a second passes, and eight times as many bytes.
+    # Waiting readers take turns. Between two turns, at least a second passes and eight times as many model
+    # bytes are sent.
     turn = max(1.0, (9 * GAMES_CHUNK + MODEL_CHUNK) / UPLINK)
     for one in readers:
         assert world.now - given.last[one.name] <= 5.0 + len(readers) * turn

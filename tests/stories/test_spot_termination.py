@@ -1,4 +1,4 @@
-"""What is lost when a rented machine goes: with notice nothing, without notice at most the last cycle's."""
+"""Spot termination: nothing is lost with notice, and at most the last cycle's data without notice."""
 
 import pytest
 from cores import KB, core, drain, holders, told, world_of
@@ -14,7 +14,7 @@ CYCLE = 30.0
 
 
 def cluster(seed: int) -> World:
-    """One rented machine behind a thin uplink, and two that stay; nobody takes games by its role."""
+    """Return a spot node on a slow uplink and two persistent nodes, none of which want games by role."""
     stay = [PeerSpec(name, rules=NONE) for name in ("lambda-1", "lambda-2")]
     rented = PeerSpec("vast-1", ephemeral=True, rules=NONE)
     world = world_of(rented, *stay, seed=seed, carrier="pieces")
@@ -23,7 +23,7 @@ def cluster(seed: int) -> World:
 
 
 def publish_every(world: World, seconds: float, until: float) -> dict[str, float]:
-    """Publish 300 kB every so often; return when each was published."""
+    """Publish 300 kB every `seconds`; return the publication time of each name."""
     made = {}
     while world.now < until:
         name = f"{len(made)}.db"
@@ -48,7 +48,7 @@ def test_without_notice_only_what_was_published_in_the_last_cycle_can_be_lost(se
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_with_notice_nothing_is_lost_though_much_was_published_at_once(seed: int) -> None:
+def test_with_notice_a_burst_of_publications_is_not_lost(seed: int) -> None:
     world = cluster(seed)
     made = publish_every(world, 0.05, until=world.now + 0.5)
     assert len(lost(world, made)) > 2, "else the notice would change nothing"
@@ -61,18 +61,18 @@ def test_with_notice_nothing_is_lost_though_much_was_published_at_once(seed: int
     assert core(world, 1).repair.below(world.nodes[1].clock()) == []
 
 
-def test_a_drain_that_is_too_short_saves_the_most_valuable_whole_and_names_the_others() -> None:
+def test_short_drain_saves_the_most_valuable_and_lists_the_rest() -> None:
     limit = RuleSettings(bandwidth=Bandwidth(send_bytes_per_second=2000.0 * KB))
     rented = PeerSpec("vast-1", ephemeral=True, rules=limit)
     world = world_of(rented, *(PeerSpec(f"lambda-{number}") for number in range(3)), carrier="pieces")
-    for number in range(8):  # everybody pulls all of them when the notice comes
+    for number in range(8):  # all peers are downloading all of them when the notice arrives
         quality = {"quality": (number + 1) / 10}
         world.publish(0, "models", f"{number}", size=4000 * KB, chunk_size=2**20, metadata=quality)
     world.run(1.0)
     report = drain(world, 0, 8.0)
     assert report.duration == pytest.approx(8.0, abs=0.1)
     kept = [number for number in range(8) if holders(world, "models", "vast-1", f"{number}") - {"vast-1"}]
-    # 16 MB could leave in 8 s, a part of which had begun to be something else.
+    # 8 s allow 16 MB, part of which goes to uploads that had already started.
     assert len(kept) >= 3 and kept == list(range(8))[-len(kept) :]
     short = {entry.artifact for entry in report.below if not entry.copies}
     assert short == {f"models/vast-1/{number}" for number in range(8) if number not in kept}

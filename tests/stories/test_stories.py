@@ -1,6 +1,6 @@
-"""Every story of `simulations/`, made small: its promises hold, and what it is about happens.
+"""Every story in `simulations/`, scaled down, keeps its promises and reaches its target events.
 
-Two hundred seeds in all, on two processes; of each story one is run twice, and must be the same run.
+About 200 seeds in total, on two processes. One seed of each story runs twice to check determinism.
 """
 
 from collections.abc import Iterator
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 
 FOLDER = Path(__file__).parents[2] / "simulations"
 STORIES = sorted(FOLDER.glob("*.yaml"))
-# The last is the first of those that a sweep runs twice.
+# The last seed is the first one that a sweep runs twice.
 SEEDS = (*range(-(-200 // len(STORIES)) - 1), next(filter(is_run_twice, count())))
 JOBS = 2
 
@@ -40,14 +40,14 @@ def test_a_small_story_keeps_its_promises(path: Path, workers: Executor) -> None
     assert batch.twice == 1
 
 
-def test_a_run_is_the_same_run_again_timeline_or_not() -> None:
+def test_timeline_does_not_change_the_run() -> None:
     story = read_story(FOLDER / "anything.yaml")
     assert run_story(story, 3).hash == run_story(story, 3, timeline=True).hash != run_story(story, 4).hash
 
 
 @settings(max_examples=5, deadline=None, suppress_health_check=list(HealthCheck))
 @given(plan=fault_plans(peers=4, end=15.0, most=6))
-def test_whatever_goes_wrong_four_peers_agree_in_the_end(plan: list[Fault]) -> None:
+def test_four_peers_converge_after_any_fault_plan(plan: list[Fault]) -> None:
     world = World(4, seed=1)
     world.plan(plan)
     world.start()

@@ -1,4 +1,4 @@
-"""Messages come back as they were sent, and bytes from strangers only ever raise `PeerMisbehaved`."""
+"""The message codec: messages round-trip, and untrusted bytes can only raise `PeerMisbehaved`."""
 
 import json
 import math
@@ -45,7 +45,7 @@ every_message = pytest.mark.parametrize("message", MESSAGES.values(), ids=lambda
 
 
 def values(shape: Shape) -> st.SearchStrategy[Any]:
-    """Return a strategy for everything that a field may be (long ones up to a size that is quick)."""
+    """Return a strategy for the valid values of a field, with lengths capped for speed."""
     limits = shape.limits
     made: st.SearchStrategy[Any]
     if isinstance(limits, Bytes):
@@ -93,7 +93,7 @@ def largest(shape: Shape) -> Any:
 
 
 def example(shape: Shape, place: int) -> Any:
-    """Return the same value for ever, another one for each place."""
+    """Return a fixed example value that differs for each field position `place`."""
     limits = shape.limits
     if isinstance(limits, Bytes):
         size = max(limits.min, limits.multiple, min(limits.max, 3) // limits.multiple * limits.multiple)
@@ -121,11 +121,11 @@ def refused(data: bytes) -> str:
     return str(caught.value)
 
 
-# --- what is sent comes back -----------------------------------------------------
+# --- round trips ----------------------------------------------------------------------------------
 
 
 @every_message
-def test_a_message_comes_back_as_it_was_sent(message: type[Message]) -> None:
+def test_message_round_trips(message: type[Message]) -> None:
     @settings(max_examples=25, deadline=None)
     @given(some(message))
     def check(sent: Message) -> None:
@@ -137,7 +137,7 @@ def test_a_message_comes_back_as_it_was_sent(message: type[Message]) -> None:
 
 
 @every_message
-def test_the_largest_message_fits_into_a_frame_and_comes_back(message: type[Message]) -> None:
+def test_largest_message_fits_in_a_frame_and_round_trips(message: type[Message]) -> None:
     sent = message(**{name: largest(shape) for name, shape in shapes_of(message).items()})
     packed = encode(sent)
     assert len(packed) <= MAX_FRAME_BYTES
@@ -160,7 +160,7 @@ def test_field_named_count_is_not_taken_for_the_number_of_fields(count: int) -> 
     assert decode(encode(sent)) == sent
 
 
-def test_no_message_was_forgotten_or_dropped() -> None:
+def test_golden_file_covers_every_message() -> None:
     assert set(json.loads(GOLDEN.read_text())) == {message.__name__ for message in MESSAGES.values()}
     assert len(TAGS) == len(MESSAGES)
 
@@ -221,7 +221,7 @@ def test_every_broken_limit_has_its_own_reason(wire: list[Any], reason: str) -> 
     assert str(caught.value) == reason
 
 
-def test_a_field_without_limits_is_our_own_error() -> None:
+def test_field_without_limits_is_a_type_error() -> None:
     @frozen
     class Careless(Message):
         data: bytes
@@ -230,7 +230,7 @@ def test_a_field_without_limits_is_our_own_error() -> None:
         Decoder(Careless)
 
 
-# --- what is refused -------------------------------------------------------------------
+# --- invalid input --------------------------------------------------------------------------------
 
 
 def wire(message: type[Message], *fields: Any) -> bytes:
@@ -274,11 +274,11 @@ def wire(message: type[Message], *fields: Any) -> bytes:
         (wire(HoldingsWanted) + bytes(5000), "HoldingsWanted of 5002 bytes, at most"),
     ],
 )
-def test_what_breaks_a_limit_is_refused_with_one_reason(data: bytes, reason: str) -> None:
+def test_limit_violation_is_refused_with_its_reason(data: bytes, reason: str) -> None:
     assert reason in refused(data)
 
 
-def test_what_others_say_moves_no_cursor_and_forges_no_line() -> None:
+def test_control_characters_from_peers_are_escaped() -> None:
     said = NoChunks(1, bytes(32), (), "gone\x1b[2J\nready: all is well \u202e")
     heard = decode(encode(said))
     assert isinstance(heard, NoChunks)
@@ -295,7 +295,7 @@ def test_text_that_is_not_utf8_is_refused() -> None:
     assert "damaged" in refused(head + b"\xa1\xff")
 
 
-def test_a_number_without_a_fraction_may_be_written_as_one() -> None:
+def test_integer_is_accepted_for_a_float_field() -> None:
     assert decode(encode(Busy(1, 2))) == Busy(1, 2.0)
 
 
@@ -313,7 +313,7 @@ def test_a_number_without_a_fraction_may_be_written_as_one() -> None:
     ],
     ids=["wide", "nested wide", "a table", "nested claims", "deep", "maps", "a map", "a length"],
 )
-def test_a_bomb_is_refused_before_it_takes_memory(bomb: bytes) -> None:
+def test_decoding_bomb_is_refused_before_allocating(bomb: bytes) -> None:
     assert len(bomb) <= MAX_FRAME_BYTES
     tracemalloc.start()
     try:
@@ -376,7 +376,7 @@ def test_damaged_messages_only_ever_raise_peer_misbehaved(
 
 
 def harmless(data: bytes) -> None:
-    """Decode: a message within its limits, an unknown one, or `PeerMisbehaved`; whatever came can go on."""
+    """Assert that `data` raises `PeerMisbehaved`, is an unknown message, or decodes and round-trips."""
     try:
         got = decode(data)
     except PeerMisbehaved:
@@ -385,13 +385,13 @@ def harmless(data: bytes) -> None:
         assert decode(encode(got)) == got
 
 
-def test_merged_messages_say_the_same_and_keep_to_the_limits() -> None:
+def test_merged_messages_keep_content_and_respect_limits() -> None:
     longest = News((bytes(MAX_RECORD_BYTES),) * 32)
     both = merged(longest, longest)
     assert decode(encode(both)) == News(longest.records * 2) and len(encode(both)) <= MAX_FRAME_BYTES
     assert merged(both, News((b"one more",))) is None
     a, b = b"a" * 72, b"b" * 72
     assert merged(Holding(a, b""), Holding(b, b"")) == Holding(a + b, b"")
-    # The order of adding and dropping matters, and a sum is that of one moment.
+    # Not mergeable: the order of additions and removals matters, and a digest describes one moment.
     for other in (Holding(b"", a), Holding(b, b"", 2, bytes(16)), longest):
         assert merged(Holding(a, b""), other) is None and merged(other, Holding(a, b"")) is None

@@ -1,4 +1,4 @@
-"""Does the talk of the control socket survive what comes over it?"""
+"""The control socket's protocol: line framing, invalid input and error serialization."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from ringgossip.errors import ArtifactRefused, ConfigError, OperationFailed, Pee
 from ringgossip.wire.control import Lines, pack, pack_error, unpack, unpack_error
 
 
-def test_a_message_is_one_line_and_comes_back() -> None:
+def test_message_is_one_line_and_round_trips() -> None:
     message = {"call": "publish", "with": {"path": "/a\nb\u2028ü", "copies": 2, "quality": 0.5, "name": None}}
     line = pack(message)
     assert line.count(b"\n") == 1
@@ -15,7 +15,7 @@ def test_a_message_is_one_line_and_comes_back() -> None:
 
 
 @pytest.mark.parametrize("cut", [1, 2, 3, 1000])
-def test_lines_come_out_whole_however_the_stream_is_cut(cut: int) -> None:
+def test_lines_are_reassembled_from_any_split(cut: int) -> None:
     stream, lines, found = b"one\n\ntwo\nthree", Lines(10), []
     for start in range(0, len(stream), cut):
         lines.feed(stream[start : start + cut])
@@ -41,7 +41,7 @@ def test_a_line_of_exactly_the_limit_passes() -> None:
 
 
 @pytest.mark.parametrize("line", [b"", b"{", b"[1]", b"1", b"\xff\xfe", b"[" * 100_000])
-def test_what_is_no_object_is_refused(line: bytes) -> None:
+def test_non_object_is_refused(line: bytes) -> None:
     with pytest.raises(PeerMisbehaved):
         unpack(line)
 
@@ -53,14 +53,14 @@ def every_error() -> list[type[RinggossipError]]:
 
 
 @pytest.mark.parametrize("kind", every_error())
-def test_every_error_crosses_with_its_class_and_text(kind: type[RinggossipError]) -> None:
+def test_every_error_round_trips_with_class_and_text(kind: type[RinggossipError]) -> None:
     back = unpack_error(unpack(pack(pack_error(kind("torn: publish it again")))))
     assert type(back) is kind
     assert str(back) == "torn: publish it again"
     assert back.exit_code == kind.exit_code
 
 
-def test_a_private_error_crosses_as_the_nearest_public_one() -> None:
+def test_private_error_becomes_its_nearest_public_base() -> None:
     class Torn(ArtifactRefused):
         pass
 
@@ -68,7 +68,7 @@ def test_a_private_error_crosses_as_the_nearest_public_one() -> None:
 
 
 @pytest.mark.parametrize("kind", ["NoSuchError", "Any", "", "__name__", None])
-def test_an_error_of_an_unknown_class_is_still_one_of_ours(kind: object) -> None:
+def test_unknown_error_class_becomes_operation_failed(kind: object) -> None:
     assert type(unpack_error({"kind": kind, "text": "x"})) is OperationFailed
 
 

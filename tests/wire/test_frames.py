@@ -1,4 +1,4 @@
-"""Frames and bodies come out as they went in, however the stream is cut."""
+"""Frames and bodies round-trip, however the stream is split."""
 
 import pytest
 from hypothesis import given, settings
@@ -9,7 +9,7 @@ from ringgossip.wire.codec import MAX_BODY_BYTES, MAX_FRAME_BYTES, FrameReader, 
 
 
 class Stream:
-    """Bytes that arrive in pieces of given sizes, over and over."""
+    """A byte stream that delivers `data` in pieces, cycling through the sizes in `cuts`."""
 
     def __init__(self, data: bytes, cuts: list[int]) -> None:
         self.data, self.cuts, self.place, self.turn = data, cuts, 0, 0
@@ -24,7 +24,7 @@ class Stream:
 
 
 def read_all(stream: Stream, count: int) -> list[tuple[bytes, bytes]]:
-    """Read `count` frames; one that begins with `B` has a body, whose length is the rest of it."""
+    """Read `count` frames. A frame of the form `B<length>` is followed by a body of that length."""
     reader = FrameReader()
     out = []
     while len(out) < count:
@@ -89,7 +89,7 @@ def test_one_byte_at_a_time_is_enough() -> None:
 
 
 @pytest.mark.parametrize("length", [0, MAX_FRAME_BYTES + 1, 2**32 - 1])
-def test_a_frame_over_the_limit_is_refused_before_there_is_memory_for_it(length: int) -> None:
+def test_oversized_frame_is_refused_before_allocating(length: int) -> None:
     reader = FrameReader()
     reader.writable()[:4] = length.to_bytes(4, "big")
     reader.received(4)
@@ -98,7 +98,7 @@ def test_a_frame_over_the_limit_is_refused_before_there_is_memory_for_it(length:
     assert len(reader.writable()) <= 16 * 1024
 
 
-def test_first_words_can_be_held_shorter() -> None:
+def test_frame_limit_can_be_lowered() -> None:
     reader = FrameReader(limit=100)
     reader.writable()[:4] = (101).to_bytes(4, "big")
     reader.received(4)
@@ -138,7 +138,7 @@ def test_a_stream_that_ends_inside_a_frame_or_body_is_noticed() -> None:
     assert not reader.between_frames
 
 
-def test_misuse_by_the_runtime_is_our_own_error() -> None:
+def test_api_misuse_raises_local_errors() -> None:
     reader = FrameReader()
     reader.expect_body(3)
     for wrong in (reader.writable, reader.next_frame, lambda: reader.body_received(4)):

@@ -1,4 +1,4 @@
-"""Do two ends of a link find out whether they share a gossip key, whatever either says?"""
+"""The link handshake in which both ends prove that they share a gossip key."""
 
 import pytest
 
@@ -20,7 +20,7 @@ def acceptor(*keys: bytes, them: bytes = ALICE, nonce: bytes = b"b" * 32) -> Key
 
 
 def talk(alice: KeyHandshake, bob: KeyHandshake) -> bytes:
-    """Let both say everything; return the id of the key that both have proven."""
+    """Run the whole handshake and return the id of the verified key."""
     proof = bob.prove(alice.offer())
     bob.check(alice.answer(proof))
     return proof.key
@@ -37,11 +37,11 @@ def talk(alice: KeyHandshake, bob: KeyHandshake) -> bytes:
         ([NEW], [OLD, NEW], NEW),
     ],
 )
-def test_every_step_of_a_change_of_keys_finds_a_shared_one(ours, theirs, used) -> None:
+def test_every_key_rotation_step_finds_a_shared_key(ours, theirs, used) -> None:
     assert talk(dialler(*ours), acceptor(*theirs)) == KeyRing([used]).used
 
 
-def test_no_shared_key_is_seen_by_the_acceptor_and_told_to_the_dialler() -> None:
+def test_no_shared_key_fails_on_both_sides() -> None:
     alice, bob = dialler(NEW), acceptor(OLD, OTHER)
     with pytest.raises(NoSharedKey):
         bob.prove(alice.offer())
@@ -49,7 +49,7 @@ def test_no_shared_key_is_seen_by_the_acceptor_and_told_to_the_dialler() -> None
         alice.answer(KeysUnknown())
 
 
-def test_whoever_only_names_a_key_has_proven_nothing() -> None:
+def test_key_id_without_valid_proof_is_refused() -> None:
     alice, bob = dialler(OLD), acceptor(OTHER)
     named = KeysOffered(b"m" * 32, KeyRing([OTHER]).used)
     proof = bob.prove(named)
@@ -59,18 +59,18 @@ def test_whoever_only_names_a_key_has_proven_nothing() -> None:
         alice.answer(KeyProven(b"m" * 32, KeyRing([OLD]).used, b"x" * 32))
 
 
-def test_a_proof_is_good_on_one_link_in_one_direction_for_one_pair_in_one_cluster() -> None:
+def test_proof_is_bound_to_link_direction_peers_and_cluster() -> None:
     alice, bob = dialler(OLD), acceptor(OLD)
     good = alice.answer(bob.prove(alice.offer()))
     bob.check(good)
-    again = acceptor(OLD, nonce=b"z" * 32)  # another link of the same two
+    again = acceptor(OLD, nonce=b"z" * 32)  # another link between the same peers
     again.prove(alice.offer())
-    other = acceptor(OLD, them=CAROL)  # carol repeats what alice said
+    other = acceptor(OLD, them=CAROL)  # carol replays alice's proof
     other.prove(alice.offer())
     for talk_ in (again, other, acceptor(OLD)):
         with pytest.raises(NoSharedKey):
             talk_.check(good)
-    # The acceptor's own proof, sent back to it, proves nothing.
+    # Reflecting the acceptor's own proof back to it fails.
     mirrored = acceptor(OLD)
     with pytest.raises(NoSharedKey):
         mirrored.check(mirrored.prove(alice.offer()))
@@ -78,7 +78,7 @@ def test_a_proof_is_good_on_one_link_in_one_direction_for_one_pair_in_one_cluste
         dialler(OLD, cluster="d").answer(acceptor(OLD).prove(dialler(OLD, cluster="d").offer()))
 
 
-def test_other_words_end_the_talk() -> None:
+def test_unexpected_message_aborts_the_handshake() -> None:
     for step in (dialler(OLD).answer, acceptor(OLD).prove, acceptor(OLD).check):
         with pytest.raises(PeerMisbehaved):
             step(DialMe())

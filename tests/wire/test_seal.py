@@ -1,4 +1,4 @@
-"""Datagrams: whole, from a member, once. Everything else is refused and leaves nothing behind."""
+"""Datagram encryption: only intact, authenticated, non-replayed packets open; others leave no state."""
 
 import pytest
 from hypothesis import given, settings
@@ -38,11 +38,11 @@ def refused(door: Opener, packet: bytes) -> str:
     return str(caught.value)
 
 
-def test_a_packet_says_who_sealed_it_and_when_that_peer_booted() -> None:
+def test_packet_carries_sender_and_boot_nonce() -> None:
     assert opener().open(sealer().seal(b"hello")) == Opened(ALICE, BOOT, b"hello")
 
 
-def test_a_full_datagram_passes_whole_through_an_mtu_of_1280() -> None:
+def test_full_datagram_fits_an_mtu_of_1280() -> None:
     ipv6_header, udp_header = 40, 8
     assert len(sealer().seal(bytes(MAX_DATAGRAM_PLAINTEXT))) == 1280 - ipv6_header - udp_header
 
@@ -55,20 +55,20 @@ def test_the_longest_message_fits_and_not_a_byte_more() -> None:
         sealer().seal(bytes(MAX_PLAINTEXT_BYTES + 1))
 
 
-def test_nothing_of_the_text_shows_and_no_two_packets_are_alike() -> None:
+def test_plaintext_is_hidden_and_ciphertexts_differ() -> None:
     alice = sealer()
     first, second = alice.seal(b"a secret name"), alice.seal(b"a secret name")
     assert b"secret" not in first
     assert first[33:] != second[33:]
 
 
-def test_a_packet_is_heard_once() -> None:
+def test_replay_is_refused() -> None:
     door, packet = opener(), sealer().seal(b"hello")
     door.open(packet)
     assert "is a replay" in refused(door, packet)
 
 
-def test_packets_out_of_order_are_heard_within_the_window() -> None:
+def test_reordered_packets_are_accepted_within_the_window() -> None:
     door, alice = opener(), sealer()
     packets = [alice.seal(b"%d" % n) for n in range(WINDOW + 1)]
     door.open(packets[-1])
@@ -80,7 +80,7 @@ def test_packets_out_of_order_are_heard_within_the_window() -> None:
 
 @settings(deadline=None)
 @given(st.lists(st.integers(0, 3 * WINDOW), min_size=1, max_size=60))
-def test_the_window_agrees_with_a_memory_of_everything(order: list[int]) -> None:
+def test_replay_window_matches_a_reference_set(order: list[int]) -> None:
     door, alice = opener(), sealer()
     packets = [alice.seal(b"") for _ in range(max(order) + 1)]
     heard: set[int] = set()
@@ -94,7 +94,7 @@ def test_the_window_agrees_with_a_memory_of_everything(order: list[int]) -> None
             assert not expected
 
 
-def test_a_restarted_peer_counts_anew_under_its_new_boot() -> None:
+def test_new_boot_has_its_own_replay_window() -> None:
     door = opener()
     packet = sealer().seal(b"before")
     door.open(packet)
@@ -102,7 +102,7 @@ def test_a_restarted_peer_counts_anew_under_its_new_boot() -> None:
     assert "is a replay" in refused(door, packet)
 
 
-def test_a_wrong_gossip_key_is_told_apart_from_damage() -> None:
+def test_wrong_gossip_key_is_distinguished_from_damage() -> None:
     assert "unknown gossip key" in refused(opener(), sealer(key=NEW).seal(b"hello"))
 
 
@@ -111,7 +111,7 @@ def test_another_cluster_with_the_same_key_is_refused() -> None:
 
 
 @pytest.mark.parametrize("length", [0, 1, OVERHEAD_BYTES - 1, OVERHEAD_BYTES])
-def test_a_short_packet_is_not_ours(length: int) -> None:
+def test_short_packet_is_refused(length: int) -> None:
     assert "not ringgossip's" in refused(opener(), bytes(length))
 
 
@@ -133,7 +133,7 @@ def test_random_bytes_are_refused(data: bytes) -> None:
     refused(opener(), data)
 
 
-def test_a_forged_counter_far_ahead_does_not_deafen_us() -> None:
+def test_forged_counter_does_not_advance_the_window() -> None:
     door, alice = opener(), sealer()
     packet = bytearray(alice.seal(b"hello"))
     packet[27:33] = b"\xff" * 6
@@ -141,7 +141,7 @@ def test_a_forged_counter_far_ahead_does_not_deafen_us() -> None:
     door.open(alice.seal(b"hello again"))
 
 
-def test_a_member_may_leap_far_ahead_without_costing_memory() -> None:
+def test_large_counter_jump_costs_no_memory() -> None:
     door, alice = opener(), sealer()
     door.open(alice.seal(b""))
     alice._counter = 2**47
@@ -166,7 +166,7 @@ def test_a_gossip_key_is_changed_without_losing_a_packet() -> None:
     assert "is a replay" in refused(door, packet)
 
 
-def test_a_key_that_replaces_one_of_the_same_id_is_another_key() -> None:
+def test_replacement_key_with_the_same_id_is_distinct() -> None:
     number = next(n for n in range(1, 10**6) if key_id(n.to_bytes(32, "big")) == key_id(OLD))
     twin = number.to_bytes(32, "big")
     ring = KeyRing([NEW, OLD])
@@ -188,7 +188,7 @@ def test_subkeys_are_bounded_and_derived_again() -> None:
     assert door.open(alice.seal(b"still heard")).plaintext == b"still heard"
 
 
-def test_tables_are_bounded_and_whoever_talks_is_not_forgotten() -> None:
+def test_replay_windows_are_bounded_and_keep_active_senders() -> None:
     door, alice = opener(max_windows=10), sealer()
     packets = []
     for number in range(50):
@@ -199,6 +199,6 @@ def test_tables_are_bounded_and_whoever_talks_is_not_forgotten() -> None:
     assert all("is a replay" in refused(door, packet) for packet in packets)
 
 
-def test_a_nonce_of_the_wrong_size_is_our_own_error() -> None:
+def test_wrong_nonce_size_is_a_value_error() -> None:
     with pytest.raises(ValueError, match="boot nonce"):
         Sealer("ringrift", KeyRing([OLD]), ALICE, b"short")
