@@ -1,4 +1,4 @@
-"""Does a file reach everybody nearly as fast as lines allow, and never faster?"""
+"""Broadcast time is close to the theoretical minimum for the link speeds, and never below it."""
 
 from math import floor, log2
 
@@ -8,7 +8,7 @@ from ringgossip.simulation.truth.broadcast import run, theory
 
 
 @pytest.mark.parametrize("setup", [{"n": 1, "m": 16}, {"n": 2, "m": 16}])
-def test_few_receivers_have_it_in_the_least_time_and_not_sooner(setup: dict[str, int]) -> None:
+def test_few_receivers_finish_in_the_minimum_time(setup: dict[str, int]) -> None:
     found = run({**setup, "down": None}, "test")
     least = setup["m"] + floor(log2(setup["n"]))
     assert theory(setup, {})["rounds"] == least
@@ -16,19 +16,19 @@ def test_few_receivers_have_it_in_the_least_time_and_not_sooner(setup: dict[str,
     assert found["ratio"] >= 1.0
 
 
-def test_eight_receivers_come_within_a_tenth_of_the_least_time() -> None:
+def test_eight_receivers_finish_within_ten_percent_of_the_minimum() -> None:
     found = run({"n": 8, "m": 64, "down": None}, "test")
     assert 1.0 <= found["ratio"] <= 1.10
     assert found["seed copies"] <= 1.2
 
 
-def test_nobody_is_faster_than_the_slowest_downlink() -> None:
-    # Thin downlinks are beyond a tenth: what several send at once fills them, and comes late together.
+def test_slowest_downlink_bounds_the_broadcast_time() -> None:
+    # Slow downlinks miss the 10% margin: parallel senders saturate them, so all their chunks arrive late.
     found = run({"n": 4, "m": 32, "down": [1.0, 0.25]}, "test")
     assert found["rounds"] >= 128
     assert 1.0 <= found["ratio"] <= 1.25
 
 
-def test_where_all_downlinks_are_thin_it_still_ends_although_holders_fall_silent() -> None:
+def test_broadcast_completes_when_all_downlinks_are_slow() -> None:
     found = run({"n": 8, "m": 32, "down": 0.25}, "test")
     assert 1.0 <= found["ratio"] <= 1.5

@@ -1,4 +1,4 @@
-"""Are blocked members found as soon, and others blamed as seldom, as Lifeguard's paper says? A few runs."""
+"""Detection times and false positive rates match the Lifeguard paper, on a small sample of runs."""
 
 import pytest
 from small_study import verdicts
@@ -16,26 +16,26 @@ def test_blocked_members_are_found_as_soon_as_published() -> None:
     assert rows["first detection"].measured < rows["full dissemination"].measured
 
 
-def test_a_shorter_suspicion_is_outside() -> None:
+def test_shorter_suspicion_timeout_is_out_of_tolerance() -> None:
     rows = verdicts("lifeguard-detection", "(4, 6) health on", 2, blocked=2, seconds=10.0, alpha=2)
     assert not rows["first detection"].within
     assert rows["first detection"].measured == pytest.approx(6.1, abs=1.2)
 
 
-def test_lifeguard_and_we_blame_nobody_where_swim_does() -> None:
+def test_lifeguard_avoids_the_false_positives_of_swim() -> None:
     rows = verdicts("lifeguard-false-positives", "", 1, **FEW)
     assert [row.within for row in rows.values()] == [True] * 3
     assert rows["SWIM's, a run"].measured > 5
 
 
-def test_without_lifeguard_the_share_is_outside() -> None:
+def test_false_positives_without_lifeguard_are_out_of_tolerance() -> None:
     rows = verdicts("lifeguard-false-positives", "", 1, **FEW, beta=1, health=False)
     row = rows["Lifeguard's share of SWIM's"]
     assert row.measured == 1.0 and not row.within
     assert "Judged: at most 0.05." in row.notes
 
 
-def test_who_is_blocked_is_silent_and_deaf_for_just_so_long() -> None:
+def test_blocked_member_receives_nothing_until_unblocked() -> None:
     world = world_of(6, "blocked", published(5, 1, False))
     world.run(3.0)
     blocking = Blocking(world, 1)

@@ -1,4 +1,4 @@
-"""A study of a user: what is varied, which figure is expected, and what is wrong with its file."""
+"""User-defined studies: parameter sweeps, expected values, and errors in the study file."""
 
 import json
 from pathlib import Path
@@ -49,7 +49,7 @@ def test_each_figure_is_compared_where_it_is_expected(study: Path, capsys: Captu
         "peers=4, network.latency=0.2: record_seconds_all",
         "peers=4, network.latency=0.2: copies",
     ]
-    # It is what the same seeds measure alone.
+    # The study reports the median of the same seeds run directly.
     story = read_story(study.with_name("story.yaml"), {"network.latency": 0.2}).scaled(4)
     alone = sorted(run_story(story, seed).measures["record_seconds_all"] for seed in range(3))
     assert rows[3]["measured"] == alone[1]
@@ -73,14 +73,14 @@ def test_a_broken_promise_fails_the_study(study: Path, capsys: Captured) -> None
     assert [line.split()[1] for line in lines] == ["peers=4,"] * 2
 
 
-def test_a_measure_that_no_run_has_is_not_as_expected(study: Path, capsys: Captured) -> None:
+def test_missing_measure_fails_its_expectation(study: Path, capsys: Captured) -> None:
     study.write_text("story: story.yaml\nruns: 1\nexpect: [{measure: bound_ratio, at_most: 5}]\n")
     assert main(["simulate", "--truth", "--study", str(study), "--json"]) == 1
     [row] = json.loads(capsys.readouterr().out)["rows"]
     assert (row["measured"], row["within"], row["note"]) == (None, False, "No run had this measure.")
 
 
-def test_an_installed_story_has_its_name(study: Path) -> None:
+def test_installed_story_is_found_by_name(study: Path) -> None:
     study.write_text("story: news_under_loss\nexpect: [{measure: copies, at_least: 5}]\n")
     [case] = read_own(study).cases
     assert case.setup["story"].name == "news_under_loss" and (case.runs, case.quick_runs) == (10, 2)
@@ -106,7 +106,7 @@ def test_an_installed_story_has_its_name(study: Path) -> None:
         ("story.yaml", "none.yaml", "2:1: story: "),
     ],
 )
-def test_a_wrong_file_is_refused_with_its_place(study: Path, old: str, new: str, said: str) -> None:
+def test_invalid_file_is_refused_with_its_location(study: Path, old: str, new: str, said: str) -> None:
     study.write_text(STUDY.replace(old, new))
     with pytest.raises(ConfigError) as refused:
         read_own(study)

@@ -1,4 +1,4 @@
-"""Is the judge just, and does a wrong number fail?"""
+"""The `simulate --truth` table: tolerances, statistics and study files. A wrong value must fail."""
 
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -55,11 +55,11 @@ def test_half_of_the_last_printed_digit_is_allowed() -> None:
         (0.17, 0.0, False),
     ],
 )
-def test_a_value_is_within_by_one_rule(measured: float, error: float, within: bool) -> None:
+def test_default_tolerance(measured: float, error: float, within: bool) -> None:
     assert is_within("1.7", measured, error) is within
 
 
-def test_a_bound_has_no_allowance() -> None:
+def test_bound_has_no_tolerance() -> None:
     assert is_within("1.10", 1.10, 0.1, "at_most")
     assert not is_within("1.10", 1.1001, 0.1, "at_most")
     assert not is_within("1", 0.999, 0.1, "at_least")
@@ -72,9 +72,9 @@ def test_residues_too_rare_to_be_seen_are_printed_and_not_judged() -> None:
     assert judge("s", "c", Quantity("residue", "4.0e-4"), [0.5, 0.5], None).within is False
 
 
-def test_errors_are_taken_from_run_to_run() -> None:
+def test_standard_error_is_computed_across_runs() -> None:
     assert summarise([1.0, 3.0], "mean") == (2.0, 1.0)
-    # What one run yields several times is no independent evidence.
+    # Samples from one run are not independent, so they do not reduce the error.
     assert summarise([[1.0] * 100, [3.0] * 100], "mean") == (2.0, 1.0)
     assert summarise([[1.0, 2.0, 9.0], [2.0]], "median")[0] == 2.0
     assert summarise([[1.0, 10.0], [3.0, 10.0]], "ratio") == (0.2, pytest.approx(2**0.5 / 20))
@@ -94,7 +94,7 @@ def test_a_study_runs_the_same_on_one_worker_and_on_several(tmp_path: Path) -> N
         ("small", 3, 8), ("small", 4, 8), ("small", 7, 8), ("small", 8, 8)]  # fmt: skip
 
 
-def test_who_stops_it_gets_the_cases_that_are_finished(tmp_path: Path) -> None:
+def test_interrupt_keeps_finished_cases(tmp_path: Path) -> None:
     def stop(progress: Progress) -> None:
         if progress.all_done >= 7:
             raise KeyboardInterrupt
@@ -105,12 +105,12 @@ def test_who_stops_it_gets_the_cases_that_are_finished(tmp_path: Path) -> None:
     assert not table.passed
 
 
-def test_a_quick_table_leaves_out_what_takes_long(tmp_path: Path) -> None:
+def test_quick_table_skips_slow_cases(tmp_path: Path) -> None:
     table = run_truth([read_study(study_file(tmp_path))], quick=True)
     assert [row.quantity for row in table.rows] == ["n=20: cycles"]
 
 
-def test_scripts_and_people_read_the_same_table(tmp_path: Path) -> None:
+def test_json_and_text_show_the_same_table(tmp_path: Path) -> None:
     table = run_truth([read_study(study_file(tmp_path))])
     row = table.as_json()["rows"][0]
     assert {"study", "quantity", "published", "theory", "measured", "standard_error", "within"} <= set(row)
@@ -129,7 +129,7 @@ def test_scripts_and_people_read_the_same_table(tmp_path: Path) -> None:
         ("cases:", "cases: []\nother:", "is not a key here"),
     ],
 )
-def test_a_wrong_file_is_refused_with_its_place(tmp_path: Path, old: str, new: str, complaint: str) -> None:
+def test_invalid_file_error_has_its_location(tmp_path: Path, old: str, new: str, complaint: str) -> None:
     with pytest.raises(ConfigError) as refused:
         read_study(study_file(tmp_path, STUDY.replace(old, new, 1)))
     assert complaint in str(refused.value)
@@ -142,7 +142,7 @@ def test_a_quantity_that_no_run_yields_is_refused(tmp_path: Path) -> None:
         run_truth([study])
 
 
-def test_all_studies_of_the_house_can_be_read() -> None:
+def test_built_in_studies_can_be_read() -> None:
     assert {"rumors", "simple-epidemics"} <= {study.name for study in read_studies()}
     assert len(read_studies(["epidemics"])) == 3
     with pytest.raises(UsageError, match="there is no study 'alchemy'; known are"):
