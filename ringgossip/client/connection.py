@@ -167,12 +167,12 @@ def _no_peer_message(data: str) -> str:
             f"process {process} has {data}, but does not listen there: it is starting or stopping, or "
             "its control socket was removed; wait a moment, then restart it"
         )
-    why = last_words(data)
+    why = read_stop_reason(data)
     ended = f"; the last one stopped: {why}; after fixing that," if why else ":"
     return f"no peer runs on {data}{ended} start it with `ringgossip peer --config ...`"
 
 
-def last_words(data: str) -> str:
+def read_stop_reason(data: str) -> str:
     """Return why the last peer stopped itself, as one printable line; empty after a normal stop or a kill."""
     try:
         with open(f"{data}/stopped", encoding="utf-8") as file:  # noqa: PTH123

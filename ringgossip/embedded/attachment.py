@@ -38,7 +38,7 @@ from typing import IO, Any, NamedTuple, TypeVar
 from weakref import WeakSet
 
 from ringgossip.client import Client, Listener
-from ringgossip.client.connection import SILENCE, Broken, Connection, PeerNotRunning, last_words
+from ringgossip.client.connection import SILENCE, Broken, Connection, PeerNotRunning, read_stop_reason
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.config.environment import TOKEN_VARIABLE
 from ringgossip.embedded import child
@@ -515,7 +515,7 @@ class Attachment:
             return
         if process is not None:
             process.wait()
-        self.stop_reason = last_words(self._data)
+        self.stop_reason = read_stop_reason(self._data)
         if not self.stop_reason:
             how = "ended" if process is None else process.ending
             then = _STANDALONE if self.about["standalone"] else _RESTARTED

@@ -43,10 +43,10 @@ from ringgossip.wire.messages import (
 
 # A peer is disconnected at once if this many control bytes are queued for it.
 MAX_CONTROL_BYTES = 64 * 2**20
-# If it reads nothing, it is disconnected after `PATIENCE`, or after `SHORT_PATIENCE` above this backlog.
+# If it reads nothing, we disconnect after `STALL_TIMEOUT`, or `SHORT_STALL_TIMEOUT` above this backlog.
 MUCH_CONTROL_BYTES = 8 * 2**20
-SHORT_PATIENCE = 5.0
-PATIENCE = 30.0
+SHORT_STALL_TIMEOUT = 5.0
+STALL_TIMEOUT = 30.0
 
 _BATCH = 64 * 1024  # control bytes joined into one OpenSSL write
 _MAX_UNSENT = 256 * 1024
@@ -59,7 +59,7 @@ _TURN = 0.010  # seconds after which the receive loop yields to other tasks
 
 
 @dataclass(frozen=True, slots=True)
-class Way:
+class DialedRoute:
     """The route by which we dialled a link."""
 
     route: Route
@@ -77,7 +77,7 @@ class Link:
         reader: FrameReader,
         certificate: NodeCertificate,
         address: Address,
-        way: Way | None,
+        way: DialedRoute | None,
         host: CoreHost,
         inbox: Inbox,
         make_outbox: Callable[[Callable[[], None]], Outbox],
@@ -205,11 +205,13 @@ class Link:
         """Abort if the peer stops reading, or stalls within a body; return whether the link is active."""
         if self._control or self._body is not None:
             waited = now - self._sent_at
-            if waited > PATIENCE or (waited > SHORT_PATIENCE and self._control_bytes > MUCH_CONTROL_BYTES):
+            if waited > STALL_TIMEOUT or (
+                waited > SHORT_STALL_TIMEOUT and self._control_bytes > MUCH_CONTROL_BYTES
+            ):
                 self.abort("it does not read what we send")
-        if self._arriving is not None and now - self._body_at > PATIENCE:
+        if self._arriving is not None and now - self._body_at > STALL_TIMEOUT:
             self.abort("it stopped in the middle of a chunk")
-        if -math.inf < self.requested_at < now - PATIENCE:
+        if -math.inf < self.requested_at < now - STALL_TIMEOUT:
             self.requested_at = -math.inf
             set_keepalive(self.socket, KEEPALIVE_IDLE)
         self._probe(now)
@@ -400,7 +402,7 @@ class Link:
         chunk, core = body.chunk, self._host.core
         self._host.perform(core.chunk_sent(self.peer, chunk.request, chunk.index, body.length, now, seconds))
 
-    def body_came(self, head: Head, began: float, ended: float, came: memoryview | Verdict) -> None:
+    def body_arrived(self, head: Head, began: float, ended: float, came: memoryview | Verdict) -> None:
         """Handle a body from the bulk connections; `came` is its verdict, or a borrowed buffer."""
         if self.end_reason is not None:
             if isinstance(came, Verdict):

@@ -29,7 +29,7 @@ from ringgossip.net.body_cipher import CIPHERS
 from ringgossip.net.bulk_connection import MAGIC, TOKEN_BYTES
 from ringgossip.net.chunk_bodies import BufferPool, ChunkReader, Inbox, Outbox
 from ringgossip.net.core_host import CoreHost
-from ringgossip.net.link import Link, Way
+from ringgossip.net.link import DialedRoute, Link
 from ringgossip.net.path import BlackHoles, peer_host
 from ringgossip.net.ports import plain_address
 from ringgossip.net.routes import Ranking, Route, RouteDown
@@ -400,7 +400,7 @@ class Links:
 
     def _answer_knock(self, sock: socket.socket, token: bytes) -> Refused | None:
         """Answer a dial-back that we requested, proving to the member that it reached us."""
-        answer = self._host.core.answer_to_knock(token)
+        answer = self._host.core.dial_back_reply(token)
         if not answer:
             return Refused("it sent a dial-back that we did not request", stranger=True)
         sock.send(answer)
@@ -431,7 +431,7 @@ class Links:
         core, now = self._host.core, trio.current_time()
         self._host.perform(core.knocked(effect.peer, effect.request, reason, int(time.time()), now))
 
-    async def _connect(self, dial: Dial) -> tuple[Verified | Refused, Way | None]:
+    async def _connect(self, dial: Dial) -> tuple[Verified | Refused, DialedRoute | None]:
         """Try the routes in order until a member accepts us, or refuses us with a reason."""
         failed: dict[str, str] = {}
         verdict: Refused | None = None  # from a host that is not in our cluster
@@ -445,7 +445,7 @@ class Links:
                     verdict = verdict or opened
                 failed[route.name] = opened.reason
                 continue
-            way = Way(route, dial, self._ranking.passed_over(route, dial) | failed)
+            way = DialedRoute(route, dial, self._ranking.passed_over(route, dial) | failed)
             if dial.peer in (None, opened.certificate.peer_id):
                 return opened, way
             # Private addresses are not unique: a different member answered. Keep that link anyway.
@@ -489,7 +489,7 @@ class Links:
                 if link.way is not None and link is self.current(link.peer):
                     await self._contained(link.address, self._shorten, link, link.way)
 
-    async def _shorten(self, link: Link, way: Way) -> None:
+    async def _shorten(self, link: Link, way: DialedRoute) -> None:
         for route in self._ranking.cheaper(way.route, way.dial, trio.current_time()):
             opened = await self._open_by(route, way.dial)
             if not isinstance(opened, Verified):
@@ -497,7 +497,7 @@ class Links:
             if opened.certificate.peer_id == link.peer and not link.ended:
                 # The core closes the old link and moves its requests to the new one.
                 there = way.dial.address
-                new = Way(route, way.dial, self._ranking.passed_over(route, way.dial))
+                new = DialedRoute(route, way.dial, self._ranking.passed_over(route, way.dial))
                 self._nursery.start_soon(self._contained, there, self._run_link, opened, there, new)
                 return
             opened.stream.send_close_notify()
@@ -506,7 +506,7 @@ class Links:
     # --- links ----------------------------------------------------------------------------------------
 
     async def _run_link(
-        self, opened: Verified, address: Address, way: Way | None = None, bridged: bool = False
+        self, opened: Verified, address: Address, way: DialedRoute | None = None, bridged: bool = False
     ) -> None:
         self._last += 1
         number = LinkId(self._last)

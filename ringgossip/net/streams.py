@@ -39,7 +39,7 @@ RETRY_PAUSE = 10.0  # seconds after a connection could not be opened
 # Longer than the other side has to answer: an older release ends the link if we give up while it attaches.
 _OPEN_TIMEOUT = 4 * HANDSHAKE_TIMEOUT
 _GRACE = 0.2  # seconds to wait for the link to end too, in case the peer process exited
-_PROVEN = 1.0  # seconds after its first body at which a channel counts as working
+_WORKING_AFTER = 1.0  # seconds after its first body at which a channel counts as working
 _ASK_AGAIN = 1.0  # seconds between two requests for the same number of connections
 _HOLD_ROUNDS = 4  # round trips for which a large transfer waits for its first connection
 _MAX_ACK_INTERVAL = 0.05  # seconds
@@ -94,7 +94,7 @@ class StreamsLink(Protocol):
 
     def body_left(self, body: Body, began: float, ended: float) -> None: ...
 
-    def body_came(self, head: Head, began: float, ended: float, came: memoryview | Verdict) -> None: ...
+    def body_arrived(self, head: Head, began: float, ended: float, came: memoryview | Verdict) -> None: ...
 
 
 class LinkStreams:
@@ -295,7 +295,7 @@ class LinkStreams:
         if channel is None:
             return False
         self.send_acks()
-        if now > self._first_body_at + _PROVEN > -math.inf and channel.connections:
+        if now > self._first_body_at + _WORKING_AFTER > -math.inf and channel.connections:
             self._first_body_at = -math.inf
             self._host.perform(self._host.core.bulk_opened(self._link.peer, now))
         # Both sides keep the same one, or each might close the other's last.
@@ -360,7 +360,7 @@ class LinkStreams:
     def received(self, head: Head, began: float, ended: float, came: memoryview | Verdict) -> None:
         """Handle a received body."""
         self._first_body_at = min(self._first_body_at, ended)
-        self._link.body_came(head, began, ended, came)
+        self._link.body_arrived(head, began, ended, came)
 
     def resent(self, length: int) -> None:
         """Charge retransmitted bytes to the rate limits and the budget."""

@@ -378,7 +378,7 @@ class DiskEffects:
         sendable = place.isprintable() and len(place.encode(errors="replace")) <= 4096
         self._perform([Send(effect.peer, Placed(effect.entry, place if sendable else ""), LINK)])
 
-    def look_at(self, effect: CheckLocation) -> None:
+    def check_location(self, effect: CheckLocation) -> None:
         """Check that another member's file on the shared disk is readable here and matches its record."""
         record = effect.record
 

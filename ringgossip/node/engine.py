@@ -357,7 +357,7 @@ class Engine:
             VerifyCopy: disk.verify_copy,
             SendPledges: disk.send_pledges,
             SendLocation: disk.send_location,
-            CheckLocation: disk.look_at,
+            CheckLocation: disk.check_location,
             Published: self._answer,
             PublishRefused: self._answer,
             SyncAnswered: self._synced,
@@ -459,7 +459,7 @@ class BufferedRandom:
 
 
 class CredentialsSigner:
-    """The signer (`Signer`) of a real peer, backed by its credentials."""
+    """The `Signer` of a real peer, backed by its credentials."""
 
     def __init__(self, credentials: Credentials) -> None:
         self._credentials = credentials

@@ -180,7 +180,7 @@ async def _opened(config: PeerConfig | str | Path, embedded: bool) -> AsyncItera
                 bug = f"a bug of ringgossip stopped this peer: {first_of(failure[0])!r}"
                 why = f"{bug}; its log has the traceback"
             if why is not None:
-                await trio.to_thread.run_sync(store.last_words, why)
+                await trio.to_thread.run_sync(store.save_stop_reason, why)
                 raise OperationFailed(why) from (failure[0] if failure else None)
         finally:
             if web is not None:

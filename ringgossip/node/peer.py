@@ -89,7 +89,7 @@ from ringgossip.protocol.explaining import Explanation
 from ringgossip.protocol.membership.membership import Member
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.policy.persisted_flags import PINNED
-from ringgossip.protocol.reports import PATIENCE
+from ringgossip.protocol.reports import REPORT_TIMEOUT
 from ringgossip.protocol.requests.answers import DrainReport, SyncReport, SyncRequest
 from ringgossip.protocol.requests.requests import ORPHANS
 from ringgossip.protocol.views import TransferView, UploadView, Wanted
@@ -274,7 +274,7 @@ class Peer:
         self.report_problem()
         if not self._closed:
             self._engine.perform(core.look(trio.current_time()))
-            with trio.move_on_after(PATIENCE):
+            with trio.move_on_after(REPORT_TIMEOUT):
                 while core.reports.awaited() and not self._closed:
                     await trio.sleep(_REPORTS_POLL)
                     self._engine.perform(core.look(trio.current_time()))

@@ -60,7 +60,7 @@ _MAX_HUNG_UP = 6  # max doublings of the redial delay, to about 13 seconds
 _MAX_UNSENT = 64  # queued messages per peer
 
 AT_ONCE = 1  # pending overlay dials; in a mass start, one handshake finishes before the next begins
-PATIENCE = 1.0  # seconds after which a pending dial no longer holds up the next
+SLOW_DIAL = 1.0  # seconds after which a pending dial no longer holds up the next
 PACE = 0.2  # seconds between checks while links are missing
 MANY = 16  # above this many missing links, `PACE` grows proportionally
 AGAIN = 30.0  # seconds before a link is requested again; `Dialing` keeps retrying meanwhile
@@ -373,7 +373,7 @@ class Overlay:
             and (self._me < peer or now >= self._seen[peer] + self._settings.look_interval)
         ]
         due.sort(key=lambda peer: (self._asked.get(peer, -NEVER), distance(self._me, peer)))
-        under_way = sum(now < at + PATIENCE for at in self._asked.values())
+        under_way = sum(now < at + SLOW_DIAL for at in self._asked.values())
         old = [peer for peer in due if peer in self._old]
         due = old or due
         begun = due[: max(0, (AT_ONCE_OLD if old else AT_ONCE) - under_way)]

@@ -330,7 +330,7 @@ class Waiting:
     def _all(self, now: float) -> Iterator[WaitingView]:
         for pull in self._transfer.pulls():
             if _waits(pull):
-                reason, seconds = self._why(pull.record, self._transfer.refusals(pull), pull.look_at, now)
+                reason, seconds = self._why(pull.record, self._transfer.refusals(pull), pull.search_at, now)
                 yield WaitingView(
                     pull.record.key.text, pull.record.sequence, pull.record.size, reason, seconds
                 )

@@ -233,9 +233,9 @@ class PeerCore:
         self._settings = settings
         self._boot = boot
         self._nonce = nonce
-        self._troubles = EventThrottle()
+        self._event_throttle = EventThrottle()
         self.limits_hit = LimitsHit()
-        self._strangers = RefusalSummary()
+        self._refusal_summary = RefusalSummary()
         self._asked_certificates: dict[PeerId, float] = {}
 
         # The catalog, local copies, and per-artifact flags.
@@ -428,7 +428,7 @@ class PeerCore:
         )
         self.requests = Requests(name, catalog, membership, dialing, placement, fetching, pending_offers)
         self.pushes = Pushes(name, settings.replicas.spread_within)
-        self.guests = TokenAdmission(
+        self.token_admission = TokenAdmission(
             catalog, dialing.peers, settings.links.most_links, settings.membership.joined_at_once
         )
         self.signals = Signals(name, catalog, membership, rules, self.anti_entropy, transfer, self.requests)
@@ -486,7 +486,7 @@ class PeerCore:
             self.breakers, self.dialing, self.overlay, self.rules, self.serving,
             self.replica_map, self.transfer, self.rumors, self.anti_entropy, self.authorship, self.requests,
             self.pushes, self.repair, self.retention, self.relaying, self.shared_storage, self.key_rotation,
-            self.expiry, self.retention_rules, self._strangers, self.history, self.survivors,
+            self.expiry, self.retention_rules, self._refusal_summary, self.history, self.survivors,
         )  # fmt: skip
         # Wakeup times are cached in `_due` (all timed machines) and `_rest_due` (those not in `_by_bytes`);
         # None means recompute. Probes invalidate neither, and chunk messages only `_due`.
@@ -747,12 +747,12 @@ class PeerCore:
         """Store a verified certificate, which may revoke older credentials with the same name."""
         if self.catalog.certificate(certificate.peer_id) is not None:
             return []
-        if not self.guests.may_enter(certificate, now):
+        if not self.token_admission.may_enter(certificate, now):
             return self._too_many(certificate)
         name, catalog = certificate.name, self.catalog
         retired, holder = catalog.retired(name), catalog.newest(name)
         catalog.add_certificate(certificate)
-        self.guests.entered(certificate, now)
+        self.token_admission.entered(certificate, now)
         self.membership.catalog_changed(lambda: catalog.root)
         out: Out = [PersistCertificate(certificate.der)]
         out += self.membership.certificate_arrived(certificate, now)
@@ -813,7 +813,7 @@ class PeerCore:
         listed = not ended
         if ended == "not_permitted":
             told = ArtifactNotPermitted(record.key.text, record.sequence)
-            out += self._troubles.tell(record.origin, told, now)
+            out += self._event_throttle.tell(record.origin, told, now)
         if listed:
             out.append(Tell(ArtifactAnnounced(record.key.text, record.sequence, record.size)))
             if record.origin != self.name:
@@ -985,7 +985,7 @@ class PeerCore:
             f"{self.rules.storage_group}, but it cannot be read here: {found.reason}; "
             "see `shared_folder` of node.yaml"
         )
-        out = self._troubles.tell(name, trouble, now)
+        out = self._event_throttle.tell(name, trouble, now)
         if found.asked:
             code, more = self.fetching.fetch(record, PRIORITIES.index("low"), None, now)
             out += more
@@ -1009,7 +1009,7 @@ class PeerCore:
             if not message.code.startswith(("failed:", "not_wanted")):
                 for effect in self.rules.refusal_heard(sender, record.kind, message.code):
                     if isinstance(effect, Tell):  # throttled, in case the answer keeps changing
-                        out += self._troubles.tell(f"{sender.hex()} {record.kind}", effect.event, now)
+                        out += self._event_throttle.tell(f"{sender.hex()} {record.kind}", effect.event, now)
         return out
 
     # --- inputs: time -----------------------------------------------------------------------------
@@ -1208,9 +1208,9 @@ class PeerCore:
         proof = self.catalog.ended(certificate)
         if proof is not None:
             return self._turn_away(link, peer, proof, address, now)
-        known = self.catalog.certificate(peer) is not None or self.guests.may_enter(certificate, now)
+        known = self.catalog.certificate(peer) is not None or self.token_admission.may_enter(certificate, now)
         replaced = self.dialing.linked(peer)
-        if not known or not (replaced or self.guests.may_link(certificate)):
+        if not known or not (replaced or self.token_admission.may_link(certificate)):
             self.dialing.no_room(peer, now)
             return self._settle([CloseLink(link, "too many links"), *self._too_many(certificate)], now)
         out, in_use = self.dialing.link_opened(link, peer, dialled, now)
@@ -1248,7 +1248,7 @@ class PeerCore:
         out += self.membership.dial_failed(address, None, now)
         self._count("strangers_refused")
         # Throttle by reason, because the peer reconnects from a different port each time.
-        out += self._troubles.tell(reason, StrangerRefused(str(address), reason), now)
+        out += self._event_throttle.tell(reason, StrangerRefused(str(address), reason), now)
         return self._settle(out, now)
 
     def _link_gone(self, peer: PeerId, now: float, replaced: bool = False) -> Out:
@@ -1276,7 +1276,7 @@ class PeerCore:
         ask = self.reachability.ask_again if again else self.reachability.ask
         return self._settle(ask(), now)
 
-    def answer_to_knock(self, token: bytes) -> bytes:
+    def dial_back_reply(self, token: bytes) -> bytes:
         """Return the reply to a dial-back token; empty if we did not issue the token."""
         return self.reachability.answer(token)
 
@@ -1491,26 +1491,26 @@ class PeerCore:
     def packet_refused(self, address: str, reason: str, now: float) -> list[Effect]:
         """Record that a datagram or connection from an unauthenticated peer was refused."""
         self._count("strangers_refused")
-        return self._settle(self._strangers.refused(address, reason, now), now)
+        return self._settle(self._refusal_summary.refused(address, reason, now), now)
 
     def outsider_refused(self, address: str, reason: str, now: float) -> list[Effect]:
         """Record the refusal of a non-member that we dialled, or that was a member until recently."""
         self._count("strangers_refused")
         # Ignore the port, which changes with every connection.
         subject = f"{address.rpartition(':')[0]} {reason}"
-        return self._settle(self._troubles.tell(subject, StrangerRefused(address, reason), now), now)
+        return self._settle(self._event_throttle.tell(subject, StrangerRefused(address, reason), now), now)
 
     def keys_refused(self, address: str, name: str, reason: str, now: float) -> list[Effect]:
         """Report that a member that we dialled accepts none of our gossip keys."""
         self._count("strangers_refused")
         event = GossipKeysRefused(name, address, reason)
-        return self._settle(self._troubles.tell(name, event, now), now)
+        return self._settle(self._event_throttle.tell(name, event, now), now)
 
     def misbehaved(self, sender: PeerId, reason: str, now: float) -> list[Effect]:
         """Count a member's protocol violation, and emit a rate-limited event."""
         self._count("protocol_errors")
         name = self.membership.name_of(sender)
-        return self._settle(self._troubles.tell(name, PeerProtocolError(name, reason), now), now)
+        return self._settle(self._event_throttle.tell(name, PeerProtocolError(name, reason), now), now)
 
     # --- inputs: records --------------------------------------------------------------------------
 

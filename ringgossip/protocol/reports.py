@@ -29,7 +29,7 @@ from ringgossip.wire.messages import Arriving, Message, Report, ReportWanted
 # so a member linked to both relays their reports. Older releases are not polled.
 
 PACE = 25  # requests per second; with fifty members, each is polled every two seconds
-PATIENCE = 5.0  # reply timeout in seconds; long enough for a busy machine
+REPORT_TIMEOUT = 5.0  # reply timeout in seconds; long enough for a busy machine
 STALE = 15.0  # seconds after which a report is discarded
 MAX_UNLINKED = 64  # max unlinked members to poll; the most that fit in one request
 _HELPERS = 2  # linked members asked to relay a report, until one is known to have a link
@@ -112,7 +112,7 @@ class Reports:
     def look(self, now: float) -> Out:
         """Poll all members for the overview, unless that was done very recently."""
         linked = self._dialing.peers()
-        if self.awaited() and now < self._asked_at + PATIENCE:
+        if self.awaited() and now < self._asked_at + REPORT_TIMEOUT:
             return self._remind(now)
         if now < self._asked_at + max(1.0, len(linked) / PACE) - 0.1:
             return []

@@ -239,7 +239,7 @@ class DiskEffects:
         answer: list[Effect] = [Send(effect.peer, Placed(effect.entry, place), LINK)]
         self.later(_READY_SECONDS, lambda now: answer)
 
-    def _look_at(self, effect: CheckLocation) -> None:
+    def _check_location(self, effect: CheckLocation) -> None:
         record = effect.record
 
         def answer(now: float) -> list[Effect]:
@@ -267,7 +267,7 @@ _PERFORM: dict[type, Callable[[DiskEffects, Any], None]] = {
     VerifyCopy: DiskEffects._verify_copy,
     SendPledges: DiskEffects._send_pledges,
     SendLocation: DiskEffects._send_location,
-    CheckLocation: DiskEffects._look_at,
+    CheckLocation: DiskEffects._check_location,
 }
 DISK_EFFECTS = tuple(_PERFORM)
 

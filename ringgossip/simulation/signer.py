@@ -118,7 +118,7 @@ def _signature(secret: bytes, data: bytes) -> bytes:
 
 
 class FakeSigner:
-    """The signer (`Signer`) of one simulated peer."""
+    """The `Signer` of one simulated peer."""
 
     __slots__ = ("_authority", "_secret", "certificate", "knows_tokens")
 

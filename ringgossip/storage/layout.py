@@ -104,7 +104,7 @@ class Layout:
             file.write(f"{os.getpid()}\n".encode())
         return file
 
-    def last_words(self, why: str | None) -> None:
+    def save_stop_reason(self, why: str | None) -> None:
         """Record why the peer stopped in the `stopped` file; with None, remove that file."""
         # A disk error here must not affect shutdown or startup.
         with contextlib.suppress(OSError):

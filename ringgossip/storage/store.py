@@ -128,7 +128,7 @@ class Store:
         """
         layout = Layout(data)
         lock = layout.lock()
-        layout.last_words(None)
+        layout.save_stop_reason(None)
         lost = "" if layout.index.exists() or not layout.has_files() else f"{layout.index} was lost"
         try:
 
@@ -181,9 +181,9 @@ class Store:
         self._index.ask(lambda database: tables.put_boot(database, self._boot))
         self._boot_written = True
 
-    def last_words(self, why: str) -> None:
+    def save_stop_reason(self, why: str) -> None:
         """Record in the data folder why the peer is stopping on its own; the next `open` clears it."""
-        self._layout.last_words(why)
+        self._layout.save_stop_reason(why)
 
     @property
     def data(self) -> Path:

@@ -371,7 +371,7 @@ async def test_out_of_order_piece_ends_the_link_and_frees_the_buffer(nodes) -> N
 
 
 async def test_a_peer_that_stops_within_a_chunk_is_cut_off(nodes, monkeypatch) -> None:
-    monkeypatch.setattr(link_module, "PATIENCE", 0.1)
+    monkeypatch.setattr(link_module, "STALL_TIMEOUT", 0.1)
     monkeypatch.setattr("ringgossip.net.links._WATCH_INTERVAL", 0.05)
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         bob.core.wanted[1, 0] = hash_bytes(b"")
@@ -381,7 +381,7 @@ async def test_a_peer_that_stops_within_a_chunk_is_cut_off(nodes, monkeypatch) -
 
 
 async def test_a_peer_that_reads_nothing_is_cut_off(nodes, monkeypatch) -> None:
-    monkeypatch.setattr(link_module, "PATIENCE", 0.3)
+    monkeypatch.setattr(link_module, "STALL_TIMEOUT", 0.3)
     monkeypatch.setattr("ringgossip.net.links._WATCH_INTERVAL", 0.05)
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         await alice.link(bob)

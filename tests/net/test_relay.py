@@ -34,7 +34,7 @@ async def ask(alice: Node, bob: Node, for_: Node) -> bool:
 
 
 async def test_member_that_cannot_relay_refuses_at_once(nodes, monkeypatch) -> None:
-    monkeypatch.setattr(bridges, "_PATIENCE", 3600.0)  # so that only an answer ends the request
+    monkeypatch.setattr(bridges, "_LEG_TIMEOUT", 3600.0)  # so that only an answer ends the request
     async with (
         open_node(nodes.alice) as alice,
         open_node(nodes.bob) as bob,

@@ -7,8 +7,8 @@ from ringgossip.identity import PeerId
 from ringgossip.protocol.connections import (
     AT_ONCE_OLD,
     MAX_HOLD,
-    PATIENCE,
     QUIET,
+    SLOW_DIAL,
     Overlay,
 )
 from ringgossip.protocol.core import NeedLink
@@ -73,7 +73,7 @@ def test_links_open_one_at_a_time_and_hung_dial_times_out() -> None:
     hangs, asked = others[3], 0
     while len(linked) < 9:
         now = machine.next_wakeup()
-        assert now < 5.0 + 11 * 0.5 + PATIENCE, "all are asked for in seconds"
+        assert now < 5.0 + 11 * 0.5 + SLOW_DIAL, "all are asked for in seconds"
         begun = [effect.peer for effect in machine.wake(now)]
         assert len(begun) <= 1
         asked += hangs in begun

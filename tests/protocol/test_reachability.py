@@ -97,10 +97,10 @@ def test_dial_back_is_rate_limited_and_only_to_the_requester() -> None:
 def test_only_an_issued_dial_back_token_is_answered() -> None:
     world = world_of(*quiet(2))
     one = core(world, 0)
-    assert one.answer_to_knock(TOKEN) == b""
+    assert one.dial_back_reply(TOKEN) == b""
     asked = [
         effect.message
         for effect in one.ask_reachability(False, 1e3)
         if type(effect) is Send and isinstance(effect.message, KnockWanted)
     ]
-    assert [one.answer_to_knock(message.token) for message in asked] == [answer_to(asked[0].token)]
+    assert [one.dial_back_reply(message.token) for message in asked] == [answer_to(asked[0].token)]

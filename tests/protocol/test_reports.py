@@ -3,7 +3,7 @@
 from cores import core, world_of
 
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.reports import HOURS, PATIENCE, STALE, LastDay
+from ringgossip.protocol.reports import HOURS, REPORT_TIMEOUT, STALE, LastDay
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.faults.builtin import Pause
 from ringgossip.simulation.specs import PeerSpec
@@ -58,7 +58,7 @@ def test_replies_are_awaited_except_from_silent_members() -> None:
 
     assert ask() and not reports.awaited()
     world.plan([Pause(world.now, 2, 30.0)])
-    assert ask(PATIENCE) and reports.awaited(), "it says nothing"
+    assert ask(REPORT_TIMEOUT) and reports.awaited(), "it says nothing"
     assert ask() and not reports.awaited(), "the other has answered, and this one is known to be silent"
 
 

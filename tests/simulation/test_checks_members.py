@@ -115,7 +115,7 @@ def test_s5_detects_excess_bytes_in_flight_and_datagrams(world: World) -> None:
 def test_s5_detects_table_over_its_limit(world: World) -> None:
     checks, core = BoundChecks(world, world.checks), world.nodes[0].core
     assert core is not None
-    table: dict[Any, Any] = core._troubles._told
+    table: dict[Any, Any] = core._event_throttle._told
     table.update({(str(number), "x"): 0.0 for number in range(300)})
     broken("S5", checks.look)
 

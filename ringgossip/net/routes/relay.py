@@ -37,7 +37,7 @@ MAX_PER_MEMBER = 8
 _MAX_ASKED = 4 * MAX_RELAYED  # includes requests being refused, which also takes a moment
 _MAX_OFFERS = 32  # incoming relayed connections that are still being set up
 _READY = b"!"
-_PATIENCE = 10.0  # seconds for one leg
+_LEG_TIMEOUT = 10.0  # seconds for one leg
 _ASKED = 3  # relays tried, one after the other
 _LINGER = 5.0  # seconds for which one direction may continue after the other has ended
 _BLOCK = 128 * 1024
@@ -82,7 +82,7 @@ class Relays:
                 sock = await self._leg(link, token)
                 try:
                     # Wait for the relay to set up the other leg.
-                    with trio.move_on_after(_PATIENCE):
+                    with trio.move_on_after(_LEG_TIMEOUT):
                         if await receive_exactly(sock, len(_READY)) == _READY:
                             return sock
                 except BaseException:
@@ -96,7 +96,7 @@ class Relays:
     async def _leg(self, link: Link, token: bytes) -> socket.socket:
         """Open or await the leg that has this token, next to `link`; raises `OSError`."""
         try:
-            with trio.fail_after(_PATIENCE):
+            with trio.fail_after(_LEG_TIMEOUT):
                 return await (self._open_leg if link.dialled else self._await_leg)(link, token)
         except trio.TooSlowError:
             raise OSError("nobody answers") from None

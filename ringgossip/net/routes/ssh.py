@@ -19,7 +19,7 @@ from ringgossip.net.routes import MAX_COOLDOWN, RouteDown
 from ringgossip.protocol.core import Dial
 from ringgossip.wire.control import LINK_GREETING
 
-PATIENCE = 25.0  # seconds to wait for the greeting; logins are slow at some providers
+GREETING_TIMEOUT = 25.0  # seconds to wait for the greeting; logins are slow at some providers
 _GRACE = 1.0  # seconds for ssh to flush our last data
 _AT_ONCE = 4  # concurrent logins
 _MAX_OUTPUT = 64 * 1024
@@ -105,7 +105,7 @@ class SshRoute:
                 ssh = _Process(process)
                 self._nursery.start_soon(ssh.attend)
                 try:
-                    with trio.fail_after(PATIENCE):
+                    with trio.fail_after(GREETING_TIMEOUT):
                         greeted = await _greeted(ours)
                         if not greeted:
                             await ssh.ended.wait()

@@ -135,7 +135,7 @@ class Pull:
     referrals: dict[PeerId, Referral] = field(default_factory=dict)  # by the holder that redirected us
     newer: Record | None = None
     _share: tuple[int, int, int] = (1, 0, ALL)  # cache: (downloaders, our index, our chunks)
-    look_at: float = -NEVER  # when to search for more holders
+    search_at: float = -NEVER  # when to search for more holders
     last_progress: float = 0.0
     asked_last: float = -NEVER
     stall_told: bool = False

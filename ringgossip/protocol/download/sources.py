@@ -282,14 +282,14 @@ class HolderSearch:
         linked = pull.partial_holders > 1 or any(peer in self._sources for peer in referral.others)
         referral.until = now + (_REFERRED if linked else _REFERRED_BLINDLY) + self._lag.patience
         referral.had = len(pull.have)
-        pull.look_at = min(pull.look_at, referral.until)
+        pull.search_at = min(pull.search_at, referral.until)
 
     def _judge_referrals(self, pull: Pull, now: float) -> Out:
         """Return to a holder if its redirect yielded nothing, or too little in two periods in a row."""
         out: Out = []
         for giver, referral in pull.referrals.items():
             if now < referral.until:
-                pull.look_at = min(pull.look_at, referral.until)
+                pull.search_at = min(pull.search_at, referral.until)
                 if self._is_starved(pull, now):
                     out += self._invite(pull, referral.others)
                 continue
@@ -310,17 +310,17 @@ class HolderSearch:
 
     def look(self, pull: Pull, now: float) -> Out:
         """Add linked holders to the download, and request links to a few unlinked ones."""
-        if pull.phase not in ASKING or now < pull.look_at:
+        if pull.phase not in ASKING or now < pull.search_at:
             return []
         out: Out = []
-        pull.look_at = now + self._settings.look_interval
+        pull.search_at = now + self._settings.look_interval
         if pull.told is not None and pull.reach < len(self._sources):
             more_at = pull.started_at + self._settings.swarm_after
             if now >= more_at:
                 # The download is taking a while, so exchanging chunks with other downloaders pays off.
                 out += self._reach(pull, self._needed_reach(pull, now))
                 more_at = now + self._settings.swarm_after
-            pull.look_at = min(pull.look_at, more_at)
+            pull.search_at = min(pull.search_at, more_at)
         out += self._judge_referrals(pull, now)
         strangers = []
         for peer in self._holders(pull.record):

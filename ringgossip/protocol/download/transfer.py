@@ -492,7 +492,7 @@ class Transfer:
         out: Out = [Tell(TransferStarted(record.key.text, record.sequence, record.size, missing))]
         if not pull.complete:
             # Chunk sets can be tracked now, so ask the holders for theirs.
-            pull.look_at = now
+            pull.search_at = now
             out += self._search.tell(pull)
         return out + self._continue(pull, now)
 
@@ -596,7 +596,7 @@ class Transfer:
             pull.drop_holder(peer)
             if pull.told is not None:
                 pull.told.pop(peer, None)
-            pull.look_at = now
+            pull.search_at = now
             out += self._search.look(pull, now)
         return out + self.scheduler.fill(now)
 
@@ -617,7 +617,7 @@ class Transfer:
                 return []
             pull.set_holder(peer, ALL)
             return self._has_more(source, pull, now)
-        pull.look_at = now
+        pull.search_at = now
         return self._search.look(pull, now)
 
     # --- messages -------------------------------------------------------------------
@@ -749,7 +749,7 @@ class Transfer:
             out = self._search.ask_others(pull, giver.peer, _ids(message.others), now)
             return out + self.scheduler.fill(now)
         # Search again soon, backing off the longer there is no progress.
-        pull.look_at = min(pull.look_at, now + 1.0 + 0.1 * max(0.0, now - pull.last_progress))
+        pull.search_at = min(pull.search_at, now + 1.0 + 0.1 * max(0.0, now - pull.last_progress))
         return self._declined(pull, now)
 
     def _declined(self, pull: Pull, now: float) -> Out:
@@ -909,8 +909,8 @@ class Transfer:
             if never < source.spent_until < due:
                 due = source.spent_until
         for pull in self._pulls.values():
-            if pull.look_at < due and pull.phase in ASKING:
-                due = pull.look_at
+            if pull.search_at < due and pull.phase in ASKING:
+                due = pull.search_at
         return due
 
     # --- status -----------------------------------------------------------------------------------

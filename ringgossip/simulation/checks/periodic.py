@@ -185,8 +185,8 @@ _TABLES: tuple[tuple[str, str, Limit], ...] = (
     ("relayed message numbers", "relaying._heard", lambda core: 1024),
     ("senders with a relay budget", "relaying._budget", lambda core: 2 * _links(core)),
     ("wanted certificates", "_asked_certificates", lambda core: 4096),
-    ("reported errors", "_troubles._told", lambda core: 256),
-    ("unauthenticated hosts", "_strangers._hosts", lambda core: 1000),
+    ("reported errors", "_event_throttle._told", lambda core: 256),
+    ("unauthenticated hosts", "_refusal_summary._hosts", lambda core: 1000),
     ("comparisons", "anti_entropy._linked", lambda core: 2 * _links(core)),
 )
 # The same for sizes that must be computed.
@@ -213,8 +213,8 @@ def _sizes_of(core: Any) -> list[int]:
 # Limits of the tables that remote peers can fill, by path.
 MAX_SIZES = {
     "offers._early": 10_000, "offers._offerers": 10_000, "offers._listed": 4096, "_asked_certificates": 4096,
-    "_troubles._told": 256, "limits_hit._hits": 256,
-    "_strangers._hosts": 1000, "admission._checked": 20_000, "transfer._hopeless": 10_000,
+    "_event_throttle._told": 256, "limits_hit._hits": 256,
+    "_refusal_summary._hosts": 1000, "admission._checked": 20_000, "transfer._hopeless": 10_000,
     "transfer.scheduler._strikes": 4096, "retention._pledges": 100_000,
 }  # fmt: skip
 # Limits of nested tables, which hold requested or queued chunks.
