@@ -99,7 +99,6 @@ MAX_NAMES = 1024
 MAX_WAITING = 16  # datagrams queued per pending lookup
 
 
-@lru_cache(maxsize=4096)
 @lru_cache(maxsize=MAX_NAMES)  # called for every datagram
 def is_literal(host: str) -> bool:
     """Return whether `host` is a literal IP address without a zone (an arbitrary, untrusted string).

@@ -1257,6 +1257,7 @@ class PeerCore:
         out += self.serving.link_broken(peer, now)
         self.replica_map.link_broken(peer)
         self.relaying.link_broken(peer)
+        self.survivors.members_changed(now)  # A link that was silently dead made its artifacts look lost.
         out += self.transfer.link_broken(peer, now, replaced)
         out += self.anti_entropy.link_broken(peer, now)
         return out

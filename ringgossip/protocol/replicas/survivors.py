@@ -103,7 +103,7 @@ class Survivors:
     # --- inputs -----------------------------------------------------------------------------------
 
     def members_changed(self, now: float) -> None:
-        """Schedule a scan because a member joined or departed, or a link opened."""
+        """Schedule a scan because a member joined or departed, or a link opened or broke."""
         if len(self._catalog):
             self._rescan_at = min(self._rescan_at, now + _SCAN_DELAY)
 
