@@ -34,7 +34,7 @@ def test_process_switches_to_a_newer_version(tmp_path, monkeypatch):
     settings = {"min_free_bytes": 0, "games_at_once": 2, "tables": []}
     collecting = Collecting(tmp_path / "collected", settings, orders)
     # The newer version arrives during the report that follows the first batch.
-    monkeypatch.setattr(collecting, "_tell", lambda behind: orders.sources.update({new.key: new}))
+    monkeypatch.setattr(collecting, "_report", lambda behind: orders.sources.update({new.key: new}))
     with collecting._mergers[0] as merger:
         collecting._merge_all()
         assert merger.is_due(old)

@@ -30,7 +30,8 @@ def test_token_admits_a_burst_of_nodes_then_one_per_minute() -> None:
             ("token-simulated", "nodes that join by it")
         }
     assert world.run_until(lambda: known() == [6, 6], 300.0) is not None
-    assert world.run_until(lambda: not world.problems(), 120.0) is not None
+    # The last node to get in applies the same limit, and has three more certificates to admit.
+    assert world.run_until(lambda: not world.problems(), 3 * 60.0) is not None
 
 
 def test_token_nodes_cannot_crowd_out_enrolled_nodes() -> None:
