@@ -307,6 +307,11 @@ def _settings(
 
     # Keep explicit nulls: the remaining ones mean "none".
     values |= {key: None for key, value in merged.items() if value is None}
+    if "https" in values:
+        if "chunks" in values and origins["chunks"].startswith(path.name):
+            raise ConfigError(f"{origins['chunks']}: `chunks:` is the old name of `https:`; keep only one")
+        values["chunks"] = values.pop("https")
+        origins["chunks"] = origins.pop("https")
     for key in ("advertise", "seeds", "want", "receive"):
         if values.get(key) is not None:
             values[key] = tuple(values[key])
@@ -345,6 +350,8 @@ def _origins(
             origins[knob.key] = f"{path.name}:{document.keys[here].line}"
         else:
             origins[knob.key] = "default"
+    if given.get("https") is not None:
+        origins["https"] = f"{path.name}:{document.keys['https',].line}"
     return origins
 
 

@@ -431,7 +431,8 @@ class NodeFile(Block):
     termination: TerminationBlock | None = None
     status: Annotated[Address, PlainValidator(_address(8790, any_port=True))] | None = None
     status_names: Annotated[tuple[str, ...], PlainValidator(_host_names)] | None = None
-    chunks: Annotated[Address, PlainValidator(_address(8770, any_port=True))] | None = None
+    https: Annotated[Address, PlainValidator(_address(8770, any_port=True))] | None = None
+    chunks: Annotated[Address, PlainValidator(_address(8770, any_port=True))] | None = None  # its old name
 
 
 def block_of(key: str) -> str:

@@ -499,3 +499,13 @@ consolidation:
         load(tmp_path, f"{SMALL}consolidation: {{enabled: true, min_disk_free_gb: much}}\nrole: 7\n")
     places = [line.partition("node.yaml:")[2].partition(" ")[0] for line in str(refusal.value).splitlines()]
     assert places == ["5:50:", "6:7:"]
+
+
+def test_https_is_an_alias_of_chunks(tmp_path: Path) -> None:
+    path = tmp_path / "node.yaml"
+    path.write_text("cluster: c\nnode: n\ndata: d\nhttps: 0.0.0.0:443\n")
+    config = load_config(path, {"RINGGOSSIP_CHUNKS": "0.0.0.0:8770"})
+    assert (str(config.chunks), config.origin("chunks")) == ("0.0.0.0:443", "node.yaml:4")
+    path.write_text(path.read_text() + "chunks: 0.0.0.0:8770\n")
+    with pytest.raises(ConfigError, match="old name of `https:`"):
+        load_config(path, {})

@@ -45,7 +45,8 @@ async def test_each_file_of_a_batch_has_its_own_outcome(tmp_path):
             model(tmp_path, "run/b", b"666666"),
         )
         said = [str(one) if isinstance(one, Exception) else one[0].record.key.text for one in outcomes]
-        expected = ["cannot name", "alice/run/a", "is empty", *["conflicts with run/a"] * 2, "512", "alice/run/b"]
+        conflict = "conflicts with run/a"
+        expected = ["cannot name", "alice/run/a", "is empty", conflict, conflict, "512", "alice/run/b"]
         assert [(words, text) for words, text in zip(expected, said, strict=True) if words not in text] == []
         assert {one.name: one.size for one in peer.artifacts()} == {"run/a": 2, "run/b": 6}
         # The name of a failed publication is free again.
