@@ -118,6 +118,7 @@ def test_snapshot_memory_is_freed_once_written(
     saving = save(pair[0].client, {"a": torch.ones(1000)}, "freed.pth", copies=5, timeout=600)
     until(lambda: written and written[0]() is None, "the copy to be let go")
     assert not saving.done()  # It waits for five copies, which never arrive.
+    saving.asked = True  # It fails when the peer stops; that must not be raised in another test's `save`.
 
 
 def test_background_errors_reach_the_caller(pair: tuple[Node, Node], tmp_path: Path) -> None:
