@@ -219,6 +219,8 @@ def _text(status: Mapping[str, Any]) -> str:
     if kept := status.get("kept", {}).get("versions", ())[:_MAX_WAITING]:
         versions = [(entry["artifact"], bytes_text(entry["size"]), entry["reason"]) for entry in kept]
         parts.append(table(("kept version", "size", "stays because"), versions, right=("size",)))
+    if pinned := status.get("pinned", ()):
+        parts.append(table(("pinned",), [(artifact,) for artifact in pinned]))
     apart = status.get("kinds", {})
     known = [
         (kind, by, ", ".join(names))

@@ -7,8 +7,10 @@ import sys
 
 import pytest
 from peers import PeerProcess, make_cluster, write_config
+from releases import each_release, python_of
 from waiting import TIMEOUT, until
 
+from ringgossip.cli import main
 from ringgossip.errors import OperationFailed, UsageError
 
 
@@ -58,13 +60,14 @@ def test_count_rule_removes_replicas_and_leaves_the_authors_files(pair):
     assert sorted(each.name for each in author.client.artifacts("models")) == ["step-10", "step-11"]
 
 
-def test_pin_keeps_a_replica_of_an_expired_artifact_until_unpin(pair, tmp_path):
+def test_pin_keeps_a_replica_of_an_expired_artifact_until_unpin(pair, tmp_path, capsys):
     author, holder, _ = pair
     for name in ("kept.bin", "gone.bin"):
         (tmp_path / name).write_bytes(os.urandom(100_000))
         assert author.client.publish("models", tmp_path / name, copies=1, timeout=TIMEOUT).fulfilled
     assert not command(holder, "pin", "models/author/kept.bin")["everywhere"]
-    assert holder.client.status()["pinned"] == ["models/author/kept.bin"]
+    main(["status", "--data", str(holder.data)])
+    assert "pinned\nmodels/author/kept.bin" in capsys.readouterr().out
     for name in ("kept.bin", "gone.bin"):
         command(author, "publish", "models", tmp_path / name, "--expires", "1s")
     until(lambda: replicas(holder, "*.bin") == ["kept.bin"])
@@ -81,3 +84,16 @@ def test_impossible_terms_are_refused(pair, tmp_path, terms):
     (tmp_path / "m.pth").write_bytes(b"weights")
     with pytest.raises(UsageError, match="must be from 1"):
         pair[0].client.publish("models", tmp_path / "m.pth", **terms)
+
+
+@each_release
+def test_released_peer_keeps_its_copy_of_an_expired_artifact_and_goes_on(cluster, tmp_path, version):
+    author = cluster.node("author", retention=[{"kind": "models", "newest": 1}]).start()
+    old, new = cluster.node("old").start(python=python_of(version)), cluster.node("new").start()
+    cluster.meet(author, old, new)
+    for step in (1, 2, 3):
+        (tmp_path / f"step-{step}").write_bytes(os.urandom(100_000))
+        assert author.client.publish("models", tmp_path / f"step-{step}", copies=2, timeout=TIMEOUT).fulfilled
+        until(lambda step=step: replicas(new, "step-*") == [f"step-{step}"])
+    assert {"step-1", "step-2", "step-3"} <= set(replicas(old, "step-*"))
+    assert not any(node.events("PeerProtocolError") for node in (author, old, new))

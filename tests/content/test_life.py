@@ -1,0 +1,40 @@
+"""The times and retention terms in a record."""
+
+import msgpack
+import pytest
+
+from ringgossip.content.record import MAX_RECORD_BYTES, NO_LIFE, Life, make_record, unpack_record
+from ringgossip.errors import UsageError
+
+TIMES = Life(published_at=1_700_000_000_500, modified_ns=1_600_000_000 * 10**9)
+
+
+def record(life, name="m.pth", metadata=None):
+    return make_record(
+        kind="models", origin="o" * 60, name=name, sequence=1, stamp=1, store=bytes(8), size=1,
+        chunk_size=65536, root=bytes(32), metadata=metadata or {}, signer=bytes(16), cluster="c",
+        sign=lambda _: bytes(64), life=life,
+    )  # fmt: skip
+
+
+def test_life_survives_the_wire_and_sets_the_expiry():
+    life = TIMES._replace(versions=5, lifetime=60)
+    received = unpack_record(record(life).packed)
+    assert (received.life, received.expires_at, received.withdrawn) == (life, 1_700_000_061, False)
+    assert record(life._replace(pinned=True)).expires_at == 0
+
+
+@pytest.mark.parametrize("field", [7, None, [1.5, 0, 1, 60], [1, 0, 0, 60], [1, -1, 1, 60], [1, 0, 1, True]])
+def test_malformed_life_is_ignored_because_older_peers_admit_the_record(field):
+    body = msgpack.packb([*msgpack.unpackb(record(NO_LIFE).body), False, field])
+    received = unpack_record(msgpack.packb([body, bytes(64)]))
+    assert (received.life, received.expires_at) == (NO_LIFE, 0)
+
+
+def test_full_record_drops_its_times_but_never_its_terms():
+    name = "d" * 100 + "/" + "n" * 150
+    room = MAX_RECORD_BYTES - len(record(NO_LIFE, name, {"note": "x" * 300}).packed)
+    metadata = {"note": "x" * (300 + min(room, 200))}
+    assert record(TIMES, name, metadata).life == NO_LIFE
+    with pytest.raises(UsageError, match="shorten them"):
+        record(TIMES._replace(lifetime=60), name, metadata)
