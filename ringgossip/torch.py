@@ -298,7 +298,9 @@ def _blocking(peer: Any) -> Client | BackgroundPeer:
     if isinstance(peer, Peer):
         return peer.blocking()
     if iscoroutinefunction(getattr(peer, "publish", None)):
-        raise UsageError("this peer runs in your loop: save from a thread, with `ringgossip.connect(DATA)`")
+        raise UsageError(
+            "this peer runs in your event loop: save from a thread, with `ringgossip.connect(DATA)`"
+        )
     raise UsageError(f"{peer!r} is not a peer: pass the result of open_peer, run_in_thread or connect")
 
 

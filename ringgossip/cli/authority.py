@@ -258,7 +258,9 @@ def _default_seeds(data: Path | None) -> tuple[str, ...]:
 @click.command("retire")
 @click.argument("place", metavar="DIR|FILE", type=click.Path(path_type=Path))
 @click.option("--node", metavar="NAME", help="The node to retire; required with DIR.")
-@click.option("-o", "--output", metavar="FILE", type=click.Path(path_type=Path), help="Save the order here.")
+@click.option(
+    "-o", "--output", metavar="FILE", type=click.Path(path_type=Path), help="Write the signed order to FILE."
+)
 @click.option("--dry-run", is_flag=True, help="Only list the artifacts that would be hidden; needs --node.")
 @data_option
 @json_option
@@ -378,7 +380,9 @@ def _retirement_text(result: dict[str, Any]) -> str:
 @click.option(
     "--replaced", is_flag=True, help="Revoke only NODE's older credentials, and keep its latest enrollment."
 )
-@click.option("-o", "--output", metavar="FILE", type=click.Path(path_type=Path), help="Save the order here.")
+@click.option(
+    "-o", "--output", metavar="FILE", type=click.Path(path_type=Path), help="Write the signed order to FILE."
+)
 @data_option
 @json_option
 def revoke_command(
@@ -409,7 +413,9 @@ def revoke_command(
 
 @click.command("rotate-keys")
 @click.argument("place", metavar="DIR|FILE", type=click.Path(path_type=Path))
-@click.option("-o", "--output", metavar="FILE", type=click.Path(path_type=Path), help="Save the order here.")
+@click.option(
+    "-o", "--output", metavar="FILE", type=click.Path(path_type=Path), help="Write the signed order to FILE."
+)
 @data_option
 @json_option
 def rotate_keys_command(place: Path, output: Path | None, data: Path | None, as_json: bool) -> None:

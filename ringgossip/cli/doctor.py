@@ -125,7 +125,7 @@ def check_credentials(config: PeerConfig) -> list[Finding]:
         found.append(
             wrong(
                 "credentials",
-                f"{folder / AUTHORITY_KEY} admits nodes to the cluster, and belongs on no node",
+                f"{folder / AUTHORITY_KEY} admits nodes to the cluster, and should not be stored on a node",
                 "keep it on a machine that is not rented, and delete it here",
             )
         )
@@ -153,7 +153,7 @@ def check_data(config: PeerConfig) -> list[Finding]:
         do = "choose a folder on a disk for `data:`"
         return [wrong("data folder", f"{where}, which is memory: a restart empties it", do)]
     if kind in _LAYERS and not config.ephemeral:
-        do = f"mount a volume at {data}, or say `ephemeral: true`: then copies elsewhere are made sooner"
+        do = f"mount a volume at {data}, or set `ephemeral: true` to replicate its data sooner"
         return [wrong("data folder", f"{where}: it is deleted with the container", do)]
     if kind in _SMALL_FILES:
         return [wrong("data folder", f"{where}, which limits files to 4 GiB", "choose another folder")]
@@ -227,7 +227,7 @@ def check_mapping(config: PeerConfig, environment: Mapping[str, str]) -> list[Fi
         text = f"{provider.name} maps port {port} to {outside}, which is not advertised"
         return [wrong("port mapping", text, do)]
     datagrams = public_datagrams(environment, port)
-    udp = "UDP too" if datagrams == outside else "UDP is not, so all goes over TCP"
+    udp = "UDP too" if datagrams == outside else "UDP is not mapped, so all traffic uses TCP"
     return [well("port mapping", f"{provider.name} maps port {port} to {outside}; {udp}")]
 
 
@@ -349,7 +349,7 @@ def check_datagrams(reach: Members | None) -> list[Finding]:
     if reach and not sizes:
         return [well("UDP", "not used: nodes that joined by a token use only TCP")]
     if not sizes:
-        return [unknown("UDP", "there is no node to try it with")]
+        return [unknown("UDP", "there is no other node to test it with")]
     largest = max(sizes.values())
     silent = [name for name, size in sizes.items() if size == 0]
     small = [f"{name} ({size} bytes)" for name, size in sizes.items() if 0 < size < largest]
@@ -360,9 +360,7 @@ def check_datagrams(reach: Members | None) -> list[Finding]:
     if silent:
         text = f"no datagram passes to and from {names_text(silent)}; all goes over TCP. Open UDP if you can"
         return [well("UDP", text)]
-    return [
-        well("UDP", f"datagrams of {largest} bytes, the maximum size, pass to {names_text(list(sizes))}")
-    ]
+    return [well("UDP", f"datagrams of {largest} bytes, the maximum size, pass to {names_text(list(sizes))}")]
 
 
 def check_clock(reach: Members | None) -> list[Finding]:

@@ -95,7 +95,7 @@ def _match(database: sqlite3.Connection, shape: Shape, other: Shape, is_newer: b
         moves = moves_of(shape)
         if is_newer and moves is not None:
             _drop_different(database, shape, other, moves, ["move_number", "move_json"])
-            # Without moves, only its row identifies a finished game.
+            # A finished game that has no moves is compared by its row in `games` instead.
             unplayed = f"plan.source_id NOT IN (SELECT plan.source_id FROM {shape.rows(moves, 'main')})"
             if any(same(column.name, "game_status") for column in shape.root.columns):
                 unplayed += f" AND lower(theirs.game_status) IN {tuple(sorted(FINISHED))}"

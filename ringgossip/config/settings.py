@@ -58,7 +58,7 @@ class Proxy:
         except ValueError:
             host = None
         if not host:
-            raise UsageError(f"has no host and port that can be read: {example}")
+            raise UsageError(f"has no valid host and port: {example}")
         if parts.path.strip("/") or parts.query or parts.fragment:
             raise UsageError(f"has more than a host and a port: {example}")
         user, password = unquote(parts.username or ""), unquote(parts.password or "")
@@ -77,7 +77,7 @@ class Proxy:
 
 # A backbone or proxy node stores the replicas assigned to it, and requests nothing for itself.
 ROLES = ("selfplay", "training", "coordinator", "backbone", "proxy")
-# Only a ready node receives.
+# Values of `state:`. A node receives artifacts only while it is `ready`.
 STATES = ("ready", "offline", "retired", "terminated", "archived", "setup", "suspended")
 # From the least urgent to the most.
 PRIORITIES = ("background", "low", "normal", "high", "critical")
@@ -264,7 +264,7 @@ class DiskRules:
                 f"{self.stop_percent:g}, and that at most 100"
             )
         if not 0 <= self.floor_percent < 100 or self.min_free_bytes < 0 or self.floor_bytes < 0:
-            raise UsageError("a floor is 0 or more, and floor_percent below 100")
+            raise UsageError("floor_bytes and floor_percent must be 0 or more, and floor_percent below 100")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -316,9 +316,7 @@ class Scrub:
         default=8 * 1024 * 1024,
         metadata=about("max read rate, lower during transfers; 0: off", "bytes/second"),
     )
-    rest_seconds: float = field(
-        default=6 * 3600.0, metadata=about("pause between passes", "seconds")
-    )
+    rest_seconds: float = field(default=6 * 3600.0, metadata=about("pause between passes", "seconds"))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -327,7 +325,8 @@ class CollectTable:
 
     root: str = field(metadata=about("the table to which the others refer"))
     by: tuple[str, ...] = field(
-        default=(), metadata=about("its columns: a database for each of their values; none: one for all")
+        default=(),
+        metadata=about("columns whose values each get a separate database; by default all rows share one"),
     )
 
 

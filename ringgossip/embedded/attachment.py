@@ -457,7 +457,7 @@ class Attachment:
             if "error" in reply:
                 raise unpack_error(reply["error"])
             if version not in (None, reply["progress"].get("config")):
-                raise PeerGone("that is another peer")
+                raise PeerGone("a different peer answered")
             client = _QuickClient(self._data, self._key)
             if reply["progress"]["pid"] == os.getpid():
                 client._connect = Connection  # The peer is a thread here, and needs the GIL to answer.

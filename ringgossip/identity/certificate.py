@@ -225,10 +225,10 @@ class NodeCertificate:
         generation = parts.only(NameOID.SERIAL_NUMBER, "generation")
         # Accept only the canonical decimal form, because the fingerprint depends on the spelling.
         if not (generation.isascii() and generation.isdecimal() and len(generation) <= 10):
-            raise PeerMisbehaved(f"certificate has no generation: {generation!r:.40}")
+            raise PeerMisbehaved(f"certificate has an invalid generation number: {generation!r:.40}")
         number = int(generation)
         if str(number) != generation or not 1 <= number <= MAX_GENERATION:
-            raise PeerMisbehaved(f"certificate has no generation: {generation!r:.40}")
+            raise PeerMisbehaved(f"certificate has an invalid generation number: {generation!r:.40}")
         grant = None if parts.extension is None else Grant.parse(_joined(parts.extension)[1])
         return cls(
             der=der,
@@ -282,7 +282,7 @@ class AuthorityCertificate:
         """Parse an authority's certificate. Raises `PeerMisbehaved` for anything else."""
         parts = _parts(der)
         if not parts.may_sign:
-            raise PeerMisbehaved("certificate is not an authority's")
+            raise PeerMisbehaved("certificate is not a CA certificate")
         return cls(
             der=der,
             cluster=parts.only(NameOID.ORGANIZATION_NAME, "cluster"),

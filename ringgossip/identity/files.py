@@ -70,7 +70,7 @@ def read_file(path: Path, *, secret: bool, remedy: str) -> bytes:
     if secret and mode & 0o007:
         raise CredentialsError(f"{path} is a secret, and every user here can read it: run `chmod 600 {path}`")
     if len(content) > MAX_FILE_BYTES:
-        raise CredentialsError(f"{path} is far too big for what it should be: {remedy}")
+        raise CredentialsError(f"{path} is too large for a credentials file: {remedy}")
     return content
 
 

@@ -66,7 +66,7 @@ def _seconds(cipher: Cipher) -> float:
     sealer.seal(plain, sealed)
     seconds = time.perf_counter() - start
     if not opener.open(sealed, opened) or opened != plain:
-        raise ValueError("it cannot decrypt what it encrypted")
+        raise ValueError("the cipher failed its self-test")
     return seconds
 
 

@@ -137,7 +137,7 @@ class BulkChannel:
         except RuntimeError as error:
             self.close()
             os.close(wakeups)
-            raise OSError(errno.EAGAIN, "no more threads may be started here") from error
+            raise OSError(errno.EAGAIN, "the process cannot start more threads") from error
 
     def add(self, connection: BulkConnection) -> None:
         """Use one more connection."""

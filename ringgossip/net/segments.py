@@ -270,7 +270,7 @@ class Reassembly:
             parts.size += head.length
             self.size += head.length
         if self.size > 2 * MAX_OPEN_BYTES or head.body - self._floor > MAX_OPEN_BODIES:
-            raise PeerMisbehaved("began more chunks than it may leave unfinished")
+            raise PeerMisbehaved("exceeded the limit on partly sent chunks")
         if parts.size < head.total:
             return None
         if parts.size > head.total:

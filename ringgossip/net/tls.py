@@ -339,7 +339,7 @@ async def _hear(verified: Verified) -> Message:
         reader.received(count)
     message = decode(frame)
     if isinstance(message, UnknownMessage):
-        raise PeerMisbehaved("began with a message that is not known here")
+        raise PeerMisbehaved("sent an unknown first message")
     return message
 
 

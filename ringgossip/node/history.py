@@ -194,7 +194,7 @@ class HistoryVerbs:
         while not self._if_here(record) and core.catalog.get(record.key) == record:
             if core.placement.current(record) != record:
                 raise OperationFailed(
-                    f"{kind} {name} was not rolled back: the last copy of version {sequence} went before "
+                    f"{kind} {name} was not rolled back: the last copy of version {sequence} was lost before "
                     f"version {record.sequence} was made from it; see `ringgossip versions`"
                 )
             if core.fetching.refusal(core.me, record) and core.replica_map.holders(record):

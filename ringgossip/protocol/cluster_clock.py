@@ -27,7 +27,7 @@ class ClusterClock:
         self._membership = membership
         self._dialing = dialing
         self._own: float | None = None  # wall clock minus monotonic clock; None before the first reading
-        self._offsets: dict[PeerId, float] = {}  # the same for other enrolled members
+        self._offsets: dict[PeerId, float] = {}  # other enrolled members' wall clocks minus our monotonic one
 
     def read(self, wall: float, now: float) -> Out:
         """Take a reading of our wall clock; after a step, send it to every neighbour."""

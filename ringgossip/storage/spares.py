@@ -227,7 +227,7 @@ class Spares:
                 raise StoreError(f"{path} is in use")
             trusted = idle.hashed if idle.is_unchanged(Signature.of(found)) else 0
             if not _is_whole(before) and same & ~trusted:
-                raise StoreError(f"{path} is not verified")  # Its chunks are copied, which hashes them.
+                raise StoreError(f"{path} is not verified")  # The fallback copies and hashes its chunks.
             have = bit_set(same & trusted, manifest.chunk_count)
             row = tables.PartialRow(record, before.inode, have.packed())
 

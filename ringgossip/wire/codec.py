@@ -117,7 +117,7 @@ def shape_of(hint: Any, limits: Any = None) -> Shape:
     if origin in (Union, types.UnionType):
         inner = [part for part in get_args(hint) if part is not type(None)]
         if len(inner) != 1:
-            raise TypeError(f"a field has one type, or that and None: {hint}")
+            raise TypeError(f"a field's type must be T or Optional[T], not {hint}")
         shape = shape_of(inner[0], limits)
         return Shape(shape.type, shape.limits, shape.parts, optional=True)
     if origin is tuple:
@@ -131,7 +131,7 @@ def shape_of(hint: Any, limits: Any = None) -> Shape:
     if needs is not None and not isinstance(limits, needs):
         raise TypeError(f"{hint} needs {needs.__name__}(...)")
     if needs is None and hint not in (bool, float):
-        raise TypeError(f"no wire form for {hint}")
+        raise TypeError(f"no wire encoding for {hint}")
     return Shape(hint, limits)
 
 
@@ -459,7 +459,7 @@ class FrameReader:
     def expect_body(self, length: int) -> None:
         """Declare that `length` raw bytes follow the last frame. Raises `PeerMisbehaved` above 16 MiB."""
         if self._need or self._body_left:
-            raise RuntimeError("a body follows a whole frame")
+            raise RuntimeError("a body can be expected only after a complete frame")
         if not 0 < length <= MAX_BODY_BYTES:
             raise PeerMisbehaved(f"body of {length} bytes, 1 to {MAX_BODY_BYTES} are allowed")
         self._body_left = length
@@ -475,7 +475,7 @@ class FrameReader:
     def body_received(self, count: int) -> None:
         """Record that `count` more body bytes were received directly into their destination."""
         if self._start != self._end:
-            raise RuntimeError("take what is already here first")
+            raise RuntimeError("take the buffered bytes of the body first")
         if not 0 <= count <= self._body_left:
             raise RuntimeError(f"{count} bytes are more than the body has left")
         self._body_left -= count

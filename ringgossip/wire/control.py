@@ -40,7 +40,7 @@ def unpack(line: bytes) -> dict[str, Any]:
     except (ValueError, RecursionError) as error:
         raise PeerMisbehaved(f"a line is not JSON: {type(error).__name__}") from None
     if not isinstance(message, dict):
-        raise PeerMisbehaved("a line is not JSON object")
+        raise PeerMisbehaved("a line is not a JSON object")
     return message
 
 

@@ -283,7 +283,7 @@ class Story:
         database.close()
         writer = self._cluster.run("ringgossip.cli.demo.data", path, "--log", self._log, "--seconds", 600)
         if not wait_until(lambda: bool(read_committed(self._log)), 20.0):
-            raise OperationFailed("the writer of the demo does not write")
+            raise OperationFailed("the demo's database writer makes no progress")
         self._say(f"a program keeps writing to {GAMES} ({path.stat().st_size / 1e6:.0f} MB)")
         return writer
 

@@ -196,7 +196,9 @@ def _refuse_with_truth(context: click.Context) -> None:
 @click.option(
     "--diff", nargs=2, metavar="A B", help="Show the first event in which two seeds or traces differ."
 )
-@click.option("--explain", metavar="PROMISE", help="Show the last events that concern a promise.")
+@click.option(
+    "--explain", metavar="PROMISE", help="Show the last events that explain why a promise held or broke."
+)
 @click.option("--trace", type=click.Path(path_type=Path), help="Write every event of the run to this file.")
 @click.option("--only", multiple=True, metavar="KEY=VALUE",
               help="With --trace: only events of this peer=NAME, kind=WORD or time=A..B.")  # fmt: skip

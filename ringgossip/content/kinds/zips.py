@@ -159,7 +159,7 @@ def _find_directory(file: BinaryIO, size: int) -> tuple[int, int, int]:
     if wide:
         end, disk, directory_disk, here, count, length, start = wide
     if disk or directory_disk or here != count:
-        raise ArtifactRefused("the zip is one part of several")
+        raise ArtifactRefused("the zip is part of a multi-volume archive")
     if start + length != end:
         raise ArtifactRefused("the zip's directory is not where its end says: bytes were lost or added")
     return count, length, start

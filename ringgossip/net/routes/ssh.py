@@ -111,7 +111,7 @@ class SshRoute:
                             await ssh.ended.wait()
                 except trio.TooSlowError:
                     ssh.end()
-                    raise OSError("the login takes too long") from None
+                    raise OSError("the ssh login timed out") from None
                 if not greeted:
                     raise OSError(ssh.why())
             except BaseException:

@@ -175,7 +175,8 @@ class History:
             capable.sort(key=lambda peer: not self._dialing.linked(peer))
             others = (peer for peer in self._dialing.peers() if self._answers_queries(peer))
             fresh = [peer for peer in dict.fromkeys((*capable, *others)) if peer not in query.queried]
-            # A holder's reply may have been lost with its link; other peers are silent if they lack it.
+            # Once all peers were queried, retry only holders: their reply may have been lost with a link,
+            # whereas silence from another peer means that it lacks the record.
             for peer in (fresh or capable)[:_FANOUT]:
                 wanted.setdefault(peer, []).append(entry)
         if not wanted:

@@ -94,7 +94,7 @@ class SharedStorage:
         self._queue: dict[ArtifactKey, Record] = {}
         self._open: dict[ArtifactKey, _Lookup] = {}
         self._unreadable: dict[ArtifactKey, tuple[int, float]] = {}  # (sequence, since when)
-        self._awaited: dict[ArtifactKey, tuple[int, float]] = {}  # likewise, for versions not on the disk yet
+        self._awaited: dict[ArtifactKey, tuple[int, float]] = {}  # (sequence, since when); not on disk yet
         self._given_up: dict[ArtifactKey, int] = {}  # the sequence that we download ourselves
         self._scan: Iterator[Record] | None = None
         self._scan_at = now + _FIRST

@@ -341,12 +341,12 @@ def running(world: Cluster) -> list[Node]:
 
 
 def problems(world: Cluster) -> list[str]:
-    """Return one line per violation of L1 or L2."""
+    """Return one line per violation of L1 (data has converged) or L2 (member lists are correct)."""
     return [*data_problems(world), *view_problems(world)]
 
 
 def data_problems(world: Cluster) -> list[str]:
-    """Return the violations of L1."""
+    """Return the violations of L1: members have the same catalog, and each holds what it wants."""
     nodes = running(world)
     return [*_publications(world), *_catalogs(nodes), *_copies(nodes), *_shown(world, nodes)]
 
@@ -494,7 +494,7 @@ def copy_problems(world: Cluster) -> list[str]:
 
 
 def breaker_problems(world: Cluster) -> list[str]:
-    """Check the rest of L3: breakers close, except between two peers that both accept no connections."""
+    """Check that circuit breakers close (L3), except between two peers that both accept no connections."""
     nodes = running(world)
     accepts = world.network.accepts
     by_peer = {node.certificate.peer_id: node for node in nodes}

@@ -189,7 +189,7 @@ _TABLES: tuple[tuple[str, str, Limit], ...] = (
     ("unauthenticated hosts", "_refusal_summary._hosts", lambda core: 1000),
     ("comparisons", "anti_entropy._linked", lambda core: 2 * _links(core)),
 )
-# The same for sizes that must be computed.
+# Bounded tables whose size must be computed.
 _COUNTED: tuple[tuple[str, Size, Limit], ...] = (
     ("records awaiting a certificate", lambda core: core.admission._awaiting_count, lambda core: 4096),
     (

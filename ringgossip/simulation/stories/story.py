@@ -324,7 +324,7 @@ def _burst(value: Any) -> BurstLoss | None:
         return BurstLoss() if value else None
     shares = [unquoted(each) for each in value] if isinstance(value, list) else []
     if len(shares) != 3 or not all(isinstance(each, int | float) and 0 <= each <= 1 for each in shares):
-        raise ValueError("must be true, or three shares from 0 to 1: [enter, leave, loss]")
+        raise ValueError("must be true, or three probabilities from 0 to 1: [enter, leave, loss]")
     return BurstLoss(*map(float, shares))
 
 

@@ -372,7 +372,7 @@ def _thin(holdings: Holdings, place: Place, successor: Place) -> bool:
         with contextlib.suppress(OSError):
             remove(path)
         if isinstance(problem, OSError):
-            raise trouble(problem, f"{place.path} cannot be made smaller") from None
+            raise trouble(problem, f"{place.path} cannot be stored as a delta") from None
         raise
     return True
 

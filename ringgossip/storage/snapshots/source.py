@@ -206,7 +206,7 @@ def _copy(
                 if stalls:
                     _refuse_long_stall(source, wal_mode, time.monotonic() - since, done / total, max_stall)
                 elif _stat_fields(source) != before:  # by path, to detect a replaced file
-                    raise Again("is written all the time by other programs")
+                    raise Again("is written continuously by other programs")
 
             if not stalls:
                 time.sleep(STILL_SECONDS)
@@ -231,7 +231,7 @@ def _copy(
             # Reopen: a network file system revalidates its cached attributes only on open.
             with _opened(source) as now:
                 if _stat_fields(now.fileno()) != before:
-                    raise Again("is written all the time by other programs")
+                    raise Again("is written continuously by other programs")
         if to_recover:
             # With SQLite's checksum VFS, pages in the WAL have no checksum until they are checkpointed.
             sums = (
