@@ -583,7 +583,7 @@ def _prefixes(payload: Payload) -> Iterator[int]:
         aligned = int.from_bytes(payload.nodes[at : at + length])
         prefix = aligned >> spare
         if prefix << spare != aligned or prefix <= last:
-            raise PeerMisbehaved("the prefixes of a walk are not zero-padded and ascending")
+            raise PeerMisbehaved("the prefixes of a catalog comparison are not zero-padded and ascending")
         last = prefix
         yield prefix
 
@@ -604,19 +604,19 @@ def _short_id(entry: bytes, offset: int) -> bytes:
 def _check(payload: Any) -> None:
     """Raise `PeerMisbehaved` unless the types, ranges and lengths in a payload are consistent."""
     if not isinstance(payload, tuple) or len(payload) != 7:
-        raise PeerMisbehaved("a walk's payload does not have seven fields")
+        raise PeerMisbehaved("a catalog comparison message does not have seven fields")
     stage, salt, bits, width, nodes, counts, body = payload
     for number, highest in ((stage, ENTRIES), (salt, 255), (bits, MAX_BITS), (width, 8)):
         if type(number) is not int or not 0 <= number <= highest:
-            raise PeerMisbehaved("a number in a walk's payload is out of range")
+            raise PeerMisbehaved("a number in a catalog comparison message is out of range")
     for part in (nodes, counts, body):
         if type(part) is not bytes:
-            raise PeerMisbehaved("a bytes field of a walk's payload has the wrong type")
+            raise PeerMisbehaved("a bytes field of a catalog comparison message has the wrong type")
     if len(nodes) + len(counts) + len(body) > MAX_PAYLOAD_BYTES:
-        raise PeerMisbehaved("a walk's payload is too long")
+        raise PeerMisbehaved("a catalog comparison message is too long")
     length = (bits + 7) // 8
     if bits % 2 or (len(nodes) % length or not nodes if bits else nodes):
-        raise PeerMisbehaved("the prefixes of a walk have an invalid length")
+        raise PeerMisbehaved("the prefixes of a catalog comparison have an invalid length")
     node_count = len(nodes) // length if bits else 1
     if stage == HASHES:
         fits = (
@@ -630,4 +630,4 @@ def _check(payload: Any) -> None:
     else:
         fits = width == 0 and len(counts) == node_count and len(body) == sum(counts) * _SHORT
     if not fits:
-        raise PeerMisbehaved("the fields of a walk's payload are inconsistent")
+        raise PeerMisbehaved("the fields of a catalog comparison message are inconsistent")

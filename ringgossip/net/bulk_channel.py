@@ -291,7 +291,7 @@ class BulkChannel:
         post = self._mailbox.post_later if body.problem is None else self._mailbox.post
         post(partial(self._events.sent, body, began, self._now()))
 
-    # Whole bodies.
+    # Sending a chunk in one piece, without splitting it into segments.
 
     def _send_whole(self, chunk: SendChunk, connection: BulkConnection) -> None:
         in_turn, body, began = self._shared.takes_turns(chunk.length), None, self._now()

@@ -32,8 +32,8 @@ class _Stays:
     """Why a predecessor was not removed."""
 
     reason: str
-    witness: tuple[Any, ...] = ()
-    checked: frozenset[int] = frozenset()  # the sequences of the versions that lack the witness
+    witness: tuple[Any, ...] = ()  # the id of a game that no other version has
+    checked: frozenset[int] = frozenset()  # the sequences of the versions known to lack that game
     retry_at: float = 0.0
 
 

@@ -286,7 +286,7 @@ _MIN_STALE = 0.1  # seconds
 _STALE_UNKNOWN = 10.0  # seconds, until a rate has been measured
 _FADES = 0.9  # decay of the best rate per sample
 _SELDOM = 16  # A failed probe delays chunks, so wait this multiple of its duration.
-_LONG_SAMPLE = 1.0  # seconds after which a sample needs fewer chunks
+_LONG_SAMPLE = 1.0  # seconds; a throughput sample this long needs only a quarter as many chunks
 _SAMPLE = 0.05  # seconds; shorter samples measure the scheduler, not the link
 
 

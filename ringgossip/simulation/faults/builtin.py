@@ -508,7 +508,7 @@ class Swizzle(Fault):
 class HalfOpen(Fault):
     """The links between two peers become half-open: one end is gone, and the other does not know."""
 
-    one: int  # Loses its ends.
+    one: int  # The peer whose ends of the links are reset.
     other: int  # Considers the links open until it next sends.
 
     def begin(self, world: World) -> End:

@@ -82,7 +82,7 @@ class _Group:
     count: int
     opens_at: float
     window: float = INITIAL_WINDOW
-    losses: float = 0.0  # expected number of packets that one of them has lost
+    losses: float = 0.0  # expected number of lost packets per connection
 
 
 class Connections:
