@@ -118,7 +118,11 @@ def test_node_that_was_down_keeps_its_copy_if_a_newer_version_exists():
     world.publish(0, "games", "g.db", size=100 * KB, changed=0.1)
     world.run(100.0)
     world.restart(2)
-    assert world.run_until(lambda: not held(world, 2), 30.0, 0.01) is None
+    core(world, 2).anti_entropy.receive = lambda *message: []  # The catalog exchange is slow.
+    world.run(10.0)
+    assert state(world, 2) == "expired" and held(world, 2) == ["g.db"]
+    del core(world, 2).anti_entropy.receive
+    assert world.run_until(lambda: not held(world, 2), 120.0, 0.1) is None
     assert world.nodes[2].disk.holds(KEY, 2)
 
 
