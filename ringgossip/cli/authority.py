@@ -314,7 +314,7 @@ def _signed(folder: Path, node: str | None) -> tuple[bytes, str]:
     from ringgossip.identity.authority import retire
 
     if node is None:
-        raise UsageError(f"no node of {folder} to retire was given: add --node NAME")
+        raise UsageError(f"name the node of {folder} to retire: add --node NAME")
     return retire(folder, node)[0], node
 
 

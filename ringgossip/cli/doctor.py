@@ -358,7 +358,7 @@ def check_datagrams(reach: Members | None) -> list[Finding]:
         text = f"only small datagrams pass to and from {names_text(small)}"
         return [wrong("UDP", text, f"let packets of {FULL_PACKET + 48} bytes pass: raise the path MTU")]
     if silent:
-        text = f"no datagram passes to and from {names_text(silent)}; all goes over TCP. Open UDP if you can"
+        text = f"no datagram passes to or from {names_text(silent)}; TCP is used instead. Open UDP if you can"
         return [well("UDP", text)]
     return [well("UDP", f"datagrams of {largest} bytes, the maximum size, pass to {names_text(list(sizes))}")]
 
@@ -384,7 +384,7 @@ def check_replication(status: Status, members: Members) -> list[Finding]:
     for kind, code in refuses.items():
         if code != "disk":
             what = "ringgossip explain ARTIFACT NODE"
-            found.append(well("placement", f"this node is given no {kind} ({code}): `{what}` says why"))
+            found.append(well("placement", f"this node receives no {kind} ({code}): `{what}` says why"))
     if sync["missing"]:
         waits = seconds_text(sync["missing_seconds"])
         text = f"{sync['missing']} wanted and not here, waiting for {waits}; {sync['transfers']} downloading"
@@ -643,4 +643,4 @@ def _text(found: list[Finding]) -> str:
 
 
 def _count(wrongs: int) -> str:
-    return "Nothing is to be done." if not wrongs else f"To be done: {wrongs}."
+    return "No problems found." if not wrongs else f"Problems to fix: {wrongs}."

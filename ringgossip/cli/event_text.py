@@ -194,7 +194,7 @@ def _sentence(event: Event) -> str:
             found = _many(
                 event.artifacts, f"artifact of kind {event.kind}", f"artifacts of kind {event.kind}"
             )
-            return f"{found} {have} too few copies, for {seconds_text(event.oldest)} already"
+            return f"{found} {have} too few copies, for {seconds_text(event.oldest)} so far"
         case events.CopiesComplete():
             return f"all artifacts of kind {event.kind} have enough copies again"
         case events.ArtifactEvicted():
@@ -204,7 +204,7 @@ def _sentence(event: Event) -> str:
         case events.BudgetSpent():
             return f"this node has sent the {bytes_text(event.bytes)} that it may send in one {event.period}"
         case events.BulkConnectionFailed():
-            return f"chunks from and to {event.name} go over TLS, which costs more CPU time: {event.reason}"
+            return f"chunks to and from {event.name} go over TLS, which costs more CPU time: {event.reason}"
         case events.RouteUnavailable():
             return f"route {event.route} reaches no peer: {event.reason}; other routes are tried first"
         case events.BreakerOpened():

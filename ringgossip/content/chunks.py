@@ -208,7 +208,7 @@ def decompress(frame: memoryview, length: int, base: memoryview | None = None) -
     except zstd.ZstdError as problem:
         raise PeerMisbehaved(f"sent a chunk that cannot be decompressed: {problem}") from None
     if len(chunk) != length or not decompressor.eof or decompressor.unused_data:
-        raise PeerMisbehaved("sent a compressed chunk that ends too early or too late")
+        raise PeerMisbehaved("sent a compressed chunk of the wrong length")
     return chunk
 
 

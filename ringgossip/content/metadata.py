@@ -136,7 +136,7 @@ def check_board_type(board_type: str) -> str:
 def check_num_players(num_players: int) -> int:
     """Return `num_players` if it is 2, 3 or 4, else raise `UsageError`."""
     if isinstance(num_players, bool) or not isinstance(num_players, int) or num_players not in PLAYERS:
-        raise UsageError(f"{num_players!r} players is not possible: use 2, 3 or 4")
+        raise UsageError(f"{num_players!r} players are not supported: use 2, 3 or 4")
     return num_players
 
 

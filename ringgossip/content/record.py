@@ -290,7 +290,7 @@ def unpack_record(packed: bytes) -> Record:
         raise PeerMisbehaved(f"a record's body is not an array of {_FIELDS} fields")
     problem = _problem(fields)
     if problem is not None:
-        raise PeerMisbehaved(f"a record breaks a rule: {problem}")
+        raise PeerMisbehaved(f"a record is invalid: {problem}")
     return _record(fields, body, signature)
 
 

@@ -67,8 +67,8 @@ def serve(
     except RinggossipError as error:
         _fail(parent, records, error)
     except Exception as error:
-        log.exception("a bug of ringgossip stopped the embedded peer")
-        _fail(parent, records, OperationFailed(f"a bug of ringgossip stopped the embedded peer: {error!r}"))
+        log.exception("a bug in ringgossip stopped the embedded peer")
+        _fail(parent, records, OperationFailed(f"a bug in ringgossip stopped the embedded peer: {error!r}"))
     finally:
         turn.close()
         attachments.end()
@@ -219,4 +219,4 @@ async def _reload(peer: "Peer", load: Callable[[], PeerConfig] | None) -> None:
         return
     log.info("reloaded: %s", ", ".join(changed) or "nothing has changed")
     if waiting:
-        log.warning("after a restart only: %s", ", ".join(waiting))
+        log.warning("restart required for: %s", ", ".join(waiting))

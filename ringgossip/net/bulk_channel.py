@@ -201,8 +201,8 @@ class BulkChannel:
         try:
             work()
         except Exception as error:
-            log.exception("a bug of ringgossip ends a fast connection for chunks")
-            ending = f"a bug of ringgossip: {error!r}; the log has the traceback"
+            log.exception("a bug in ringgossip ended a bulk connection")
+            ending = f"a bug in ringgossip: {error!r}; the log has the traceback"
             self._mailbox.post(partial(self._events.failed, None, ending))
 
     def _fail(self, connection: BulkConnection, error: Ending) -> None:

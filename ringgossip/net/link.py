@@ -298,7 +298,7 @@ class Link:
             reason = self.explain(error)
         except Exception as error:
             self._host.contain(f"the link to {self.certificate.name}", error)
-            reason = "a bug of ringgossip ended it"
+            reason = "a bug in ringgossip ended it"
         self.abort(reason)
 
     def explain(self, error: PeerMisbehaved | OSError) -> str:

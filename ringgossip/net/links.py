@@ -558,7 +558,7 @@ class Links:
                     resting &= not link.watch(now)
                 except Exception as error:
                     self._host.contain(f"the link to {link.certificate.name}", error)
-                    link.abort("a bug of ringgossip ended it")
+                    link.abort("a bug in ringgossip ended it")
                 if expired(link.certificate, wall):
                     reason = f"the certificate of {link.certificate.name!r} has expired (is a clock wrong?)"
                     self._host.perform(self._host.core.outsider_refused(str(link.address), reason, now))

@@ -30,7 +30,7 @@ class Head(NamedTuple):
     """The header that precedes `length` bytes at `offset` of a body of `total` bytes."""
 
     request: int
-    chunk: int  # its index
+    chunk: int  # the chunk's index
     total: int
     length: int = 0
     offset: int = 0

@@ -43,7 +43,7 @@ async def connect(place: Address, mss: int = 0) -> socket.socket:
 
 
 def _words(problem: int) -> str:
-    return "nobody listens there" if problem == errno.ECONNREFUSED else os.strerror(problem)
+    return "connection refused" if problem == errno.ECONNREFUSED else os.strerror(problem)
 
 
 async def receive_exactly(sock: socket.socket, length: int) -> bytes:

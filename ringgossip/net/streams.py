@@ -238,7 +238,7 @@ class LinkStreams:
         except Exception as error:
             if not isinstance(error, (OSError, trio.TooSlowError, PeerMisbehaved)):
                 self._host.contain("a bulk connection", error)
-            self._not_opened("nobody answers" if isinstance(error, trio.TooSlowError) else str(error))
+            self._not_opened("connection timed out" if isinstance(error, trio.TooSlowError) else str(error))
         finally:
             self._reserve(-1)
             if sock is not None:

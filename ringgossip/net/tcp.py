@@ -90,7 +90,7 @@ class TcpInfo(NamedTuple):
     bytes_acked: int
     packets_in: int
     min_rtt_microseconds: int
-    packets_out: int  # with data
+    packets_out: int  # packets sent that carried data
     # Bytes per second. Our own measurement reads lower when the CPU is overloaded.
     delivery_rate: int
     out_of_order: int  # packets

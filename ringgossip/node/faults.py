@@ -33,7 +33,7 @@ class Faults:
         """Log and count the `error` that aborted `what`. Never raises."""
         self.count += 1
         self.last = f"{what}: {first_of(error)!r}"
-        log.error("a bug of ringgossip ended %s", what, exc_info=error)
+        log.error("a bug in ringgossip ended %s", what, exc_info=error)
 
     async def keep_running(self, what: str, work: Callable[[], Awaitable[None]]) -> None:
         """Run a long-lived background task, and restart it with backoff when it fails."""

@@ -45,7 +45,7 @@ async def offload(
     eligible = core.verification.eligible(kind, before)
     if (disks := len({each.place for each in eligible})) < copies:
         raise OperationFailed(
-            f"{path} is not offloaded: it needs {copies} lasting nodes on distinct other disks, and {disks} "
+            f"{path} is not offloaded: it needs {copies} lasting nodes with separate disks, and {disks} "
             f"can take {kind} now (nodes of 0.2.0 and older cannot verify); start more, or lower --copies"
         )
     await workers.call(original.require_unused)

@@ -177,7 +177,7 @@ async def _opened(config: PeerConfig | str | Path, embedded: bool) -> AsyncItera
                     nursery.cancel_scope.cancel()
             why = engine.stop_reason
             if failure:
-                bug = f"a bug of ringgossip stopped this peer: {first_of(failure[0])!r}"
+                bug = f"a bug in ringgossip stopped this peer: {first_of(failure[0])!r}"
                 why = f"{bug}; its log has the traceback"
             if why is not None:
                 await trio.to_thread.run_sync(store.save_stop_reason, why)
@@ -225,7 +225,7 @@ async def _guard(
     try:
         await engine.run(task_status)
     except Exception as error:
-        log.exception("a bug of ringgossip stops this peer")
+        log.exception("a bug in ringgossip stopped this peer")
         failure.append(error)
     if failure or engine.stop_reason is not None:
         peer._ended()
@@ -241,7 +241,7 @@ async def _guard_work(
     except PeerGone:
         pass  # The peer was closed meanwhile.
     except Exception as error:
-        log.exception("a bug of ringgossip stops this peer")
+        log.exception("a bug in ringgossip stopped this peer")
         failure.append(error)
         scope.cancel()
 

@@ -151,7 +151,7 @@ class Waiter:
         core = self._engine.core
         if wanted is None:
             ended = self._records(query) if query.origin is not None else []
-            return f"it is {core.catalog.unlisted(ended[0])}" if ended else "nobody has published it"
+            return f"it is {core.catalog.unlisted(ended[0])}" if ended else "no node has published it"
         if not query.accepts(wanted):
             return f"version {wanted.sequence} is the newest"
         return core.explainer.why_not_here(wanted, now)

@@ -311,7 +311,7 @@ async def _answer(request: h11.Request, site: _Site) -> Page | Feed | Download:
 
 
 def _log(what: str, error: Exception) -> None:
-    log.error("a bug of ringgossip ended %s", what, exc_info=error)
+    log.error("a bug in ringgossip ended %s", what, exc_info=error)
 
 
 # `nosniff` stops browsers from interpreting user-chosen names in a response as HTML or script.

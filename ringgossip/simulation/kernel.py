@@ -148,7 +148,7 @@ class Kernel:
             events.append((when, order, owner, boot, action, arguments))
 
     def _next_day(self) -> bool:
-        """Move the next day's events into the heap. Return False if there are none."""
+        """Move the next calendar queue bucket ("day") into the heap. Return False if there is none."""
         if not self._days:
             return False
         day = heappop(self._days)

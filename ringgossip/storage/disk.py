@@ -451,7 +451,7 @@ def _parent(top: Path, path: Path) -> Iterator[tuple[int, str, Path]]:
         top = top.resolve(strict=True)
         real = path.resolve(strict=True)
     except RuntimeError as problem:  # symlink loop
-        raise ArtifactRefused(f"{path} leads nowhere: {problem}") from None
+        raise ArtifactRefused(f"{path} cannot be resolved: {problem}") from None
     if not real.is_relative_to(top) or real == top:
         raise ArtifactRefused(f"{path} leads out of the shared folder {top}: it is not published")
     *folders, name = real.relative_to(top).parts

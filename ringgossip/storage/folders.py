@@ -636,7 +636,7 @@ def _target(top: Path, path: str) -> str:
     try:
         inside = link.resolve(strict=True).is_relative_to(real)
     except (OSError, RuntimeError):
-        raise ArtifactRefused(f"{link} is a link that leads nowhere") from None
+        raise ArtifactRefused(f"{link} is a broken symlink") from None
     if os.path.isabs(target) or not inside:  # noqa: PTH117
         raise ArtifactRefused(
             f"{link} is a link that leads out of the folder, to {target}: publish a copy, `cp -rL` makes one"

@@ -114,7 +114,7 @@ class Partial:
         try:
             fd = os.open(path, flags, 0o666) if basis is None else basis.fd
         except OSError as problem:
-            raise trouble(problem, f"{path} cannot be made") from None
+            raise trouble(problem, f"{path} cannot be created") from None
         self._handle: Handle[AnyFile] = Handle(fd)
         try:
             found = os.fstat(fd)
@@ -136,7 +136,7 @@ class Partial:
                 self._claim_unsynced(fd)
         except OSError as problem:
             self._handle.close()
-            raise trouble(problem, f"{path} cannot be made") from None
+            raise trouble(problem, f"{path} cannot be created") from None
         except StoreError:
             # The caller retries, and each attempt would leak a descriptor.
             self._handle.close()
@@ -167,7 +167,7 @@ class Partial:
             self._handle = Handle(self.folder)
             self.inode = Signature.of(path.lstat()).inode
         except OSError as problem:
-            raise trouble(problem, f"{path} cannot be made") from None
+            raise trouble(problem, f"{path} cannot be created") from None
         self.moved = bool(there) and known is not None and known.row.inode != self.inode
         self._resume(there)
 

@@ -400,7 +400,7 @@ class Publishing:
             if copy is not None:
                 os.close(copy)
             remove(path)
-            raise trouble(problem, f"{path} cannot be made") from None
+            raise trouble(problem, f"{path} cannot be created") from None
         self._cloneless.add(device)
         os.close(copy)
         remove(path)

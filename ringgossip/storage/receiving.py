@@ -124,7 +124,7 @@ class Receiving:
         self._holdings.manifests.store(manifest, base)
         with self._lock:
             if root in self._open:
-                raise StoreError(f"{record.key.text} is being received already")
+                raise StoreError(f"{record.key.text} is already being received")
         known = self._spares.pop(root)
         partial = None
         try:

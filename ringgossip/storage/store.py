@@ -165,7 +165,7 @@ class Store:
             return store
         except IndexDamaged as problem:
             lock.close()
-            raise StoreError(f"{layout.index} cannot be made: {problem}") from None
+            raise StoreError(f"{layout.index} cannot be created: {problem}") from None
         except BaseException:
             lock.close()
             raise

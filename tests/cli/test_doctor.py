@@ -112,7 +112,7 @@ def test_seeds_are_probed_when_no_peer_runs(
     alice.kill()
     code, told = doctor("--config", bob.config)
     ok, text, do = said(told, "seeds")
-    assert not ok and text == f"{alice.address}: nobody listens there"
+    assert not ok and text == f"{alice.address}: connection refused"
     assert do is not None and "start a peer there" in do
 
 
@@ -175,7 +175,7 @@ def test_text_output_has_advice_below_each_failed_check(tmp_path: Path, capsys: 
     told = capsys.readouterr().out.splitlines()
     at = next(index for index, line in enumerate(told) if line.startswith("DO  peer"))
     assert told[at + 1].strip().startswith("do: start it")
-    assert told[-1] == "To be done: 1."
+    assert told[-1] == "Problems to fix: 1."
 
 
 # --- reachability, as reported by other members ---------------------------------------------------

@@ -152,7 +152,7 @@ def test_wait_prints_the_path_of_a_copy_and_nothing_else(
     assert main(["wait", *map(str, where), "--timeout", "0.1"]) == 1
     late = capsys.readouterr()
     assert (late.out, late.err.count("\n")) == ("", 1)
-    assert late.err.endswith("is not here after 0.1 s: nobody has published it\n")
+    assert late.err.endswith("is not here after 0.1 s: no node has published it\n")
     publish = threading.Timer(0.5, lambda: alice.client.publish("models", path))
     publish.start()
     printed = as_text(capsys, "wait", *where)

@@ -48,7 +48,7 @@ def test_requests_and_their_backoff_survive_sigkill(cluster: Cluster, tmp_path: 
     outcomes = {item["outcome"] for item in result["details"]["items"]}
     assert outcomes == {f"failed: {absent.name} is not reachable"}
 
-    with pytest.raises(TimedOut, match="nobody has published it"):
+    with pytest.raises(TimedOut, match="no node has published it"):
         killed.client.wait_for("npz", "later.npz", timeout=0.1)
 
     # The length of the backoff after a restart is checked in virtual time, in protocol/test_requests.py.

@@ -140,7 +140,7 @@ def test_record_of_an_unknown_kind_can_be_unpacked(alice: Any) -> None:
     ],
 )
 def test_a_record_that_breaks_a_rule_is_refused(alice: Any, changes: dict[str, Any]) -> None:
-    with pytest.raises(PeerMisbehaved, match="breaks a rule"):
+    with pytest.raises(PeerMisbehaved, match="a record is invalid"):
         unpack_record(repack(alice.record(), **changes))
 
 

@@ -70,7 +70,7 @@ async def test_https_port_is_the_next_route_when_the_peer_port_is_closed(config)
     ):
         await until_async(lambda: "bob" in [link["peer"] for link in alice.status()["links"]])
         [link] = [link for link in alice.status()["links"] if link["peer"] == "bob"]
-        assert (link["route"], link["failed"]) == ("https", {"direct": "nobody listens there"})
+        assert (link["route"], link["failed"]) == ("https", {"direct": "connection refused"})
         assert bob.status()["counters"]["strangers_refused"] == 0
 
 

@@ -205,7 +205,7 @@ async def test_dial_to_a_closed_port_fails_with_a_reason(nodes) -> None:
         nobody = Address("127.0.0.1", sock.getsockname()[1])
         async with open_node(nodes.alice) as alice:
             alice.perform([Dial(nobody, None)])
-            assert await alice.core.until("dial_failed") == [(nobody, "nobody listens there")]
+            assert await alice.core.until("dial_failed") == [(nobody, "connection refused")]
 
 
 async def test_a_dial_to_an_unknown_name_fails_with_a_reason(nodes) -> None:

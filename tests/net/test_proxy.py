@@ -78,7 +78,7 @@ async def test_a_proxy_may_want_a_name_and_a_password(nodes) -> None:
     with SocksProxy({"100.64.0.7": "127.0.0.1"}, login=("anna", "p@ss")) as proxy:
         async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
             place = Address("100.64.0.7", bob.address.port)
-            for login, why in (("", "wants a name"), ("anna:wrong@", "does not accept our name")):
+            for login, why in (("", "requires a login"), ("anna:wrong@", "rejected the user name")):
                 route = ProxyRoute(Proxy.parse(f"socks5://{login}127.0.0.1:{proxy.port}"), alice.resolver)
                 with pytest.raises(OSError, match=why):
                     await route.open(Dial(place, None))
@@ -92,7 +92,8 @@ async def test_a_proxy_that_cannot_reach_a_peer_says_why(nodes) -> None:
         closed.bind(("127.0.0.1", 0))
         async with open_node(nodes.alice) as alice:
             route = ProxyRoute(Proxy.parse(f"socks5://127.0.0.1:{proxy.port}"), alice.resolver)
-            for host, why in (("100.64.0.8", "the host cannot be reached"), ("100.64.0.7", "nobody listens")):
+            failures = (("100.64.0.8", "the host cannot be reached"), ("100.64.0.7", "connection refused"))
+            for host, why in failures:
                 with pytest.raises(OSError, match=why):
                     await route.open(Dial(Address(host, closed.getsockname()[1]), None))
 
@@ -158,10 +159,10 @@ async def test_peers_link_through_a_proxy_and_return_to_the_direct_route(
                 receipt = await alice.publish("models", file, copies=1, timeout=TIMEOUT)
                 assert receipt.holders == ("bob",)
                 [link] = alice.status()["links"]
-                assert (link["route"], link["failed"]) == ("proxy", {"direct": "nobody listens there"})
-                assert re.search(r"bob +proxy +direct: nobody listens there", _text(alice.status()))
+                assert (link["route"], link["failed"]) == ("proxy", {"direct": "connection refused"})
+                assert re.search(r"bob +proxy +direct: connection refused", _text(alice.status()))
                 told = alice.explain("models/alice/model.pth", "bob").sentence
-                assert told.endswith("bob is reached by proxy (direct: nobody listens there).")
+                assert told.endswith("bob is reached by proxy (direct: connection refused).")
                 opening = TcpOnly(place.host, place.port, ("127.0.0.1", place.port))
                 try:
                     await until_async(

@@ -27,7 +27,7 @@ async def ask(alice: Node, bob: Node, for_: Node) -> bool:
     try:
         sock = await alice.links.bridges.ask(for_.peer_id, [link])
     except OSError as error:
-        assert str(error) == "no member that we are linked with has a link to it"
+        assert str(error) == "no connected member can relay to it"
         return False
     sock.close()
     return True

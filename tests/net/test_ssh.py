@@ -135,7 +135,7 @@ async def test_peers_transfer_over_ssh_when_no_other_route_works(sshd: Sshd, nod
                 assert len(receipt.holders) == 1
             [link] = [link for link in alice.status()["links"] if link["dialled"]]
             assert (link["peer"], link["route"]) == ("bob", "ssh")
-            assert link["failed"] == {"direct": "nobody listens there"}
+            assert link["failed"] == {"direct": "connection refused"}
             # This link prevents a second login. A relayed link does not, because ssh would be the shorter
             # route.
             assert alice._engine._is_linked("bob")

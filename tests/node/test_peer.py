@@ -220,7 +220,7 @@ async def test_a_name_belongs_to_one_source_unless_replaced(config, tmp_path) ->
 
 async def test_wait_for_an_unpublished_name_times_out_with_the_reason(config) -> None:
     async with open_runtime_peer(config("alice")) as alice:
-        with pytest.raises(TimedOut, match="nobody has published it"):
+        with pytest.raises(TimedOut, match="no node has published it"):
             await alice.wait_for("models", "none.pth", timeout=0.05)
 
 
@@ -307,7 +307,7 @@ async def test_user_exception_propagates_unwrapped(config) -> None:
 
 
 async def test_a_bug_in_the_core_ends_the_peer_with_one_clear_error(config) -> None:
-    with pytest.raises(OperationFailed, match="a bug of ringgossip stopped this peer"):
+    with pytest.raises(OperationFailed, match="a bug in ringgossip stopped this peer"):
         async with open_runtime_peer(config("alice")) as alice:
 
             def broken(now: float) -> list[object]:

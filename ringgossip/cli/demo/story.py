@@ -214,9 +214,9 @@ class Story:
         publishing = threading.Thread(target=self._publish_games, name="publish games", daemon=True)
         publishing.start()
         try:
-            shared = self._share("a checkpoint of 40 MB reaches everybody", 1, "models", CHECKPOINT)
+            shared = self._share("a checkpoint of 40 MB reaches all peers", 1, "models", CHECKPOINT)
             checks = [shared, self._kill_while_pulling()]
-            checks.append(self._share("an npz reaches everybody", 2, "npz", ARRAYS))
+            checks.append(self._share("an npz reaches all peers", 2, "npz", ARRAYS))
             # Keep writing and publishing the live database until the time is up.
             self._stop.wait(max(0.0, self._seconds - (time.monotonic() - began)))
             wait_until(lambda: len(self._copied.get("games", ())) >= _MIN_PUBLICATIONS, 90.0)
@@ -385,7 +385,7 @@ class Story:
         middle = f", median {times[len(times) // 2]:.2f} s from publish to last copy" if times else ""
         often = f"{self._publications} versions, {len(times)} of them reached every peer{middle}"
         return [
-            Check("everybody sees everybody", known, f"{len(self._nodes)} peers, each alive to all"),
+            Check("all peers see each other", known, f"{len(self._nodes)} peers, each alive to all"),
             same_records(views),
             *same_bytes(views, sources),
             whole_databases(views, f"games/{self._nodes[0].name}/{GAMES}", lambda: read_committed(self._log)),

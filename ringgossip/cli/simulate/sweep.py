@@ -57,7 +57,7 @@ def read_settings(settings: Sequence[str]) -> dict[str, list[Any]]:
         # Drop duplicate values.
         found[key] = list({str(value): value for value in document.value}.values())
     if prod(map(len, found.values())) > _MAX_CASES:
-        raise UsageError(f"--sweep: these are more than {_MAX_CASES} combinations")
+        raise UsageError(f"--sweep gives more than {_MAX_CASES} combinations")
     return found
 
 

@@ -86,7 +86,7 @@ def _data_bytes(header: str) -> int | None:
     except (ValueError, SyntaxError, TypeError, MemoryError, RecursionError):
         raise ArtifactRefused("its header cannot be read") from None
     if not isinstance(fields, dict) or set(fields) != {"descr", "fortran_order", "shape"}:
-        raise ArtifactRefused("its header does not say descr, fortran_order and shape")
+        raise ArtifactRefused("its header must have descr, fortran_order and shape")
     shape = fields["shape"]
     if not isinstance(fields["fortran_order"], bool) or not _is_shape(shape):
         raise ArtifactRefused("its header has an invalid shape")

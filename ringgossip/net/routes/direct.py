@@ -44,7 +44,7 @@ class DirectRoute:
                 place = await self._resolver.find(dial.address)
                 return await connect(place, self._black_holes.mss(place.host, trio.current_time()))
         except trio.TooSlowError:
-            raise OSError("nobody answers") from None
+            raise OSError("connection timed out") from None
 
     async def open_parallel(self, dial: Dial, first: socket.socket) -> socket.socket:
         """Connect to the same IP address as `first`, since a name may have several."""

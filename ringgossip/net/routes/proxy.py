@@ -28,7 +28,7 @@ _REPLIES = {
     2: "it does not allow that",
     3: "the network cannot be reached",
     4: "the host cannot be reached",
-    5: "nobody listens there",
+    5: "connection refused",
     6: "the TTL expired",
     7: "it does not support CONNECT",
     8: "it does not support this address type",
@@ -80,7 +80,7 @@ class ProxyRoute:
                 await _ask_for(sock, dial.address)
         except trio.TooSlowError:
             sock.close()
-            raise OSError("nobody answers") from None
+            raise OSError("connection timed out") from None
         except BaseException:
             sock.close()
             raise
@@ -105,9 +105,9 @@ class ProxyRoute:
         if method == _LOGIN and user:
             sock.send(bytes([1, len(user)]) + user + bytes([len(password)]) + password)
             if (await receive_exactly(sock, 2))[1]:
-                raise OSError("it does not accept our name and password")
+                raise OSError("it rejected the user name or password")
         elif method != _NO_LOGIN:
-            raise OSError("it wants a name and a password: write socks5://USER:PASSWORD@HOST:PORT")
+            raise OSError("it requires a login: write socks5://USER:PASSWORD@HOST:PORT")
 
 
 async def _ask_for(sock: socket.socket, address: Address) -> None:

@@ -89,9 +89,9 @@ class Relays:
                     sock.close()
                     raise
                 sock.close()
-        raise OSError("no member that we are linked with has a link to it")
+        raise OSError("no connected member can relay to it")
 
-    # --- legs -----------------------------------------------------------------------------------
+    # --- legs: the two connections between the relay and each end -------------------------------
 
     async def _leg(self, link: Link, token: bytes) -> socket.socket:
         """Open or await the leg that has this token, next to `link`; raises `OSError`."""
@@ -99,7 +99,7 @@ class Relays:
             with trio.fail_after(_LEG_TIMEOUT):
                 return await (self._open_leg if link.dialled else self._await_leg)(link, token)
         except trio.TooSlowError:
-            raise OSError("nobody answers") from None
+            raise OSError("connection timed out") from None
 
     async def _open_leg(self, link: Link, token: bytes) -> socket.socket:
         sock = await link.open_parallel()

@@ -69,7 +69,7 @@ class DownloadQueue:
             return
         now = self._clocks.get((record.kind, rank, holders), 0.0)
         if known is not None and known[:2] == (rank, holders):
-            # Rescale its remaining race time to the new weight.
+            # Keep its lottery draw, but scale the remaining wait to the new weight.
             end = now + max(0.0, known[2] - now) * known[4] / weight
         else:
             end = now - log(1 - self._rng.random()) / weight

@@ -148,7 +148,7 @@ class Pull:
     delay: float = 0.0  # seconds from a chunk's request to its first byte, smoothed; 0 while unknown
     at_once: SourceLimit = field(default_factory=SourceLimit)  # limits partial holders only
     root: bytes = field(init=False)  # the content's identity
-    count: int = field(init=False)  # of chunks
+    count: int = field(init=False)  # number of chunks
     partial_holders: int = 0
     _neighbours: tuple[int, dict[PeerId, None]] | None = None  # cache: (limit, neighbours)
     _rate_since: float = 0.0

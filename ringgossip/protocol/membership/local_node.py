@@ -66,7 +66,7 @@ class LocalNode:
         self._deadlines = deadlines
         self._next_number = next_number
         self._rival: Card | None = None  # newer metadata with our key that we did not create
-        self._outbid: bytes | None = None  # nonce of the last rival that we outbid
+        self._outbid: bytes | None = None  # nonce of the last `_rival` whose boot number we exceeded
         self.dirty = False  # state changed, or a broadcast was queued
 
     @property

@@ -15,7 +15,7 @@ ASKED = "asked"
 EVICTED = "evicted"
 EXPECTED = "expected"  # requested before it was published; an empty origin matches any origin
 URGENCY = "priority"  # index in `PRIORITIES`, plus one
-PINNED = "pinned"  # exempt from expiry and `keep:` on this node; its number is always 1
+PINNED = "pinned"  # exempt from expiry and `keep:` on this node; the stored value is always 1
 TRIES = "tries"  # number of failed disk writes; written by `transfer`
 
 # Entries per flag. Equals the artifact limit per origin, and bounds what a peer's offers can store here.

@@ -37,7 +37,7 @@ from ringgossip.strategies import Plan
 # This peer repairs another node's artifact only if that node is gone and no live holder has a smaller peer
 # id, so exactly one holder is responsible.
 
-_MAX_OFFERS_PER_CYCLE = 200  # offers
+_MAX_OFFERS_PER_CYCLE = 200
 _ONLY_HERE = 600.0  # seconds without another copy until our own artifact degrades the health verdict
 # Cycles until a version is offered beyond its chosen holders. An estimate: longer than a restart, shorter
 # than an operator's reaction to the alarm.

@@ -86,7 +86,7 @@ class ReplicaMap:
         self._by_key: dict[bytes, list[bytes]] = {}
         self._linked: dict[PeerId, float] = {}  # peer -> when to send the next digest
         self._due: float | None = NEVER  # the earliest of these; None: recompute
-        self._own: dict[bytes, None] = {}  # entries
+        self._own: dict[bytes, None] = {}  # the versions that this peer holds, as `entry_of` encodes them
         self._own_xor = 0
         self._news: dict[bytes, list[PeerId]] = {}  # changed entry -> peers already notified
         self._news_at = NEVER

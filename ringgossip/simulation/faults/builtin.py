@@ -71,7 +71,7 @@ class Churn(Fault):
 class PowerCut(Fault):
     """Machines lose power together and boot together."""
 
-    peers: tuple[int, ...] = ()  # Empty: all.
+    peers: tuple[int, ...] = ()  # empty means all peers
     seconds: float | None = 10.0
     within: float = 1.0  # They restart within this many seconds of each other.
 

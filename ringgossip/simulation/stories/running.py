@@ -242,7 +242,7 @@ class _Runner:
         generator = world.kernel.generator("starting")
         for index in range(len(world.nodes)):
             if index in world.gone:
-                continue  # it arrives later
+                continue  # `come_and_go` starts this peer at its arrival time
             delay = story.starting * generator.random() if story.starting else 0.0
             if delay:
                 world.kernel.after(delay, self._start, index)

@@ -102,7 +102,8 @@ class LiveDatabases:
         """
         temporary = self.holdings.layout.snapshots / f"{token_hex(8)}.tmp"
         promised = str(temporary).encode()
-        recycle = recycle and self._can_recycle()  # Check first: recycling uses little of the reservation.
+        # Check free space before reserving `size`: a snapshot that reuses an old file needs little of it.
+        recycle = recycle and self._can_recycle()
         self.space.reserve(promised, size, temporary)
         base = None
         try:

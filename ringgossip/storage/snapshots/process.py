@@ -269,7 +269,7 @@ def _reserve(source: Path, target: Path, renewed: bool) -> None:
         if not renewed:
             os.close(os.open(target, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o666))
     except OSError as problem:
-        raise StoreError(f"{target} cannot be made: {problem.strerror}") from None
+        raise StoreError(f"{target} cannot be created: {problem.strerror}") from None
 
 
 def _open(target: Path) -> closing[sqlite3.Connection]:
