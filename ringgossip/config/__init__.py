@@ -26,7 +26,8 @@ from ringgossip.config.settings import (
 from ringgossip.kinds import FIRST_KINDS, normalise_kind
 from ringgossip.strategies import strategy_words
 
-# Public since 0.1.0. The registries in `kinds` and `strategies` also list what programs add later.
+# These names have been public since 0.1.0. They list only the built-in kinds and strategies; the registries
+# in `kinds` and `strategies` also list those that a program adds.
 KINDS = FIRST_KINDS
 STRATEGIES = strategy_words()
 plural_kind = normalise_kind

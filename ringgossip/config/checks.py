@@ -18,7 +18,7 @@ FLOAT = re.compile(r"[-+]?(?:(?:0|[1-9][0-9_]*)(?:\.[0-9_]*)?|\.[0-9]+)(?:[eE][-
 BOOL = re.compile(r"(?:yes|no|true|false|on|off)\Z", re.IGNORECASE)
 NULL = re.compile(r"(?:~|null|)\Z", re.IGNORECASE)
 
-_MAX_INT_DIGITS = 30  # digits; longer numbers are parsed as floats, to bound the parsing time
+_MAX_INT_DIGITS = 30  # Integers with more digits are parsed as floats, to bound the parsing time.
 
 # The units in which sizes may be written, in upper case.
 SIZES = {"B": 1, "KIB": 2**10, "MIB": 2**20, "GIB": 2**30, "KB": 10**3, "MB": 10**6, "GB": 10**9}

@@ -140,7 +140,7 @@ _KEYS = tuple(dict.fromkeys(knob.key.partition(".")[0] for knob in knobs()))
 _LEGACY_NAMES = {
     "NODE_ID": "node",
     "DATA_SYNC_INTERVAL": "interval_seconds",
-    # The older daemon's default for this is 30 s, the interval of its ephemeral nodes.
+    # In the older sync daemon, this variable defaults to 30 s, the sync interval of ephemeral nodes.
     "FAST_SYNC_INTERVAL": "ephemeral_interval_seconds",
     "SYNC_TIMEOUT": "sync_timeout_seconds",
     "MIN_SYNC_INTERVAL": "min_interval_seconds",
@@ -152,10 +152,11 @@ _LEGACY_NAMES = {
 # Variables that other programs read too. A value that we cannot use is ignored.
 _SHARED_NAMES = {"proxy": ("all_proxy", "ALL_PROXY")}
 
-# Holds a join token.
+# The environment variable that holds a join token.
 TOKEN_VARIABLE = "RINGGOSSIP_JOIN"
 
-# Variables that are not keys, but are read by the facade, joining, logging and our tests.
+# RINGGOSSIP_* variables that set no node.yaml key, but are read elsewhere: by the library API, the code that
+# joins a cluster, logging and our tests.
 _ELSEWHERE = ("CONFIG", "JOIN", "LOG", "OTHER_PYTHONS")
 
 

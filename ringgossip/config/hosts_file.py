@@ -40,7 +40,7 @@ HOST_SILENT = {
     "data_server_port": "`chunks:` in node.yaml serves files, over HTTPS",
 }
 
-_PROXY_PORT = 1055  # the port in Tailscale's own examples
+_PROXY_PORT = 1055  # The default SOCKS5 port, as in Tailscale's own examples.
 
 CONSOLIDATION_SILENT = {
     "min_games_to_consolidate": "not needed: a game is collected as soon as it is here",
@@ -71,21 +71,21 @@ class HostRules:
     """One host of the file."""
 
     name: str
-    role: str = "selfplay"  # mapped to one of `settings.ROLES`
+    role: str = "selfplay"  # The host's role, translated to one of `settings.ROLES`.
     state: str = "ready"
     ephemeral: bool = False
     bandwidth: float | None = None
-    addresses: tuple[Address, ...] = ()  # tailscale_ip, then ssh_host
+    addresses: tuple[Address, ...] = ()  # The host's `tailscale_ip` first, then its `ssh_host`.
     reachable: bool = True  # accepts connections, as far as the file knows
     # SSH login, with the keys of `settings.SshHost`
     ssh: Mapping[str, Any] = field(default_factory=dict, hash=False)
     proxy_port: int | None = None  # port of the host's local SOCKS5 proxy into Tailscale
-    receives: bool = True  # False: skip_sync_receive
-    shares_disk: bool = False  # storage_type says that it is a network disk
+    receives: bool = True  # False if the file sets `skip_sync_receive` for this host.
+    shares_disk: bool = False  # True if the host's `storage_type` is a network disk.
     storage_paths: Mapping[str, str] = field(default_factory=dict, hash=False)
-    external_storage: bool | None = None  # use_external_storage; None if not set
+    external_storage: bool | None = None  # The host's `use_external_storage` value; None if not set.
     their_role: str = ""  # the role as written in the file
-    collects: bool | None = None  # consolidation_enabled; None if not set
+    collects: bool | None = None  # The host's `consolidation_enabled` value; None if not set.
 
     @property
     def provider(self) -> str:
@@ -119,10 +119,11 @@ class ClusterRules:
     target_disk_usage_percent: float = 60.0
     min_free_disk_percent: float = 15.0
     replication_target: int = 3
-    excluded: Mapping[str, tuple[str, ...]] = field(default_factory=dict, hash=False)  # name -> kinds
+    # Maps a host name to the artifact kinds that the host must not receive.
+    excluded: Mapping[str, tuple[str, ...]] = field(default_factory=dict, hash=False)
     priority_hosts: tuple[str, ...] = ()
     external_storage: tuple[ExternalStorage, ...] = ()
-    collect: bool = False  # consolidation.enabled
+    collect: bool = False  # Whether the file enables collecting games (`consolidation.enabled`).
     collect_free_bytes: int | None = None
     collect_roles: tuple[str, ...] = ("training",)
     collect_excluded: tuple[str, ...] = ()
@@ -132,7 +133,7 @@ class ClusterRules:
     notices: tuple[Notice, ...] = ()
 
     def collects(self, name: str) -> bool:
-        """Return whether this host collects all games. By default, training nodes do if it is enabled."""
+        """Return whether this host collects all games. If collecting is on, training nodes do by default."""
         host = self.hosts[name]
         if not self.collect or host.collects is not None:
             return self.collect and bool(host.collects)
@@ -207,7 +208,7 @@ def _rates(value: Any) -> tuple[tuple[str, float], ...]:
 
 
 def receives() -> tuple[str, ...]:
-    """Return the keys that say whether a host receives a kind."""
+    """Return the hosts file's `receive_<kind>` keys, one for each artifact kind."""
     return tuple(f"receive_{kind}" for kind in KINDS)
 
 
@@ -539,7 +540,7 @@ class _Reader:
             try:
                 good.append(check_node_name(name))
             except UsageError:
-                pass  # already reported above
+                pass  # The invalid name was already reported above.
         return tuple(good)
 
     # --- errors and notices -----------------------------------------------------------------------
@@ -588,7 +589,7 @@ PROVIDERS = {"runpod": 100, "nebius": 100, "vast": 50, "vultr": 75, "hetzner": 2
 class Setting:
     """One node.yaml setting. `line` is its source line in the hosts file; if None, `why` names the source."""
 
-    key: str  # dotted for blocks
+    key: str  # The node.yaml key; a key inside a block is written `block.key`.
     value: Any  # a plain YAML value
     line: int | None
     why: str = ""

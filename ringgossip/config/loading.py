@@ -305,7 +305,7 @@ def _settings(
     def said(block: Any) -> dict[str, Any]:
         return {key: value for key, value in block if value is not None}
 
-    # Keep explicit nulls: the remaining ones mean "none".
+    # Keep explicit nulls. Those that meant "unset" are gone by now; the rest mean "none".
     values |= {key: None for key, value in merged.items() if value is None}
     if "https" in values:
         if "chunks" in values and origins["chunks"].startswith(path.name):
@@ -343,7 +343,7 @@ def _origins(
         top, _, inner = knob.key.partition(".")
         here: KeyPath = (top, inner) if inner else (top,)
         if inner == "enabled" and not isinstance(given.get(top), dict):
-            here = (top,)  # `collect: true`
+            here = (top,)  # The file uses the short form, such as `collect: true`.
         if top in outside:
             origins[knob.key] = outside[top]
         elif here in document.keys and (given[top] is not None or _null_says_none(top)):

@@ -320,7 +320,7 @@ class CollectTableBlock(Block):
 
 
 class CollectBlock(Block):
-    enabled: Switch = True  # Writing the block enables it.
+    enabled: Switch = True  # A `collect:` block turns collecting on unless it says `enabled: false`.
     min_free_bytes: _FloorBytes | None = None
     games_at_once: Annotated[Whole, Field(ge=1, le=10_000)] | None = None
     max_game_bytes: Annotated[_WholeBytes, Field(ge=10**6, le=10**9)] | None = None
@@ -432,7 +432,8 @@ class NodeFile(Block):
     status: Annotated[Address, PlainValidator(_address(8790, any_port=True))] | None = None
     status_names: Annotated[tuple[str, ...], PlainValidator(_host_names)] | None = None
     https: Annotated[Address, PlainValidator(_address(8770, any_port=True))] | None = None
-    chunks: Annotated[Address, PlainValidator(_address(8770, any_port=True))] | None = None  # its old name
+    # `chunks` is the old name of the `https` key.
+    chunks: Annotated[Address, PlainValidator(_address(8770, any_port=True))] | None = None
 
 
 def block_of(key: str) -> str:

@@ -79,7 +79,7 @@ class Proxy:
 ROLES = ("selfplay", "training", "coordinator", "backbone", "proxy")
 # Values of `state:`. A node receives artifacts only while it is `ready`.
 STATES = ("ready", "offline", "retired", "terminated", "archived", "setup", "suspended")
-# From the least urgent to the most.
+# The priority levels, from the least urgent to the most urgent.
 PRIORITIES = ("background", "low", "normal", "high", "critical")
 # Providers whose termination notices we can read.
 CLOUDS = ("aws", "gcp", "azure")
@@ -110,7 +110,7 @@ class ShareFolder:
     folder: Path = field(metadata=about("where the files appear"))
     match: str = field(default="*", metadata=about("glob that a file's path below the folder must match"))
     settle_seconds: float = field(
-        # A guess: longer than a writer's pauses on a slow disk, but not a noticeable wait.
+        # The default is an estimate: longer than a writer pauses on a slow disk, yet barely noticeable.
         default=5.0,
         metadata=about("a file not renamed into place must stay still this long", "seconds"),
     )
@@ -128,13 +128,13 @@ class ShareFolder:
         default=False,
         metadata=about("publish each folder whose path matches as one version, and no single files"),
     )
-    as_: str = field(  # `as` in node.yaml
+    as_: str = field(  # This key is spelled `as` in node.yaml.
         default="",
         metadata=about("publish each match as the next version of this one name"),
     )
 
     def name_of(self, path: str) -> str:
-        """Return the artifact name of the match at `path` below the folder."""
+        """Return the artifact name for a matching file or folder. `path` is relative to the shared folder."""
         return self.as_.removesuffix("/") + "/" * self.folders if self.as_ else path
 
     def __post_init__(self) -> None:
@@ -201,7 +201,7 @@ class Forward:
     enabled: bool = field(default=True, metadata=about("relay links and messages between other nodes"))
     bytes_per_second: float | None = field(default=None, metadata=about("max relayed", "bytes/second"))
     bytes_per_day: int = field(
-        # A guess: ten times the largest database seen so far.
+        # The default is an estimate: ten times the largest database seen so far.
         default=10**12,
         metadata=about("max relayed in one UTC day", "bytes"),
     )
@@ -246,7 +246,7 @@ class DiskRules:
     )
     resume_percent: float = field(default=60.0, metadata=about("resume receiving at this usage", "%"))
     min_free_bytes: int = field(
-        # A guess: the largest database seen so far is 89 GB.
+        # The default is an estimate, just above the largest database seen so far (89 GB).
         default=100 * 10**9,
         metadata=about("stop_percent applies only with less free space than this", "bytes"),
     )
@@ -300,7 +300,7 @@ MAX_LIFETIME = 100 * 366 * 86400
 
 
 def check_terms(versions: int | None, lifetime: float | None) -> None:
-    """Raise `UsageError` unless a record can carry these retention terms."""
+    """Raise `UsageError` if the number of versions to keep or the lifetime (seconds) is out of range."""
     if versions is not None and (type(versions) is not int or not 1 <= versions <= MAX_VERSIONS):
         raise UsageError(f"the number of versions to keep must be from 1 to {MAX_VERSIONS}, not {versions!r}")
     if lifetime is not None and not 1 <= lifetime <= MAX_LIFETIME:
@@ -312,7 +312,7 @@ class Scrub:
     """Background re-verification of stored copies, which detects silent disk corruption."""
 
     bytes_per_second: int = field(
-        # A guess: 700 GB per day, at less than 1 % of a core.
+        # The default is an estimate. It verifies 700 GB per day and uses less than 1 % of a core.
         default=8 * 1024 * 1024,
         metadata=about("max read rate, lower during transfers; 0: off", "bytes/second"),
     )
@@ -339,7 +339,8 @@ class Collect:
         default=2 * 2**30, metadata=about("pause and warn below this free space", "bytes")
     )
     games_at_once: int = field(
-        # A guess: 6 MB of small games. A reader that writes marks then waits a few tenths of a second.
+        # The default is an estimate: about 6 MB of small games. A program that also writes to the database
+        # then waits a few tenths of a second for one transaction.
         default=250,
         metadata=about("max per transaction", "games"),
     )
@@ -471,7 +472,7 @@ class PeerConfig:
     )
 
     # --- intervals and limits ---------------------------------------------------------------------
-    # While these keep their defaults, each strategy uses its own interval.
+    # While the intervals below keep their defaults, each replication strategy uses its own interval.
     interval_seconds: float = field(
         default=PLANS["hybrid"].interval, metadata=about("retry interval for missing copies", "seconds")
     )
@@ -488,7 +489,8 @@ class PeerConfig:
     sync_timeout_seconds: float = field(
         default=300.0, metadata=about("how long a `sync` tries before it reports", "seconds")
     )
-    # The older sync daemon has 12 in its hosts file and 6 in its environment; 12 is the explicit value.
+    # The default comes from the older sync daemon, whose hosts file explicitly sets 12 (its environment
+    # variable has 6).
     max_concurrent_syncs: int = field(
         default=12,
         metadata=about("concurrent downloads; more urgent ones may exceed this", "artifacts"),
@@ -498,7 +500,7 @@ class PeerConfig:
     )
     parallel: int = field(default=4, metadata=about("holders dialed at once for one download", "holders"))
     drain_seconds: float = field(
-        # docker kills 10 s after SIGTERM.
+        # The default ends the drain before Docker kills the process, 10 s after SIGTERM.
         default=8.0,
         metadata=about("deadline of the drain at SIGTERM", "seconds"),
     )

@@ -24,7 +24,7 @@ MAX_DEPTH = 50
 
 # The other encodings that YAML allows, by byte-order mark. Notepad and PowerShell write UTF-16.
 _MARKED = (
-    (codecs.BOM_UTF32_LE, "utf-32"),  # first, because it starts with the UTF-16 mark
+    (codecs.BOM_UTF32_LE, "utf-32"),  # Tested first, because this mark starts with the UTF-16 mark.
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
@@ -100,7 +100,7 @@ for _kind, _shape, _first in (
     ("bool", BOOL, "yYnNtTfFoO"),
     ("null", NULL, "~nN"),
 ):
-    # The empty first character stands for an empty scalar.
+    # PyYAML selects resolvers by a scalar's first character; "" selects the one for an empty scalar.
     _letters = [*_first, *([""] if _kind == "null" else [])]
     _Loader.add_implicit_resolver(f"tag:yaml.org,2002:{_kind}", _shape, _letters)
 

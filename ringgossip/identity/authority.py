@@ -178,7 +178,7 @@ def order_gossip_key(folder: Path) -> KeyOrder:
         number = time.time_ns() // 1_000_000
         used = KeyRing.parse(authority.gossip_keys.decode("ascii", "replace")).used
         key = secrets.token_bytes(KEY_BYTES)
-        while key_id(key) == used:  # packets identify a key by this 2-byte id
+        while key_id(key) == used:  # Packets name their key by a 2-byte id, so the new id must differ.
             key = secrets.token_bytes(KEY_BYTES)
         return KeyOrder.sign(authority.certificate.cluster, number, key, authority.key.sign)
 

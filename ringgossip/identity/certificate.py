@@ -136,7 +136,8 @@ TOKEN_NAMES = "token-"  # prefix of token names
 EXTENSION = ObjectIdentifier("2.25.65873065694340335073402252310159224479")
 RIGHTS = ObjectIdentifier(f"{EXTENSION.dotted_string}.1")
 NAME_HASH_CHARACTERS = 12  # 60 bits, which makes it infeasible to brute-force a key for a given name
-# Cached certificates, about 2 KB each. The same one arrives with links, node metadata and records.
+# Max number of cached certificates, about 2 KB each. The cache helps because the same certificate arrives
+# repeatedly: with links, node metadata and records.
 _CACHE_SIZE = 128
 
 # AlgorithmIdentifier for Ed25519, and a BIT STRING of 64 bytes with no unused bits.
@@ -335,7 +336,7 @@ def _anchor(name: x509.Name, public_key: bytes) -> bytes:
         .public_key(Ed25519PublicKey.from_public_bytes(public_key))
         .serial_number(1)
         .not_valid_before(dt.datetime(1970, 1, 1, tzinfo=dt.UTC))
-        # means "no expiry" (RFC 5280, 4.1.2.5)
+        # This date means "no expiry" (RFC 5280, 4.1.2.5).
         .not_valid_after(dt.datetime(9999, 12, 31, 23, 59, 59, tzinfo=dt.UTC))
         .add_extension(x509.BasicConstraints(ca=True, path_length=1), critical=True)
     )

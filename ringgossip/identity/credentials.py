@@ -42,7 +42,7 @@ from ringgossip.identity.keyring import KeyRing
 # Sources: RFC 6066 section 3, RFC 5869.
 
 _MONTH = 30 * 86400
-_HASH_BYTES = 15  # 24 base32 characters
+_HASH_BYTES = 15  # Bytes of the HMAC that a server name contains; they encode to 24 base32 characters.
 
 
 def name_key(authority: bytes) -> bytes:
@@ -81,7 +81,7 @@ class Credentials:
     certificate: NodeCertificate
     authority: AuthorityCertificate
     gossip_keys: KeyRing  # A token node has none of the cluster's keys, only a random key of its own.
-    name_key: bytes = field(repr=False)  # see `server_name`
+    name_key: bytes = field(repr=False)  # The HMAC key from which `server_name` derives TLS server names.
     _key: Ed25519PrivateKey = field(repr=False)
     _client: ssl.SSLContext = field(repr=False)
     _server: ssl.SSLContext = field(repr=False)

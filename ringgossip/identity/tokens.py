@@ -70,7 +70,8 @@ MAX_VALIDITY = 90 * DAY
 _PREFIX = "ringgossip1_"
 _ANY_VERSION_PREFIX = re.compile(r"ringgossip\d+_")
 _HEAD_BYTES = 6
-_MAX_RIGHTS_BYTES = 110  # A node certificate embeds the whole grant and is limited to 1024 bytes.
+# Max size of a token's encoded rights. They must fit in a node certificate, which is limited to 1024 bytes.
+_MAX_RIGHTS_BYTES = 110
 _AGAIN = "copy the whole line that `ringgossip token` printed"
 
 

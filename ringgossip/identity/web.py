@@ -32,9 +32,10 @@ from ringgossip.identity.files import PRIVATE, PUBLIC, read_file, write_atomic
 
 FOLDER = "https"
 CERTIFICATE, KEY, TOKEN = "certificate.pem", "key.pem", "token"
-MIN_TOKEN_LENGTH = 16  # characters
+MIN_TOKEN_LENGTH = 16  # The minimum number of characters in an access token.
 _OURS = "ringgossip"
-_VALID = dt.timedelta(days=820)  # within Apple's limit: https://support.apple.com/103769
+# The certificate's lifetime, kept within the maximum that Apple accepts: https://support.apple.com/103769
+_VALID = dt.timedelta(days=820)
 _RENEW = dt.timedelta(days=60)
 
 

@@ -399,7 +399,7 @@ def story_text(path: Path, plan: Sequence[Fault], story: Story, seed: int, failu
     said.pop("faults", None)
     said.pop("swarm", None)
     nodes = "" if len(story.specs) == len(read_story(path).specs) else f" --nodes {len(story.specs)}"
-    # Without a swarm, the story's name does not affect any random draw.
+    # The new story has no random faults (`swarm`), so its name does not affect any random draw.
     does = "Crashes" if failure == "crash" else f"Breaks {failure}"
     said["about"] = f"{does} with --seed {seed}{nodes}. {said.get('about') or ''}".strip()
     said.setdefault("story", story.name)

@@ -39,7 +39,7 @@ class Holding:
     path: str
     of_user: bool
     pinned: bool = False
-    synced: bool = False  # Survives a crash.
+    synced: bool = False  # True once the copy is synced to disk, so that it survives a crash.
 
 
 @dataclass(slots=True)
@@ -61,7 +61,8 @@ class Disk:
     records: dict[ArtifactKey, Record] = field(default_factory=dict)
     certificates: dict[bytes, None] = field(default_factory=dict)
     spent: Spent = field(default_factory=Spent)
-    keys: tuple[bytes, KeyStep] = (b"", KeyStep.END)  # the latest gossip key order and its step
+    # The latest signed order for a new gossip key, and the rotation step that this peer has reached.
+    keys: tuple[bytes, KeyStep] = (b"", KeyStep.END)
     flags: dict[tuple[ArtifactKey, str], int] = field(default_factory=dict)
     manifests: dict[bytes, Manifest] = field(default_factory=dict)
     holdings: dict[tuple[ArtifactKey, int], Holding] = field(default_factory=dict)
@@ -76,7 +77,8 @@ class Disk:
     unreadable: bool = False  # Every read fails while this is set.
     false_chunks: float = 0.0  # The fraction of chunks that a Byzantine peer serves with wrong bytes.
     boots: int = 0
-    previous: dict[ArtifactKey, Manifest] = field(default_factory=dict)  # spares, kept as delta bases
+    # Each artifact's spare: an old version that is kept as a delta base.
+    previous: dict[ArtifactKey, Manifest] = field(default_factory=dict)
     _by_root: dict[bytes, dict[tuple[ArtifactKey, int], Holding]] = field(default_factory=dict)
     _by_key: dict[ArtifactKey, dict[int, Holding]] = field(default_factory=dict)
     _staged: dict[bytes, tuple[str, bool]] = field(default_factory=dict)
@@ -307,7 +309,7 @@ class Disk:
         self.reserved.pop(record.root, None)
         path = f"replicas/{record.kind}/{record.origin}/{record.name}"
         if self.newest(record.key) > record.sequence:
-            # A newer version arrived first and keeps the unsuffixed name.
+            # A newer version arrived first and keeps the plain path, so this one gets a suffix.
             path += f"@{record.sequence}"
         for holding in self._by_key.get(record.key, {}).values():
             if holding.path == path:

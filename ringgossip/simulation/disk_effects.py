@@ -43,7 +43,7 @@ from ringgossip.simulation.signer import FakeSigner
 from ringgossip.simulation.specs import are_alike
 from ringgossip.wire.messages import NoChunks, Placed
 
-_VERIFY_SECONDS = 0.00015  # one Ed25519 signature, measured
+_VERIFY_SECONDS = 0.00015  # The measured time to verify one Ed25519 signature.
 _READY_SECONDS = 0.0005
 
 
@@ -276,8 +276,9 @@ DISK_EFFECTS = tuple(_PERFORM)
 # A requested body can be cancelled until it starts to be sent. A received body counts only if it has the hash
 # that the core specified when its first piece arrived.
 
-_Key = tuple[PeerId, int, int]  # peer, request, index
-_DELTA_RATIO = 0.02  # delta size / chunk size; models 100 new games in 10,000, or 1 % of weights changed
+_Key = tuple[PeerId, int, int]  # Identifies one chunk body: (peer, request number, chunk index).
+# A delta's size as a fraction of its chunk. This models 100 new games in 10,000, or 1 % of weights changed.
+_DELTA_RATIO = 0.02
 
 
 class Bodies:
@@ -300,8 +301,10 @@ class Bodies:
         self._links = links
         self._ends = ends
         self._core = core
-        self._accepted: dict[_Key, tuple[AcceptBody, End | None]] = {}  # with the link used
-        self._granted: dict[_Key, tuple[int, End | None]] = {}  # length and link
+        # Incoming chunk bodies that the core has accepted, each with the link that carries it.
+        self._accepted: dict[_Key, tuple[AcceptBody, End | None]] = {}
+        # Outgoing chunk bodies that are not sent yet, each with its length in bytes and its link.
+        self._granted: dict[_Key, tuple[int, End | None]] = {}
 
     def forget_all(self) -> None:
         """Forget all transfers, because the process has died."""

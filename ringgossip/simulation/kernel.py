@@ -28,7 +28,7 @@ KIND_NAMES = ("alarm", "datagram", "stream", "disk", "fault", "verb", "told", "o
 
 # A calendar queue (Brown 1988, "Calendar queues: a fast O(1) priority queue"): events are sorted only when
 # their bucket ("day") comes up, because a heap of thousands costs a cache miss per level.
-_DAYS_PER_SECOND = 64  # a power of two, so that bucket boundaries are exact
+_DAYS_PER_SECOND = 64  # Buckets per second. A power of two, so that bucket boundaries are exact floats.
 
 _ENTRY = "dIBq"
 _ENTRIES = 512  # log entries packed and hashed per batch
@@ -38,7 +38,8 @@ _GC_THRESHOLDS = (50_000, 20, 20)  # GC thresholds: a world's objects are long-l
 
 Action = Callable[..., object]
 TraceLine = tuple[float, int, int, int, str]
-Queued = tuple[float, int, int, int, Action, tuple[Any, ...]]  # time, order, owner, boot, action, args
+# A queued event: (time, tie-breaking order, owner, owner's boot number, action, arguments).
+Queued = tuple[float, int, int, int, Action, tuple[Any, ...]]
 
 
 def derive(seed: int, *labels: object) -> int:
@@ -81,10 +82,10 @@ class Kernel:
         self.events = 0
         self.trace = trace
         self.say: Callable[[Any], str] = repr  # formats a value for the trace
-        self._near: list[Queued] = []  # heap of the events before the horizon
+        self._near: list[Queued] = []  # A heap of the events that are due before the time `_horizon`.
         self._horizon = 0.0
-        self._far: dict[int, list[Queued]] = {}  # later events, unsorted, by day
-        self._days: list[int] = []  # a heap of those days
+        self._far: dict[int, list[Queued]] = {}  # Later events, unsorted, by calendar queue bucket ("day").
+        self._days: list[int] = []  # A heap of the bucket numbers in `_far`.
         self._order = 0
         self._shuffle = Random(derive(seed, "shuffle")) if shuffle else None
         self._hash = hashlib.blake2b(digest_size=16)
@@ -171,7 +172,7 @@ class Kernel:
     def _ring(self, owner: int, when: float) -> None:
         pending = self._pending
         if pending[owner] != when:
-            return  # Superseded by an earlier alarm.
+            return  # This alarm event is stale: an earlier alarm has replaced it.
         wanted = self.wanted[owner]
         if wanted > when and wanted > self.now:
             # The alarm was postponed meanwhile, as happens after every acked probe.
@@ -257,7 +258,7 @@ class Clock:
         self._offset = 0.0
         self._drift = 0.0
         self.off = False  # True once a fault has skewed the clock; until then it shows simulation time.
-        self.wall_offset = 0.0  # affects only the wall clock, which may go backwards
+        self.wall_offset = 0.0  # Seconds added to the wall clock only, which may therefore go backwards.
 
     @property
     def offset(self) -> float:

@@ -169,7 +169,7 @@ class Node:
         self.bodies = Bodies(self.disk_effects, shared.links, self._current, self._running)
 
     def __repr__(self) -> str:
-        return f"Node({self.name})"  # no memory address, because traces are compared
+        return f"Node({self.name})"  # Omit the memory address, so that traces can be compared.
 
     @property
     def certificate(self) -> NodeCertificate:

@@ -125,7 +125,7 @@ class FakeSigner:
     def __init__(self, authority: Authority, certificate: NodeCertificate, secret: bytes) -> None:
         self._authority = authority
         self.certificate = certificate
-        self.knows_tokens = True  # False for a peer of the first release
+        self.knows_tokens = True  # False for a peer of the first release, which does not support join tokens.
         self._secret = secret
 
     def sign(self, data: bytes) -> bytes:

@@ -25,13 +25,13 @@ class PeerSpec:
     storage_group: str | None = None
     accepts: bool = True
     udp_blocked: bool = False
-    up: float | None = None  # bytes per second
+    up: float | None = None  # The uplink rate in bytes per second; None means no limit.
     down: float | None = None
     disk: DiskTimes = field(default_factory=DiskTimes)
     rules: RuleSettings = field(default_factory=RuleSettings)
     max_concurrent: int | None = None  # max concurrent artifact downloads
     version: str = "current"  # software version: current, older or newer
-    joined: bool = False  # A token node: it has no datagrams, and older peers do not know it.
+    joined: bool = False  # True for a token node, which uses no datagrams and is invisible to older peers.
     stranger: bool = False  # Has a certificate from another authority, and a different gossip key.
     may: tuple[str, ...] | None = None  # What its certificate allows it to publish; None: everything.
     certificate_life: float | None = None  # Seconds until its certificate expires.
@@ -41,7 +41,8 @@ class PeerSpec:
     ] = ()  # (start, end) intervals in which the machine exists; empty: always.
     notice: float | None = None  # Seconds of warning before an interval ends; None: no warning.
     region: str = ""  # Region for latency models; empty: use `provider`.
-    streams: Streams = field(default_factory=Streams)  # As in node.yaml; "system" is CUBIC.
+    # The `streams` block of node.yaml. The congestion control "system" is simulated as CUBIC.
+    streams: Streams = field(default_factory=Streams)
 
     def settings(self, common: ProtocolSettings) -> ProtocolSettings:
         """Return the cluster's common settings, combined with this peer's rules and limits."""

@@ -244,7 +244,8 @@ class Here(Executor):
 
 def is_lost(error: Exception) -> bool:
     """Return whether the error means that a worker died, as opposed to its job failing."""
-    return isinstance(error, BrokenExecutor) or type(error).__name__ == "KilledWorker"  # Dask's name
+    # Dask raises `KilledWorker` when a worker dies.
+    return isinstance(error, BrokenExecutor) or type(error).__name__ == "KilledWorker"
 
 
 @contextmanager

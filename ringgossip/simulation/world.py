@@ -117,7 +117,8 @@ Partners = Callable[[str, Sequence[str], int, Random], Sequence[str]]
 it sees, its fanout, and a random generator (only `random()` is reproducible across Python versions)."""
 
 _LEAVE_DELAY = 0.3  # seconds from a peer's leave announcement to the end of its process
-_OLDER_STREAMS = Streams(per_peer=1, congestion="system")  # what older releases use
+# The connection settings that peers of older releases use.
+_OLDER_STREAMS = Streams(per_peer=1, congestion="system")
 
 
 class World:
@@ -131,7 +132,7 @@ class World:
         weather: Weather | None = None,
         settings: ProtocolSettings | None = None,
         carrier: str | None = None,  # unlimited, pieces or fluid; default: pieces if any rate is limited
-        wire: str = "sized",  # sized or real
+        wire: str = "sized",  # "sized" only computes message sizes; "real" encodes each message.
         seeds: Iterable[int] = (0, 1),
         shuffle: bool = False,
         trace: list[TraceLine] | None = None,
@@ -529,7 +530,7 @@ def acquaint(nodes: Sequence[Node]) -> None:
     for node, core in running:
         core.membership.acquaint(cards)
         if not isinstance(core, PeerCore):
-            continue  # a `MembersCore`, which keeps no certificates
+            continue  # This core is a `MembersCore`, which keeps no certificates.
         if first is None:
             first = core.catalog
             for other, _ in running:

@@ -95,7 +95,7 @@ class Checks:
         """Call `look(node, event)` for every emitted event of this type."""
         if Tell not in self._looks:
             self.watch(Tell, self._told)
-        # No event is also an effect, so one table serves both.
+        # Event types and effect types never overlap, so one table holds the callbacks for both.
         self._looks.setdefault(kind, []).append(look)
 
     def _told(self, node: Node, effect: Tell) -> None:
@@ -239,14 +239,14 @@ class Checks:
             return
         catalog = None if node.core is None else node.core.catalog
         if catalog is not None and catalog.unlisted(catalog.get(record.key) or record) == "expired":
-            return  # Also on the origin, where the user's file merely stops being served.
+            return  # Any peer may evict an expired version. The origin only stops serving the user's file.
         if holding.of_user or record.origin == node.name:
             self.fail("S2", node, f"evicts {holding.path}, which it published or its user owns")
         others = [other for other in self._nodes if other is not node]
         # No copies are needed of withdrawn artifacts, or of those from a retired node.
         if node.core is not None and node.core.catalog.is_over(record.key):
             return
-        # A later version cannot replace a pinned one, because it does not descend from it.
+        # For a pinned version, another peer must hold exactly that version; a later one is no substitute.
         if not any(
             (record.key, record.sequence) in other.disk.holdings
             if holding.pinned
@@ -327,7 +327,7 @@ class Changes:
             self._last[promise] = self._kernel.now
 
     def came_true(self, promise: str, looked_at: float, anything: bool = False) -> float:
-        """Return when a promise became true that holds now but did not at the check at `looked_at`.
+        """Return the time at which a promise became true. It holds now, but did not at `looked_at`.
 
         With `anything`, any change counts. That is for user-defined promises, whose inputs are unknown.
         """
@@ -370,7 +370,8 @@ def _catalogs(nodes: list[Node]) -> list[str]:
         catalog = node.core.catalog
         sets.setdefault("", {}).setdefault(catalog.root, []).append(node)
         folders = [folders_of(kind) for kind in catalog.kinds] if node.signer.knows_tokens else []
-        for kind in (*catalog.kinds[len(FIRST_KINDS) :], *folders):  # compared among peers that know the kind
+        # Added kinds and folder kinds are compared only among the peers that know them.
+        for kind in (*catalog.kinds[len(FIRST_KINDS) :], *folders):
             sets.setdefault(kind, {}).setdefault(catalog.added_root(kind), []).append(node)
         for set_ in JOINED.values() if node.signer.knows_tokens else ():
             sets.setdefault(set_, {}).setdefault(catalog.added_root(set_), []).append(node)
@@ -486,7 +487,7 @@ def copy_problems(world: Cluster) -> list[str]:
             if len(holders) < wanted:
                 found.append(f"L3: {record.key.text} has {len(holders)} of {wanted} copies")
             unknown = holders - set(core.views.receipt(record.key, record).holders)
-            # The origin must know of as many copies as it wants, not of every one.
+            # The origin need not know every holder, only as many as the target number of copies.
             if unknown and len(holders) - len(unknown) < wanted:
                 names = ", ".join(sorted(unknown)[:3])
                 found.append(f"L3: {node.name} does not know that {names} hold {record.key.text}")

@@ -18,8 +18,10 @@ from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 
 FETCH_TIMEOUT = 60.0  # seconds in which a node must get a version that a reachable lasting node holds
-MAX_GROWTH = 1.25  # max ratio of mean disk use, last third of a run to second; linear growth gives 1.67
-_ROUNDING = 2.0  # seconds: records and wall clocks count whole seconds
+# Max ratio of the mean disk use in the last third of a run to that in the middle third. Disk use that grows
+# linearly would give 1.67.
+MAX_GROWTH = 1.25
+_ROUNDING = 2.0  # Tolerance for expiry times in seconds, because records store only whole seconds.
 
 
 def is_lasting(spec: PeerSpec) -> bool:
@@ -42,11 +44,12 @@ class LifecycleChecks:
         self._promises = promises
         self._until = until
         self._published: dict[tuple[ArtifactKey, int], float] = {}  # when each version was signed
-        self._names: dict[tuple[str, str], dict[ArtifactKey, None]] = {}  # by kind and author, oldest first
+        # Maps (kind, author) to that author's artifacts, oldest first.
+        self._names: dict[tuple[str, str], dict[ArtifactKey, None]] = {}
         self._receivers: dict[ArtifactKey, dict[int, None]] = {}
         # For each unexpired artifact, the newest version that reached a lasting node other than its author.
         self._reached: dict[ArtifactKey, int] = {}
-        # (peer, artifact, held sequence) -> behind since
+        # Maps (peer, artifact, sequence that it holds) to the time since which the peer lacks a newer one.
         self._behind: dict[tuple[int, ArtifactKey, int], float] = {}
         self._disk_use: list[tuple[float, int]] = []
         world.checks.watch(Published, self._signed)

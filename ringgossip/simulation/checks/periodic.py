@@ -79,7 +79,8 @@ def find_tables(core: object) -> list[str]:
 
 
 _ENTRIES = 100  # entries sampled per table; a leak is assumed to affect all entries alike
-_inner_names: dict[type, tuple[str, ...] | None] = dict.fromkeys(_CONTAINERS)  # see `_names_inside`
+# Caches the result of `_names_inside` for each type.
+_inner_names: dict[type, tuple[str, ...] | None] = dict.fromkeys(_CONTAINERS)
 
 
 def _names_inside(kind: type) -> tuple[str, ...] | None:
@@ -229,7 +230,7 @@ MAX_NESTED_SIZES = {
 # The default limit: a constant, plus a few entries per peer and per published version.
 _ENTRIES_PER_ITEM = 4
 _BASE_ENTRIES = 64
-_FULL_SCAN_EVERY = 16  # periodic checks per full scan
+_FULL_SCAN_EVERY = 16  # Every 16th periodic check scans all tables.
 
 
 class BoundChecks:
@@ -348,13 +349,16 @@ class MemberChecks:
         self._fallen: dict[tuple[int, int, str], tuple[int, int]] = {}
         # (observer, its boot) -> each member's (boot, incarnation); a million entries for 1,000 members.
         self._seen: dict[tuple[int, int], dict[str, tuple[int, int]]] = {}
-        self._beliefs: dict[tuple[int, int], tuple[int, int]] = {}  # interns the pairs, to save memory
+        # One shared tuple per distinct (boot, incarnation) pair, to save memory.
+        self._beliefs: dict[tuple[int, int], tuple[int, int]] = {}
         self._looked_at: dict[int, tuple[Member, ...]] = {}
         self._complaints: dict[tuple[int, int], int] = {}  # (observer, minute) -> `StrangerRefused` events
-        # Suspicions that began during a partition between the two; a resulting death is not a false one.
+        # Suspicions that began while a partition separated observer and member. A death that follows such a
+        # suspicion does not count as false.
         self._behind_walls: dict[tuple[int, int, str], None] = {}
         self.suspicions = self.false_suspicions = self.false_deaths = self.deaths_across_walls = 0
-        self.false_alarms: dict[tuple[float, int, str], None] = {}  # when, observer, member
+        # Each false alarm as (time, observer, member).
+        self.false_alarms: dict[tuple[float, int, str], None] = {}
         for kind in (PeerLost, PeerLeft):
             checks.watch_event(kind, self.fell)
         for kind_of_rise in (PeerJoined, PeerRecovered, PeerRestarted):
@@ -444,7 +448,7 @@ class MemberChecks:
                 continue
             boot, members = node.kernel.boot(node.index), node.core.membership.members()
             if self._looked_at.get(node.index) is members:
-                continue  # unchanged since last time
+                continue  # This peer's member list has not changed since the last check.
             self._looked_at[node.index] = members
             for member in members:
                 self.believes(node, boot, member.name, (member.boot, member.incarnation))
@@ -469,7 +473,7 @@ class MemberChecks:
 
 WINDOW = 10.0  # seconds over which a rate is measured
 _LEEWAY = 1.05
-# The token bucket may go into debt by what was granted just before it emptied.
+# Bytes by which a peer may exceed a limit: transfers granted just before its token bucket emptied still run.
 _BURST = 3 * 2**20
 # Seconds of grace after a settings change, because the peer may be busy.
 _GRACE_SECONDS = 2.0
@@ -520,10 +524,11 @@ class RuleChecks:
     def __init__(self, world: World, checks: Checks) -> None:
         self._world = world
         self._checks = checks
-        self._stopped: dict[int, bool] = {}  # peers too full for games and npz; survives restarts
+        # Per peer, whether its disk is too full to receive games and npz files. Kept across restarts.
+        self._stopped: dict[int, bool] = {}
         self._seen: dict[int, tuple[Any, float]] = {}  # each peer's current rules, and since when
         self._moved: dict[tuple[int, str], deque[tuple[float, int]]] = {}
-        self._sent: dict[tuple[int, int], int] = {}  # peer and day -> bytes
+        self._sent: dict[tuple[int, int], int] = {}  # Maps (peer, day) to the bytes sent on that day.
         checks.watch(Reserve, self._reserves)
         checks.watch(SendChunk, self._sends)
         checks.watch(AcceptBody, self._accepts)

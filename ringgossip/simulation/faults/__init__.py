@@ -151,7 +151,7 @@ class FaultSchedule:
         first. Ending one of two overlapping faults therefore leaves the other in effect.
         """
         values = self._overlaps.setdefault((what, peer), [])
-        mine = [value]  # boxed, so that equal values can be distinguished by identity
+        mine = [value]  # Wrapped in a list, so that two faults with equal values remain distinct.
         values.append(mine)
 
         def reapply() -> None:

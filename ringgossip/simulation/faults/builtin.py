@@ -246,7 +246,7 @@ class TornWrites(Fault):
     """
 
     peer: int
-    seconds: float | None = 5.0  # Until the machine starts again.
+    seconds: float | None = 5.0  # How long the machine stays off.
 
     def begin(self, world: World) -> End:
         if not world.nodes[self.peer].running:
@@ -266,8 +266,8 @@ class LostWrites(Fault):
     """
 
     peer: int
-    lying: float = 10.0  # seconds until the power fails
-    seconds: float | None = 20.0  # Until the machine starts again.
+    lying: float = 10.0  # Seconds for which the disk fakes its syncs before the power fails.
+    seconds: float | None = 20.0  # Seconds from the start of the fault until the machine restarts.
 
     def begin(self, world: World) -> End:
         node = world.nodes[self.peer]
@@ -314,7 +314,7 @@ class Partition(Fault):
     """Blocks traffic between two groups; with `one_way`, only traffic from `group` to `others`."""
 
     group: tuple[int, ...]
-    others: tuple[int, ...] = ()  # Empty: all other peers.
+    others: tuple[int, ...] = ()  # The second group; empty means all peers outside `group`.
     seconds: float | None = 20.0
     one_way: bool = False
     hold: bool = False  # Delay packets until the partition heals, instead of dropping them.
@@ -466,7 +466,7 @@ class Swizzle(Fault):
     Source: FoundationDB's swizzle-clogging (Wilson, Strange Loop 2014).
     """
 
-    peers: tuple[int, ...] = ()  # Empty: a random half of the peers.
+    peers: tuple[int, ...] = ()  # The peers to clog; empty means a random half of all peers.
     step: float = 1.0
     seconds: float | None = 20.0
 
@@ -509,7 +509,7 @@ class HalfOpen(Fault):
     """The links between two peers become half-open: one end is gone, and the other does not know."""
 
     one: int  # The peer whose ends of the links are reset.
-    other: int  # Considers the links open until it next sends.
+    other: int  # The peer that considers the links open until it next sends.
 
     def begin(self, world: World) -> End:
         for end in ends_of(world.links, self.one, self.other):
@@ -601,7 +601,7 @@ class Detour(Fault):
     """Links between two groups get an alternative route that bypasses partitions and NAT."""
 
     group: tuple[int, ...]
-    others: tuple[int, ...] = ()  # Empty: all other peers.
+    others: tuple[int, ...] = ()  # The second group; empty means all peers outside `group`.
     delay: float = 0.02  # Extra one-way delay compared with the direct route.
     seconds: float | None = 30.0
 

@@ -51,7 +51,7 @@ class Liar(Fault):
         ways = self.ways or LIES
         speaking = [SPEAKING[way] for way in ways if way in SPEAKING]
         node.shared.lies = True
-        # It may also claim copies that it does not have, so the checks ignore its confirmations.
+        # This member may also claim copies that it lacks, so the checks ignore its confirmations.
         world.checks.liars[node.name] = None
         over = False
 
@@ -238,7 +238,7 @@ def _usurped(record: Record, signer: FakeSigner, generator: Random) -> Record:
 class Knocking(Fault):
     """A peer receives about `rate` invalid packets per second: garbled, and without the gossip key."""
 
-    peer: int  # the target
+    peer: int  # The peer that receives the invalid packets.
     rate: float = 20.0
     seconds: float | None = 10.0
 

@@ -157,7 +157,8 @@ def _yaml(value: Any) -> str:
 # every kind always occurred, all runs would look alike, and some bugs appear only in the absence of a fault.
 # Rates vary for the same reason. Source: swarm testing (Groce et al. 2012).
 
-Maker = Callable[[Random, float, int], Fault]  # generator, start time, number of peers
+# A function that makes a random fault from (random generator, start time, number of peers).
+Maker = Callable[[Random, float, int], Fault]
 
 
 def whole(generator: Random, below: int) -> int:

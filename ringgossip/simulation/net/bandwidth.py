@@ -18,7 +18,8 @@ from ringgossip.simulation.kernel import ANY_BOOT, Action, Kernel
 PIECE = 16 * 1024
 INFINITE = float("inf")
 WINDOW = 32 * PIECE  # An estimate of TCP's steady-state window on a long path with a few Mbit/s.
-_BURST = 0.002  # seconds by which pieces may run ahead of their pacing; saves an event for most of them
+# A piece may leave this many seconds before its paced time, which saves a timer event for most pieces.
+_BURST = 0.002
 
 
 class Stream(Protocol):
@@ -99,7 +100,8 @@ class Unlimited:
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
         self._sent: list[int] = []
-        self._free_at: dict[Stream, float] = {}  # per lossy stream, when the next body may start
+        # For each stream with packet loss, the time at which its next chunk body may start.
+        self._free_at: dict[Stream, float] = {}
 
     def add(self, up: float | None, down: float | None) -> None:
         self._sent.append(0)
@@ -164,10 +166,14 @@ class _Line:
         self.owner = owner
         self.rate = rate
         self.busy = False  # A transmission is in progress, and an event is scheduled for its end.
-        self.free_at = 0.0  # uplink only: when the last transmission ends (no event if the queue is empty)
+        # Uplinks only: the time at which the last transmission ends. If nothing else is queued, no event is
+        # scheduled for that time.
+        self.free_at = 0.0
         self.control: deque[tuple[Any, ...]] = deque()
-        self.rest: deque[Any] = deque()  # uplink: streams in round-robin order; downlink: arrived pieces
-        self.own = (self,)  # prebuilt event arguments
+        # The queue of chunk traffic. An uplink holds streams in round-robin order; a downlink holds the
+        # pieces that have arrived.
+        self.rest: deque[Any] = deque()
+        self.own = (self,)  # The argument tuple for this queue's kernel events, built only once.
 
 
 class _Waiting:
@@ -394,7 +400,7 @@ class Fluid:
         self._out: list[dict[_Flow, None]] = []
         self._in: list[dict[_Flow, None]] = []
         self._queues: dict[Stream, deque[_Flow]] = {}
-        self._sent: list[float] = []  # Excludes active flows, which `sent` adds.
+        self._sent: list[float] = []  # Bytes sent per peer, without active flows; `sent` adds those.
 
     def add(self, up: float | None, down: float | None) -> None:
         self._up.append(up)

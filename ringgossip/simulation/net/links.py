@@ -192,7 +192,7 @@ class Wire:
         return carried, size + HEADER_BYTES
 
     def _encode(self, message: Message, dialect: Dialect) -> tuple[Any, int]:
-        # A version with extra fields is always encoded, even on the `sized` wire.
+        # If the software version adds extra fields, really encode the message, even on the `sized` wire.
         if not self.real and not dialect.more_fields:
             return message, packed_size(message)
         packed = encode(message)
@@ -286,7 +286,7 @@ class End:
         self.other: End = self
 
     def __repr__(self) -> str:
-        # No memory address: traces of two runs are compared.
+        # Omit the memory address, so that the traces of two identical runs are equal.
         return f"End({self.number})"
 
 
@@ -304,14 +304,15 @@ class Direction:
         self._links = links
         self._delay = links.network.stream_delay
         self._clear = self._body_clear = 0.0
-        self._rtt = 0.0  # as of the start of the last body
+        self._rtt = 0.0  # The round-trip time in seconds when the latest chunk body started.
         self._stalled: deque[tuple[Any, int, bool, bool]] = deque()
         self._stalls = 0
         self.source = source
         self.target = target
         self.closed = False
         self.detour: Detour | None = None
-        self.connections: Connections | None = None  # None until the first body
+        # The TCP model; created when the first chunk body is sent.
+        self.connections: Connections | None = None
 
     def clear_at(self, departure: float) -> float:
         when = departure + self._delay(self.source, self.target)
@@ -326,7 +327,7 @@ class Direction:
         if self.connections is None or self.connections.count == 1:
             when = self.clear_at(departure)
         else:
-            # Bulk data is followed by more, so a loss is repaired by fast retransmit, in one round trip.
+            # More bulk data follows a lost segment, so fast retransmit repairs the loss in one round trip.
             network = self._links.network
             when = departure + network.packet_delay(self.source, self.target)
             if network.stream_loss:
@@ -348,7 +349,7 @@ class Direction:
     def begin_body(self, size: int, now: float) -> float:
         links, end = self._links, self.receiver.other
         if self.connections is None:
-            # A detour is ssh or a relay, which carry one connection.
+            # A detour models an SSH tunnel or a relay, and those carry only one connection.
             allowed = links.senders[self.target].streams.per_peer if self.detour is None else 1
             self.connections = Connections(links.senders[self.source], allowed)
         self._rtt = self.rtt()
@@ -441,14 +442,15 @@ class Links:
         self.kernel = kernel
         self.network = network
         self.carrier = carrier
-        self.break_after = break_after  # As TCP_USER_TIMEOUT.
+        # Seconds that a stream may stall before its link breaks, like TCP_USER_TIMEOUT.
+        self.break_after = break_after
         self.dial_timeout = dial_timeout
         self.stalled: dict[Direction, None] = {}
         self.ends: dict[int, dict[int, End]] = {}  # Each peer's open ends, by number.
         self.senders: dict[int, Sender] = {}
         self._sides: dict[int, Side] = {}
         self._next = 0
-        self.message_bytes = 0  # total sent, excluding chunk bodies
+        self.message_bytes = 0  # Total bytes sent on all links, excluding chunk bodies.
         network.on_change.append(self._routes_changed)
 
     def add(self, side: Side, streams: Streams) -> None:

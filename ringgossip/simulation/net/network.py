@@ -27,7 +27,7 @@ from ringgossip.simulation.specs import PeerSpec
 
 _UNKNOWN = -1.0
 _LOCAL_DELAY = 0.001  # default one-way delay within a region, in seconds
-_MAX_RTT_MS = 20_000.0  # milliseconds
+_MAX_RTT_MS = 20_000.0  # The longest round-trip time that a latency table may contain, in milliseconds.
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,9 +40,10 @@ class Matrix:
     file: str
     places: Mapping[str, int]  # location name -> row
     rows: Sequence["array[float]"] = field(repr=False)
-    holes: Mapping[tuple[int, int], str] = field(repr=False)  # missing pair -> its position in the file
+    # Maps each (row, column) pair without a round-trip time to its position in the file.
+    holes: Mapping[tuple[int, int], str] = field(repr=False)
     jitter: float = 0.0
-    peers: tuple[int, ...] = ()  # the row of each peer
+    peers: tuple[int, ...] = ()  # For each peer, the index of its location in `rows`.
 
     def delay(self, source: int, target: int, generator: Random) -> float:
         """Return the delay of one packet."""
@@ -236,9 +237,10 @@ def normal(generator: Random) -> float:
 
 # --- datagram delivery ----------------------------------------------------------------------------
 
-_MAX_REPAIRS = 15  # retransmissions of one segment, as tcp_retries2
+_MAX_REPAIRS = 15  # Max retransmissions of one TCP segment, like Linux's tcp_retries2.
 
-Receiver = Callable[[Any, Address, bool], None]  # payload, source address, damaged
+# A callback that receives a datagram as (payload, source address, whether it is corrupted).
+Receiver = Callable[[Any, Address, bool], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -266,7 +268,8 @@ class Weather:
     corruption: float = 0.0
     mtu: int = 1500
     mapping_seconds: float = 30.0  # How long a NAT mapping stays open after the last outgoing packet.
-    retransmit_after: float = 0.2  # RFC 6298 says at least 1 s; Linux uses 200 ms.
+    # TCP's retransmission timeout in seconds. RFC 6298 says at least 1 s; Linux uses 200 ms.
+    retransmit_after: float = 0.2
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,14 +21,15 @@ from ringgossip.protocol.upload.stream_count import BACKLOG, IDLE_TIMEOUT, LOCAL
 
 MSS = 1460
 INITIAL_WINDOW = 10 * MSS
-# Linux allows a send buffer of 4 MiB (tcp_wmem), its own overhead included. This is fitted to one lossless
-# BBR connection, which measures 25 MB/s at 100 ms.
+# The largest window of one connection, in bytes. Linux allows a send buffer of 4 MiB (tcp_wmem), including
+# its own overhead. The value is fitted to a measured lossless BBR connection: 25 MB/s at 100 ms.
 MAX_WINDOW = 5 * 2**19
 
-_HANDSHAKE_ROUNDS = 2  # until a new connection carries data
+_HANDSHAKE_ROUNDS = 2  # Round trips until a new connection can carry data.
 _BBR_MAX_LOSS = 0.2
 _CUBIC_BETA = 0.7  # the share of its window that CUBIC keeps after a loss
-_FIRST_LOSS = math.log(2)  # expected losses by which half of all connections have had their first
+# When the expected number of losses per connection reaches this value, half of them have had a loss.
+_FIRST_LOSS = math.log(2)
 _MIN_RTO = 0.2  # seconds that Linux adds to the round-trip time for a retransmission timeout
 
 
@@ -96,7 +97,7 @@ class Connections:
         self._max_count = min(max_count, sender.streams.per_peer)
         self._policy = StreamCount()
         self._groups = [_Group(1, -math.inf)]
-        self._clock = -math.inf  # until when the windows are used up by what was sent
+        self._clock = -math.inf  # The time until which the data sent so far occupies the congestion windows.
         self.count = 1
 
     def send(self, size: int, backlog: int, now: float, rtt: float, loss: float) -> float:
@@ -109,7 +110,7 @@ class Connections:
         average = ceiling if bbr and loss < _BBR_MAX_LOSS else min(ceiling, cubic_window(rtt, loss))
         if not bbr and (timeouts := (now - self._clock) / (rtt + _MIN_RTO)) >= 1:
             self._restart_after_idle(timeouts)
-        # An unused window can be sent at once, so the clock may lag by one round trip.
+        # An idle link can send a whole window at once, so start up to one round trip in the past.
         clock, left = max(self._clock, now - rtt), float(size)
         while left:
             groups = [group for group in self._groups if group.opens_at <= clock + rtt]

@@ -18,7 +18,7 @@ AXIS = 26
 Point = tuple[float, float]
 Asked = ParamSpec("Asked")
 
-_LANE = 15  # pixels
+_LANE = 15  # The height in pixels of one row of fault bars in the timeline.
 _CHAR_WIDTH = 6.4  # approximate character width in pixels
 
 
@@ -27,8 +27,8 @@ class Sheet:
     """A chart layout: its width in pixels, max characters in a name, and max ticks on the time axis."""
 
     width: int
-    left: int  # left margin with numeric labels
-    named: int  # left margin with name labels
+    left: int  # The left margin in pixels when the axis labels are numbers.
+    named: int  # The left margin in pixels when the axis labels are names.
     letters: int
     marks: int
 

@@ -38,7 +38,10 @@ class Published:
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """A membership event at peer `by`: `about` joined, was suspected, recovered, restarted, lost or left."""
+    """A membership change (`what`) of the member `about`, as observed by the peer `by`.
+
+    The member joined, was suspected, recovered, restarted, was lost or left.
+    """
 
     at: float
     by: str
@@ -58,7 +61,11 @@ class FaultBar:
 
 @dataclass(frozen=True, slots=True)
 class Timeline:
-    """One run's data. Each sample has per-peer totals: chunk bytes `sent` and `got`, all bytes `left`."""
+    """The report data of one run.
+
+    Each traffic sample has three totals per peer: chunk bytes sent (`sent`), chunk bytes received (`got`),
+    and all bytes sent (`left`).
+    """
 
     seconds: float
     faults_stop_at: float
@@ -132,7 +139,7 @@ def collect(
     world: World,
     samples: Samples,
     faults_stop_at: float,
-    false_alarms: Collection[tuple[float, int, str]] = (),  # when, observer, member
+    false_alarms: Collection[tuple[float, int, str]] = (),  # Each is (time, observer, member).
 ) -> Timeline:
     """Extract the timeline from a finished world."""
     copies: dict[str, list[tuple[float, str, int]]] = {}
@@ -200,7 +207,7 @@ class Use:
     mean: float
     highest: float
     limit: float | None
-    course: tuple[float, ...]  # bytes per second in equal intervals of the run
+    course: tuple[float, ...]  # The rate over time: bytes per second in each equal interval of the run.
 
 
 def uses(timeline: Timeline, down: bool = False, steps: int = 96) -> list[Use]:

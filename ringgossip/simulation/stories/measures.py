@@ -22,7 +22,8 @@ from ringgossip.simulation.specs import Publication
 from ringgossip.simulation.stories.workload import Requests
 from ringgossip.simulation.world import World
 
-_MIN_BOUND = 0.5  # seconds
+# A distribution time is compared with its lower bound only if that is at least this many seconds.
+_MIN_BOUND = 0.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -265,7 +266,7 @@ def _ratio(world: World, publication: Publication, copies: list[tuple[int, float
     if not copies or any(
         each.key == publication.key or each.manifest.root == publication.manifest.root for each in earlier
     ):
-        return None  # chunks can be reused, so the bound does not apply
+        return None  # Chunks of an earlier publication can be reused, so the lower bound does not apply.
     specs = world.specs
     bound = fluid_bound(
         publication.manifest.size,
@@ -303,11 +304,11 @@ class Outcome:
     """The final state of a run. `lost` and `short` map an artifact to an explanation."""
 
     gone: tuple[str, ...]  # members that are not running
-    lost: dict[str, str]  # no running member has the newest version
-    short: dict[str, str]  # fewer copies than the target
+    lost: dict[str, str]  # Artifacts whose newest version is on no running member.
+    short: dict[str, str]  # Artifacts with fewer copies than their target.
     whole: int  # number of artifacts at their target
     full: tuple[str, ...] = ()  # members that refuse artifacts because their disk is too full
-    slowest: str = ""  # the copy that took longest
+    slowest: str = ""  # A description of the copy that took longest to arrive.
 
     def as_dict(self) -> dict[str, Any]:
         """Return the outcome as JSON-compatible data."""

@@ -52,7 +52,7 @@ class Promise:
     """
 
     name: str
-    kind: str  # always, eventually, sometimes, limit
+    kind: str  # The kind of promise: "always", "eventually", "sometimes" or "limit".
     sentence: str
     passed: bool | None
     seconds: float | None = None
@@ -310,7 +310,7 @@ class _Runner:
                     del asked[name]
             looked_at = world.now
             if asked:
-                # Checking costs more than simulating the time between checks, so back off.
+                # Checks cost more CPU than the simulation, so check less often the longer we wait.
                 waited = world.now - began
                 world.run(max(self._check_interval / 2, 0.0 if waited < 10 else 1.0 if waited < 40 else 4.0))
                 self._look()

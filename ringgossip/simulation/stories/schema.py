@@ -90,7 +90,8 @@ from ringgossip.simulation.stories.story import (
 # --- arrivals from a CSV file -----------------------------------------------------------------
 # Read when machines start and stop from a table exported from a cloud provider or a scheduler.
 
-Span = tuple[float, float | None]  # (start, end) in story seconds; None: until the story ends
+# When a machine exists: (start, end) in story seconds. An end of None means until the story ends.
+Span = tuple[float, float | None]
 
 Spans = dict[str, list[tuple[float, float]]]  # machine -> (start, end) intervals
 
@@ -106,7 +107,7 @@ _GOES = (
 _NEITHER = ("pending",)
 _NO_TIME = ("", "unknown", "none", "null", "-")  # how schedulers and providers write "no time"
 _MIN_ABSENCE = 1.0  # seconds; shorter absences are ignored
-_UNIX = 1e8  # larger numbers are Unix timestamps
+_UNIX = 1e8  # A time in the file that is larger than this is read as a Unix timestamp.
 
 
 def read_arrivals(path: Path, until: float, speed: float = 1.0) -> dict[str, tuple[Span, ...]]:
@@ -407,7 +408,7 @@ def suppose(story: Story, text: str) -> Story:
         block = "faults" if word in FAULTS else "workload"
         known = TASKS[word].model_fields if word in TASKS else [field.name for field in fields(FAULTS[word])]
         if isinstance(inner, dict) and "at" in known:
-            # By default, late enough for the cluster to have settled, with time left afterwards.
+            # Default to a third of the safety phase: the cluster has settled by then, and time remains.
             inner.setdefault("at", round(story.safety / 3))
     moved = Document(
         {block: [given.value]},
@@ -806,7 +807,9 @@ liveness: {{within: 180}}
 promises: {{eventually: {{L1: 120, L2: 90, L3: 170, quiet: 180}}}}
 workload:
 """
-_DAY_LOSS = 0.005  # an assumption: between a good and a poor route across continents (0.1 % and 1 %)
+# The default story's packet loss. It is an assumption, between a good intercontinental route (0.1 %) and a
+# poor one (1 %).
+_DAY_LOSS = 0.005
 _WORK = {
     "selfplay": "  - publish: {by: {role: selfplay}, kind: games, name: selfplay.db, size: 300 KB, at: 10, "
     "every: 60, until: 170, changed: 0.3, spread: 30}\n",

@@ -536,8 +536,9 @@ class Planned:
 
     word: str
     said: Mapping[str, Any]
-    where: str  # file:line:column
-    fault: type[Fault]  # makes a worker process import the module of a user's fault
+    where: str  # The fault's position in the story file, as `file:line:column`.
+    # The fault's class. It is stored so that a worker process imports the module of a user-defined fault.
+    fault: type[Fault]
     place_of: Mapping[str, str] = field(default_factory=dict)
 
     def build(self, story: "Story") -> list[Fault]:
@@ -620,7 +621,8 @@ class Story:
     shuffle: bool = False
     acquainted: bool = False  # peers that run from the start already know each other
     copies: int = 3
-    settings: ProtocolSettings = field(default_factory=ProtocolSettings)  # common to all peers
+    # The protocol settings that all peers share.
+    settings: ProtocolSettings = field(default_factory=ProtocolSettings)
     starting: float = 0.0  # Peers start at random times within this many seconds.
     tasks: tuple[Task, ...] = ()
     planned: tuple[Planned, ...] = ()
@@ -628,7 +630,7 @@ class Story:
     safety: float = 60.0
     liveness: Liveness = field(default_factory=Liveness)
     promises: Promises = field(default_factory=Promises)
-    quick: int | None = None  # The number of peers in the quick suite.
+    quick: int | None = None  # The number of peers to use when the story runs in the quick suite.
     said: Mapping[str, Any] = field(default_factory=dict, compare=False, repr=False)  # the parsed YAML
 
     hooks: Hooks = field(default_factory=Hooks, compare=False)

@@ -33,14 +33,15 @@ from ringgossip.simulation.world import World
 # --- user requests and their results --------------------------------------------------------------
 
 _URGENT = PRIORITIES[PRIORITIES.index("high") :]
-_FIRST_TICKET = 10_000_000  # publications use the lower numbers
+_FIRST_TICKET = 10_000_000  # The first ticket number for these requests; publications use lower ones.
 
 
 class Requests:
     """Issues a story's sync calls and signals, and measures their results."""
 
     def __init__(self, world: World) -> None:
-        self.syncs: list[tuple[int, int, SyncRequest, float]] = []  # peer, ticket, request, time
+        # Each sync call so far, as (peer, ticket, request, time of the call).
+        self.syncs: list[tuple[int, int, SyncRequest, float]] = []
         self.peak_pulls = 0  # peak concurrent downloads at any one peer
         self._world = world
         world.checks.watch(Reserve, self._begins)

@@ -59,7 +59,7 @@ class Case:
     name: str
     setup: Mapping[str, Any]
     runs: int
-    quick_runs: int  # 0: skipped in quick mode
+    quick_runs: int  # The number of runs in quick mode; 0 skips the case there.
     quantities: tuple[Quantity, ...]
 
 

@@ -57,7 +57,7 @@ Sample = float | list[float]
 
 CHUNK = 2**20
 _LINK = LinkId(1)
-_ANSWERS = (Busy, Have, HaveMore, NoChunks)  # messages for the downloading side
+_ANSWERS = (Busy, Have, HaveMore, NoChunks)  # The message types that the downloading side handles.
 _TIMEOUT_FACTOR = 20.0  # a run is aborted after this multiple of the lower bound
 
 
@@ -190,7 +190,7 @@ class Swarm:
 
     def _wake(self, peer: _Peer, alarm: float) -> None:
         if alarm != peer.alarm:
-            return  # Superseded by an earlier alarm.
+            return  # This alarm event is stale: an earlier alarm has replaced it.
         peer.alarm = float("inf")
         self._perform(peer, [*peer.serving.wake(self.now), *peer.transfer.wake(self.now)])
 

@@ -61,7 +61,8 @@ class Sites:
         self._number = {peer: number for number, peer in enumerate(self._peers)}
         self._machines: dict[int, Rumors] = {}
         self._active: dict[int, Rumors] = {}
-        self._callers: list[int] = []  # for `step_alone`: active sites, with inactive ones removed lazily
+        # The active sites that `step_alone` picks from. Sites that became inactive are removed lazily.
+        self._callers: list[int] = []
         self._learn(0)
 
     @property
@@ -93,7 +94,7 @@ class Sites:
         """Run one cycle."""
         self.cycle += 1
         now = self.cycle * _CYCLE
-        calls: list[tuple[int, int]] = []  # (sender, recipient)
+        calls: list[tuple[int, int]] = []  # This cycle's contacts, as (sender, recipient).
         for site, machine in list(self._active.items()):
             for effect in machine.wake(now):
                 if isinstance(effect, Send) and isinstance(effect.message, News):
@@ -153,7 +154,7 @@ def _settings(setup: Mapping[str, Any]) -> RumorSettings:
     feedback = bool(setup.get("feedback", False))
     return RumorSettings(
         fanout=1 if "push" in setup["style"] else 0,
-        interval=_CYCLE / 2,  # due in every cycle, despite jitter
+        interval=_CYCLE / 2,  # Half a cycle, so that a send is due in every cycle despite jitter.
         lose_interest=_FOREVER if simple else int(setup["k"]),
         coin=bool(setup.get("coin", False)),
         feedback=feedback,
@@ -189,7 +190,7 @@ def run(setup: Mapping[str, Any], seed: str) -> dict[str, Sample]:
 def theory(setup: Mapping[str, Any], means: Mapping[str, float]) -> dict[str, float]:
     """Return the theoretical values, computed from the setup or from the measured traffic."""
     if setup["epidemic"] == "simple":
-        # Pittel 1987 for push; for the others only the order of magnitude is known.
+        # Pittel 1987 gives the formula for push. For other styles, only the order of magnitude is known.
         return {"cycles": log2(setup["n"]) + log(setup["n"])} if setup["style"] == "push" else {}
     if setup.get("alone"):
         share = 0.5

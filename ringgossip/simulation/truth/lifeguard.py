@@ -88,7 +88,8 @@ def _threshold(setup: Mapping[str, Any], seed: str) -> dict[str, Sample]:
     began = world.now
     seconds = setup["seconds"]
     blocking.block(seconds)
-    first = dict.fromkeys(blocking.blocked, seconds)  # An undetected member counts as `seconds`.
+    # If a member is never detected, the whole duration of the block counts as its detection time.
+    first = dict.fromkeys(blocking.blocked, seconds)
     last = dict.fromkeys(blocking.blocked, 0.0)
     heard = dict.fromkeys(blocking.blocked, 0)
     for when, whom in blocking.lost(blocking.healthy, blocking.blocked):

@@ -26,7 +26,8 @@ from ringgossip.simulation.truth import Case, Quantity, Study
 
 Sample = float | Sequence[float]
 
-BROKEN = "broken promises"  # per run; shown only if there are any
+# The name of the quantity that counts broken promises per run. Its row is shown only if a promise broke.
+BROKEN = "broken promises"
 
 _STANDARD_ERRORS = 3.0
 _RELATIVE_TOLERANCE = 0.03
@@ -44,7 +45,7 @@ class Row:
     theory: float | None
     measured: float
     standard_error: float
-    within: bool | None  # None: printed, not judged
+    within: bool | None  # Whether the measurement is within tolerance; None if it is not judged.
     notes: tuple[str, ...] = ()
 
     def as_json(self) -> dict[str, Any]:
@@ -66,7 +67,7 @@ class Table:
     """All rows of a run."""
 
     rows: tuple[Row, ...]
-    cases: int = 0  # requested
+    cases: int = 0  # The number of cases that were requested.
     cases_done: int = 0
     interrupted: bool = False
 

@@ -29,8 +29,8 @@ from ringgossip.simulation.signer import Authority
 from ringgossip.simulation.truth.running import Sample
 from ringgossip.wire.messages import Gossip, Ping
 
-_PERIOD = 1.0  # seconds
-_WARM_UP = 3  # warm-up periods
+_PERIOD = 1.0  # The length of one SWIM protocol period, in seconds.
+_WARM_UP = 3  # Protocol periods to run before measuring.
 _MAX_WAIT = 60.0  # periods to wait for a first detection
 _JUST_BEFORE = 0.01
 
