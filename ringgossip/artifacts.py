@@ -30,8 +30,8 @@ class Artifact(_ArtifactFields):
     """An artifact as this peer knows it. `root` is in hex; `path` is None unless it is readable locally."""
 
     # Programs unpack the tuple, so its length is fixed: later additions are attributes only.
-    lost = False  # no living member holds any version
-    fallback = 0  # the older version that is used while no living member holds this one
+    lost = False  # True if no live member holds any version of this artifact.
+    fallback = 0  # The number of the older version that is used while no live member holds this one.
     warning = ""  # from `wait_for`: why this is not the newest version
 
     def noted(self, **attributes: object) -> Self:

@@ -235,7 +235,7 @@ class ArtifactNotPermitted(Event):
 
 @frozen
 class ArtifactConflict(Event):
-    """Two origins published the same name with the same stamp; `winner` is what `wait_for` returns."""
+    """Two nodes published the same name, and neither version is later. `wait_for` returns `winner`'s."""
 
     kind: str
     name: str
@@ -342,7 +342,7 @@ class DataSync(Event):
     data_type: str = ""  # games, models, npz or all
     targets: tuple[str, ...] = ()
     host: str = ""  # the node on which this happened
-    node_id: str = ""  # the node it is about: the source of a pull, else `host`
+    node_id: str = ""  # The node that the event is about: the source node of a download, otherwise `host`.
     config_key: str = ""
     target_node: str = ""
     duration: float = 0.0
@@ -353,7 +353,7 @@ class DataSync(Event):
 
 @frozen
 class DataSyncStarted(DataSync):
-    """`DATA_SYNC_STARTED`"""
+    """`DATA_SYNC_STARTED`: a sync has begun."""
 
 
 @frozen
@@ -363,7 +363,7 @@ class DataSyncCompleted(DataSync):
 
 @frozen
 class DataSyncFailed(DataSync):
-    """`DATA_SYNC_FAILED`: `error` says why, `target_node` where."""
+    """`DATA_SYNC_FAILED`: a sync failed. `error` is the reason, and `target_node` the affected node."""
 
 
 @frozen
@@ -378,7 +378,10 @@ class OrphanGamesRegistered(Event):
 
 @frozen
 class ReceivingChanged(Event):
-    """This node stopped (`code` and `reason` of a rule) or resumed (both empty) receiving a kind."""
+    """This node stopped or resumed receiving a kind of artifact.
+
+    If it stopped, `code` and `reason` identify the rule that applies. If it resumed, both are empty.
+    """
 
     kind: str
     code: str = ""
@@ -397,7 +400,10 @@ class PushRefused(Event):
 
 @frozen
 class CopiesMissing(Event):
-    """`artifacts` of our artifacts are under-replicated, the oldest of them for `oldest` seconds."""
+    """Some of this node's artifacts have too few copies.
+
+    `artifacts` is their number, and `oldest` is the longest time, in seconds, that one has been short.
+    """
 
     kind: str
     artifacts: int
@@ -503,7 +509,7 @@ class TrainingStarted(Signal):
 
 @frozen
 class TrainingCompleted(Signal):
-    """`TRAINING_COMPLETED`"""
+    """`TRAINING_COMPLETED`: the node loses the higher weight that `TrainingStarted` gave it."""
 
 
 @frozen

@@ -51,7 +51,7 @@ def _init(made: Any) -> Any:
             continue
         if made.__setattr__ is object.__setattr__:
             body.append(f" self.{name} = {name}")
-        else:  # Immutable
+        else:  # `Immutable` subclasses forbid assignment, so set the slot through its descriptor.
             space[f"set_{name}"] = getattr(made, name).__set__
             body.append(f" set_{name}(self, {name})")
         if each.default is MISSING:

@@ -40,17 +40,17 @@ class Kind:
     _: KW_ONLY
     # The module with the two check functions; if empty, any file is accepted.
     checks: str = ""
-    # Other names that users may write.
+    # Alternative names for this kind that users may type.
     aliases: tuple[str, ...] = ()
     # Singular and plural for a file of this kind, used in messages; if empty, the kind's name.
     files: tuple[str, str] = ("", "")
-    # Stored in every record, so that a later release can change it.
+    # Bytes per chunk. Every record stores its chunk size, so a later release can change this value.
     chunk_size: int = 1 << 20
-    # SQLite databases that are published while being written, and so are read only through snapshots.
+    # True for SQLite databases that are published while being written. They are read only through snapshots.
     live: bool = False
     # Transfer order: kinds with a smaller rank go first.
     rank: int = 1
-    # Still received when the disk is filling up, until free space reaches `disk.floor_bytes`.
+    # If true, this kind is still received on a nearly full disk, down to `disk.floor_bytes` of free space.
     essential: bool = False
     # The roles that download this kind automatically.
     wanted_by: tuple[str, ...] = ("training",)

@@ -112,15 +112,16 @@ class MemberFacts:
     ephemeral: bool = False
     provider: str | None = None
     storage_group: str | None = None
-    disk_used: float | None = None  # fraction, 0 to 1
+    disk_used: float | None = None  # The used fraction of the member's disk, from 0 to 1.
     training: bool = False
     patience: float = 0.0  # seconds that the member may stall before peers may declare it dead
     software: str = ""
     state: str = "ready"
     refuses: tuple[tuple[str, str], ...] = ()  # (kind, reason code) for each kind that it does not receive
     wants: tuple[str, ...] | None = None  # kinds that it pulls automatically; None: its role's default
-    disk_free: int | None = None  # bytes
-    abilities: frozenset[str] = frozenset()  # feature flags for what not every release supports
+    disk_free: int | None = None  # Free bytes on the member's disk.
+    # Flags for the optional protocol features that the member supports.
+    abilities: frozenset[str] = frozenset()
     host: str = ""  # a token node's host name
 
 

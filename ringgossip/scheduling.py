@@ -63,7 +63,8 @@ def _run_in_batches() -> None:
 def follow_lag(lag: float) -> None:
     """In a peer's process, raise the GIL switch interval while the GIL's holder is kept off the CPU."""
     if _is_peer:
-        sys.setswitchinterval(max(_SWITCH_SECONDS, lag / 2))  # the full lag would cause a feedback loop
+        # Use half of the measured lag: using all of it would cause a feedback loop.
+        sys.setswitchinterval(max(_SWITCH_SECONDS, lag / 2))
 
 
 # --- in the process of a user's program ----------------------------------------------------

@@ -26,7 +26,7 @@ class Plan:
     name: str
     fanout: int  # peers that are dialed and notified at once; gossip reaches the others shortly after
     interval: float  # how often under-replicated artifacts are offered again
-    copies: int  # write-through: urgent until this many other nodes hold it, even if `copies:` is lower
+    copies: int  # A new version is urgent until this many other nodes hold it, even if `copies:` is lower.
     persistent_first: bool = False  # notify ephemeral peers only when no persistent peer is left
     everyone: bool = False  # notify every eligible peer at once, ignoring `fanout`
 
@@ -36,10 +36,11 @@ PLANS: Final[dict[str, Plan]] = {
     for plan in (
         #    name         fanout  interval  copies  persistent_first  everyone
         Plan("hybrid", 3, 60.0, 0, False, False),
-        # Two copies: one more machine may vanish in the same minute.
+        # `ephemeral` wants two urgent copies, because a node that holds one may be terminated at the same
+        # time.
         Plan("ephemeral", 3, 30.0, 2, True, False),
         Plan("broadcast", 3, 60.0, 0, False, True),
-        # Internal: used by coordinators for the kinds that they do not receive.
+        # `skip` is internal: coordinator nodes use it for the kinds that they do not receive.
         Plan("skip", 0, NEVER, 0, False, False),
     )
 }

@@ -346,7 +346,7 @@ def _hidden(artifacts: "list[Artifact]") -> list[dict[str, Any]]:
 
 
 def _hidden_text(opening: str, hidden: list[dict[str, Any]]) -> str:
-    """Describe the artifacts that a retirement unlists, those that are still available first."""
+    """Describe the artifacts that a retirement unlists: count, size, and how many live nodes still hold."""
     if not hidden:
         return f"{opening} nothing."
     available = sum(not one["lost"] for one in hidden)
@@ -371,7 +371,7 @@ def _retirement_text(result: dict[str, Any]) -> str:
 
 
 # --- revoke -----------------------------------------------------------------------------------
-# Signs the same order as `ringgossip retire`.
+# `revoke` signs the same kind of order as `ringgossip retire`.
 
 
 @click.command("revoke")

@@ -175,7 +175,7 @@ def file_system_of(folder: Path, table: Path = Path("/proc/self/mountinfo")) -> 
         before, _, after = line.partition(" - ")
         place = re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), before.split()[4])
         if place == mount:
-            found = after.split()[0]  # the last mount hides earlier ones
+            found = after.split()[0]  # Keep the last match: a later mount hides earlier ones at that path.
     return found
 
 
@@ -257,7 +257,7 @@ def check_peer(status: Status) -> list[Finding]:
     else:
         text, _, do = verdict.rpartition("; ")
         found = [wrong("peer", text or do, do if text else "see `ringgossip help operation`")]
-    # Warnings are notes, not failures: only the user knows whether their condition applies.
+    # Show the peer's warnings as notes, not failed checks: only the user knows whether they matter.
     return [*found, *(well("peer", f"note: {text}") for text in status["warnings"])]
 
 
@@ -278,7 +278,7 @@ def check_members(status: Status, members: Members) -> list[Finding]:
 
 
 def check_routes(status: Status) -> list[Finding]:
-    """Report the routes whose circuit breaker is not closed."""
+    """Report the routes to other peers that keep failing: their circuit breaker is open or half-open."""
     found: list[Finding] = []
     for breaker in status["breakers"]:
         if breaker["state"] == "closed":
@@ -313,7 +313,7 @@ def check_paths(status: Status) -> list[Finding]:
 
 
 def _is_lossy(link: Mapping[str, Any]) -> bool:
-    """Return whether loss holds one connection below 100 Mbit/s, by the formula of Mathis et al. (1997)."""
+    """Return whether packet loss limits one TCP connection to under 100 Mbit/s (Mathis et al. 1997)."""
     loss, rtt = link["loss"], link["rtt_seconds"]
     return bool(loss and rtt and _ETHERNET_MSS / rtt * (1.5 / loss) ** 0.5 < 12.5e6)
 
@@ -568,7 +568,7 @@ class _PeerReport:
 
     status: dict[str, Any] | None = None
     members: _Rows = field(default_factory=list)
-    reach: _Rows | None = None  # None: the peer is an older release without dial-back
+    reach: _Rows | None = None  # None if the peer is too old to have other nodes test its reachability.
     silence: str = ""
 
 
@@ -608,7 +608,9 @@ def _check_cluster(config: PeerConfig | None, report: _PeerReport) -> list[Findi
         seeds = [] if config is None else check_seeds(config)
         if config is not None and not config.data.exists():
             silence = f"none has run on {config.data} yet: start it with `ringgossip peer`"
-        marker = "; after fixing that, "  # from `client.connection`, if the last peer stopped with an error
+        # If the last peer stopped with an error, `client.connection` puts this text between the error and the
+        # advice.
+        marker = "; after fixing that, "
         text, _, do = silence.rpartition(marker if marker in silence else ": ")
         return [*seeds, wrong("peer", text, do)]
     return [

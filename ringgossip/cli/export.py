@@ -38,7 +38,7 @@ class Panel:
     about: str = ""
 
 
-# Single-value panels in the top row.
+# The dashboard's top row: panels that each show a single number.
 NUMBERS = (
     Panel("Healthy peers", "short", "sum(ringgossip_healthyPEER)"),
     Panel("Degraded peers", "short", "sum(ringgossip_degradedPEER)"),
@@ -52,7 +52,7 @@ NUMBERS = (
     ),
 )
 
-# Time series, two per row.
+# The dashboard's time series graphs, laid out two per row.
 GRAPHS = (
     Panel("Received", "Bps", "rate(ringgossip_received_bytes_totalPEER[$__rate_interval])"),
     Panel("Sent", "Bps", "rate(ringgossip_sent_bytes_totalPEER[$__rate_interval])"),

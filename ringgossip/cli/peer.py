@@ -152,7 +152,8 @@ def run(
 
     def load_now() -> "PeerConfig":
         nonlocal started
-        # The first load runs in a child process. On reload there are threads, so forking is unsafe.
+        # Load the configuration in a forked child only at startup. By the time of a reload this process has
+        # threads, which makes forking unsafe.
         config = load(load_config if started else load_config_apart)
         started = True
         for notice in config.notices:

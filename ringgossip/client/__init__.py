@@ -410,7 +410,8 @@ class Client:
         """
         given = {key: value for key, value in arguments.items() if value is not None}
         while True:
-            # `list.pop` and `list.append` are atomic, so there is no lock that a fork could inherit held.
+            # The pool needs no lock, because `list.pop` and `list.append` are atomic. A lock would be a risk:
+            # a forked child could inherit it in the locked state.
             try:
                 connection, kept = self._idle.pop(), True
             except IndexError:
@@ -430,7 +431,8 @@ class Client:
                         hear(message)
             except PeerGone:
                 connection.close()
-                # The peer closes idle connections to free slots and on restart: retry if this one was pooled.
+                # A pooled connection may be stale, because the peer closes idle connections when it is at its
+                # limit or restarts. In that case, retry on another connection.
                 if not kept:
                     raise
                 continue

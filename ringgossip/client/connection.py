@@ -118,7 +118,7 @@ _connections: WeakSet[Connection] = WeakSet()
 
 
 def _close_in_child() -> None:
-    # While a forked child holds copies of the parent's sockets, the peer never sees them close.
+    # Close the inherited sockets. Otherwise the peer would not notice when the parent closes its copies.
     for connection in list(_connections):
         connection.close()
 
@@ -148,7 +148,7 @@ def _check_listener(connected: socket.socket, address: str, data: str) -> None:
     if peercred is None:
         user = os.stat(address).st_uid  # noqa: PTH116  Not Linux: use the owner of the socket file.
     else:
-        # struct ucred: pid, uid, gid
+        # The three integers are a `struct ucred`: pid, uid and gid.
         user = memoryview(connected.getsockopt(socket.SOL_SOCKET, peercred, 12)).cast("I")[1]
     ours = os.geteuid()
     if user not in (ours, 0) and (ours or user != os.stat(data).st_uid):  # noqa: PTH116
@@ -191,7 +191,8 @@ def lock_holder(data: str) -> str:
         with open(f"{data}/lock", encoding="ascii") as lock:  # noqa: PTH123
             process, inode = lock.read(32).strip(), os.fstat(lock.fileno()).st_ino
         with open("/proc/locks", encoding="ascii") as locks:  # noqa: PTH123
-            # 1: FLOCK  ADVISORY  WRITE 708 08:01:262150 0 EOF
+            # A line of /proc/locks looks like `1: FLOCK  ADVISORY  WRITE 708 08:01:262150 0 EOF`. Take the
+            # pid and the device:inode field.
             held = [line.split()[-4:-2] for line in locks]
     except (OSError, UnicodeDecodeError):
         return ""

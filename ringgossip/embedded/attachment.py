@@ -59,10 +59,10 @@ from ringgossip.wire.control import Lines, unpack, unpack_error
 # milliseconds of a request go through `ctypes.PyDLL`, which keeps the GIL. That is less than the switch
 # interval for which any Python thread may hold it. Slower requests then wait as usual.
 
-_HOLD_GIL_SECONDS = 0.004  # per request; `sys.getswitchinterval()` is 0.005
+_HOLD_GIL_SECONDS = 0.004  # Longest time that a request holds the GIL; below Python's 5 ms switch interval.
 _READ = 64 * 1024
 _POLLIN = 1
-# This value is specific to Linux. Elsewhere we rely on Python ignoring SIGPIPE.
+# This send flag suppresses SIGPIPE on Linux. On other systems we rely on Python ignoring that signal.
 _MSG_NOSIGNAL = 0x4000 if os.uname().sysname == "Linux" else 0
 
 
@@ -339,10 +339,13 @@ def file_version(config: Path) -> str:
 T = TypeVar("T")
 
 
-_ATTEMPTS = 10  # the peer that we find may be shutting down, several times in a row
+# Tries to attach to or start a peer. A peer that we find may be shutting down, so we may need several.
+_ATTEMPTS = 10
 _MAX_STARTUP_CRASHES = 3
 _NOTICE_SECONDS = 2.0  # how long to wait for the peer's exit reason after a connection breaks
-_MIN_UPTIME = 10.0  # a peer that dies sooner is restarted only by the next call, to avoid a crash loop
+# Seconds. A peer that crashes sooner after its start is not restarted until the program's next call, which
+# avoids a crash loop.
+_MIN_UPTIME = 10.0
 _END_SECONDS = 20.0  # shutdown timeout of a peer, in addition to its drain time
 
 _RESTARTED = "the next call starts it again"
@@ -431,7 +434,7 @@ class Attachment:
             with started.child:
                 if self._attach(None if started.joined else started.process):
                     if not started.joined:
-                        # We are attached now, so drop the placeholder attachment.
+                        # Our own attachment now keeps the new peer alive, so remove the `PARENT` placeholder.
                         with contextlib.suppress(RinggossipError):
                             self._client._call("detach", {"program": PARENT})
                     return
@@ -522,7 +525,8 @@ class Attachment:
             self._ending = f"the peer's process {self.about['pid']} {how}; {then}"
             log.error("%s", self._ending)
             if process is not None and process.crashed and time.monotonic() - began > _MIN_UPTIME:
-                # Restart now: a program that only shares folders makes no call that would trigger it.
+                # Restart the peer without waiting for the next API call: a program that only uses shared
+                # folders never makes one.
                 threading.Thread(target=self._auto_restart, args=(generation,), daemon=True).start()
         elif self._stopped is not None:
             with contextlib.suppress(RuntimeError):  # The program's event loop may be closed already.
@@ -579,13 +583,14 @@ class Attachment:
             if self.generation != generation:
                 return  # Another thread has restarted it already.
             if self._watching is not None:
-                # The watcher thread sets `stop_reason` before it exits.
+                # Wait for the watcher thread to exit, so that `stop_reason` is up to date.
                 self._watching.join(_END_SECONDS)
             if self.stop_reason:
                 raise PeerGone(f"this peer has stopped: {self.stop_reason}")
             self._release()
             if self.about["standalone"]:
-                # The operator restarts a standalone peer; an embedded one would lock it out of the folder.
+                # Only reattach to a standalone peer, which the operator restarts. An embedded peer started in
+                # its place would take the data folder's lock and block that restart.
                 if not self._attach():
                     raise PeerGone(f"the `ringgossip peer` on {self._data} has ended; {_STANDALONE}")
             else:

@@ -83,7 +83,7 @@ def _settings(
     joining = Joining(order["token"], Path(order["config"]) if order["config"] else None)
     load = partial(joining.load, load_config)
     if begun is not None:
-        # retry below: this machine may have joined with a token earlier
+        # If the early load failed, load again below with the credentials of an earlier token join, if any.
         with contextlib.suppress(ConfigError):
             return begun(), load
     # Loading in a forked child is safe only in our own process, which has no threads yet.
@@ -136,7 +136,7 @@ def _wait_for_turn(settings: PeerConfig, turn: ExitStack) -> None:
 
     The lock is on the credentials folder, because the data folder may not exist yet.
     """
-    # If that folder is missing, opening the peer reports a clearer error.
+    # Ignore a missing credentials folder here: opening the peer reports it with a clearer error.
     with contextlib.suppress(OSError):
         folder = os.open(settings.credentials, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         turn.callback(os.close, folder)

@@ -24,11 +24,12 @@ from ringgossip.node.engine import Engine
 from ringgossip.node.event_listeners import EventBus
 from ringgossip.processes import command
 
-_POLL_SECONDS: Final = 2.0  # catches changes that emit no event
-_DEBOUNCE: Final = 0.2  # events arrive in bursts
+_POLL_SECONDS: Final = 2.0  # How often to check for changes that emit no event.
+_DEBOUNCE: Final = 0.2  # Seconds to wait after an event, so that a burst of events is handled once.
 _STOP_SECONDS: Final = 1.0
-_MIN_BACKOFF, _MAX_BACKOFF = 1.0, 60.0  # before restarting a process that exited
-_RETRY_SECONDS: Final = 60.0  # after failing to rebuild a snapshot from its delta
+# Range of the delay, in seconds, before the collecting process is restarted.
+_MIN_BACKOFF, _MAX_BACKOFF = 1.0, 60.0
+_RETRY_SECONDS: Final = 60.0  # Delay before retrying a snapshot that could not be rebuilt from its delta.
 # A source that was being read during two consecutive crashes is skipped for this long.
 _QUARANTINE_SECONDS: Final = 600.0
 _LINE: Final = 64 * 1024
@@ -178,7 +179,10 @@ class Collector:
                 await self._event_bus.changed(_POLL_SECONDS)
 
     def _databases(self) -> list[tuple[str, Record]]:
-        """Return (name, record) per source. Kept versions come last, because a game's first copy wins."""
+        """Return (name, record) for each source database.
+
+        Kept older versions come last, because the merge uses the first copy of a game that it sees.
+        """
         core = self._engine.core
 
         def listed(records: Iterable[Record]) -> list[Record]:

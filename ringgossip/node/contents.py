@@ -16,9 +16,9 @@ from ringgossip.protocol.core import NEVER
 
 Spans = Sequence[tuple[int, int]]
 
-_HASHED_AT_ONCE = 1 << 25  # bytes per step; a multiple of every chunk size
+_HASHED_AT_ONCE = 1 << 25  # Bytes hashed in one step. This is a multiple of every chunk size.
 _MAX_CACHED_HASHES = 1000
-_READ_BYTES = 1 << 20  # per read call, rounded to whole chunks
+_READ_BYTES = 1 << 20  # Bytes read from disk per call, rounded to whole chunks.
 
 
 class Contents:
@@ -54,7 +54,8 @@ class Contents:
             if trio.current_time() >= deadline:
                 return False
         if not intact and self._engine.store.is_users_file(record):
-            # Its source is deleted. Release it now, so that the caller's request downloads it.
+            # Our copy was the user's own file, which has been deleted. Report that to the core now, so that
+            # the caller's request downloads the artifact from another node.
             self._engine.perform(self._engine.core.source_deleted(record, trio.current_time()))
         return intact
 

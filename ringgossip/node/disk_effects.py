@@ -54,8 +54,8 @@ from ringgossip.storage.store import ChunkMissing, Store
 from ringgossip.wire.messages import Busy, NoChunks, Page, Placed
 
 _MAX_PAGE_READS = 16  # pending manifest page requests per peer
-_MAX_BATCH = 256  # records, and certificates, per transaction
-_MAX_INLINE_SIGNATURES = 2  # verifying this many is no slower than a handoff to a thread
+_MAX_BATCH = 256  # Most records, and most certificates, written in one index transaction.
+_MAX_INLINE_SIGNATURES = 2  # Up to this many signatures are verified inline; a thread would be no faster.
 _REHASHED_AT_ONCE = 1 << 25  # bytes per step; other jobs can use the thread between steps
 
 
@@ -93,7 +93,7 @@ class DiskEffects:
         self._pools = pools
         self._cluster = cluster
         self._unwritten: list[Record] = []
-        self._unkept: list[bytes] = []  # certificates
+        self._unkept: list[bytes] = []  # Certificates that wait to be written to the index.
         self._writing = False
         self._page_reads: dict[PeerId, int] = {}
         self._own = Batches(pools.index, self._persist_own)
@@ -136,7 +136,8 @@ class DiskEffects:
             return
 
         core = self._host.core
-        if record.root in self._queues:  # wait until an older version with the same content is dropped
+        # Disk jobs for the same content are pending, such as deleting an older version: wait for them.
+        if record.root in self._queues:
             self._submit_in_order(record.root, lambda: None, lambda _: [effect], lambda _: [effect])
             return
         self._own.submit(
@@ -351,15 +352,18 @@ class DiskEffects:
         step(0)
 
     def send_pledges(self, effect: SendPledges) -> None:
-        """Check the files, then pledge those that are intact."""
+        """Check that our copies are intact, and promise the requesting peer to keep those that are."""
         self._pools.readers.submit(
             lambda: [self._store.is_intact(record) for _, record in effect.copies],
             lambda intact: self._perform(pledge_answers(effect, intact)),
-            self._failed,  # No answer counts as a refusal.
+            self._failed,  # On an error we send no reply, which the requester treats as a refusal.
         )
 
     def adopt(self, record: Record) -> None:
-        """Hash an unknown file that may be this version. Its download, if one begins, waits for that."""
+        """Hash an untracked file in `replicas/`, and use it as our copy of `record` if it matches.
+
+        A download of the same version waits until this check has finished.
+        """
         if self._store.may_adopt(record):
             self._submit_in_order(
                 record.root,

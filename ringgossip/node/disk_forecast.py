@@ -18,13 +18,13 @@ from ringgossip.text import bytes_text, estimate_text
 INTERVAL: Final = 60.0
 HORIZON: Final = 3 * 86400.0
 MIN_SAMPLES: Final = 10
-_WINDOW: Final = 24 * 60  # samples
+_WINDOW: Final = 24 * 60  # Number of samples kept: one per minute for a day.
 
 
 class _Sample(NamedTuple):
     time: float
     disk: DiskUse
-    held: Mapping[str, int]  # bytes of versions here, by kind
+    held: Mapping[str, int]  # Bytes of artifacts stored on this node, by kind.
 
 
 class DiskForecast:

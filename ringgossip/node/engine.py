@@ -86,8 +86,9 @@ from ringgossip.wire.seal import Opener, Sealer
 # Buffer space for chunks about to be sent. Requested chunks have a separate, configurable budget.
 _SENDING_BYTES = 32 * 2**20
 _MANY_OPEN_FILES = 1024
-_MIN_TIMER_SHIFT = 0.2  # seconds
-# Buffer space for chunks from bulk connections that are not yet written. More would not fit the CPU cache.
+_MIN_TIMER_SHIFT = 0.2  # The wakeup timer is postponed only by more than this many seconds.
+# Buffer space for chunks that were received on bulk connections and are not yet written to disk. A larger
+# buffer would not fit in the CPU cache.
 _ARRIVING_BYTES = 8 * 2**20
 
 
@@ -240,7 +241,7 @@ class Engine:
         return None if member is None else https_port(member.facts.abilities)
 
     def _is_linked(self, node: str) -> bool:
-        """Return whether we have an unrelayed link to `node`. An ssh tunnel improves only on a relay."""
+        """Return whether we have a link to `node` without a relay, so that no ssh tunnel is needed."""
         return any(link.certificate.name == node and not link.bridged for link in self.links.all())
 
     async def _wake(self) -> None:
@@ -270,8 +271,9 @@ class Engine:
 
     def _set_alarm(self) -> None:
         due, asleep_until = self._core.next_wakeup(), self._alarm.deadline
-        # An answered probe postpones the next deadline. Follow it, because useless wakeups would be a quarter
-        # of an idle peer's CPU time. Ignore small shifts, which are frequent under load.
+        # Also move the timer when the core's deadline gets later, as it does after each answered probe.
+        # Otherwise needless wakeups would take a quarter of an idle peer's CPU time. Ignore small delays,
+        # which are frequent under load.
         if due < asleep_until or due > asleep_until + _MIN_TIMER_SHIFT:
             self._alarm.deadline = due
 
@@ -398,7 +400,10 @@ class Engine:
             answer(effect)
 
     def _synced(self, effect: SyncAnswered) -> None:
-        """Report the result once the sync's pending requests are on disk: the index thread is FIFO."""
+        """Report a sync's result after its pending requests have been written to disk.
+
+        The index thread runs jobs in order, so an empty job finishes after those writes.
+        """
 
         def report(_: object) -> None:
             self._report(effect)
@@ -421,7 +426,7 @@ class Engine:
 
 
 def _within_open_files(settings: ProtocolSettings) -> ProtocolSettings:
-    """Disable the extra parallelism for tiny files if the open file limit is low: each download uses one."""
+    """Download fewer tiny files at once if the open file limit is low: each download needs a descriptor."""
     allowed, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if not 0 <= allowed < _MANY_OPEN_FILES:
         return settings
@@ -429,7 +434,7 @@ def _within_open_files(settings: ProtocolSettings) -> ProtocolSettings:
 
 
 def boot_of(store: Store) -> int:
-    """Allocate, persist and return the boot number of this start. Blocks."""
+    """Return a new boot number, higher than that of any earlier start of this peer. Blocks on the disk."""
     return store.next_boot(int(time.time()))
 
 

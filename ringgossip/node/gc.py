@@ -10,7 +10,7 @@ from ringgossip.node.engine import Engine
 from ringgossip.storage import usage
 from ringgossip.storage.folders import remove_all
 
-PLEDGE_SECONDS: Final = 10.0  # how long to wait for other holders' pledges, per batch
+PLEDGE_SECONDS: Final = 10.0  # How long each batch waits for other nodes to promise to keep their copies.
 _BATCH: Final = 200
 _POLL: Final = 0.1
 _REASON: Final = "`gc` removed it"
@@ -23,7 +23,7 @@ async def collect_garbage(engine: Engine, *, dry_run: bool, force: bool) -> dict
     before = await workers.call(partial(usage.usage, data))
     removed: list[dict[str, Any]] = []
     kept: list[dict[str, Any]] = []
-    # Oldest first: removing the newest version first would leave its predecessor as the only one.
+    # Remove old versions first. Otherwise an outdated version could be left as the only local one.
     records = sorted(engine.core.inventory.versions(), key=lambda record: record.sequence)
     unlisted = [record for record in records if _why_unlisted(engine, record)]
     for start in range(0, len(unlisted), _BATCH):
@@ -52,7 +52,7 @@ async def collect_garbage(engine: Engine, *, dry_run: bool, force: bool) -> dict
 
 
 def _why_unlisted(engine: Engine, record: Record) -> str:
-    """Return why a copy of ours is garbage, in one word; empty if it is not."""
+    """Return one word that says why our copy's artifact is unlisted; empty if it is listed."""
     catalog = engine.core.catalog
     newest = catalog.get(record.key)
     return "" if newest is None or engine.store.is_users_file(record) else catalog.unlisted(newest)
@@ -81,7 +81,7 @@ async def _remove(engine: Engine, batch: list[Record], *, dry_run: bool, force: 
         return "" if core.retention.other_holders(record) else f"no other living node holds it; {_FORCE}"
 
     staying = {record: reason for record in batch if (reason := obstacle(record))}
-    # A dry run asks for no pledges: they would bind the other nodes.
+    # A dry run does not ask other nodes to promise to keep their copies: the promises would be binding.
     pending = [] if dry_run else [record for record in batch if record not in staying]
     for record in pending if force else ():
         engine.perform(core.remove_copy(record, _REASON, trio.current_time(), force=True))

@@ -24,7 +24,7 @@ from ringgossip.results import Artifact, Version
 _QUERY_TIMEOUT = 5.0  # seconds that a listing waits for records from other peers
 _QUERY_POLL = 0.02
 _POLL = 0.5
-_MAX_NAMED = 10  # versions in an error message
+_MAX_NAMED = 10  # Most version numbers that an error message lists.
 
 _Available = list[tuple[Record, list[PeerId]]]
 
@@ -70,7 +70,10 @@ class HistoryVerbs:
     async def _find(
         self, kind: str, name: str, origin: str | None, deadline: float, sequence: int | None = None
     ) -> _Available:
-        """Query peers for the records that we lack, and wait for all or for those with this sequence."""
+        """Ask peers for the version records that we lack, and return the available versions.
+
+        With `sequence`, wait only for the records with that version number.
+        """
         await self._waiter.first_exchange(deadline)
         core, deadline = self._core, min(deadline, trio.current_time() + _QUERY_TIMEOUT)
         keys = [record.key for record in self._newest(kind, name, origin)]
@@ -85,7 +88,7 @@ class HistoryVerbs:
     ) -> Record | None:
         """Return the version with this number; raise `UsageError` if several authors have one."""
         found = await self._find(kind, name, origin, deadline, sequence)
-        # A listed newest version is worth asking for even if we know of no holder yet.
+        # Also consider each author's newest listed version, even if we know of no node that holds it yet.
         newest = [one for one in self._newest(kind, name, origin) if not self._core.catalog.unlisted(one)]
         matches = {one.key: one for one in (*(one for one, _ in found), *newest) if one.sequence == sequence}
         if len(matches) > 1:
@@ -122,11 +125,12 @@ class HistoryVerbs:
         while True:
             record = await self._resolve(kind, name, origin, sequence, deadline)
             if record is not None:
-                # A fetch also renews the lease of a version that is here already.
+                # Fetch even if the version is already here, because that renews the lease that keeps it.
                 refusal = self._fetch(record)
                 if (here := self._if_here(record)) is not None and here.via:
                     return here
-                # The copy may be found damaged, or be renamed, while it is verified.
+                # Look the copy up again after verifying it: it may have been found damaged or renamed
+                # meanwhile.
                 if here and await self._contents.verify(record, deadline) and (here := self._if_here(record)):
                     return here
             now = trio.current_time()
@@ -141,7 +145,7 @@ class HistoryVerbs:
             await self._waiter.pause(min(deadline - now, _POLL))
 
     def _fetch(self, record: Record) -> str:
-        """Ask for a version; return why this node does not receive it, if so."""
+        """Request a version's download; return why this node refuses to receive it, or an empty string."""
         core, now = self._core, trio.current_time()
         newest = core.catalog.get(record.key)
         assert newest is not None

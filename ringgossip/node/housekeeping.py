@@ -33,9 +33,11 @@ from ringgossip.storage.store import Store
 
 SCRUB_INTERVAL = 2.0
 SOURCES_INTERVAL = 4.0
-SOURCE_FILES = 2000  # per interval
-SWEEP_FILES = 500  # per interval: a few milliseconds
-UNSURE_BYTES_PER_SECOND = 128 * 2**20  # an estimate of what a modern disk handles with little impact
+SOURCE_FILES = 2000  # Published source files checked for deletion in each `SOURCES_INTERVAL`.
+SWEEP_FILES = 500  # Copies whose size, mtime and inode are checked in each `SCRUB_INTERVAL`; takes a few ms.
+# Minimum rate for rehashing copies that may have been modified. A modern disk should handle this rate with
+# little impact.
+UNSURE_BYTES_PER_SECOND = 128 * 2**20
 BUSY_SHARE = 0.1  # fraction of the scrub rate that is used during transfers
 FOLDER_INTERVAL = 30.0
 CERTIFICATE_INTERVAL = 3600.0
@@ -57,9 +59,10 @@ class Housekeeping:
         host: CoreHost,
         disk_changed: Callable[[DiskUse | None, float], list[Effect]],
     ) -> None:
-        """`disk_changed` is `PeerCore.disk_changed`."""
+        """`disk_changed` reports disk usage to the core; pass `PeerCore.disk_changed`."""
         self._scrubbing = config.scrub
-        # Report errors often enough: `/health` assumes recovery after three intervals without a report.
+        # Check the data folder at least every two sync intervals, because `/health` assumes that an error is
+        # over when it has not been reported for three.
         self._folder_interval = min(FOLDER_INTERVAL, 2 * config.interval_seconds)
         self._credentials = config.credentials
         self._certificate = certificate

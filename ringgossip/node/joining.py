@@ -98,7 +98,8 @@ class Joining:
     ) -> PeerConfig:
         credentials = data / _CREDENTIALS
         if self._starts and "listen" not in from_environment(os.environ):
-            # An embedded peer starts under the same lock, so it never finds the port taken by our probe.
+            # Probe the port under the startup lock, so that the probe cannot occupy the port just when an
+            # embedded peer binds it.
             with alone(credentials):
                 defaults = defaults | {"listen": self._free_port()}
         return read(path, node=name, data=str(data), credentials=str(credentials), token=defaults)

@@ -98,11 +98,11 @@ from ringgossip.storage.disk import only
 from ringgossip.storage.publishing import Progress
 
 _LEAVE_SECONDS = 2.0
-_SHARED_TIMEOUT = 3600.0  # for publishing a file of a shared folder; then it is retried
+_SHARED_TIMEOUT = 3600.0  # Seconds allowed for publishing one file from a shared folder, before a retry.
 _ANSWER_POLL = 0.25
-_MAX_ROUTES = 3  # described by `explain`
-_ECHO_RETRY = 0.5  # resend a test datagram that has not been echoed by then
-_COPIES_POLL = 0.5  # catches changes that emit no event
+_MAX_ROUTES = 3  # Most routes to other nodes that `explain` describes.
+_ECHO_RETRY = 0.5  # Seconds to wait for the echo of a test datagram before resending it.
+_COPIES_POLL = 0.5  # Seconds between recounts of the copies, to catch changes that emit no event.
 _REPORTS_POLL = 0.02
 _DATAGRAM_FLUSH = 0.05  # time for the final datagrams to be sent; links report when they are flushed
 
@@ -726,7 +726,7 @@ class Peer:
         return self._collector.problem()
 
     def held_back(self) -> tuple[str, str] | None:
-        """Return an artifact that no holder may be asked for now, and why."""
+        """Return (artifact, advice) for a download whose holders are all blocked by circuit breakers."""
         return self._engine.core.explainer.held_back(trio.current_time())
 
     def blocked(self) -> str:
@@ -734,7 +734,10 @@ class Peer:
         return self._engine.core.explainer.blocked()
 
     def only_here(self) -> tuple[int, str, float] | None:
-        """Return (count, oldest, its age in seconds) for our artifacts that have long had no other copy."""
+        """Summarise our own artifacts that no other node has held for a long time; None if there are none.
+
+        The result is (count, the oldest such artifact, its age in seconds).
+        """
         found = self._engine.core.repair.only_here(trio.current_time())
         return (len(found), found[0][0].key.text, found[0][1]) if found else None
 

@@ -23,7 +23,7 @@ from ringgossip.node.contents import Contents
 from ringgossip.node.engine import Engine
 
 INTERVAL: Final = 10.0
-_RETRY_SECONDS: Final = 600.0  # after a comparison failed
+_RETRY_SECONDS: Final = 600.0  # Delay before retrying a comparison that failed.
 _MAX_NAMED: Final = 100
 
 
@@ -76,7 +76,8 @@ class Predecessors:
                 for record in kept:
                     by_key[record.key].append(record)
                 for records in by_key.values():
-                    # Newest first: the oldest usually has the most games, and makes the others redundant.
+                    # Try to remove the newest predecessor first. The oldest usually has the most games, so
+                    # keeping it lets the others go.
                     for record in sorted(records, key=lambda record: -record.sequence):
                         await self._consider(record, records, stop)
         finally:
@@ -113,7 +114,10 @@ class Predecessors:
     async def _missing(
         self, record: Record, others: list[Record], only: tuple[Any, ...], stop: Event
     ) -> tuple[Any, ...]:
-        """Return a game that `others` lack, or nothing. Raises `_Changed` if a file is not as published."""
+        """Return the id of a game that `record` has and `others` lack; an empty tuple if there is none.
+
+        Raises `_Changed` if one of the files no longer matches its record.
+        """
         engine, paths = self._engine, []
         for each in (record, *others):
             if not await self._contents.verify(each, math.inf):
@@ -126,7 +130,8 @@ class Predecessors:
             for path, other in zip(paths[1:], others, strict=True)
         ]
         found = await engine.pools.copiers.call(partial(missing_game, paths[0], versions, only, stop.is_set))
-        # A version that a newer one superseded meanwhile has passed its games on to that one.
+        # The result is valid only if the other versions are still here. The first of them may have been
+        # superseded meanwhile, because its successor then has its games.
         visible, held = engine.core.versions.visible(record.key), engine.core.inventory.holds
         if visible is None or not all(held(other) for other in others[1:]):
             raise _Changed

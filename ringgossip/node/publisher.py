@@ -23,7 +23,8 @@ from ringgossip.protocol.core import Draft, Effect, Published, PublishRefused
 from ringgossip.storage.publishing import Prepared, Progress
 
 _Answer = Published | PublishRefused
-_Question = Callable[[int, float], list[Effect]]  # an input of the core, given a ticket and the time
+# A call into the core: it takes a ticket (request id) and the current time, and returns effects.
+_Question = Callable[[int, float], list[Effect]]
 
 
 @frozen
@@ -38,10 +39,12 @@ class Publication:
     progress: Progress | None = None
     revive: bool = True  # False: a withdrawn artifact stays so until its content or metadata change
     inside: Path | None = None  # `source` must resolve to a path under this folder
-    versions: int = 1  # how many versions holders keep; 1: as `retention:` says
-    lifetime: int = 0  # seconds until it expires; 0: as `retention:` says
-    preexisting: bool = False  # found by the first scan of a shared folder, so possibly a leftover
-    # Sources are read concurrently, but signed in order: this one waits for `after`, then sets `signed`.
+    versions: int = 1  # How many versions holders keep. The default, 1, defers to `retention:`.
+    lifetime: int = 0  # Seconds until the version expires. The default, 0, defers to `retention:`.
+    # True if the file was already in its shared folder at startup, so it may be outdated.
+    preexisting: bool = False
+    # Files are read concurrently, but must be signed in order. A publication waits for the event `after`, and
+    # then sets the event `signed` to let the next one proceed.
     after: trio.Event | None = None
     signed: trio.Event | None = None
 
@@ -55,7 +58,8 @@ class Publisher:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._tickets = count(1)
-        self._turns: dict[tuple[str, str], list[trio.Event]] = {}  # by (kind, name); each is set when done
+        # The queue of publications for each (kind, name). Each sets its event when it finishes.
+        self._turns: dict[tuple[str, str], list[trio.Event]] = {}
 
     async def publish(self, batch: Sequence[Publication], readers: Workers, deadline: float) -> list[Outcome]:
         """Publish files with distinct names, reading them in `readers`; return each file's outcome."""
@@ -82,7 +86,9 @@ class Publisher:
         except BaseException:
             self._discard(read)
             raise
-        for each in batch:  # The caller signs before any other task runs.
+        # Release the next publications now. The order holds, because the caller signs this batch before any
+        # other task runs.
+        for each in batch:
             if each.signed is not None:
                 each.signed.set()
 
@@ -237,7 +243,7 @@ class OwnNames:
     def __init__(self) -> None:
         self._names: dict[tuple[str, str], str] = {}  # (kind, folded name) -> name as published
         self._folders: dict[tuple[str, str], str] = {}  # (kind, folded folder) -> some name inside it
-        # The same two tables, for publications in progress.
+        # Like `_names` and `_folders`, but for publications that are still in progress.
         self._claimed: dict[tuple[str, str], str] = {}
         self._claimed_in: dict[tuple[str, str], dict[str, None]] = {}
 

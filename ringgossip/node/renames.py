@@ -26,12 +26,12 @@ class _OldName:
 
 
 class Renames:
-    """Old names that wait to be withdrawn, each with the name that its file has now."""
+    """Tracks published files that were renamed, until their old names are withdrawn."""
 
     def __init__(self) -> None:
         self._old: dict[str, _OldName] = {}
         self.pending: dict[str, str] = {}  # old name -> current name
-        self.targets: set[str] = set()  # the current names
+        self.targets: set[str] = set()  # The new names of the renamed files.
 
     def disappeared(self, name: str, look: Look, links: Collection[str] = ()) -> None:
         """Note that a published name is gone. `links` are other names that the file had before."""

@@ -19,7 +19,7 @@ from ringgossip.node.publisher import Publisher
 from ringgossip.node.renames import Look, Renames
 from ringgossip.protocol.catalog.authorship import LEFTOVER_STAMP
 
-_BATCH: Final = 256  # files between two checkpoints for other tasks
+_BATCH: Final = 256  # Yield to other trio tasks after processing this many files.
 _WITHDRAW_TIMEOUT: Final = 60.0
 _MAX_WARNINGS: Final = 5
 
@@ -32,7 +32,8 @@ class ShareRecords:
         self._engine = engine
         self._catalog = engine.core.catalog
         self._publisher = publisher
-        self._leftovers: dict[str, tuple[str, Record]] = {}  # by artifact name: the file, and our record then
+        # Outdated files found at startup: artifact name -> (file name, our record at that time).
+        self._leftovers: dict[str, tuple[str, Record]] = {}
 
     def _record(self, name: str) -> Record | None:
         return self._catalog.get(ArtifactKey(self._share.kind, self._engine.core.name, name))
@@ -57,13 +58,15 @@ class ShareRecords:
             if record is None or self._catalog.unlisted(record):
                 continue
             if name not in found:
-                # Renaming a file changes its ctime; deleting a symlink to it does not.
+                # If a scanned file still has this ctime, only a symlink to it was deleted. A rename would
+                # have changed the ctime.
                 if share.folders or source.signature.ctime not in ctimes:
                     renames.disappeared(name, source.signature)
             elif source.signature != found[name]:
                 continue
             elif source.root != record.root:
-                if record.life.published_at > modified[name] // 10**6:  # a rollback on this node
+                # The version is newer than the file, so it came from a rollback on this node: keep it.
+                if record.life.published_at > modified[name] // 10**6:
                     names.append(name)
                     self._leftovers[name] = name, record
             elif record.metadata == {**share.metadata, **source.facts} and store.serves(
@@ -78,7 +81,8 @@ class ShareRecords:
         record = self._record(name)
         if record is None:
             return False
-        # A file dated in the future must not block all that follow it.
+        # Cap the source's mtime at its publication time. Otherwise a file dated in the future would make
+        # every later file look outdated.
         return modified_ns < min(record.life.modified_ns, record.life.published_at * 10**6)
 
     def published(self, file: str, record: Record) -> None:
@@ -87,7 +91,8 @@ class ShareRecords:
             self._leftovers[record.name] = file, record
 
     def warnings(self) -> list[str]:
-        """Return a warning for each leftover that still differs from the current version."""
+        """Return a warning for each outdated file from startup that still differs from the current version.
+        """
         lines = []
         for name, (file, record) in list(self._leftovers.items()):
             current = self._catalog.latest(record.kind, name)

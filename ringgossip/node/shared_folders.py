@@ -162,9 +162,9 @@ POLL_INTERVAL = 0.5
 # Scanning 100,000 files is slow, so spend at most this fraction of the time on scans.
 _MAX_SCAN_DUTY = 0.1
 _RETRY_SECONDS = 5.0
-_MAX_PUBLICATIONS = 8  # concurrent; more than the store has threads
-_TINY_BATCH = 64  # tiny files that are published together
-_TINY_BATCHES = 2  # one is read while the other waits for the disk
+_MAX_PUBLICATIONS = 8  # Most publications in progress at once; more than the store has threads.
+_TINY_BATCH = 64  # Most tiny files that are published in one batch.
+_TINY_BATCHES = 2  # Concurrent batches of tiny files: one is read while the other waits for the disk.
 _SIDECARS = ("-wal", "-shm", "-journal")
 
 
@@ -184,11 +184,11 @@ class _Seen:
     noted: bool = False  # its publication warnings were logged
     preexisting: bool = False  # found by the first scan, and not changed since
     last_found: float = 0.0  # the time of the last scan that found it
-    after: trio.Event | None = None  # see `Publication`
+    after: trio.Event | None = None  # `after` and `signed` make files get signed in order; see `Publication`.
     signed: trio.Event | None = None
 
     def release(self) -> None:
-        """End its publication, whatever the outcome, so that the next file can be signed."""
+        """Mark this file's publication as over, even if it failed, so that the next file can be signed."""
         if self.signed is not None:
             self.signed.set()
         self.busy, self.after, self.signed = False, None, None
@@ -254,7 +254,7 @@ class SharedFolder:
         self._records = records
         self._renames = Renames()
         self._contain = contain
-        self._min_interval = min_interval  # between two publications of one file
+        self._min_interval = min_interval  # Minimum seconds between two publications of the same file.
         self._live = KINDS[share.kind].live
         self._seen: dict[str, _Seen] = {}
         self._folders = FoundFolders(share) if share.folders else None
@@ -303,10 +303,12 @@ class SharedFolder:
         done: set[str] = set()
         if found and self._records is not None and not self._share.as_:
             modified = {name: self._modified(name, look) for name, look in found.items()}
-            with suppress(StoreError):  # then every file is read
+            # If the index cannot be queried, every file is read and published as usual.
+            with suppress(StoreError):
                 done.update(await self._records.first_scan(found, modified, self._renames))
         elif found and self._records is not None:
-            # Of files with one mtime only the last can be our current version.
+            # With `as:`, all files are versions of one name. If several have the same mtime, only the last in
+            # sort order can be the current version, so mark the others as done.
             last = {self._modified(name, found[name]): name for name in self._in_order(found, found)}
             done = found.keys() - last.values()
         for name, look in found.items():
@@ -366,7 +368,9 @@ class SharedFolder:
                 ready.append(name)
             elif seen.preexisting:
                 settling.append(self._modified(name, look))
-        if settling:  # At startup, a file that looks renamed must not overtake older ones.
+        # Keep the files found at startup in mtime order: hold back those that are ready while an older one is
+        # still waiting for its settle time.
+        if settling:
             oldest = min(settling)
             early = {name for name in ready if self._modified(name, found[name]) > oldest}
             ready = [name for name in ready if not (name in early and self._seen[name].preexisting)]
@@ -390,7 +394,7 @@ class SharedFolder:
         if self._folders is not None and self._folders.whole.get(name) == seen.look and seen.looks >= 2:
             return True
         _, mtime, ctime, inode, *_ = seen.look
-        # A write after the rename makes ctime and mtime equal again.
+        # A rename leaves ctime later than mtime. If they are equal, the file was written after the rename.
         renamed = ctime > mtime and self._renamed.get(name) == inode
         return (renamed and seen.looks >= 2) or now - seen.since >= self._share.settle_seconds
 
@@ -545,7 +549,9 @@ def scan_folder(
                 if renamed is None:
                     pass
                 elif look.ctime <= look.mtime:
-                    renamed.pop(name, None)  # Its last change was a write, so a later chmod is no rename.
+                    # The file's last change was a write. Forget the rename, so a later chmod is not taken for
+                    # one.
+                    renamed.pop(name, None)
                 elif abs(look.ctime - changed) < _CLOCK_TICK_NS:
                     renamed[name] = look.inode
                 # The WAL is next to the real file, not next to a symlink to it.
@@ -584,8 +590,8 @@ def _sidecar(path: str) -> Look:
 
 # --- skipped files --------------------------------------------------------------------------------
 
-MAX_SKIPPED = 1000  # tracked per `share:`
-MAX_LISTED = 100  # listed in `status` and in the log
+MAX_SKIPPED = 1000  # Most skipped files that are tracked for one `share:` entry.
+MAX_LISTED = 100  # Most skipped files that are listed in `status` and in the log.
 
 
 class Skipped:
@@ -706,8 +712,8 @@ async def warn_of_unshared(shares: Iterable[ShareFolder], workers: Workers) -> N
 # verified like any other artifact. A file counts as finished when two consecutive rsync runs leave it
 # unchanged; until then it stays in a staging folder.
 
-POLL_SECONDS = 30.0  # between rsync runs
-_MAX_BACKOFF = 900.0  # after failures
+POLL_SECONDS = 30.0  # Delay between two rsync runs.
+_MAX_BACKOFF = 900.0  # Longest delay, in seconds, before a failed rsync run is retried.
 _PARTIAL = ".rsync-partial"  # holds interrupted transfers, which the next run resumes
 _SOME_FAILED = (23, 24)  # rsync exit codes: some files were unreadable, or vanished
 _NOISE = (
@@ -721,7 +727,8 @@ def command_of(share: ShareFolder, hosts: Sequence[SshHost]) -> list[str]:
     """Return the rsync command. The login comes from `hosts`, or else from the user's ssh configuration."""
     name, _, there = share.fetch.partition(":")
     host = next((each for each in hosts if each.node == name), None) or SshHost(node=name)
-    # rsync reads a pattern without a slash as we do. For a pattern with a slash, fetch everything.
+    # Let rsync filter by `match:` only if the pattern has no slash, because only then does rsync interpret it
+    # as we do. Otherwise fetch all files.
     only = (
         [f"--include={share.match}", "--exclude=*"] if share.match != "*" and "/" not in share.match else []
     )

@@ -24,7 +24,7 @@ from ringgossip.events import Event, TerminationNoticesUnavailable
 # Azure may take two minutes to answer the first request. A longer silence means a real problem.
 _SILENCE = 150.0
 
-# (description of the notice, seconds available for draining or None for the configured time)
+# A termination notice: (description, seconds available for draining). None means the configured drain time.
 Notice = tuple[str, float | None]
 
 
@@ -180,7 +180,7 @@ def _gcp(endpoint: str) -> str | None:
     return event if event == "TERMINATE_ON_HOST_MAINTENANCE" else None
 
 
-# After a redeployment the machine runs elsewhere, without its local disk.
+# Azure event types that count as termination. `Redeploy` is one, because the VM loses its local disk.
 _AZURE_LEAVES = ("Preempt", "Terminate", "Redeploy")
 
 

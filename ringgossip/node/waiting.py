@@ -17,9 +17,11 @@ from ringgossip.node.engine import Engine
 from ringgossip.node.event_listeners import EventBus
 from ringgossip.protocol.policy.eligibility import No
 
-FIRST_EXCHANGE = 10.0  # for this many seconds after startup, a wait first needs a catalog exchange
+# For up to this many seconds after startup, `wait_for` first waits until our catalog has been synchronised
+# with another member's.
+FIRST_EXCHANGE = 10.0
 _EXCHANGE_POLL = 0.1
-_POLL = 0.5  # Changes without an event are noticed after this long.
+_POLL = 0.5  # Seconds between checks for changes that emit no event.
 
 
 class Query(NamedTuple):
@@ -31,7 +33,7 @@ class Query(NamedTuple):
     newer_than: int | None
 
     def accepts(self, record: Record) -> bool:
-        """Return whether a version passes `newer_than`."""
+        """Return whether the version number is above `newer_than`; always true if that is None."""
         return self.newer_than is None or record.sequence > self.newer_than
 
 
@@ -82,7 +84,8 @@ class Waiter:
                 gone = best != listed[0] and _is_older(local, listed[0])
                 return local, self._warning(local, listed[0], "no living node holds it") if gone else ""
 
-            # The newest record of the best author is requested; the core substitutes its fallback.
+            # Request the chosen author's newest version. If no live node holds it, the core downloads an
+            # older version instead.
             wanted = next((one for one in listed if best is None or one.key == best.key), None)
             if wanted is not None and query.accepts(wanted):
                 engine.perform(core.ask(wanted, "normal", now))
@@ -101,12 +104,14 @@ class Waiter:
         await self._event_bus.changed(seconds)
 
     async def first_exchange(self, deadline: float) -> None:
-        """Let a starting peer compare its catalog with a member's: the one on its disk may be stale."""
+        """After startup, wait until our catalog is synchronised with a member's: the stored one may be stale.
+        """
         core, quiet = self._engine.core, 0
         end = min(deadline, self._engine.started_at + FIRST_EXCHANGE)
         while not self._caught_up and core.membership.seeds() and trio.current_time() < end:
             self._still_open()
-            # Two polls in a row: the roots of folders and token nodes arrive just after the first root.
+            # Require two settled polls in a row, because the Merkle roots for folder artifacts and for token
+            # nodes' records arrive just after the main root.
             quiet = quiet + 1 if core.anti_entropy.is_settled() else 0
             self._caught_up |= quiet > 1
             if not self._caught_up:

@@ -379,7 +379,8 @@ def _remove(path: Path) -> None:
         try:
             path.parent.rmdir()
         except OSError:
-            # The data folder itself may match this prefix, but is never empty, so `rmdir` leaves it alone.
+            # This is expected if the socket was in a data folder whose name looks like our temporary folders.
+            # A data folder is never empty, so `rmdir` cannot remove it.
             pass
 
 
@@ -505,7 +506,8 @@ class Attachments:
         async with self._log_lock:
             while True:
                 await self._log.wait()
-                # A program may stall for minutes. Wait here, where we can be cancelled: `send` is shielded.
+                # The program may not read for minutes. Wait until the socket is writable first, because this
+                # wait can be cancelled and `send` cannot.
                 await trio.lowlevel.wait_writable(talk.socket)
                 await talk.send({"part": self._log.take()})
 

@@ -55,21 +55,22 @@ class Facts:
     now: float
     started: float
     interval: float
-    members_alive: int  # including this node
+    members_alive: int  # Number of live members, including this node.
     members_lost: tuple[str, ...]
-    seeds: int  # excluding this node
-    artifacts: int  # listed artifacts
+    seeds: int  # Number of configured seeds other than this node.
+    artifacts: int  # Number of listed artifacts.
     here: int  # listed artifacts whose newest version is readable locally
     missing: int  # wanted artifacts with no complete local copy
     moving: bool  # chunks are arriving
     last_completed: float | None
-    succeeded: int  # among the most recent downloads
+    succeeded: int  # How many of the most recent downloads succeeded.
     failed: int
     proven: int
     disproven: int
     worst_server: str  # the member that served the most bad chunks, or empty
     stalled: tuple[str, str] | None  # (artifact, reason)
-    held_back: tuple[str, str] | None  # (artifact that no holder may be asked for, reason and fix)
+    # (artifact whose holders are all blocked by circuit breakers, reason and fix)
+    held_back: tuple[str, str] | None
     storage: tuple[str, float] | None  # (last storage error, its time)
     refused: tuple[str, ...]  # kinds refused because of the `disk:` limits
     certificate: tuple[str, bool] | None  # (problem with our certificate and its fix, whether it has expired)
@@ -82,7 +83,8 @@ class Facts:
     checking: int = 0  # copies in a moved or restored data folder that await verification
     lost: int = 0  # listed artifacts that no live member holds
     blocked: str = ""  # why the download queue is blocked
-    only_here: tuple[int, str, float] | None = None  # own artifacts without a copy: count, oldest, seconds
+    # Our own artifacts that no other node holds: (count, the oldest one, its age in seconds).
+    only_here: tuple[int, str, float] | None = None
     collecting: str = ""  # why games are not being collected
 
 
@@ -237,8 +239,10 @@ def _things(count: int) -> str:
 
 _ACTIVITY_WINDOW = 10.0
 _REPORT_INTERVAL = 5.0
-_FORGET_EVERY = 12  # in report intervals
-_SEED_REFUSAL_TTL = 900.0  # A refusing seed is redialled within this time, even if its breaker is open.
+_FORGET_EVERY = 12  # Stale metric labels are dropped once in this many report intervals.
+# Seconds for which a seed's refused handshake is reported. The seed is always redialled within this time,
+# even if its circuit breaker is open.
+_SEED_REFUSAL_TTL = 900.0
 _STATES = ("alive", "suspect", "dead", "left")
 
 
@@ -411,7 +415,8 @@ SENT = "send"
 _MAX_LABELS = 4096
 _MAX_TRANSFERS = 10_000
 _RECENT = 50  # Health considers only this many recent outcomes, so that old failures age out.
-_DEFERRED = 60.0  # A deferred snapshot that is not reported again for this long is assumed taken.
+# Seconds. If a snapshot is not reported as deferred again within this time, assume that it succeeded.
+_DEFERRED = 60.0
 # Upper bounds of the `sync_duration_seconds` histogram buckets.
 BUCKETS = (0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0, 1000.0, 3000.0)
 

@@ -352,7 +352,8 @@ async def _send_pieces(http: h11.Connection, stream: Stream, answer: Download, h
         with trio.fail_after(_SEND_SECONDS):
             await stream.send_all(http.send(begin) or b"")
         while piece is not None:
-            # h11 only counts the length here, and documents that any object with a length is allowed.
+            # Only let h11 count the bytes; we send them below. Its documentation allows any object with a
+            # length as `data` here.
             http.send_with_data_passthrough(h11.Data(data=piece))  # type: ignore[arg-type]
             for start in range(0, len(piece), _WRITE_SIZE):
                 with trio.fail_after(_STALLED_SECONDS):

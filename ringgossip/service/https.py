@@ -167,7 +167,10 @@ class Files:
     # --- a folder --------------------------------------------------------------------------------
 
     async def _below(self, folder: str) -> list[_File]:
-        """Return all files under `folder`. A folder artifact is expanded only if `folder` is or is in it."""
+        """Return all files under `folder`.
+
+        A folder artifact is expanded into its files only if `folder` is that artifact or a folder inside it.
+        """
         found = []
         for record in self._contents.all():
             text = record.key.text
@@ -244,7 +247,7 @@ def _range_of(text: str, size: int) -> tuple[int, int] | None:
 # --- authentication -------------------------------------------------------------------------------
 
 MAX_CONNECTIONS = 64
-_CONNECTION_SECONDS = 3600.0  # after this, the connection accepts no further request
+_CONNECTION_SECONDS = 3600.0  # A connection older than this accepts no further requests.
 
 
 class HttpsFiles:
@@ -275,7 +278,10 @@ class HttpsFiles:
             self._busy -= 1
 
     def _check_certificate(self, stream: TlsStream) -> tuple[bool, Page | None]:
-        """Return (allowed, error page) for a new connection. With (False, None), the token decides."""
+        """Check the client's certificate, and return (allowed, error page).
+
+        (False, None) means that the client must authenticate with the token instead.
+        """
         if self._busy > MAX_CONNECTIONS:
             return False, text_page("too many connections: try again soon", 503)
         try:

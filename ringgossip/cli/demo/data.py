@@ -172,7 +172,10 @@ def write_checkpoint(path: Path, size: int) -> None:
 
 
 class _TorchArchive:
-    """A zip as torch writes it: data at multiples of 64, sizes after the data, always 64-bit end records."""
+    """Writes a zip archive in torch's layout.
+
+    File data start at multiples of 64 bytes, sizes follow the data, and end records are always 64-bit.
+    """
 
     def __init__(self, file: BinaryIO, folder: str) -> None:
         self._file = file
@@ -184,7 +187,7 @@ class _TorchArchive:
         offset = self._file.tell()
         padding = -(offset + 30 + len(path) + 4) % 64
         extra = b"FB" + padding.to_bytes(2, "little") + b"Z" * padding
-        flags = 0x808  # the name is UTF-8, sizes and CRC follow the data
+        flags = 0x808  # Zip flags: the file name is UTF-8, and the sizes and CRC follow the data.
         sums = struct.pack("<3L", zlib.crc32(content), len(content), len(content))
         local = struct.pack("<4s5H12x2H", b"PK\3\4", 0, flags, 0, 0, 0, len(path), len(extra))
         self._file.writelines((local, path, extra, content, b"PK\7\x08", sums))
@@ -219,7 +222,7 @@ def _state_dict(tensors: int, numbers: int) -> bytes:
         storage = (
             text("storage") + b"ctorch\nFloatStorage\n" + text(str(index)) + text("cpu") + number(numbers)
         )
-        # Offset, shape, stride, requires_grad, hooks.
+        # Pickle the tensor's remaining arguments: offset, shape, stride, requires_grad and hooks.
         view = number(0) + number(numbers) + b"\x85" + number(1) + b"\x85\x89ccollections\nOrderedDict\n)R"
         rebuild = b"ctorch._utils\n_rebuild_tensor_v2\n((" + storage + b"tQ" + view + b"tR"
         items.append(text(f"layers.{index}.weight") + rebuild)
@@ -239,7 +242,8 @@ def write_npz(path: Path, rows: int) -> None:
 
 def _npy_header(rows: int, width: int) -> bytes:
     header = f"{{'descr': '<f4', 'fortran_order': False, 'shape': ({rows}, {width}), }}"
-    # Room for a longer first dimension; then the data start at a multiple of 64, after a newline.
+    # Pad the header with spaces: first to leave room for a longer row count, then so that the array data
+    # start at a multiple of 64 bytes.
     header += " " * (21 - len(str(rows)))
     header += " " * (-(10 + len(header) + 1) % 64) + "\n"
     return b"\x93NUMPY\x01\x00" + len(header).to_bytes(2, "little") + header.encode()

@@ -24,7 +24,7 @@ from ringgossip.errors import OperationFailed, RinggossipError, SnapshotPostpone
 # Verify that the peers hold what was published. Where possible the checks read the files instead of trusting
 # a peer's report: every replica is hashed again, and every database is opened and counted.
 
-Catalog = Mapping[str, Artifact]  # by kind/origin/name
+Catalog = Mapping[str, Artifact]  # Artifacts, keyed by `kind/origin/name`.
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +93,7 @@ def same_bytes(views: Mapping[str, Catalog], sources: Mapping[str, Path]) -> lis
 def whole_databases(
     views: Mapping[str, Catalog], key: str, committed: Callable[[], Sequence[tuple[int, int]]]
 ) -> Check:
-    """Check that every replica of the live database passes `integrity_check` and has a committed count."""
+    """Check that each database replica passes `integrity_check` and has a game count the writer logged."""
     problems, counts = [], set()
     for name, view in views.items():
         path = view[key].path if key in view else None
@@ -179,8 +179,8 @@ _GAMES_SHARED = 50
 _GAMES_OF_EACH = 100
 _COLLECTED_SECONDS = 30.0
 _MIN_PUBLICATIONS = 3  # versions of the live database that must reach every peer
-# Seconds to wait for the copies of one version. A tenth of this suffices on an idle machine; on a busy one, a
-# version superseded before it arrived would be reported as a failure of the peers.
+# Seconds to wait for one database version to reach all peers. The limit is generous: on a busy machine, a
+# shorter one would let the next version replace this one in transit, and the demo would report a failure.
 _GAMES_TIMEOUT = 12.0
 _KILLED = "a peer is killed while it pulls, and comes back"
 
@@ -200,10 +200,10 @@ class Story:
         self._log = self._folder / "committed.log"
         self._stop = threading.Event()
         self._failures: list[str] = []
-        self._publications = 0  # of the live database
+        self._publications = 0  # How many times the live database has been published.
         self._copied: dict[str, list[float]] = {}  # kind -> seconds until all peers had a version
         self._received_before_kill = 0
-        self._checkpoint_seconds = 0.0  # from publish to the last copy
+        self._checkpoint_seconds = 0.0  # Seconds from publishing the checkpoint until all peers had it.
         self._restart_seconds = 0.0
 
     def tell(self) -> dict[str, Any]:
@@ -241,7 +241,7 @@ class Story:
             "page": self._cluster.page,
             "artifacts": 3,
             "bytes_moved": moved,
-            "seconds": 0.0,  # filled in by the caller
+            "seconds": 0.0,  # The caller fills in the demo's duration.
             "checks": [{"name": one.name, "passed": one.passed, "detail": one.detail} for one in checks],
             "publications": self._publications,
             "checkpoint_seconds": round(self._checkpoint_seconds, 3),
@@ -403,7 +403,7 @@ class Story:
         for number, node in enumerate(self._nodes[1:], 1):
             path = self._folder / f"selfplay-{number}.db"
             database = create_games_db(path)
-            # Imported games: the same ones at every node.
+            # The fixed seed gives every node the same games, like games imported from a common source.
             add_games(database, _GAMES_SHARED, random.Random(0))
             add_games(database, _GAMES_OF_EACH, random.Random(number))
             published[node.name] = [row[0] for row in database.execute("SELECT game_id FROM games")]
@@ -433,7 +433,9 @@ class Story:
 
 
 def _catch_in_the_middle(victim: Node, publishing: threading.Thread) -> tuple[int, int] | None:
-    """Return (done, total) once the victim has part of the checkpoint; None if the download finished first.
+    """Wait until `victim` has a quarter of the checkpoint, and return its (done, total) bytes.
+
+    Return None if the download finished first.
     """
     end = time.monotonic() + 30.0
     while publishing.is_alive() and time.monotonic() < end:

@@ -151,7 +151,7 @@ def shrink_seed(seed: int, *, story: Story, again: str, as_json: bool, path: Pat
 
     def fails(faults: Sequence[Fault]) -> bool:
         run = run_story(story, seed, plan=faults)
-        # An exception raised elsewhere is a different bug.
+        # Count a run only if it fails like the first: an exception from another place is another bug.
         same = (run.failure, run.crash_at) == (first.failure, first.crash_at)
         if same:
             failing[repr(list(faults))] = run

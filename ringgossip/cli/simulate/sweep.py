@@ -28,7 +28,7 @@ USUAL = ("record_seconds_99", "copy_seconds_last", "settle_seconds", "datagrams_
 _MAX_CASES = 10_000
 _ABOUT_RUN = ("setup", "seed", "passed", "failure", "hash")
 
-Row = dict[str, str]  # of the CSV file
+Row = dict[str, str]  # One row of the CSV file: column name -> value.
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,7 +201,7 @@ def run(
     if plot_path is not None:
         check(plot_path, varied)
     cases = read_cases(path, varied, nodes, supposed)
-    # The story's data files are part of the setup hash: different data is a different sweep.
+    # Hash the story's data files into the sweep's identity, so that results from different data never mix.
     files = {
         str(file): hashlib.blake2b(file.read_bytes(), digest_size=8).hexdigest()
         for case in cases
@@ -230,7 +230,7 @@ def run(
             )  # fmt: skip
         teller.over()
     wanted = set(product(range(len(cases)), seeds))
-    # The file may hold more seeds than these.
+    # Report only the requested seeds: the CSV file may also hold rows for other seeds.
     rows = [
         row
         for number, case in enumerate(cases)
