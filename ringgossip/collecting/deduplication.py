@@ -56,8 +56,9 @@ class Merge:
         self._copies = 0
         self._renamed = 0
         self._seen: dict[Any, tuple[int, Any, Any, bytes]] = {}
-        self._plan: dict[Any, tuple[Any, bool]] = {}  # collected id -> (source id, is new)
-        self._texts: dict[Any, Copy] = {}  # the planned games, which are not in the tables yet
+        # The games to write: id in the collected database -> (id in the source, whether the game is new).
+        self._plan: dict[Any, tuple[Any, bool]] = {}
+        self._texts: dict[Any, Copy] = {}  # The copies of the games in `_plan`, by collected id.
 
     def run(self, copies: Sequence[Copy]) -> None:
         """Classify all copies, and write the result."""
@@ -221,7 +222,7 @@ class Merge:
         layout = self._layouts.number(self._copier.layout | self._layouts.columns(kept))
         common = (revision, source.origin, source.artifact, source.version, layout)
         self._database.executemany(
-            # Only 0.2.0 reads `weight`, and needs a number there.
+            # Write 0 for `weight`: only release 0.2.0 reads that column, and it needs a number.
             "INSERT INTO collected_games(game_id, content, sketch, revision, origin, artifact, version, "
             "layout, weight) VALUES(?, ?, ?, ?, ?, ?, ?, ?, 0)",
             [(game, copy.quick, copy.sketch(), *common) for copy, game in games],
@@ -264,7 +265,7 @@ class Merge:
                 "UPDATE OR REPLACE collected_contents SET past = 1 WHERE sketch = ? AND game_id = ?",
                 (owner.sketch, game),
             )
-            # What other copies filled in belongs to the old moves.
+            # Delete the rows that other copies added, because they describe the game's old moves.
             self._copier.delete(game, self._layouts.columns(kept), root=False)
             kept = None
         self._execute("DELETE FROM collected_games WHERE game_id = ?", (game,))

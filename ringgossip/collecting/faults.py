@@ -9,8 +9,8 @@ from ringgossip.errors import OperationFailed
 
 _T = TypeVar("_T")
 
-SKIPPED: Final = "skipped: "  # Prefix of every reason that is a fault of the game.
-# These depend on the machine or on other programs, so a retry may succeed.
+SKIPPED: Final = "skipped: "  # Prefix of the reason given for a game whose own data caused an error.
+# SQLite result codes that depend on the machine or on other programs, so that a retry may succeed.
 _TRANSIENT: Final = frozenset(
     {
         sqlite3.SQLITE_BUSY,

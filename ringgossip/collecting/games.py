@@ -51,7 +51,9 @@ class Table:
     joins: tuple[tuple[str, str], ...] = ()  # pairs of (column here, column of the parent)
     # (column, table) for each foreign key to another table's `renamed` column.
     refers: tuple[tuple[str, str], ...] = ()
-    renamed: str = ""  # a key that other rows reference, and whose values may change when collected
+    # A key column that other tables reference. Its values may be reassigned to avoid collisions between
+    # sources.
+    renamed: str = ""
     scanned: bool = False  # the source has no index for finding a game's rows
 
     def carried(self) -> list[str]:
@@ -212,7 +214,7 @@ def _read_below(
         for own, other in pairs:
             if not parent.parent and same(other, parent.link):
                 return _read_table(database, schema, name, own)
-        link = f"{OURS}{next(iter(found.values())).link}"  # The root comes first.
+        link = f"{OURS}{next(iter(found.values())).link}"  # The first table in `found` is the root.
         return replace(_read_table(database, schema, name, link), parent=parent.name, joins=pairs)
     return None
 
@@ -267,7 +269,7 @@ def read_columns(database: sqlite3.Connection, schema: str, name: str) -> Iterat
 
 def _read_table(database: sqlite3.Connection, schema: str, name: str, link: str) -> Table:
     columns = tuple(
-        # ANY keeps values as they are in a STRICT table only; a column without a type does so everywhere.
+        # Replace type ANY by no type: ANY prevents value conversion only in STRICT tables, no type in all.
         replace(column, type="") if same(column.type, "ANY") else column
         for column in read_columns(database, schema, name)
         if _is_computable(database, schema, name, column.name)
@@ -335,7 +337,8 @@ class Rules:
 
     root: str = "games"
     by: tuple[str, ...] = ("board_type", "num_players")
-    max_game_bytes: int = MAX_GAME_BYTES  # limit per row, and on the data compared for one game
+    # Maximum bytes in one row, and in all the data that is read to compare one game.
+    max_game_bytes: int = MAX_GAME_BYTES
 
     @property
     def are_games(self) -> bool:

@@ -133,7 +133,9 @@ class Merger:
                 begun.anchors = progress.anchors(source.key)
                 begun.start = reading.start(begun.anchors)
                 if begun.start is None:
-                    begun.anchors, begun.checked = [], source.version  # All rows are compared now.
+                    # No anchor is valid, so this pass reads all rows and also counts as the scan for changed
+                    # rows.
+                    begun.anchors, begun.checked = [], source.version
                 begun.ahead = self._batches(begun)
                 self._read_ahead(begun)
         except BaseException:
@@ -186,7 +188,8 @@ class Merger:
             self._take(reading, batch, begun.was_read, begun.checked)
             yield batch.size
             if begun.resets != self.progress.resets:
-                return  # A collected database lost games, so the source is still due, from its first row.
+                # A collected database lost games, so this source must be read again from its first row.
+                return
             # Stop only after a batch that had games, so that frequent versions cannot starve the merge.
             if batch.copies and begun.batch is not None and self._newest(source) != source:
                 return
@@ -321,7 +324,10 @@ def _set_aside(path: Path) -> None:
 
 
 def _thinned(anchors: Anchors) -> Anchors:
-    """Thin the anchors to exponentially growing distances: the newest rows are the likeliest to change."""
+    """Return a subset of the anchors, at exponentially growing distances from the newest row.
+
+    Most anchors stay near the end, because the newest rows are the likeliest to change.
+    """
     kept = anchors[:1]
     for anchor in anchors[1:]:
         if anchors[0][0] - anchor[0] >= 4 * (anchors[0][0] - kept[-1][0]):

@@ -96,13 +96,14 @@ class Collecting:
         self._sources: dict[str, Source] = {}  # the sources at the last report
         self._compared: dict[str, float] = {}
         self._last_report: dict[str, Any] = {}
-        self._worked = True  # since the last report
+        self._worked = True  # Whether any work was done since the last report.
         self._reported_at = 0.0
 
     def run(self) -> None:
         """Run until the input ends or the peer dies."""
         parent = os.getppid()  # A forked child of the peer may keep our input open after the peer died.
-        self._orders.changed.wait(POLL_SECONDS)  # With no sources yet, a report would say that all is done.
+        # Wait for the first list of sources, or the first report would wrongly say that all is collected.
+        self._orders.changed.wait(POLL_SECONDS)
         while not self._orders.ended and os.getppid() == parent:
             self._orders.changed.clear()
             error = self._for_each_merger(Merger.check_files)
@@ -266,7 +267,7 @@ class Collecting:
             "databases": databases,
             "left_out": left_out,
             "skipped": list(islice(skipped, MAX_NAMED)),
-            # Only the sources that every rule refuses.
+            # A source is reported as refused only if every collection rule refuses it.
             "refused": {
                 key: why
                 for key, why in refused[0].items()

@@ -16,7 +16,9 @@ from ringgossip.collecting.faults import SKIPPED, is_corruption, printable
 from ringgossip.collecting.games import CHANGED, WAITING
 from ringgossip.collecting.source import Anchors
 
-MAX_WAITING: Final = 2000  # left-out games rechecked per new version; the idle scan covers the rest
+# Maximum number of left-out games to recheck per new version of a source. The scan that runs when the
+# collector is idle covers the rest.
+MAX_WAITING: Final = 2000
 _IS_SKIPPED: Final = f"reason GLOB '{SKIPPED}*'"
 
 _SCHEMA: Final = """
@@ -37,7 +39,9 @@ class Progress:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self.resets = 0  # Increases when progress is discarded: a pass that began before must not record any.
+        # Counts how often progress was discarded. A pass that began before a reset must not record its
+        # progress.
+        self.resets = 0
         self._connect()
 
     def _connect(self) -> None:
@@ -208,7 +212,7 @@ class Sequences:
         try:
             return {name: int(number) for name, number in json.loads(self._path.read_bytes()).items()}
         except (FileNotFoundError, ValueError, TypeError, AttributeError):
-            return {}  # The databases and `Progress` have the numbers too.
+            return {}  # Losing this file is tolerable: the databases and `Progress` also store the numbers.
 
     def last(self, name: str) -> int:
         """Return the highest number of this database; 0 if there was none."""

@@ -100,14 +100,15 @@ class Copier:
         values, given = self._values(table)
         updates = ", ".join(f"{quoted(name)} = {_merged(name, table)}" for name in values)
         if table is self.shape.root and MARK in stored.columns and MARK not in map(str.lower, values):
-            values[MARK] = "0"  # A file written by 0.2.0 may have a different default.
+            # Set the column explicitly: in a file written by release 0.2.0, its default may not be 0.
+            values[MARK] = "0"
         insert = (
             f"INSERT INTO main.{quoted(table.name)}({', '.join(map(quoted, (stored.link, *values)))}) "
             f"SELECT {', '.join(('plan.game_id', *values.values()))} "
             f"FROM {self.shape.rows(table, 'source')} WHERE true"
         )
         if table.numbered:
-            # It may be the only record of their order.
+            # Insert in the source's order, because the old row numbers may be the only record of that order.
             insert += f" ORDER BY theirs.{quoted(table.numbered)}"
         elif self._is_upserted(table):
             action = f"UPDATE SET {updates}" if updates else "NOTHING"
@@ -121,7 +122,7 @@ class Copier:
             if (table.name.lower(), column.name.lower()) not in missing or name in dict(table.refers):
                 continue
             ours, theirs = f"ours.{quoted(column.name)}", f"theirs.{quoted(name)}"
-            # Any other value than the default was written by a user.
+            # Overwrite only default values; any other value was written by a user.
             self._database.execute(
                 f"UPDATE main.{quoted(table.name)} AS ours SET {quoted(column.name)} = {theirs} "
                 f"FROM {self.shape.rows(table, 'source')} WHERE {match} "
@@ -132,7 +133,7 @@ class Copier:
     def _next_numbers(self, table: Table) -> str:
         """Return SQL that numbers the rows of `table` after those that are stored."""
         ours = quoted(self._stored[table.name].name_of(table.numbered))
-        # The comparison leaves out text, which another source may have put into this column.
+        # `< 1e19` excludes text values, which another source may have put into this column.
         last = f"SELECT ifnull(max({ours}), 0) FROM main.{quoted(table.name)} WHERE {ours} < 1e19"
         return f"({last}) + row_number() OVER (ORDER BY theirs.{quoted(table.numbered)})"
 

@@ -26,7 +26,7 @@ from ringgossip.collecting.reading import database_name
 from ringgossip.content.kinds.games import uri_of
 from ringgossip.errors import OperationFailed
 
-BATCH_BYTES: Final = 16 * 2**20  # of moves in memory
+BATCH_BYTES: Final = 16 * 2**20  # Target size in bytes of the moves that one batch holds in memory.
 _SQLITE_MAX_LENGTH: Final = 10**9
 
 Anchors = list[tuple[int, str]]  # (rowid, `repr` of the game's id)
@@ -40,7 +40,7 @@ class Source:
     artifact: str
     version: int
     path: Path
-    # Size and mtime at which the file had the published bytes; empty while the peer verifies it again.
+    # The (size, mtime) that the file had when the peer verified it; empty while it is being verified again.
     verified: tuple[int, ...] | None = None
 
     @property
@@ -209,7 +209,7 @@ class Reading:
                 found.append((game.id, copy))
                 if isinstance(copy, Copy):
                     size += copy.size
-                    if size > 2 * BATCH_BYTES:  # The batch size estimate was too low.
+                    if size > 2 * BATCH_BYTES:  # The batch is larger than estimated, so free the moves.
                         copy.forget_moves()
 
         if games:

@@ -25,7 +25,8 @@ MARK: Final = "excluded_from_training"  # Readers filter by this column, and add
 _TOKEN: Final = re.compile(r"""'[^']*'|"[^"]*"|`[^`]*`|\[[^]]*]|--[^\n]*|/\*.*?\*/|[(),]""", re.DOTALL)
 _KEY_CONSTRAINT: Final = re.compile(r"\s*(CONSTRAINT\s+\S+\s+)?PRIMARY\s+KEY", re.IGNORECASE)
 
-Layout = frozenset[tuple[str, str]]  # (table, column) in lower case; the column "" stands for the table
+# The (table, column) pairs that a game has values for, in lower case. Column "" stands for the table itself.
+Layout = frozenset[tuple[str, str]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,12 +46,15 @@ class Stored:
         return self.key[0] if is_rowid and not same(self.key[0], self.link) else ""
 
     def name_of(self, column: str) -> str:
-        """Return where a source's ordinary column is stored: its name may be taken by the game's id."""
+        """Return the stored name of a source's column, which differs if the game's id uses that name here."""
         return _displaced(column) if same(column, self.link) or column.lower() in self.generated else column
 
 
 def read_stored(database: sqlite3.Connection, name: str, root: Table, link: str = "") -> Stored | None:
-    """Return a table of the collected database, or None. `link` is assumed if no key leads to `root`."""
+    """Return the description of a table in the collected database, or None if it does not exist.
+
+    `link` is taken as the column with the game's id if no key of the table identifies one.
+    """
     columns = {column.name.lower(): column for column in read_columns(database, "main", name)}
     if not columns:
         return None
@@ -151,7 +155,7 @@ def _affinity(type_: str) -> str:
     """Return how SQLite converts what is stored in a column of this type (Datatypes In SQLite, 3.1)."""
     type_ = type_.upper()
     if "INT" in type_:
-        return "NUMERIC"  # INTEGER affinity stores values the same way.
+        return "NUMERIC"  # INTEGER and NUMERIC affinity store values the same way.
     if any(word in type_ for word in ("CHAR", "CLOB", "TEXT")):
         return "TEXT"
     if "BLOB" in type_ or not type_:
@@ -194,7 +198,7 @@ def _alias(database: sqlite3.Connection, stored: Stored, name: str) -> None:
         return
     table, link = f"main.{quoted(stored.name)}", quoted(stored.link)
     if name.lower() in stored.columns:
-        # 0.2.0 stored the id under each source's own name only.
+        # Release 0.2.0 stored the id only in the column that each source used, so copy it to `link`.
         database.execute(f"UPDATE {table} SET {link} = {quoted(name)} WHERE {link} IS NULL")
         database.execute(f"ALTER TABLE {table} RENAME {quoted(name)} TO {quoted(_displaced(name))}")
     database.execute(f"ALTER TABLE {table} ADD COLUMN {quoted(name)} AS ({link})")
@@ -259,7 +263,7 @@ def _parts(create: str) -> list[str]:
 def _index(database: sqlite3.Connection, table: Table, stored: Stored, key: tuple[str, ...]) -> None:
     """Create the source's indices, and those that replacing a game needs."""
     for name, columns in table.indices:
-        with suppress(sqlite3.OperationalError):  # One of our tables may have that name.
+        with suppress(sqlite3.OperationalError):  # The index's name may clash with one of our tables.
             database.execute(
                 f"CREATE INDEX IF NOT EXISTS main.{quoted(name)} ON {quoted(table.name)}({_listed(columns)})"
             )

@@ -77,7 +77,7 @@ class Target:
         self._attached: Reading | None = None
         self._is_checked = False
         self._copiers: dict[Shape, Copier] = {}
-        self._schema_version = -1  # for which the copiers are valid
+        self._schema_version = -1  # The SQLite schema version for which the cached copiers are valid.
         self._numbers: dict[str, int] = {}
         self._database = connect(uri_of(self._open_path), self._rules.max_game_bytes, BUSY_SECONDS)
         try:
@@ -98,7 +98,7 @@ class Target:
         if self.path.exists():
             remove(self._open_path)  # Another program created the file meanwhile: fill that one instead.
         else:
-            remove(self.path)  # the sidecars of a deleted database
+            remove(self.path)  # Remove any sidecars that a deleted database left at this path.
             sync(self._open_path)
             self._open_path.rename(self.path)
         self._open()
@@ -115,7 +115,8 @@ class Target:
         ask("PRAGMA foreign_keys = OFF")
         self._database.executescript(f"BEGIN IMMEDIATE;{_SCHEMA}COMMIT;")
         if "layout" not in {row[1] for row in ask("PRAGMA table_info(collected_games)")}:
-            ask("ALTER TABLE collected_games ADD COLUMN layout INTEGER")  # written by 0.2.0
+            # Files written by release 0.2.0 lack this column.
+            ask("ALTER TABLE collected_games ADD COLUMN layout INTEGER")
         ask("CREATE TEMP TABLE plan(source_id, game_id, is_new)")
         ask("CREATE TEMP TABLE renamed(name, old, new, PRIMARY KEY(name, old)) WITHOUT ROWID")
         self.identity, self.commits = (
@@ -133,7 +134,8 @@ class Target:
         """Give new games higher numbers than any earlier file of this name did, so `since` skips none."""
         last = self._sequences.last(self.path.stem)
         if self.sequence < last:
-            # Not counted in `commits`, which must still show that the file lost some.
+            # Do not count this transaction in `commits`: a low count must still reveal that commits were
+            # lost.
             self._database.executescript(
                 "BEGIN IMMEDIATE; DELETE FROM sqlite_sequence WHERE name = 'collected_games';"
                 f"INSERT INTO sqlite_sequence(name, seq) VALUES('collected_games', {last}); COMMIT"
@@ -147,7 +149,8 @@ class Target:
     def close(self) -> None:
         """Close the file."""
         if self._inodes and inodes(self._open_path)[0] == self._inodes[0] and not self.is_intact():
-            with suppress(sqlite3.Error):  # A deleted -wal is still open here, with the last commits.
+            # If the -wal was deleted, only this connection still has its last commits, so checkpoint them.
+            with suppress(sqlite3.Error):
                 self._database.execute("PRAGMA main.wal_checkpoint(TRUNCATE)")
         self._database.close()
 

@@ -83,7 +83,7 @@ class Outcome(Enum):
 
     NEW = auto()  # the first record of its artifact
     NEWER = auto()  # replaced a record with a lower sequence
-    KNOWN = auto()  # already held, or an equivocation that is already proven
+    KNOWN = auto()  # The record is already held, or repeats an equivocation that is already proven.
     OLDER = auto()  # a record with a higher sequence is held
     EQUIVOCATION = auto()  # the origin signed another record with this sequence (rule 2)
     REFUSED = auto()  # see `Admission.reason`
@@ -101,7 +101,7 @@ class Admission:
     reason: str | None = None
     previous: Record | None = None
     displaced: Record | None = None
-    crowded: bool = False  # the origin has exceeded the per-origin limit
+    crowded: bool = False  # Whether the origin has more artifacts than the catalog keeps per origin.
 
 
 @dataclass(frozen=True, slots=True)

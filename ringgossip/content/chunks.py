@@ -143,10 +143,12 @@ def _find_zstd() -> Any:
 
 zstd: Any = _find_zstd()
 
-# Level 1's match table is too small for a delta base of 1 MiB. For 64 KiB it is as good as level 3.
+# Chunks of at least this many bytes use zstd level 3, because level 1's match table is too small for a delta
+# base of 1 MiB. For 64 KiB, level 1 is as good.
 _LARGE: Final = 2**18
 _LEVEL, _LEVEL_OF_LARGE = 1, 3
-_MIN_MATCH: Final = 7  # Bytes. Shorter matches in ids and numbers make game data 4 % larger.
+# zstd's minimum match length in bytes. Shorter matches, in ids and numbers, make game data 4 % larger.
+_MIN_MATCH: Final = 7
 _MAGIC: Final = bytes.fromhex("28b52ffd")
 _MIN_BASE: Final = 8  # bytes; zstd's minimum dictionary size
 _WINDOW_LOG: Final = 25  # fits the largest chunk (16 MiB) and its delta base

@@ -26,7 +26,8 @@ from ringgossip.errors import PeerMisbehaved
 LEAF_ENTRIES: Final = 32
 ENTRY_BYTES: Final = 2 * HASH_BYTES
 ROOT_WIRE_BYTES: Final = 8
-# The longest prefix that a peer may request. Making more than a few keys share 64 bits is infeasible.
+# The longest key prefix, in bits, that a peer may request. It suffices because crafting more than a few keys
+# with the same first 64 bits is infeasible.
 MAX_BITS: Final = 64
 
 _LEAF_CONTEXT: Final = "ringgossip digest leaf"
@@ -336,7 +337,8 @@ IDS: Final = 1
 WANTS: Final = 2
 ENTRIES: Final = 3
 
-MAX_PAYLOAD_BYTES: Final = 32 * 1024  # Answered in about 20 ms, an acceptable delay for a probe.
+# Answering a payload of this size takes about 20 ms, which is an acceptable delay for a waiting probe.
+MAX_PAYLOAD_BYTES: Final = 32 * 1024
 MAX_REPLIES: Final = 32
 MAX_NODES_PER_LEVEL: Final = 16_384
 MAX_WALK_BYTES: Final = 16 * 1024 * 1024

@@ -138,14 +138,14 @@ class Manifest:
             return None
         if level == len(self._lengths) - 1:
             return self.root
-        self.page(level + 1, 0)  # Computes the level.
+        self.page(level + 1, 0)  # Reading a page makes `_levels` compute that level.
         return self._levels[level + 1][index * HASH_BYTES : (index + 1) * HASH_BYTES]
 
     def pages_by_hash(self) -> dict[bytes, tuple[int, int]]:
         """Return (level, index) of every page below the top, by its hash."""
         found: dict[bytes, tuple[int, int]] = {}
         for above in range(1, len(self._lengths)):
-            self.page(above, 0)  # Computes the level.
+            self.page(above, 0)  # Reading a page makes `_levels` compute that level.
             hashes = self._levels[above]
             for index in range(self._lengths[above]):
                 found[hashes[index * HASH_BYTES : (index + 1) * HASH_BYTES]] = (above - 1, index)

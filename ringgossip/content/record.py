@@ -106,8 +106,10 @@ class Life(NamedTuple):
     versions: int = 1  # how many versions of the artifact each holder keeps
     lifetime: int = 0  # seconds from `published_at` until the artifact expires; 0: never
     pinned: bool = False  # The author exempts the artifact from expiry.
-    expired: bool = False  # of a withdrawal: the author expired the artifact, so replicas are removed
-    since: int = 0  # sequence of the last withdrawal or expiry, which ends all versions up to it
+    # Set in a withdrawal if the author expired the artifact; replicas are then removed.
+    expired: bool = False
+    # The sequence of the last withdrawal or expiry; versions up to that sequence are no longer valid.
+    since: int = 0
     preexisting: bool = False  # The source was already there when its shared folder was first scanned.
 
     @property
@@ -153,7 +155,7 @@ class Record:
     withdrawn: bool = False  # the origin has withdrawn the artifact
     expires_at: int = 0  # `life.expires_at`, decoded once because every listing checks it
     key: ArtifactKey = field(init=False, repr=False, compare=False)
-    # hash of the body; the record's value in a digest
+    # The hash of the body, which represents this record in the catalog's Merkle digest.
     hash: bytes = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:

@@ -39,14 +39,16 @@ from ringgossip.protocol.core import SendChunk
 Ending = str | PeerMisbehaved | OSError
 
 _MAX_UNSENT_WHOLE = 1 << 20
-_UNSENT_SEGMENTS = 2  # that the kernel may hold for one connection; it wakes us at half of that
+# Number of unsent segments that the kernel may buffer per connection. It wakes the sender at half of that.
+_UNSENT_SEGMENTS = 2
 # Limit for plaintext buffers; small, so that they stay in the CPU cache.
 _PLAIN_BYTES = 4 * 2**20
 _LARGE_BODY = 256 * 1024
 _WHOLE_WITHIN = 1.0  # seconds to wait for a whole body to accumulate in the socket buffer
 _AT_ONCE = contextlib.nullcontext()
 _TICK = 0.02  # seconds between checks for late segments and new connections
-_LAZY_ACKS = 16  # whole bodies that are acknowledged together, unless the sender would have to wait
+# Unsegmented bodies are acknowledged in batches of this many, unless that would make the sender wait.
+_LAZY_ACKS = 16
 _ABANDONED = 120.0  # seconds without a segment after which incomplete bodies are dropped
 
 
@@ -106,8 +108,10 @@ class BulkChannel:
         """`segmented` is False with an older release, which knows neither segments nor acknowledgements."""
         self.segmented = segmented
         self.connections: tuple[BulkConnection, ...] = ()
-        self.stripes = 0  # the connections that segments are sent on; 0: whole bodies on the first
-        self.blocked_at = -math.inf  # when no connection last had room for a segment; inf: now
+        # Number of connections that segments are spread over; 0 sends whole bodies on the first connection.
+        self.stripes = 0
+        # The last time at which all connections were too full to take a segment; inf while they still are.
+        self.blocked_at = -math.inf
         self._inbox, self._outbox, self._shared, self._events = inbox, outbox, shared, events
         self._mailbox = inbox.mailbox
         # Lets the threads compute trio's time, which they cannot query.
@@ -275,7 +279,8 @@ class BulkChannel:
             self._outbox.give_back(cutting.body)
         if bodies:
             self._mailbox.post(partial(self._events.returned, [body.chunk for body in bodies]))
-            # Bodies already reported as sent would otherwise be resent without being charged.
+            # These bodies were already reported as sent, so charge their second transmission to the budget
+            # here.
             again = sum(body.total for body in bodies if cutting is None or body is not cutting.entry)
             self._mailbox.post(partial(self._events.resent, again))
         if (chunk := self._chunks.get()) is not None:
@@ -309,7 +314,7 @@ class BulkChannel:
                 if connection.push(wait=True):
                     connection.blocked_since = self._now()
         except OSError as error:
-            self._fail(connection, error)  # The ledger has the body, and sends it again.
+            self._fail(connection, error)  # The body is still in the send ledger, so it will be sent again.
         finally:
             connection.blocked_since, connection.unsent = None, []
             if body is not None:
@@ -502,7 +507,9 @@ class BulkChannel:
                 connection.arriving_since, ended = None, self._now()
                 with self._plain_buffer(head.total) as plain:
                     verdict = self._inbox.verify(head, connection.open(sealed, plain))
-                    if verdict is None:  # Its request is unknown here: trio's thread decides.
+                    # The body matches no request that this thread knows, so pass it to trio's thread to
+                    # decide.
+                    if verdict is None:
                         buffer[: head.total], kept = plain, True
             finally:
                 if not kept:

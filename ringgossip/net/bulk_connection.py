@@ -54,10 +54,11 @@ class BulkConnection:
         self.closed = False
         self.used_at = trio.current_time()  # when data last moved, in either direction
         self.unsent: list[memoryview] = []  # the part of the last segment not yet handed to the kernel
-        self.blocked_since: float | None = None  # last progress of the whole body being sent
-        self.arriving_since: float | None = None  # when the payload under way began to arrive
+        # While an unsegmented body is being sent, the time at which it last made progress.
+        self.blocked_since: float | None = None
+        self.arriving_since: float | None = None  # When the current payload began to arrive.
         self._max_unsent, self._low_water = 0, 1
-        self._head: Head | None = None  # of the payload under way
+        self._head: Head | None = None  # The header of the payload that is being received.
         self._head_buffer = memoryview(bytearray(self.opener.head_bytes))
         self._buffer, self._filled = self._head_buffer, 0
         # Held during system calls, so that the descriptor is not closed and reused under them.
@@ -130,7 +131,7 @@ class BulkConnection:
         if self._buffer is self._head_buffer:
             self._buffer = memoryview(bytearray(self._head.length + TAG_BYTES))
         whole = self._read_some()
-        # Paced packets arrive one by one: without this each would wake the thread.
+        # Wake this thread only when the rest of the payload has arrived, not for every packet.
         self._wake_for(1 if whole else len(self._buffer) - self._filled)
         if not whole:
             return None

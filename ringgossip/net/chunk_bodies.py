@@ -264,7 +264,8 @@ class ChunkWriter(Protocol):
         ...
 
 
-# Requests remembered: far more than are ever in flight, and a few when idle, for late responses.
+# How many of our chunk requests are remembered: far more than are ever in flight. When idle, only
+# `_ASKED_AT_REST` are kept, for late responses.
 _MAX_ASKED = 16384
 _ASKED_AT_REST = 64
 
@@ -438,7 +439,8 @@ class Inbox:
 
 # Chunks read ahead while others are sent, since each read waits for a worker thread.
 _AHEAD = 4
-_AHEAD_BYTES = 8 * 2**20  # More are allowed up to this size: small ones complete in batches.
+# Read more than `_AHEAD` chunks ahead while they total less than this: small reads complete in batches.
+_AHEAD_BYTES = 8 * 2**20
 
 
 class ChunkReader(OlderChunks, Protocol):

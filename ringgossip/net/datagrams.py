@@ -26,7 +26,8 @@ from ringgossip.wire.messages import DialMe, Message
 from ringgossip.wire.seal import BOOT_NONCE_BYTES, MAX_PACKET_BYTES, MAX_PLAINTEXT_BYTES, Opener, Sealer
 
 MAX_AT_ONCE = 256
-# The kernel buffers 1 MiB. Beyond about as much again here, dropping is better than delaying.
+# Maximum number of packets queued when the kernel's 1 MiB buffer is full. With a longer queue, dropping a
+# packet is better than delaying it.
 MAX_UNSENT = 512
 # Seconds of wall clock shift against the monotonic clock that count as a jump; slewing is smaller.
 _JUMP = 0.5

@@ -88,7 +88,7 @@ class Link:
         self.peer = certificate.peer_id
         self.certificate = certificate
         self.address = address
-        self.way = way  # None: the other side dialled
+        self.way = way  # The route that we dialled; None if the peer dialled us.
         self.dialled = way is not None
         self.bridged = way is not None and way.route.name == "relay"  # relayed by a third member
         self.sending = Meter()
@@ -96,11 +96,12 @@ class Link:
         self.outbox = make_outbox(self.wake_sender)
         self.socket = stream.socket
         self.rtt = RoundTripTime(stream.socket)
-        self.bbr_problem = budget.choose_congestion_control(stream.socket)  # "": in use; None: not wanted
+        # Why BBR congestion control could not be enabled; "" if it is in use, None if it is not wanted.
+        self.bbr_problem = budget.choose_congestion_control(stream.socket)
         self.streams = LinkStreams(self, host, inbox, budget)
         self.end_reason: str | None = None
         self.pages_asked = 0
-        self.requested_at = -math.inf  # when we last requested chunks, if recently
+        self.requested_at = -math.inf  # When we last requested chunks; reset to -inf after `STALL_TIMEOUT`.
         self._host = host
         self._stream = stream
         self._reader = reader
@@ -111,7 +112,7 @@ class Link:
         self._offset = 0
         self._busy = 0.0  # seconds spent sending the current body
         self._arriving: Arriving | None = None
-        self._header: ChunkPiece | None = None  # the last piece of the body under way
+        self._header: ChunkPiece | None = None  # The header of the latest piece of the body being received.
         self._bell = trio.Event()
         self._resting = False  # The sending task is idle and waiting for `_bell`.
         self._closing = False
@@ -252,7 +253,8 @@ class Link:
             self._probe(now)
 
     async def _examine(self, stalled: socket.socket) -> None:
-        # Where bulk connections have carried full packets, a firewall may have dropped just this one.
+        # If bulk connections have carried full-size packets, a firewall may have cut only the stalled one.
+        # Then require evidence of a black hole from that socket itself.
         worked = any(tcp_info(sock).bytes_acked > MIN_PIECE for sock in self.sockets()[1:])
         if await is_black_hole(stalled, stalled if worked else self.socket):
             self._host.count("mtu_black_holes")
@@ -554,7 +556,7 @@ MIN_PIECE = 16 * 1024
 MAX_PIECE = 1 << 20
 PIECE_SECONDS = 0.010
 _LARGE_PIECE = 256 * 1024  # Larger pieces save little more CPU.
-_FIRST_PIECE = 64 * 1024  # Until a rate is measured: one sample (50 ms) at 10 Mbit/s.
+_FIRST_PIECE = 64 * 1024  # Piece size in bytes until a rate is measured: 50 ms of data at 10 Mbit/s.
 
 
 class Meter:
@@ -564,7 +566,7 @@ class Meter:
 
     def __init__(self) -> None:
         self.rate = 0.0  # bytes per second; 0 while unknown
-        self.line = 0.0  # the kernel's delivery rate estimate
+        self.line = 0.0  # The kernel's estimate of the delivery rate, in bytes per second.
         self._start = self._last = -1.0
         self._amount = 0
 

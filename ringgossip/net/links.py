@@ -56,10 +56,11 @@ MAX_SOURCES = 1024
 FAILURES = 20.0  # burst of failures allowed per source
 FORGIVEN = 5.0  # failures per second; a misconfigured member may share its address with good ones
 SUSPECT_HANDSHAKES = 4  # concurrent handshakes for a source that failed recently
-# Seconds. A refusal takes milliseconds, so a failure this slow means that the client was silent.
+# A handshake that fails after this many seconds had a silent client: a refusal takes only milliseconds.
 SLOW = 2.0
 SLOW_REMEMBERED = 60.0
-# Seconds. A member needs a few round trips; if it is aborted anyway, it dials again.
+# While all slots are taken, a handshake is aborted after this many seconds. A member needs only a few round
+# trips, and dials again if it is aborted.
 LONG_ENOUGH = 1.0
 
 
@@ -120,7 +121,7 @@ class AcceptLimiter:
         source = self._source(host, now)
         self._busy -= 1
         if welcome:
-            # Successes are quick, so it was probably the latest to start.
+            # Remove the latest start time: successful handshakes are quick, so it is probably this one's.
             if source.begun:
                 source.begun.pop()
         else:
@@ -194,7 +195,8 @@ class Links:
         self._nursery = nursery
         self._last = 0
         self._links: dict[LinkId, Link] = {}
-        self._unflushed: dict[Link, Message] = {}  # each link's last message, held for merging
+        # Each link's last message, held back so that the next message can be merged into it.
+        self._unflushed: dict[Link, Message] = {}
         # Each peer's links in opening order; the last is current.
         self._current: dict[PeerId, list[Link]] = {}
         self._limiter = AcceptLimiter()
@@ -434,7 +436,7 @@ class Links:
     async def _connect(self, dial: Dial) -> tuple[Verified | Refused, DialedRoute | None]:
         """Try the routes in order until a member accepts us, or refuses us with a reason."""
         failed: dict[str, str] = {}
-        verdict: Refused | None = None  # from a host that is not in our cluster
+        verdict: Refused | None = None  # A refusal from a host that is not in our cluster, if any.
         resting = self._ranking.resting(dial, trio.current_time())
         for route in self._ranking.order(dial, trio.current_time()):
             opened = await self._open_by(route, dial)
@@ -458,7 +460,7 @@ class Links:
 
     async def _open_by(self, route: Route, dial: Dial) -> Verified | Refused:
         """Try one route, and record the outcome."""
-        # A route with a cooldown may be slow, so it must not occupy a dial slot.
+        # Routes with a cooldown (ssh, relay) may be slow, so they bypass the limit on concurrent dials.
         async with nullcontext() if route.rests else self._dials:
             try:
                 sock = await route.open(dial)

@@ -19,7 +19,8 @@ from ringgossip.protocol.upload.stream_count import LOCAL_RTT
 # --- the round-trip time ----------------------------------------------------------------------
 
 _FIRST_PROBES, _MAX_PROBES = 3, 8
-_PROXIED = 0.010  # seconds by which probes must exceed the kernel's RTT to be used instead
+# If the probed RTT exceeds the kernel's by this many seconds, assume a proxy and use the probed RTT.
+_PROXIED = 0.010
 
 
 class RoundTripTime:
@@ -70,7 +71,9 @@ class RoundTripTime:
 SMALL_MSS = 1200  # fits the smallest MTU that IPv6 allows, 1,280
 _POLL = 0.25
 _REMEMBERED = 24 * 3600.0  # seconds for which a host is dialled with the small MSS
-_ACCEPTING = 120.0  # seconds for which all accepted connections get the small MSS, for the redial
+# Seconds after finding a black hole during which all accepted connections get the small MSS, so that the
+# peer's next dial gets it too.
+_ACCEPTING = 120.0
 _MAX_HOSTS = 1024
 
 
@@ -110,7 +113,7 @@ async def is_black_hole(sock: socket.socket, witness: socket.socket) -> bool:
 
     if not await stalled_until(lambda: tcp_info(witness).packets_in != heard):
         return False
-    # An outage that has just ended looks the same, until the next retransmission gets through.
+    # Wait for one more retransmission to fail: until then, an outage that just ended looks like a black hole.
     timeouts = tcp_info(sock).timeouts
     if not await stalled_until(lambda: tcp_info(sock).timeouts > timeouts):
         return False

@@ -19,11 +19,14 @@ MAX_OPEN_BYTES = 64 * 2**20
 MAX_OPEN_BODIES = 2**14
 
 MIN_SEGMENT, MAX_SEGMENT = 16 * 1024, 256 * 1024
-# Each segment costs system calls, so smaller ones are used only where acknowledgements take `_SLOW` seconds.
+# Segments are normally at least 64 KiB, because each costs system calls. Smaller ones are used only where
+# acknowledgements take `_SLOW` seconds.
 _USUAL_SEGMENT, _SLOW = 64 * 1024, 2.0
 _SEGMENTS_PER_WINDOW = 4
-_MIN_LATE = 0.05  # seconds beyond the usual delay; less is scheduling noise
-_FIRST_LATE = 1.0  # seconds, until the first acknowledgement (RFC 6298)
+# A segment counts as late only this many seconds past the usual delay; less is scheduling noise.
+_MIN_LATE = 0.05
+# Until a delay has been measured, a segment counts as late after this many seconds (as in RFC 6298).
+_FIRST_LATE = 1.0
 
 
 class Head(NamedTuple):
@@ -34,9 +37,9 @@ class Head(NamedTuple):
     total: int
     length: int = 0
     offset: int = 0
-    number: int = 0  # of this transmission, for the acknowledgement
+    number: int = 0  # The serial number of this transmission, which the receiver acknowledges.
     body: int = 0  # the body's serial number on this link
-    floor: int = 0  # the sender is done with all bodies before this one
+    floor: int = 0  # The sender has finished or abandoned all bodies with a lower serial number.
     # The sender uses one connection and whole bodies: the receiver may block on it, and acknowledge late.
     whole: bool = True
 
@@ -52,7 +55,7 @@ class OpenBody:
     chunk: SendChunk
     total: int
     compressed: bytes | None
-    acked: set[int] = field(default_factory=set)  # offsets
+    acked: set[int] = field(default_factory=set)  # Offsets of the acknowledged segments.
     acked_bytes: int = 0
 
 
@@ -84,7 +87,7 @@ class SendLedger:
     def __init__(self) -> None:
         self._bodies: dict[int, OpenBody] = {}
         self._open_bytes = 0
-        self._segments: dict[int, Segment] = {}  # by number, the oldest first
+        self._segments: dict[int, Segment] = {}  # Unacknowledged segments by number, the oldest first.
         self._flights: dict[Hashable, _Flight] = {}
         self._lost: list[Segment] = []
         self._serial = self._number = 0

@@ -33,17 +33,23 @@ from ringgossip.protocol.upload.stream_count import BACKLOG, IDLE_TIMEOUT, LOCAL
 from ringgossip.wire.messages import BodyLane, Message, SegmentsReceived, StreamsWanted
 
 STALL_TIMEOUT = 30.0  # seconds in which a connection must deliver something
-LAST_IDLE_TIMEOUT = 300.0  # The last connection keeps its congestion window for the next update.
+# Idle timeout in seconds for a link's last bulk connection. It stays open longer, so that the next transfer
+# can reuse its congestion window.
+LAST_IDLE_TIMEOUT = 300.0
 RETRY_PAUSE = 10.0  # seconds after a connection could not be opened
 
-# Longer than the other side has to answer: an older release ends the link if we give up while it attaches.
+# Timeout for opening a bulk connection. It exceeds the peer's handshake timeout, because an older release
+# ends the whole link if we give up while it is attaching the connection.
 _OPEN_TIMEOUT = 4 * HANDSHAKE_TIMEOUT
-_GRACE = 0.2  # seconds to wait for the link to end too, in case the peer process exited
-_WORKING_AFTER = 1.0  # seconds after its first body at which a channel counts as working
+# Seconds to wait before reporting a broken bulk connection: if the peer exited, the link ends meanwhile.
+_GRACE = 0.2
+# Bulk connections count as working if they are still open this many seconds after their first body.
+_WORKING_AFTER = 1.0
 _ASK_AGAIN = 1.0  # seconds between two requests for the same number of connections
-_HOLD_ROUNDS = 4  # round trips for which a large transfer waits for its first connection
+# Round trips for which a large transfer waits for a bulk connection before it uses the TLS link.
+_HOLD_ROUNDS = 4
 _MAX_ACK_INTERVAL = 0.05  # seconds
-_QUEUEING = 0.03  # seconds; less delay is scheduling noise
+_QUEUEING = 0.03  # Extra delay, in seconds, that counts as queueing on the path; less is scheduling noise.
 _MAX_ACKS = 1024  # in one message
 
 
@@ -55,7 +61,7 @@ class StreamBudget:
         self.channels = ChannelResources(lags)
         files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         self.total = settings.total if files < 0 else min(settings.total, files // 4)
-        self.open = 0  # connections, with those that are being opened
+        self.open = 0  # Number of bulk connections on all links, including those being opened.
         self.senders: set[LinkStreams] = set()  # links that want more than one connection
 
     def share(self) -> int:
@@ -103,14 +109,16 @@ class LinkStreams:
     def __init__(self, link: StreamsLink, host: CoreHost, inbox: Inbox, budget: StreamBudget) -> None:
         self._link, self._host, self._inbox, self._budget = link, host, inbox, budget
         self.channel: BulkChannel | None = None
-        self.offers: dict[bytes, bytes] = {}  # token -> keys, of connections that the dialler announced
-        self._packets = self._retransmitted = 0  # sent on connections that are closed
+        # Token -> encryption keys, for each connection that the dialler has announced and not yet opened.
+        self.offers: dict[bytes, bytes] = {}
+        self._packets = self._retransmitted = 0  # Packet counts of the connections already closed.
         self._count = StreamCount(self.packets)
         self._opening = 0
         self._open_at = -math.inf  # no connection is opened before then
         self._asked = (0, -math.inf)  # how many connections we last asked for, and when
         self._held: list[SendChunk] | None = None
-        self._first_body_at = math.inf  # since there is a connection; -inf: it is known to work
+        # When the bulk connections moved their first body; inf before that, -inf once they are known to work.
+        self._first_body_at = math.inf
         self._backlog_at = -math.inf
 
     @property
@@ -156,7 +164,8 @@ class LinkStreams:
         senders.add(self)
         self._count.backlog(now, link.rtt.seconds, self._limit(), link.bbr_problem == "", len(senders))
         self._ask(now)
-        # A chunk on the link would take several round trips, and the next is granted only after it.
+        # Hold chunks until a bulk connection opens. A chunk sent on the TLS link would take several round
+        # trips, and the next chunk is granted only after it.
         if begins and not self.connections and self._held is None and (self._opening or not link.dialled):
             self._held = []
             link.spawn(self._release_later)
@@ -194,7 +203,7 @@ class LinkStreams:
             length, delay = channel.acknowledged(message.numbers, now)
             if channel.stripes and self in self._budget.senders:
                 rtt = self._link.rtt.seconds
-                # Behind a proxy with large buffers no socket is ever full, but the data queues all the same.
+                # Also treat a long delay as a limit: behind a proxy with large buffers, no socket ever fills.
                 limited = now < channel.blocked_at + rtt + _QUEUEING or delay > 2 * rtt + _QUEUEING
                 limited &= not self._host.core.lag.slack  # More connections would only cost more CPU.
                 self._count.delivered(length, limited, now, rtt, self._limit())
@@ -298,9 +307,9 @@ class LinkStreams:
         if now > self._first_body_at + _WORKING_AFTER > -math.inf and channel.connections:
             self._first_body_at = -math.inf
             self._host.perform(self._host.core.bulk_opened(self._link.peer, now))
-        # Both sides keep the same one, or each might close the other's last.
+        # Choose the connection to keep by name, so that both sides keep the same one.
         last = min(channel.connections, key=lambda connection: connection.name, default=None)
-        # While requested chunks fail to arrive, the sender may be examining why.
+        # Keep connections longer while requested chunks are missing: the sender may be diagnosing a stall.
         waiting = all(connection.used_at < self._link.requested_at for connection in channel.connections)
         for connection in channel.connections:
             timeout = LAST_IDLE_TIMEOUT if connection is last or waiting else IDLE_TIMEOUT
@@ -336,12 +345,14 @@ class LinkStreams:
             return
         lost = connection is not None and self._remove(connection)
         fatal = connection is None or not connection.segmented or isinstance(ending, PeerMisbehaved)
-        if fatal or lost:  # Otherwise the other side has closed an idle one, or reports the loss itself.
+        # Report only a fatal error or lost data. In other cases the peer has closed an idle connection, or
+        # reports the loss itself.
+        if fatal or lost:
             self._open_at = math.inf if fatal else self._open_at
             self._link.spawn(self._report, ending, fatal, not self.connections)
 
     async def _report(self, ending: Ending, fatal: bool, was_last: bool) -> None:
-        # If the other side has stopped, the link ends by itself now, and bulk connections are not to blame.
+        # Wait briefly: if the peer has stopped, the link ends too, and no bulk failure should be reported.
         await trio.sleep(_GRACE)
         link = self._link
         reason = ending if isinstance(ending, str) else link.explain(ending)

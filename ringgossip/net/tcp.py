@@ -86,14 +86,15 @@ class TcpInfo(NamedTuple):
 
     timeouts: int  # retransmission timeouts in a row
     mss: int
-    retransmitted: int  # packets
+    retransmitted: int  # number of packets retransmitted
     bytes_acked: int
     packets_in: int
     min_rtt_microseconds: int
     packets_out: int  # packets sent that carried data
-    # Bytes per second. Our own measurement reads lower when the CPU is overloaded.
+    # The kernel's delivery rate in bytes per second. Unlike our own measurement, it does not drop when the
+    # CPU is overloaded.
     delivery_rate: int
-    out_of_order: int  # packets
+    out_of_order: int  # number of packets received out of order
 
     @property
     def min_rtt(self) -> float:

@@ -43,7 +43,8 @@ from ringgossip.wire.proof import NONCE_BYTES, KeyHandshake, KeysUnknown, NoShar
 
 # Bytes transferred without blocking after which we yield to other tasks.
 _TURN = 1 << 20
-# Retry delay when a read wants to write or vice versa: only during a key update, which the other task ends.
+# Seconds before retrying when OpenSSL needs to write during a read, or to read during a write. That happens
+# only in a TLS key update, which the task for the other direction completes.
 _REKEY_PAUSE = 0.005
 
 
@@ -64,7 +65,7 @@ class TlsStream:
         close_in_children(self.socket)
         self._received = 0
         self._sent = 0
-        self.rested = False  # The last receive had to wait.
+        self.rested = False  # Whether the last receive had to wait for data.
 
     async def handshake(self) -> None:
         """Complete the handshake; raises `ssl.SSLError` and `OSError`."""

@@ -34,7 +34,8 @@ class Strays:
         known = {
             str(path) for path in (*(one.path for one in holdings.all_places()), *holdings.damaged_paths())
         }
-        self._tried: dict[str, bytes] = {}  # path -> the root that it was last compared with
+        # For each unknown file's path, the root hash that the file was last compared with; empty if none yet.
+        self._tried: dict[str, bytes] = {}
         pending = [str(holdings.layout.data / "replicas")]
         while pending:
             with contextlib.suppress(OSError), os.scandir(pending.pop()) as entries:
@@ -73,7 +74,7 @@ class Strays:
             return None
         holdings.manifests.store(manifest)
         if sqlite_files.is_database(first):
-            # all chunks but the first, which has the header
+            # Mark every chunk as verified except the first, whose database header a reader may have changed.
             place.verified = bit_set((1 << manifest.chunk_count) - 2, manifest.chunk_count)
 
         def work(database: sqlite3.Connection) -> None:

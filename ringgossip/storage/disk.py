@@ -42,7 +42,8 @@ sync_data: Final[Callable[[int], None]] = getattr(os, "fdatasync", os.fsync)
 # 1.5 at larger sizes.
 _WRITE_BYTES: Final = 256 * 1024
 _BLOCK_BYTES: Final = 4096  # smallest unit that file systems and caches write
-_MAX_PREFETCH: Final = 256 * 2**20  # Bytes; an estimate. More may be evicted before it is used.
+# Maximum bytes to read ahead (an estimate). With more, the kernel may evict data before we use it.
+_MAX_PREFETCH: Final = 256 * 2**20
 
 
 # Transient errors of the machine or its network, which say nothing about the file.

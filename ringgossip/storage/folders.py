@@ -65,7 +65,7 @@ from ringgossip.storage.index import Pending
 MAX_OPEN: Final = 16  # open files per folder
 MAX_PINNED: Final = 64  # A folder with more files than this is not kept open as a whole.
 _MAX_FSYNCS: Final = 32  # Above this many files and folders, one syncfs is cheaper than fsyncs.
-_MAX_READER_CHECKS: Final = 64  # files that `is_read` checks
+_MAX_READER_CHECKS: Final = 64  # Maximum number of files that `is_read` checks for open readers.
 _READ: Final = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC | os.O_NOCTTY | os.O_NOFOLLOW
 _WRITE: Final = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
 _syncfs = getattr(ctypes.CDLL(None, use_errno=True), "syncfs", None) if sys.platform == "linux" else None
@@ -82,8 +82,9 @@ class FolderFiles:
         self._open: OrderedDict[int, Handle[int]] = OrderedDict()
         self._lock = RLock()
         self.pinned = 0  # how many files `pin` has opened
-        self._written: set[int] = set()  # since the last sync
-        self.linked: set[int] = set()  # hard-linked with an older version, so they must not be modified
+        self._written: set[int] = set()  # Numbers of the files written since the last sync.
+        # Numbers of the files that are hard links to an older version's files, and so must not be modified.
+        self.linked: set[int] = set()
 
     def pin(self, limit: int) -> "FolderFiles":
         """Open all files, unless there are more than `limit`, so that they stay readable if deleted."""
@@ -160,7 +161,8 @@ class FolderFiles:
         """Return whether any of the larger files is known to be open or memory-mapped."""
         for number, _, _ in islice(self.listing.whole_chunks(), _MAX_READER_CHECKS):
             if self.has_links(number):
-                continue  # Its reader may be using another version.
+                # A hard-linked file may be open through another version's folder, so it proves nothing.
+                continue
             with contextlib.suppress(OSError):
                 fd = os.open(self.top / self.listing.entries[number].path, _READ)
                 try:
@@ -315,13 +317,17 @@ class ArrivingFolder:
         """
         self.refusal = ""  # why the listing is invalid
         self.known = Event()  # set when the listing has arrived, was refused, or on close
-        self.linked: list[tuple[int, int, int]] = []  # (first chunk, count, bit set of unverified ones)
+        # For each file reused from an older version: (first chunk, chunk count, bit set of unverified
+        # chunks).
+        self.linked: list[tuple[int, int, int]] = []
         self._top, self._manifest, self._older = top, manifest, older
         self._size, self._chunk_size = size, chunk_size = manifest.size, manifest.chunk_size
         self._early = top.with_suffix(".early")
-        self._shared: dict[int, Signature] = {}  # hard-linked files, as they were when we linked them
+        # The signature of each hard-linked file when we linked it, to detect later writes by other programs.
+        self._shared: dict[int, Signature] = {}
         self._keep = keep
-        self._kept: Pending[None] | None = None  # Until it commits, a restart uses the staging file.
+        # The pending index write of the listing. Until it commits, a restart resumes from the staging file.
+        self._kept: Pending[None] | None = None
         self._files: FolderFiles | None = None
         self._lock = RLock()
         self._early_file: Handle[int] | None = None
@@ -456,7 +462,7 @@ class ArrivingFolder:
                 remove(self._top / path)
                 break
             reused[file] = first, count, ~(older.verified >> at) & ((1 << count) - 1)
-        # Checked last, so that no write can fall between the check and the link.
+        # Check that the older folder is unchanged only after linking, so that no write to it goes unnoticed.
         if reused and not ((found := look(older.top, older.listing)) and found.same_file(older.signature)):
             for file in reused:
                 remove(self._top / listing.entries[file].path)
@@ -470,7 +476,10 @@ class ArrivingFolder:
         return Signature.of((self._top / listing.entries[file].path).lstat())
 
     def seal(self, modified_ns: int) -> bool:
-        """Set the files' times; return whether another program wrote to a hard-linked one, now unshared."""
+        """Set the files' mtimes; return whether another program modified a hard-linked file.
+
+        Each such file is replaced by a private copy.
+        """
         files = self._files
         if files is None:
             return False

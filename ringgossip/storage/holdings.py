@@ -69,7 +69,7 @@ def _is_lost(place: Place, problem: OSError) -> bool:
         # A user's file stays published: it may become readable again, and there is no better copy.
         return problem.errno in (errno.ENOTDIR, errno.ELOOP, errno.EISDIR)
     if isinstance(problem, PermissionError):
-        # Downloading again helps only if we can write to the folder.
+        # An unreadable file counts as lost only if we can write to its folder to download it again.
         return os.access(place.path.parent, os.W_OK)
     return problem.errno not in PASSING
 
@@ -93,7 +93,10 @@ def is_database(record: Record) -> bool:
 
 
 def damaged_slot(damaged: Record, successor: Record) -> ArtifactKey | None:
-    """Return the slot in damaged/ for a replaced copy; None if it may be the last copy of its data."""
+    """Return the key under which a replaced copy is stored in damaged/, overwriting the previous one.
+
+    Returns None if the copy may be the last one of its data, and so must never be overwritten.
+    """
     follows = damaged.sequence <= successor.sequence and why_shrunk(damaged, successor) is None
     return damaged.key if follows else None
 
@@ -117,8 +120,10 @@ class Holdings:
         self._versions: dict[ArtifactKey, dict[Record, Place]] = {}
         self._awaited: list[Place] = []  # bases of deltas that are being created
         self._damaged: dict[ArtifactKey, tuple[Record, Place]] = {}  # replicas that await their repair
-        self._series: dict[ArtifactKey, list[Record]] = {}  # the latest of names that differ only in digits
-        self._unsure: dict[Place, None] = {}  # some may have been verified or dropped since
+        # The latest records of each series: artifacts whose names differ only in digits, such as checkpoints.
+        self._series: dict[ArtifactKey, list[Record]] = {}
+        # Places that changed on disk and must be hashed again; some may have been verified or dropped since.
+        self._unsure: dict[Place, None] = {}
         self._deltas: list[Place] = []  # the few places that are deltas; may include dropped ones
         # Delta base for each artifact: (root, time superseded).
         self._previous: dict[ArtifactKey, tuple[bytes, float]] = {}
@@ -145,7 +150,10 @@ class Holdings:
             return list(dict.fromkeys(known[record] for record in newest_first))
 
     def relatives(self, record: Record) -> list[Place]:
-        """Return the author's latest copies whose names differ only in digits, best delta base first."""
+        """Return our copies of the latest artifacts in this record's series, the best delta base first.
+
+        A series is one author's artifacts whose names differ only in digits, such as numbered checkpoints.
+        """
         with self._lock:
             latest = self._series.get(_series_of(record) or record.key, [])
             earlier = [one for one in reversed(latest) if one.stamp <= record.stamp]
@@ -276,7 +284,8 @@ class Holdings:
                     sqlite_files.remove_sidecars(self.sidecars(record, gone.path))
             if not keep(record, gone):
                 self._delete(gone)
-        self._clear_base(record.root)  # The root may have a second copy.
+        # The same content may also be stored in a second file, kept as a delta base.
+        self._clear_base(record.root)
         self._forget(record)
         if place.base is not None:
             self._clear_base(place.base)
@@ -300,7 +309,7 @@ class Holdings:
             return {record.key: None for place in self._contents.get(root, ()) for record in place.records}
 
     def other_versions(self, root: bytes) -> list[bytes]:
-        """Return the roots of other versions of the artifacts with this content, then of their relatives."""
+        """Return the roots of similar contents: other versions of the same artifacts, then `relatives`."""
         with self._lock:
             keys = self.keys_of(root)
             records = [record for place in self._contents.get(root, ()) for record in place.records]
@@ -474,7 +483,8 @@ class Holdings:
             self.read(place.base, index, view)
         else:
             self.read_file(place, index, view)
-            self.inspect(place, index)  # After the read, so that no write can fall between the two.
+            # Check for modification after the read, so that a write during the read is noticed.
+            self.inspect(place, index)
         if place.verified is not verified or not place.is_verified(index):
             if not self.matches(place.root, index, view):
                 return self.lose(place, f"{place.path} was changed: chunk {index} is not what was signed")
@@ -543,7 +553,7 @@ class Holdings:
         return [
             Path(f"{path}{suffix}")
             for suffix in (sqlite_files.SIDECARS if is_database(record) else ())
-            # Another artifact may have such a name.
+            # Skip a sidecar name that is the name of another artifact.
             if not self.versions(record.key._replace(name=record.name + suffix))
         ]
 
@@ -673,7 +683,8 @@ class Holdings:
             copy = next((one for one in known if one.kind is PlaceKind.CLONE and not one.records), None)
             if copy is None or place.kind is not PlaceKind.USER or place not in known:
                 return False
-            copy.unsure, copy.pinned = True, place.pinned  # It was never hashed or synced.
+            # Our copy was never hashed or synced, so it must be verified before use.
+            copy.unsure, copy.pinned = True, place.pinned
             for record in list(place.records):
                 self.link(record, copy)
             rows = [self.row(record, copy) for record in copy.records]
@@ -682,7 +693,7 @@ class Holdings:
         return True
 
     def quarantine(self, place: Place, records: Sequence[Record]) -> str:
-        """Deal with the file of a lost place; return what happens to it, for the log."""
+        """Keep, move or delete the file of a lost place; return a description of that for the log."""
         record = max(records, key=lambda held: held.sequence, default=None)
         if not os.path.lexists(place.path):
             return "it is downloaded again if a peer has it"
@@ -696,7 +707,7 @@ class Holdings:
             if record is None and place.kind is PlaceKind.CLONE:
                 remove_all(place.path)
                 return "it was only a cache"
-            # A later version supersedes it, or we can make it again from its source.
+            # The damaged file may be overwritten later if another version exists or it can be recreated.
             superseded = record is not None and not place.pinned and bool(self.versions(record.key))
             slot = record.key if record and (superseded or place.kind is not PlaceKind.KEPT) else None
             if place.listing is not None:

@@ -25,7 +25,7 @@ class ManifestCache:
         self._index = index
         self._path = path
         self._known: OrderedDict[bytes, Manifest] = OrderedDict()
-        # evicted, but still referenced
+        # Manifests that were evicted from the cache but are still referenced elsewhere.
         self._in_use: WeakValueDictionary[bytes, Manifest] = WeakValueDictionary()
         self._bytes = 0
         self._lock = RLock()

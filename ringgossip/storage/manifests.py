@@ -37,9 +37,13 @@ _PREFIX: Final = Struct(">q")
 # How many of a content's hashes are looked up to decide whether to look up all of them.
 _SAMPLE: Final = 256
 _SEARCHED: Final = 64  # Up to this many hashes, search a page for each; above, a set is faster.
-SPARSE_FROM: Final = 32768  # chunks: a database of 2 GiB
-_SAMPLED_BELOW: Final = 4  # Hashes with a lower first byte are sampled; stored rows depend on this.
-_CHAIN: Final = 8  # Chain length is 1 to 2 times this, so that chains do not all end together.
+# Manifests with at least this many chunks (a database of 2 GiB) get the sparse index.
+SPARSE_FROM: Final = 32768
+# A hash goes into the sparse index if its first byte is below this. Stored indexes depend on this value.
+_SAMPLED_BELOW: Final = 4
+# A page's chain of deltas is limited to 1 to 2 times this length. The limit varies by page, so that the pages
+# are not all stored in full again at the same time.
+_CHAIN: Final = 8
 _DELTA_BYTES: Final = 2048  # A page with a larger delta is stored in full.
 
 
@@ -159,7 +163,7 @@ def _release(database: sqlite3.Connection, page: int | None, level: int) -> None
     query = "SELECT data, room, base FROM pages LEFT JOIN page_chains ON page = id WHERE id = ?"
     while page is not None and database.execute(used, (page, page)).fetchone() is None:
         if (row := database.execute(query, (page,)).fetchone()) is None:
-            return  # already deleted: the manifest had it at several positions
+            return  # The page is already deleted, because the manifest used it at several positions.
         data, room, base = row
         database.execute("DELETE FROM pages WHERE id = ?", (page,))
         if room is not None:

@@ -25,19 +25,21 @@ from ringgossip.storage.index import Index
 from ringgossip.storage.layout import Layout
 from ringgossip.storage.places import Place
 
-# Seconds for which a superseded folder stays: guesses. The last one may be a large model that
-# is being loaded; where new versions follow each other quickly, they are loaded quickly.
+# Seconds before a superseded folder is deleted (estimates). The most recently superseded one gets
+# `LINGER_LAST`, because it may be a large model that is still being loaded. Older ones get `LINGER`: versions
+# that follow each other quickly are also loaded quickly.
 LINGER: Final = 20.0
 LINGER_LAST: Final = 600.0
-LINGER_READ: Final = 3600.0  # at most, while one of its files is open
+LINGER_READ: Final = 3600.0  # Maximum seconds that deletion waits while one of the folder's files is open.
 
 
 @dataclass(frozen=True, slots=True)
 class _Old:
     since: float
     listing: Listing
-    damaged: bool  # It is moved to damaged/ instead of being deleted...
-    slot: ArtifactKey | None  # ... as `Layout.set_aside` describes.
+    damaged: bool  # If set, the folder is moved to damaged/ instead of being deleted.
+    # The artifact whose earlier copy in damaged/ it replaces; None replaces nothing.
+    slot: ArtifactKey | None
 
 
 class OldFolders:
@@ -51,7 +53,7 @@ class OldFolders:
         self._waiting: dict[Path, _Old] = {}
 
     def add(self, place: Place, *, damaged: bool = False, slot: ArtifactKey | None = None) -> None:
-        """Schedule the deletion of a folder that is no version's copy any more."""
+        """Schedule the deletion of a folder that no longer stores any version that we hold."""
         assert place.listing is not None
         with self._lock:
             self._waiting[place.path] = _Old(monotonic(), place.listing, damaged, slot)
@@ -87,7 +89,7 @@ class OldFolders:
     def remove(
         self, path: Path, listing: Listing, *, damaged: bool = False, slot: ArtifactKey | None = None
     ) -> None:
-        """Rescue what `listing` does not name, then delete the folder. A failure is reported."""
+        """Move files that are not in `listing` to rescued/, then delete the folder; report any failure."""
         try:
             if os.path.lexists(path):
                 self.rescue(path, listing)
@@ -108,9 +110,9 @@ class OldFolders:
         try:
             path.rename(gone)  # Readers see the whole folder or none.
         except OSError:
-            gone = path  # another file system
+            gone = path  # The rename failed, as across file systems, so delete the folder where it is.
         else:
-            self.rescue(gone, listing, path)  # what was created during the first pass
+            self.rescue(gone, listing, path)  # Also rescue files that a user created since the first rescue.
         remove_all(gone)
 
     def rescue(self, top: Path, listing: Listing, known_as: Path | None = None) -> None:
@@ -150,6 +152,6 @@ def _foreign(top: Path, listing: Listing) -> Iterator[str]:
 
 
 def _has_successor(path: Path, waiting: dict[Path, _Old]) -> bool:
-    """Return whether another version of this folder stays. If not, it expired or was evicted."""
+    """Return whether another version of this folder is kept; if not, the artifact expired or was evicted."""
     versions = path.parent.glob(f"{glob.escape(path.name.rpartition('@')[0])}@*")
     return any(version not in waiting for version in versions)

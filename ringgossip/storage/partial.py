@@ -45,11 +45,12 @@ from ringgossip.storage.index import Index, Pending
 from ringgossip.storage.places import BitSet, bit_set
 from ringgossip.storage.spares import Basis, IdleFile
 
-SYNC_BYTES: Final = 32 * 2**20  # A file is synced in the background after this many written bytes...
-SYNC_SECONDS: Final = 2.0  # ... or this long after its first unsynced write.
+SYNC_BYTES: Final = 32 * 2**20  # Number of unsynced bytes at which a file is synced in the background.
+SYNC_SECONDS: Final = 2.0  # Seconds after its first unsynced write at which a file is synced anyway.
 _WRITE_BEHIND_BYTES: Final = 2**20  # unsynced bytes at which writeback is started between syncs
 TIDY_SECONDS: Final = 20.0
-_UPDATED: Final = 8  # An in-place update writes about one in this many blocks of a chunk.
+# An in-place update rewrites about 1/8 of a chunk, so only that share counts as unsynced bytes.
+_UPDATED: Final = 8
 
 
 class Partial:
@@ -77,7 +78,8 @@ class Partial:
         self.record = record
         self.manifest = manifest
         self.path = path
-        self.orphan_inode: int | None = None  # an unindexed file with these bytes at the replica's path
+        # Inode of a file at the replica's path that is missing from the index but has the same content.
+        self.orphan_inode: int | None = None
         self.claimed = BitSet(manifest.chunk_count)
         self.moved = False
         self.signature: Signature | None = None  # set by `seal`
@@ -98,7 +100,8 @@ class Partial:
         else:
             self._open_file(known, basis)
         hashed = basis.have.as_int() if basis is not None else 0 if known is None else known.hashed
-        self._unhashed = self.written.as_int() & ~hashed  # verified only by an earlier process
+        # Bit set of the written chunks that only an earlier process has verified.
+        self._unhashed = self.written.as_int() & ~hashed
         # The chunks that are durable.
         self.synced = (
             bytes(len(self.written.packed())) if basis and not basis.synced else self.written.packed()
@@ -186,7 +189,11 @@ class Partial:
                     self.claimed.add(index)
 
     def row(self) -> tables.PartialRow:
-        """Return the index row. Inode 0 matches no file, so claimed chunks stay claimed after a restart."""
+        """Return this file's index row.
+
+        While a moved file has unverified (`claimed`) chunks, the row has inode 0. That matches no file, so
+        the chunks still count as unverified after a restart.
+        """
         if not self.moved or not self.claimed.count:
             return tables.PartialRow(self.record, self.inode, self.synced)
         have = int.from_bytes(self.synced, "little") | self.claimed.as_int()
@@ -313,7 +320,8 @@ class Partial:
         """Set the source's modification time and note the signature that the finished copy must keep."""
         modified_ns = self.record.life.modified_ns
         try:
-            self._check_listing()  # The disk may have been full before.
+            # Retry applying a folder's listing, in case a full disk prevented it earlier.
+            self._check_listing()
             if self.folder is None:
                 set_mtime(self.path, modified_ns)
                 self.signature = Signature.of(self.path.lstat())

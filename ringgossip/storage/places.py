@@ -110,9 +110,9 @@ class Place:
     base: bytes | None = None
     unsure: bool = False
     complained: bool = False  # A read error was already reported.
-    forgotten: bool = False  # Dropped: new handles must not be cached.
+    forgotten: bool = False  # Set once the place is dropped, after which its handles must not be cached.
     listing: Listing | None = None  # set for a folder
-    looks: bytes = b""  # of a folder: the packed signature of each entry, once it was inspected
+    looks: bytes = b""  # For a folder that has been inspected: the packed signatures of all its entries.
     is_database: bool = False
     deleted: bool = False  # The user deleted the file, so it exists only while we hold it open.
     descriptors: int = 1  # file descriptors held by its open handle
@@ -144,7 +144,10 @@ class Place:
         return self.verified.as_int() & ~int(self.is_database)
 
     def look(self) -> tuple[Signature | None, bytes]:
-        """Return the current signature, None for another type of file, and `looks`. Raises `OSError`."""
+        """Return the current signature, and for a folder its entries' packed signatures. Raises `OSError`.
+
+        The signature is None if the file has the wrong type, or the folder does not match its listing.
+        """
         if self.listing is None:
             found = self.path.stat() if self.kind is PlaceKind.USER else self.path.lstat()
             return Signature.of(found) if stat.S_ISREG(found.st_mode) else None, b""
@@ -156,7 +159,10 @@ class Place:
         return signature(self.path, self.listing, files), b"".join(one.pack() for one in looks)
 
     def is_unmodified(self, chunk: int | None) -> bool:
-        """Return whether the signature matches; of a folder that of `chunk`'s files. Raises `OSError`."""
+        """Return whether the file's signature is unchanged. Raises `OSError`.
+
+        For a folder, only the files that `chunk` covers are checked, or all files if it is None.
+        """
         if self.listing is None or chunk is None:
             found, _ = self.look()
             return found is not None and found.same_file(self.signature)

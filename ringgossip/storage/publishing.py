@@ -90,7 +90,8 @@ class Publishing:
     holdings: Holdings
     live: LiveDatabases
     _waiting: OrderedDict[tuple[str, str, bytes], _Waiting] = field(default_factory=OrderedDict)
-    _in_hand: dict[int, Place] = field(default_factory=dict)  # by thread: found, not yet in `_waiting`
+    # By thread id, the place that the thread is preparing and has not added to `_waiting` yet.
+    _in_hand: dict[int, Place] = field(default_factory=dict)
     _written_over: deque[Record] = field(default_factory=lambda: deque(maxlen=_PENDING))
     _cloneless: set[int] = field(default_factory=set)  # devices on which a reflink failed
     _unwritten: WeakValueDictionary[str, Pending[None]] = field(default_factory=WeakValueDictionary)
@@ -281,7 +282,8 @@ class Publishing:
                     handle.close()
                     return place, last, True, False
             place, row = self._read(rules, path, fd, handle, before, progress)
-            # From the index, not the holdings: a pull that notices the overwrite drops the old version.
+            # Detect an overwrite from the index row. The holdings may lack the old version already: it is
+            # dropped when a peer's download notices the overwrite.
             same_inode = last is not None and Signature.unpack(last.signature).inode == before.inode
             return place, row, False, same_inode and last is not None and last.root != row.root
         except OSError as problem:
@@ -460,7 +462,8 @@ class Publishing:
             raise _unreadable(Path(problem.filename or top), problem) from None
         place = Place(PlaceKind.USER, top, before, manifest.root, rules.chunk_size, listing=listing)
         with contextlib.suppress(StoreError):
-            self.holdings.files.get(place)  # Its open files keep this version if the user deletes them.
+            # Open the files now, so that this version survives their deletion.
+            self.holdings.files.get(place)
         self._refresh(place)
         row = tables.SourceRow(before.pack(), manifest.root, dict(inspection.facts), inspection.warnings)
         self._remember(rules, top, row)
@@ -551,7 +554,8 @@ class Publishing:
         whole.pinned = changes.pinned
         # Keep the old files until the index points to the new one, so a crash leaves a valid copy.
         self.live.keep_base(changes)
-        if not self.holdings.replace(changes, whole, close=False):  # A preparation may still use it.
+        # Leave the delta file open, because a publication in progress may still read it.
+        if not self.holdings.replace(changes, whole, close=False):
             self.live.settled(changes)
             _clear(whole.path)
             return

@@ -287,7 +287,8 @@ class Receiving:
         partial = self._open.get(record.root)
         if partial is None or not partial.written.full:
             raise StoreError(f"{record.key.text} is not complete")
-        older = self._holdings.versions(record.key) if record.is_folder else []  # They share hard links.
+        # Older versions of a folder share hard links with this one, so setting its mtimes changes theirs.
+        older = self._holdings.versions(record.key) if record.is_folder else []
         with self._holdings.touching(older) if older else contextlib.nullcontext():
             partial.seal()
         partial.verify()
@@ -483,7 +484,8 @@ class Receiving:
         before = [
             held for held in place.records if held.key == record.key and held.sequence < record.sequence
         ]
-        if record.life.versions > 1:  # They stay as history, sharing the file, until the core drops them.
+        # Earlier versions stay as history and share this file, until the core drops them.
+        if record.life.versions > 1:
             moved += [self._holdings.row(held, place) for held in before]
             before = []
 
@@ -530,7 +532,8 @@ class Receiving:
             found = os.stat(base, dir_fd=folder, follow_symlinks=False)
         except FileNotFoundError:
             for place in self._holdings.versions(record.key):
-                self._holdings.is_unchanged(place)  # Mark it lost, or dropping it would delete its successor.
+                # Mark the missing copy as lost, or dropping it later would delete the new file at its path.
+                self._holdings.is_unchanged(place)
             return None
         if stat.S_ISDIR(found.st_mode) and self._has_replicas_in(path):
             raise StoreError(f"{path} is a folder: another artifact's name begins with {record.name!r}")
@@ -550,7 +553,7 @@ class Receiving:
             return None  # SQLite creates an empty file when a reader opens a deleted replica.
         damaged = self._holdings.damaged(record.key)
         if damaged is not None:
-            # A folder in the replica's place is the user's, so nothing may replace it later.
+            # A folder at the replica's path belongs to the user, so it is never overwritten in damaged/.
             slot = None if stat.S_ISDIR(found.st_mode) else damaged_slot(damaged[0], record)
             self._layout.set_aside(path, slot, in_place=True)
         elif found.st_ino != orphan():

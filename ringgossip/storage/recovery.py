@@ -146,7 +146,8 @@ def _restore_copies(holdings: Holdings, on_problem: Callable[[str], None]) -> fr
 
 
 def _evict(database: sqlite3.Connection, record: Record) -> None:
-    """Keep the core from downloading a version that its author deleted while no peer ran."""
+    """Flag a version as evicted, so that it is not downloaded: its author deleted it while the peer was off.
+    """
     tables.put_flag(database, record.key, EVICTED, record.sequence)
     tables.put_flag(database, record.key, ASKED, 0)
 
@@ -313,8 +314,11 @@ class Scrubber:
     def __init__(self, holdings: Holdings) -> None:
         self._holdings = holdings
         self._unswept: list[Place] = []
-        self._overdrawn = 0  # files inspected beyond the last budget, as in one large folder
-        self._ahead: list[Place] = []  # remaining in this round; the next is at the end
+        # Number of files that the last sweep inspected beyond its budget; the next sweep inspects that many
+        # fewer.
+        self._overdrawn = 0
+        # The places still to be hashed in this round, taken from the end of the list.
+        self._ahead: list[Place] = []
         self._chunk = 0
         self._lock = Lock()
 
@@ -380,7 +384,10 @@ class Scrubber:
 
 @contextlib.contextmanager
 def _noting(damaged: list[str], place: Place) -> Iterator[None]:
-    """Collect why a place of ours was lost. Other errors were reported, and the next round retries."""
+    """Append the reason to `damaged` if one of the store's own files turns out to be lost.
+
+    Other store errors are ignored: they are reported already, and the next round retries.
+    """
     try:
         yield
     except ChunkChanged as problem:

@@ -78,7 +78,7 @@ class Reuse:
         self._partial = partial
         self._opened: list[Handle[AnyFile] | Partial] = list(siblings)
         self._kernel_copies = True
-        # The orphan's inode, as long as it may be identical to the new version.
+        # Inode of the unindexed file at the replica's path, while that file may equal the new version.
         self.orphan_inode: int | None = None
         self.runs: list[Run] = []
         self.planned = BitSet(partial.written.length)
@@ -183,7 +183,9 @@ class Reuse:
         # A stale read suffices: it misses only queued manifests, such as this download's own.
         if not read(lambda database: manifests.worth_searching(database, hashes), stale=True):
             return
-        if self._partial.is_update:  # Its own manifest is already indexed, and matches every hash.
+        # An in-place update's own manifest is already indexed and matches every hash, so sample again without
+        # it.
+        if self._partial.is_update:
             sample = manifests.sample_of(hashes, _SAMPLE)
             if not read(bound(manifests.find_chunks, hashes=sample, but=root), stale=True):
                 return
@@ -323,7 +325,8 @@ class Reuse:
             except OSError as problem:
                 if problem.errno in (errno.ENOSPC, errno.EDQUOT):
                     raise
-                # Fall back to read and write: for this run after EIO, otherwise from now on.
+                # The kernel copy failed, so use read and write: after EIO for this run only, else from now
+                # on.
                 self._kernel_copies = problem.errno == errno.EIO
         view = buffer[: partial.span(first, count)]
         got = self._read(run, run.source_first + start, view)

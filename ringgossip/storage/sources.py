@@ -15,8 +15,9 @@ from ringgossip.storage import tables
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.places import PlaceKind
 
-# A trainer deletes a checkpoint when it saves the next one, whose delta base it is. So it stays for
-# this many seconds after it was deleted, and after we last made a delta from it.
+# Seconds for which our copy of a deleted source is kept, counted from the deletion or from its last use as a
+# delta base. A trainer deletes a checkpoint when it saves the next one, which is sent as a delta against the
+# deleted one.
 GRACE_SECONDS: Final = 30.0
 _MAX_FILES: Final = 1000
 
@@ -57,7 +58,8 @@ class Sources:
             self._unchecked = self._unchecked or list(self._paths)
         due = list(self._missing)[:files]
         for record in due:
-            self._missing[record] = self._missing.pop(record)  # Rotate, so that each gets its turn.
+            # Move the record to the end, so that all missing sources are checked in turn.
+            self._missing[record] = self._missing.pop(record)
         checking = dict.fromkeys(due)
         while self._unchecked and files > 0:
             record = self._unchecked.pop()

@@ -46,7 +46,8 @@ from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.layout import Space
 from ringgossip.storage.places import BitSet, Place, PlaceKind, bit_set
 
-# Estimates: a smaller file is quick to write in full, and with less in common little is saved.
+# A spare is used only for a file of at least this many bytes that shares at least `_MIN_COMMON` of its
+# chunks. Both are estimates: a smaller file is quick to write in full, and less overlap saves little.
 SPARE_FROM: Final = 4 * 2**20
 _MIN_COMMON: Final = 0.5
 
@@ -84,7 +85,7 @@ class Spares:
         self._index = holdings.index
         self._space = space
         self._in_place = in_place
-        self._clones = True  # until a reflink fails
+        self._clones = True  # Whether to try reflinks; cleared when one fails.
         self._lock = RLock()
         self._idle: dict[bytes, IdleFile] = {}
         self._reading = Lock()  # Keeps our own read from being mistaken for a user's open file.
@@ -105,7 +106,9 @@ class Spares:
             idle = self._idle.pop(root, None)
         if idle is None or idle.row.record.is_folder or idle.is_unchanged(self._signature(root)):
             return idle
-        return IdleFile(replace(idle.row, inode=0))  # Like a moved file, it is verified in place.
+        # The file changed while idle. Inode 0 makes the download verify its chunks again, as for a moved
+        # file.
+        return IdleFile(replace(idle.row, inode=0))
 
     def _signature(self, root: bytes) -> Signature | None:
         try:
@@ -147,7 +150,8 @@ class Spares:
             count = chunk_count(place.size, place.chunk_size)
             whole = (1 << count) - 1
             row = tables.PartialRow(record, place.signature.inode, bit_set(whole, count).packed())
-            # Write the row first: after a crash in between, the file is still the old version.
+            # Write the index row before the rename: after a crash in between, the file is still the old
+            # version.
             self._index.ask(lambda database: tables.put_partial(database, row))
             place.path.rename(path)
             # Make the rename durable, so that overwritten data can never appear at the old path.

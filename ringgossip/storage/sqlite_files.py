@@ -18,7 +18,8 @@ HEADER_BYTES: Final = 100
 SIDECARS: Final = ("-wal", "-shm", "-journal")
 _NEWEST_MINOR: Final = 80  # highest minor version of SQLite 3 to try; far ahead of today's
 _MAGIC: Final = b"SQLite format 3\0"
-# Read and write version; change counter; version-valid-for and the version of the library.
+# The header bytes that a change of journal mode rewrites: the read and write format versions, the change
+# counter, and the version-valid-for number with the SQLite library version.
 _MODE_FIELDS: Final = (slice(18, 20), slice(24, 28), slice(92, 100))
 
 

@@ -11,7 +11,7 @@ class Damaged(NamedTuple):
 
     path: Path
     size: int
-    may_be_last: bool  # No intact version is known to have replaced it.
+    may_be_last: bool  # This may be the last copy of its data: no intact version is known to replace it.
 
 
 def usage(data: Path) -> dict[str, int]:
@@ -33,7 +33,8 @@ def damaged(data: Path) -> list[Damaged]:
     found = []
     for path in sorted(_children(data / "damaged")):
         is_copy = path.name.startswith(("replicas-", "snapshots-", "published-", "partial-"))
-        is_cut = len(path.name.encode(errors="replace")) > 190  # The prefix may have been truncated.
+        # A name this long may have been truncated, losing the prefix that marks a copy.
+        is_cut = len(path.name.encode(errors="replace")) > 190
         found.append(Damaged(path, _size(path, set()), (is_copy or is_cut) and not path.name.endswith("@0")))
     return found
 

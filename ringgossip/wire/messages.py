@@ -143,7 +143,10 @@ class MembersPage(Message):
 
 @frozen
 class CardsWanted(Message):
-    """Requests node metadata by concatenated member keys; for `strangers`, the certificate too."""
+    """Requests the node metadata of members, given as concatenated member keys.
+
+    For the members in `strangers`, their certificates are requested too.
+    """
 
     known: Annotated[bytes, Bytes(8 * 5000, multiple=8)]
     strangers: Annotated[bytes, Bytes(8 * 5000, multiple=8)]
@@ -172,21 +175,22 @@ class BodyLane(Message):
 
 @frozen
 class StreamsWanted(Message):
-    """For links: the acceptor asks the dialler for this many bulk connections in all."""
+    """Link-level: the side that accepted the link asks the dialler for `count` bulk connections in total."""
 
     count: Annotated[int, Whole(2**16, 1)]
 
 
 @frozen
 class SegmentsReceived(Message):
-    """For links: acknowledges segments that arrived on bulk connections, by their numbers."""
+    """Link-level: acknowledges segments that arrived on bulk connections, by their numbers."""
 
     numbers: Indices
 
 
 @frozen
 class RoundTrip(Message):
-    """For links: measures the round-trip time from end to end, also through proxies."""
+    """Link-level: a probe or its reply; measures the end-to-end round-trip time, even through proxies.
+    """
 
     reply: bool
 
@@ -436,7 +440,7 @@ class Placed(Message):
 
 @frozen
 class WallClock(Message):
-    """The sender's wall clock in Unix seconds; enrolled members send it to those with `lifecycle`."""
+    """The sender's Unix time in seconds. Enrolled members send it to peers with the `lifecycle` ability."""
 
     seconds: Count
 

@@ -51,7 +51,7 @@ _DOMAIN = b"ringgossip datagram 1\0"
 
 WINDOW = 1024
 MAX_WINDOWS = 16_384
-# A subkey costs 7 us to derive and 2.4 KB to keep; with more peers than this some are derived again.
+# Maximum number of cached subkeys. Each takes 2.4 KB, and an evicted one takes 7 us to derive again.
 MAX_SUBKEYS = 2048
 
 _WINDOW_MASK = (1 << WINDOW) - 1

@@ -16,7 +16,8 @@ from ringgossip.content.kinds import open_steady
 from ringgossip.errors import ArtifactRefused
 
 METADATA: Final = ".metadata"
-MAX_METADATA_BYTES: Final = 64 * 2**20  # About half a million items; larger files are not parsed.
+# Larger metadata files are not parsed. This size holds about half a million checkpoint items.
+MAX_METADATA_BYTES: Final = 64 * 2**20
 
 _METADATA_NAME: Final = re.compile(r"(__[0-9]+)?\.metadata")  # per rank with `use_collectives=False`
 _RANK: Final = re.compile(r"__[0-9]+")
@@ -52,7 +53,7 @@ def check_shards(top: Path, sizes: Mapping[str, int | None]) -> Iterator[str]:
         except ValueError:
             if path.parent in has_shards:
                 raise ArtifactRefused(f"{refusal} is truncated or damaged") from None
-            continue  # another program's file
+            continue  # No shards are next to this file, so it is not torch's metadata.
         for shard, length in sorted(needed.items()):
             stored = str(path.parent / shard)
             if stored not in sizes:
@@ -80,7 +81,8 @@ def _shard_sizes(pickled: bytes) -> dict[str, int]:
 
 def _values(pickled: bytes) -> Iterator[object]:
     """Yield the strings and integers of a pickle in order, and None for every other opcode."""
-    memo: dict[int, object] = {}  # only strings: nothing else that we need is memoized
+    # The pickle's memo table. Only strings are kept, because no other value that we need is memoized.
+    memo: dict[int, object] = {}
     memoized = 0
     value: object = None
     for opcode, argument, _ in pickletools.genops(pickled):

@@ -24,7 +24,7 @@ from ringgossip.errors import ArtifactRefused
 
 COMPLETED = ("completed", "finished")
 HEADER_BYTES = 100
-# Another program's commit may hold the lock for a moment.
+# Seconds to wait for a database lock, which another program's commit may hold for a moment.
 BUSY_TIMEOUT = 5.0
 # Without readonly_shm, even a reader writes its read marks to the -shm file.
 LIVE_READING = "readonly_shm=1"

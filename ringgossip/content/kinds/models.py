@@ -85,8 +85,8 @@ def _check_zip(file: BinaryIO, size: int, name: str, *, from_torch: bool) -> tup
 
 MAX_HEADER_BYTES = 100_000_000  # the format's own limit
 
-# Inside a string, such as a value of `__metadata__`, the quotes would be escaped.
-# Parsing the JSON would take many times the memory.
+# Matches the end offset of each tensor in the header; parsing the JSON would take many times the memory. It
+# cannot match inside a string, such as a value of `__metadata__`, because quotes are escaped there.
 _END_OF_TENSOR = re.compile(rb'"data_offsets"\s*:\s*\[\s*[0-9]{1,20}\s*,\s*([0-9]{1,20})\s*\]')
 
 

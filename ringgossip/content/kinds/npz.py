@@ -67,7 +67,8 @@ def needed_bytes(head: bytes) -> tuple[int, str]:
     prefix = 10 if version == 1 else 12
     length = int.from_bytes(head[8:prefix], "little")
     if length > MAX_HEADER_BYTES:
-        # A table with hundreds of columns. Parsing would take hundreds of times the header's size.
+        # Skip a header this long (an array with hundreds of fields): parsing it would take hundreds of times
+        # its size in memory.
         return prefix + length, f"has a header of {length} bytes: not read, size unchecked"
     text = head[prefix : prefix + length]
     if len(text) < length:

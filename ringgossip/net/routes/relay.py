@@ -34,11 +34,12 @@ from ringgossip.wire.messages import BridgeOffered, BridgeWanted, Message
 LEG = MAGIC + b"="
 MAX_RELAYED = 64  # connections relayed through us in total; `MAX_PER_MEMBER` is per requester
 MAX_PER_MEMBER = 8
-_MAX_ASKED = 4 * MAX_RELAYED  # includes requests being refused, which also takes a moment
+# Maximum number of relay requests handled at once, including those being refused, which also takes time.
+_MAX_ASKED = 4 * MAX_RELAYED
 _MAX_OFFERS = 32  # incoming relayed connections that are still being set up
 _READY = b"!"
-_LEG_TIMEOUT = 10.0  # seconds for one leg
-_ASKED = 3  # relays tried, one after the other
+_LEG_TIMEOUT = 10.0  # Seconds allowed for opening one connection between the relay and an end.
+_ASKED = 3  # Maximum number of members that are asked, one after the other, to relay a connection.
 _LINGER = 5.0  # seconds for which one direction may continue after the other has ended
 _BLOCK = 128 * 1024
 _POLL_SECONDS = 0.02
@@ -248,7 +249,11 @@ class RelayRoute:
         able: Callable[[PeerId], bool],
         connects: Callable[[PeerId], bool],
     ) -> None:
-        """`able(peer)`: it is alive and accepts relayed links. `connects(peer)`: it acts as a relay."""
+        """Create the route.
+
+        `able(peer)` returns whether a peer is alive and accepts relayed links.
+        `connects(peer)` returns whether a peer acts as a relay.
+        """
         self._relays = bridges
         self._links = links
         self._able = able

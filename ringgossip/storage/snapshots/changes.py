@@ -102,8 +102,9 @@ class WalTracker:
         self._wal = wal
         self._at: Position | None = None
         self._file = (0, 0)  # the WAL's (device, inode)
-        self._since = Changes(missed=True)  # from the last snapshot to the start of the current one
-        self._fresh = Changes()  # since the start of the current snapshot
+        # Pages changed between the last snapshot and the start of the current one.
+        self._since = Changes(missed=True)
+        self._fresh = Changes()  # Pages changed since the current snapshot started.
         self._failed_polls = 0  # consecutive failed polls
 
     def begin(self, index: int | None) -> None:
@@ -237,7 +238,8 @@ def length_in_use(wal: int) -> int:
 
 # Above this fraction of changed chunks, a full snapshot is kept and becomes the next base.
 MAX_SHARE: Final = 0.5
-# Above this fraction per version, a full snapshot would soon be needed anyway, and is cheap to recycle.
+# If one version changes more than this fraction of the chunks, store it in full: that would soon be needed
+# anyway, and a full file is cheap to recycle.
 _MAX_SHARE_PER_VERSION: Final = 0.1
 READERS: Final = 2
 _FRAME: Final = struct.Struct(">II")  # page number; for a commit, the database size in pages
@@ -291,9 +293,10 @@ class Gathering:
         """
         size = os.fstat(file).st_size
         total = chunk_count(size, self.chunk_size)
-        self._there, self.there = self.there, b""  # A retry would find the file half written.
+        # Use the target's known hashes only once: a retry would find the file half written.
+        self._there, self.there = self.there, b""
         if self.base and 512 * target.stat().st_blocks > MAX_SHARE * size:
-            os.truncate(target, 0)  # A delta would need little of this data.
+            os.truncate(target, 0)  # Empty the recycled file, because a delta would reuse little of its data.
             self._there = b""
         # Rehash later: the first chunk (its header is rewritten) and those at the current and final end.
         header = os.pread(file, 32, 0)
@@ -315,7 +318,8 @@ class Gathering:
             parts = [runs[first::READERS] for first in range(READERS)]
         with target.open("r+b", buffering=0) as new, ThreadPoolExecutor(READERS) as readers:
             os.ftruncate(new.fileno(), size)
-            if wanted is not None and self._there and not self.base:  # A delta file is mostly holes.
+            # Read ahead only in a full file; a delta file is mostly holes.
+            if wanted is not None and self._there and not self.base:
                 prefetch(new.fileno(), sorted(wanted), self.chunk_size)
             results = [readers.submit(self._gather, file, new.fileno(), size, part, check) for part in parts]
             with reading(source, wal) as reader:

@@ -24,8 +24,9 @@ from ringgossip.processes import command
 MAX_STALL = 2.0  # Seconds. A snapshot that would block a writer for longer is postponed and reported.
 LOCK_TIMEOUT = 1.0  # Short, because other databases wait meanwhile; the caller retries.
 SHARE_OF_TIME = 0.1  # Snapshots of one source take at most 10 % of the time.
-_SHORT_COOLDOWN = 2.5  # Seconds of cooldown that are never deferred.
-_INSTALMENTS = 50  # Each cooldown also repays 1/50 of the cooldown owed.
+# A cooldown of up to this many seconds is taken at once; the excess is spread over later snapshots.
+_SHORT_COOLDOWN = 2.5
+_INSTALMENTS = 50  # Each cooldown is extended by 1/50 of the total cooldown that is still outstanding.
 MAX_DEFERRED = 60.0  # maximum deferred cooldown, in seconds
 # quick_check reads 0.2-1.5 GB/s, so up to this size it takes about a second. For larger databases the chunk
 # hashes still guarantee a faithful copy, but the integrity of the source is not checked.

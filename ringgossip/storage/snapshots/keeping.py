@@ -64,7 +64,8 @@ class Snapshot:
 class _Spare:
     """An obsolete snapshot file that can be recycled."""
 
-    base: bytes  # its delta base's root; for a full file, the token of the snapshot that will reuse it
+    # For a delta file, the root of its base. For a full file, a token naming the snapshot that will reuse it.
+    base: bytes
     hashes: bytes  # its chunk hashes; empty if the file may have been modified
     signature: Signature
 
@@ -80,7 +81,7 @@ class LiveDatabases:
     in_place: bool = True  # Old snapshots may be overwritten, because no other machine reads them.
     _leaning: dict[Place, Place] = field(default_factory=dict)  # unpublished delta -> its base
     _spares: OrderedDict[Path, _Spare] = field(default_factory=OrderedDict)
-    # Thread id -> token, for threads that are waiting for a full spare.
+    # For each thread that waits to recycle a full snapshot file, the token that marks that file.
     _recycling: dict[int, bytes] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -256,7 +257,7 @@ class LiveDatabases:
         try:
             manifest = None if place.unsure else self.holdings.manifests.get(place.root)
             if manifest is not None and place.own is None and not _has_first_chunk(place.path, manifest):
-                manifest = None  # A reader switched it to WAL mode.
+                manifest = None  # The hashes are stale: a reader switched the file to WAL mode.
             place.path.rename(path)
         except (OSError, StoreError):
             return False

@@ -190,7 +190,7 @@ def _copy(
             index = _hold_off_checkpoints(source, held) if wal_mode else None
             locked = None
             if gathering is not None and (insist or not wal_mode or not can_read()):
-                gathering.there = b""  # The file is overwritten below.
+                gathering.there = b""  # The destination is overwritten below, so forget its old chunk hashes.
             if insist:
                 # Pre-copy without the lock, so that only differences are written while it is held.
                 with _opened(source) as file:
