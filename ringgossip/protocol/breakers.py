@@ -39,8 +39,8 @@ class BreakerView:
 @dataclass(slots=True)
 class _Breaker:
     failures: int = 0
-    times: int = 0  # times opened since it was last closed
-    until: float = -NEVER  # open until then
+    times: int = 0  # how often the breaker has opened since it was last closed
+    until: float = -NEVER  # The breaker stays open until this time.
     tried_at: float = -NEVER  # when the current trial began
     failed_at: float = -NEVER
     reason: str = ""
@@ -125,7 +125,7 @@ class Breakers:
         breaker.failures += 1
         breaker.reason, breaker.failed_at = reason, now
         if breaker.tripped and now < breaker.until:
-            return []  # a late result of an attempt that began before it opened
+            return []  # The breaker is already open; this attempt began before it opened.
         if not (breaker.tripped or at_once) and breaker.failures < self._settings.failures:
             return []
         return self._open(key, breaker, now)
@@ -139,7 +139,7 @@ class Breakers:
         self.opened += 1
         self._wake_at = min(self._wake_at, breaker.until)
         if breaker.times > 1:
-            return []  # only the first opening is reported
+            return []  # Emit an event only when the breaker first opens, not when it reopens.
         peer, route = key
         return [Tell(BreakerOpened(self._name_of(peer), route, length, breaker.reason))]
 
@@ -187,7 +187,7 @@ class Breakers:
             if not breaker.tripped:
                 continue
             if now >= breaker.until + self._settings.longest_open:
-                del self._breakers[key]  # its failures are stale by now
+                del self._breakers[key]  # The breaker went unused for so long that its failures are outdated.
             elif now >= breaker.until:
                 self._wake_at = min(self._wake_at, breaker.until + self._settings.longest_open)
                 if key[1] == BY_DIALLING and breaker.tried_at == -NEVER:

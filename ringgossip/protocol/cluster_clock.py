@@ -15,8 +15,10 @@ from ringgossip.protocol.membership.node_metadata import HEARS_KEYS, LIFECYCLE
 from ringgossip.wire.messages import WallClock
 
 MAX_SKEW: Final = 600.0  # seconds from the median beyond which a clock is wrong
-_STEP: Final = 2.0  # Smaller differences are rounding or drift; ignoring them keeps timestamps in order.
-_VOTER: Final = frozenset((LIFECYCLE, HEARS_KEYS))  # Only enrolled members have the second ability.
+# Clock changes of up to this many seconds are rounding or drift. Ignoring them keeps timestamps in order.
+_STEP: Final = 2.0
+# The abilities that a member needs for its clock to count. Token nodes lack `HEARS_KEYS`.
+_VOTER: Final = frozenset((LIFECYCLE, HEARS_KEYS))
 
 
 class ClusterClock:

@@ -59,16 +59,20 @@ _MAX_HUNG_UP = 6  # max doublings of the redial delay, to about 13 seconds
 
 _MAX_UNSENT = 64  # queued messages per peer
 
-AT_ONCE = 1  # pending overlay dials; in a mass start, one handshake finishes before the next begins
+# Max concurrent overlay dials. When many nodes start together, each handshake finishes before the next.
+AT_ONCE = 1
 SLOW_DIAL = 1.0  # seconds after which a pending dial no longer holds up the next
 PACE = 0.2  # seconds between checks while links are missing
-MANY = 16  # above this many missing links, `PACE` grows proportionally
+MANY = 16  # With more missing links than this, the check interval `PACE` grows in proportion.
 AGAIN = 30.0  # seconds before a link is requested again; `Dialing` keeps retrying meanwhile
 FEW = 4  # if more members than this join together, dialling waits until the joins stop
 QUIET = 1.0  # seconds without a join that end the wait
-MAX_HOLD = 6.0  # max seconds of that wait; the next one starts no sooner than this after it
-BEFORE = 30  # a member whose boot number is this much lower than ours (usually seconds) is established
-AT_ONCE_OLD = 4  # pending overlay dials to established members
+# Max seconds that a burst of joins may delay dialling, and the minimum gap before the next such delay.
+MAX_HOLD = 6.0
+# A member counts as established if its boot number is this much lower than ours, which usually means that it
+# started this many seconds earlier.
+BEFORE = 30
+AT_ONCE_OLD = 4  # max concurrent overlay dials to members that started well before us
 
 
 @dataclass(slots=True)

@@ -279,7 +279,8 @@ class SendPledges:
     """Pledge to `peer` those of these copies that are intact on disk, and refuse the others."""
 
     peer: PeerId
-    copies: tuple[tuple[bytes, Record], ...]  # (requested entry, our version that satisfies it)
+    # Pairs of (version entry that the peer requested, our record that satisfies the request).
+    copies: tuple[tuple[bytes, Record], ...]
 
 
 @frozen
@@ -320,7 +321,7 @@ class PublishRefused:
 
 @frozen
 class Remember:
-    """Persist a per-artifact flag with the value `sequence`; 0 deletes the flag."""
+    """Persist a flag for one artifact. `sequence` is the flag's value; 0 deletes the flag."""
 
     key: ArtifactKey
     flag: str
@@ -531,7 +532,10 @@ class CertificateReceived:
 
 @frozen
 class RemoveCopy:
-    """A copy is being removed: it expired, or it is beyond `keep` and `holders` pledged theirs."""
+    """Notice that a local copy is being removed, because it expired or exceeds the `keep` rules.
+
+    In the second case, `holders` are the peers that pledged to keep their copies.
+    """
 
     record: Record
     reason: str
@@ -689,7 +693,7 @@ class Restored:
     holdings: tuple[Record, ...]
     paths: Mapping[tuple[str, str, str, int], str]
     flags: tuple[tuple[ArtifactKey, str, int], ...] = ()
-    spent: Spent = Spent()  # byte budget usage
+    spent: Spent = Spent()  # bytes already used of the daily and monthly send budgets
     keys: tuple[bytes, KeyStep] = (
         b"",
         KeyStep.END,

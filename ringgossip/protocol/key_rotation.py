@@ -13,8 +13,12 @@ from ringgossip.identity.keyring import KeyOrder
 from ringgossip.protocol.core import LINK, NEVER, ChangeKeys, KeyStep, Out, Send, Signer
 from ringgossip.wire.messages import NewGossipKey
 
-USE_AFTER = 10.0  # seconds; an order reaches all linked members in one or two
-END_AFTER = 60.0  # seconds; covers packets in flight and brief partitions
+# Seconds from accepting a new key to encrypting with it. The rotation order reaches all linked members in one
+# or two seconds.
+USE_AFTER = 10.0
+# Seconds from encrypting with a new key to rejecting older ones. This covers packets in flight and brief
+# partitions.
+END_AFTER = 60.0
 _RECHECK = 10.0
 
 

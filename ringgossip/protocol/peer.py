@@ -202,7 +202,7 @@ _MEMBERSHIP = frozenset(message for tag, message in MESSAGES.items() if 10 <= ta
 _BYTES = frozenset(message for tag, message in MESSAGES.items() if 50 <= tag <= 59)
 _GIVEN = frozenset((Have, HaveMore, Page, Busy, NoChunks))
 
-# Frequent messages that change no deadline.
+# Frequent message types that change no timer, so the cached wakeup time stays valid.
 _TIMELESS = frozenset((News, Records, HoldingsDigest))
 
 # Output types that other state machines react to; all others concern only the driver.
@@ -276,7 +276,7 @@ class PeerCore:
         )
         self.lag = membership.lag
 
-        # Links.
+        # The state machines that open and maintain links to other peers.
         self.breakers = breakers = Breakers(settings.breakers, rng, membership.name_of)
         self.dialing = dialing = Dialing(
             settings.links,
@@ -481,7 +481,7 @@ class PeerCore:
 
         self._showing = Rollout(SHOWS_ITSELF, catalog, membership.members, restored.flags)
 
-        # In wake order; membership is woken before them.
+        # The state machines with timers, in the order that `wake` runs them. Membership runs first.
         self._timed: tuple[Machine, ...] = (
             self.breakers, self.dialing, self.overlay, self.rules, self.serving,
             self.replica_map, self.transfer, self.rumors, self.anti_entropy, self.authorship, self.requests,
@@ -558,7 +558,7 @@ class PeerCore:
     def _not_dialled_until(self, peer: PeerId, now: float) -> float:
         """Return when a peer may next be dialled. Its breaker does not apply if it is suspect or dead."""
         if self._signer.certificate.grant is not None and not self._knows(peer, JOINED[CERTIFICATES]):
-            return NEVER  # its release would reject our token certificate
+            return NEVER  # We are a token node, and this peer's release would reject our certificate.
         until = self.breakers.held_until(peer, BY_DIALLING, now)
         if now < until and self._is_awaited(peer):
             longest = self._settings.links.longest_retry

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from ringgossip.identity.certificate import NodeCertificate
 
 # Guards against float rounding: at exactly the computed time, the level may still be slightly negative.
-_SLACK = 1e-6  # seconds
+_SLACK = 1e-6  # seconds added to the time at which a bucket is ready
 # How late a busy machine may wake up without losing rate; 2.5 % of what passes in 10 s.
 LATE = 0.25  # seconds
 
@@ -184,7 +184,8 @@ class LimitsHit:
     """Records which member hit which limit, how often and when, so that operators can see it."""
 
     def __init__(self) -> None:
-        self._hits: dict[tuple[PeerId | str, str], tuple[int, float]] = {}  # most recent last
+        # (member or token, limit) -> (number of hits, time of the last hit), with the most recent last.
+        self._hits: dict[tuple[PeerId | str, str], tuple[int, float]] = {}
 
     def note(self, hit: LimitHit, now: float) -> None:
         """Record that a member hit a limit."""

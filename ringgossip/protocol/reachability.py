@@ -20,7 +20,7 @@ from ringgossip.wire.seal import OVERHEAD_BYTES
 
 HELPERS = 3
 _MAX_ADDRESSES = 4
-# Bytes in an `Echo` message other than its filler.
+# Size in bytes of an `Echo` message without its padding.
 ECHO_HEADER = 11
 FILLERS = (16, MAX_DATAGRAM_PLAINTEXT - ECHO_HEADER)
 # A member may request `MAX_DIAL_BACKS` dial-backs per `DIAL_BACK_WINDOW` seconds.

@@ -36,10 +36,11 @@ _HELPERS = 2  # linked members asked to relay a report, until one is known to ha
 _PASSED_AGAIN = 1.0  # max age in seconds of a cached report that is relayed
 _MAX_ARRIVING = 16
 _MAX_GIVERS = 4
-_MAX_PROBLEM_BYTES = 500  # bytes
-_COUNTED_EACH_SECOND = 20_000  # versions summed per second; more would take a noticeable share of a core
+_MAX_PROBLEM_BYTES = 500  # The warning text in a status report is truncated to this many bytes.
+# Totals are recomputed at no more than this many versions per second, to limit CPU use.
+_COUNTED_EACH_SECOND = 20_000
 
-Sums = tuple[tuple[str, int, int], ...]  # (kind, count, bytes)
+Sums = tuple[tuple[str, int, int], ...]  # totals per kind, as (kind, artifact count, bytes)
 
 HOURS = 24
 _HOUR = 3600.0
@@ -345,11 +346,12 @@ class NodeView:
     held: tuple[Amount, ...] = ()
     lacked: tuple[Amount, ...] = ()
     arriving: tuple[Arrival, ...] = ()
-    sending: int = 0  # bytes per second
+    sending: int = 0  # the node's upload rate in bytes per second
     received_last_day: int = 0
     sent_last_day: int = 0
     trouble: str = ""
-    has_listed: bool = False  # for a lost persistent node: retiring it would unlist artifacts
+    # Whether this dead, non-ephemeral node has listed artifacts, which retiring it would unlist.
+    has_listed: bool = False
 
     @property
     def here(self) -> bool:

@@ -47,12 +47,12 @@ class Words(NamedTuple):
 
 _LONG = 3650 * 86_400.0
 Seconds = Annotated[float, Range(0.001, _LONG, "seconds")]
-Pause = Annotated[float, Range(0.0, _LONG, "seconds")]  # may be 0
-Patience = Annotated[float, Range(0.001, math.inf, "seconds")]  # may be infinite
+Pause = Annotated[float, Range(0.0, _LONG, "seconds")]  # a duration in seconds that may be 0
+Patience = Annotated[float, Range(0.001, math.inf, "seconds")]  # a timeout in seconds that may be infinite
 Share = Annotated[float, Range(0.0, 1.0)]
 Factor = Annotated[float, Range(0.0, 1e6)]
 Count = Annotated[int, Range(1, 10**9)]
-Number = Annotated[int, Range(0, 10**9)]  # may be 0
+Number = Annotated[int, Range(0, 10**9)]  # an integer setting that may be 0
 Bytes = Annotated[int, Range(1, 2**50, "bytes")]
 Rate = Annotated[float, Range(1.0, 1e15, "bytes a second")]
 Kind = Annotated[str, Words(lambda: KINDS)]
@@ -79,7 +79,7 @@ class MembershipSettings:
     confirmations: Number = 3
     # Notify a suspect of the suspicion before any other update, and again shortly before it times out.
     buddy: bool = True  # Lifeguard section IV-C, "buddy system"
-    worst_health: Number = 8  # Lifeguard's S; 0 disables local health
+    worst_health: Number = 8  # Max local health score (Lifeguard's S); 0 disables local health.
 
     # Seeds are retried for as long as the node runs; quickly at first, because nodes often start together.
     seed_first_retry: Seconds = 0.5
@@ -90,13 +90,16 @@ class MembershipSettings:
     list_settle: Pause = 0.6
     list_gap: Pause = 1.0  # minimum time between two list comparisons, which are expensive
     list_follow_up: tuple[float, ...] = (0.4, 1.0)  # delays of repeat comparisons after joining
-    doubt: Pause = 1.0  # "dead" is downgraded this long into a suspicion, which lasts at least 4 s
+    # For this long after we start to suspect a member, a "dead" update about it counts only as "suspect". A
+    # real suspicion lasts at least 4 s.
+    doubt: Pause = 1.0
     doubt_deaths: bool = True  # downgrade "dead" to "suspect" for a live member; False follows the papers
 
     # Dead members are retried so that partitions heal: often at first, then rarely.
     revisit_interval: Seconds = 2.0
     revisit_recent: Pause = 600.0  # how long after its death a member is retried at `revisit_interval`
-    revisit_late_interval: Seconds = 30.0  # the interval after that, until its tombstone expires
+    # Retry interval for a dead member after `revisit_recent`, until its tombstone expires.
+    revisit_late_interval: Seconds = 30.0
     tombstone_life: Seconds = 86_400.0  # longer than any update about a dead member can be in flight
     most_members: Count = 5000
     # Nodes that one token admits without delay; after that, one per minute. Each costs 2.3 KB for the
@@ -108,16 +111,17 @@ class MembershipSettings:
 class GossipSettings:
     """Dissemination of membership updates."""
 
-    interval: Seconds = 0.2  # this and the next two are memberlist's defaults
+    # Time between gossip rounds. This and the next two settings use memberlist's defaults.
+    interval: Seconds = 0.2
     fanout: Number = 3
-    retransmit: Number = 4  # multiplied by ceil(log10(n + 1))
+    retransmit: Number = 4  # Each update is sent `retransmit` * ceil(log10(members + 1)) times.
     # Each received duplicate of node metadata, or of a first "alive" update, counts as this many sends, since
     # most peers then have it. With 3, 50 nodes that start together send a quarter fewer bytes, but in one run
     # of ten changed metadata reaches the last member after 1.7 s instead of 0.2 s. Suspicions and deaths are
     # always sent the full number of times.
     heard_too: Number = 0
     forward: bool = True  # forward updates on arrival instead of at the next interval
-    forward_gap: Pause = 0.02  # minimum time between such rounds
+    forward_gap: Pause = 0.02  # minimum time between gossip rounds triggered by arriving updates
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +135,8 @@ class LinkSettings:
         12  # links that each member of a larger cluster opens; such a random graph stays connected
     )
     look_interval: Seconds = 5.0  # how often to check for missing links; a guess
-    first_retry: Seconds = 1.0  # doubles each time that none of a peer's addresses answers
+    # First redial delay; it doubles each time that none of a peer's addresses answers.
+    first_retry: Seconds = 1.0
     longest_retry: Seconds = 40.0  # with jitter, transfers resume within a minute of a route recovering
     simultaneous: Pause = 3.0  # two links opened within this time count as simultaneous dials
     wanted: Pause = 60.0  # how long to keep redialling after a link was last requested
@@ -142,7 +147,7 @@ class BreakerSettings:
     """When a circuit breaker opens, and for how long."""
 
     failures: Count = 5  # consecutive failures that open it
-    first_open: Seconds = 60.0  # doubles while trials fail
+    first_open: Seconds = 60.0  # how long a breaker first stays open; doubles with each failed trial
     longest_open: Seconds = 600.0
     jitter: Share = 0.1  # so that nodes that lost the same peer do not all retry at once
     trial: Seconds = 60.0  # timeout of a trial that reports no outcome
@@ -160,8 +165,10 @@ class RumorSettings:
     # ordinary low-loss day with 42 nodes, 2 costs a sixth more message bytes and 4 % more work for no gain.
     lose_interest: Count = 1
     coin: bool = False  # drop a rumor with probability 1/k per useless send, instead of after k
-    feedback: bool = False  # count "already known" replies; otherwise every later round is useless
-    once: bool = True  # skip peers known to have the record; the paper does not
+    # Whether receivers reply "already known". Without these replies, every later round counts toward dropping
+    # the rumor.
+    feedback: bool = False
+    once: bool = True  # Skip peers that are known to have the record, unlike Demers et al. 1987.
     # Count consecutive rounds in which no recipient needed the rumor, instead of replies. This needs all
     # replies within the round, which suits the paper's synchronous cycles but not a lossy network.
     by_round: bool = False
@@ -180,8 +187,9 @@ class AntiEntropySettings:
 
     settle: Pause = 0.6  # time for rumors to resolve a difference before a Merkle walk starts
     interval: Seconds = 15.0  # how often to compare with a peer even if no probe carried its root
-    walk_timeout: Seconds = 10.0  # per reply
-    longest_walk: Seconds = 60.0  # so that one slow partner cannot block walks with the others
+    walk_timeout: Seconds = 10.0  # timeout for each reply during a Merkle tree walk
+    # Max duration of a Merkle tree walk, so that one slow peer cannot block walks with the others.
+    longest_walk: Seconds = 60.0
     again: Pause = 1.0  # pause after a walk before the next may start
     batch: Count = 500  # records per message
     # Lookup quota per member, in hashes, entries and records. A member that requests nonstop gets about a
@@ -194,34 +202,41 @@ class AntiEntropySettings:
 class DownloadSettings:
     """Windows, timeouts and sources of downloads."""
 
-    in_flight: Bytes = 64 * 2**20  # requested but not yet stored, across the whole process
-    window_seconds: Seconds = 0.25  # window in seconds of a link's rate; covers an intercontinental RTT
+    in_flight: Bytes = 64 * 2**20  # max bytes requested but not yet stored, across all downloads
+    # A source's request window holds this many seconds of data at its link's rate, which covers an
+    # intercontinental round trip.
+    window_seconds: Seconds = 0.25
     largest_window: Bytes = 16 * 2**20
-    batch: Bytes = 4 * 2**20  # per request; at most half a window
-    request_chunks: Annotated[int, Range(1, 64)] = 64  # per request; 64 is the wire format's limit
-    most_chunks: Count = 384  # outstanding per holder; less than the queue that it keeps for us
+    batch: Bytes = 4 * 2**20  # max bytes per request; also capped at half of the request window
+    # Max chunks per request; 64 is the wire format's limit.
+    request_chunks: Annotated[int, Range(1, 64)] = 64
+    # Max chunks outstanding per holder; less than the holder's upload queue for one requester.
+    most_chunks: Count = 384
     active: Count = 12  # concurrent downloads; `max_concurrent_syncs` in node.yaml
     # With a long queue, this many tiny files share one download slot, and so share fsyncs and round trips.
     tiny_per_place: Count = 16
     silence: Seconds = 10.0  # a holder with no progress for this long loses its requests
-    slow: Seconds = 30.0  # how long such a holder is then tried last
+    slow: Seconds = 30.0  # how long a holder is tried last after it hit the `silence` timeout
     second_ask: Pause = 0.25  # how overdue a chunk must be before a hedged request to an idle holder
     look_again: Seconds = 0.02  # minimum interval between scans for chunks to hedge
-    look_at_least: Seconds = 0.25  # interval of those scans when nothing else triggers one
+    # Interval between scans for chunks to hedge, when nothing else triggers a scan.
+    look_at_least: Seconds = 0.25
     asked_of: Count = 8  # max holders asked for a chunk that none has started to send
     very_late: Seconds = 2.0  # how overdue chunks must be before several are hedged at once
-    swarm_chunks: Number = 4  # with fewer chunks, finding partial holders costs more than it saves
+    # Minimum chunks for a download to look for partial holders; for fewer, that costs more than it saves.
+    swarm_chunks: Number = 4
     # With fewer chunks, a download is at first announced only to known holders: 16 chunks usually arrive
     # before announcing it to neighbours would help.
     swarm_at_once: Number = 32
     swarm_after: Pause = 1.0  # delay before such a download is announced to neighbours too
-    # Other downloaders that a download is announced to, and that report their progress; raised if it helps.
+    # Initial number of other downloaders that we exchange chunk announcements with; raised if that helps.
     neighbours: Count = 6
     new_links: Count = 4  # holders dialled at once per download
     look_interval: Seconds = 5.0  # how often to search for more holders
     retry: Seconds = 5.0  # first retry after a local disk failure; doubles
     longest_retry: Seconds = 300.0
-    starving: Seconds = 5.0  # a download starved for this long goes first, once per `mercy` seconds
+    # A download that was starved for this long moves to the front, at most once per `mercy` seconds.
+    starving: Seconds = 5.0
     mercy: Seconds = 1.0
 
 
@@ -232,12 +247,13 @@ class UploadSettings:
     queue: Count = 512  # chunks queued per requester; beyond that it gets "busy"
     total_queue: Count = 8192
     ahead_seconds: Pause = 0.02  # data to queue on a link ahead of time, in seconds of its rate
-    ahead_least: Count = 2  # chunks
+    ahead_least: Count = 2  # minimum number of chunks to queue on a link ahead of time
     ahead_most: Bytes = 16 * 2**20
     progress_interval: Seconds = 0.02  # minimum interval between announcements of verified chunks
     interests: Count = 4096  # max roots that one peer may register interest in
-    # A guess: a manifest is 1/2000 the size of its content, so no honest peer needs more.
-    page_bytes_per_second: Rate = 32 * 2**20  # per peer; beyond that it gets "busy"
+    # Rate limit for serving manifest pages. The value is a guess: a manifest is 1/2000 the size of its
+    # content, so no honest peer needs more.
+    page_bytes_per_second: Rate = 32 * 2**20  # A peer that exceeds this rate gets a "busy" reply.
     retry_after: Seconds = 1.0  # the retry delay in a "busy" reply
     spent_retry: Seconds = 30.0  # the retry delay when our byte budget is used up
     starving: Seconds = 5.0  # requests held back this long by urgent ones share a ninth of the uplink
@@ -256,7 +272,7 @@ class ReplicaSettings:
     grace: Pause = 30.0  # how long a lost member's copies still count; most lost members return
     # Long lists are scanned in batches, so that they do not block the event loop.
     scan_batch: Count = 200  # records per wakeup
-    scan_pause: Seconds = 0.02  # between two batches
+    scan_pause: Seconds = 0.02  # pause between two batches of a scan
     first_offers: Pause = 5.0  # delay of the first repair scan: a new peer does not know the holders yet
     alarm_after: Factor = 2.0  # repair intervals for which copies may be missing before an alarm
     spread_within: Seconds = (
@@ -281,7 +297,7 @@ class RuleSettings:
     copies: Number = 3
     copies_per_kind: tuple[tuple[str, int], ...] = ()
     min_games: Number = 10
-    interval: Seconds | None = None  # None: the strategy's default
+    interval: Seconds | None = None  # time between replication cycles; None uses the strategy's default
     ephemeral_interval: Seconds | None = None
     disk: DiskRules = field(default_factory=DiskRules)
     bandwidth: Bandwidth = field(default_factory=Bandwidth)

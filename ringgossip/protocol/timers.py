@@ -75,8 +75,9 @@ class Deadlines:
 
 _SAMPLES = 8
 _NORMAL_LAG = 0.005  # seconds; the normal wait for the GIL on an idle machine
-_TURNS = 24  # turns of a lagging loop to batch together; tuned with `benchmarks/many_peers.py`
-_MAX_SLACK = 1.0  # seconds
+# A lagging peer batches work for this multiple of its lag; tuned with `benchmarks/many_peers.py`.
+_TURNS = 24
+_MAX_SLACK = 1.0  # max seconds that a lagging peer waits in order to batch work
 
 
 class Lag:

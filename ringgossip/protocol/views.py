@@ -30,7 +30,7 @@ class ArtifactView:
     holders: tuple[str, ...]
     unlisted: str = ""  # why it is not listed, such as withdrawn or retired
     path: str | None = None  # its location on our shared disk, if we have no copy of our own
-    via: str = ""  # the member that stored it there
+    via: str = ""  # the member that stored the file on our shared disk
     newer_by: str = ""  # the node that published this name later, if any
     lost: bool = False  # no living member holds any version
     fallback: int = 0  # the older version that is current while no live member holds this one

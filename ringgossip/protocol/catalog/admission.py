@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 
 _MAX_AWAITING = 4_096  # records waiting for a certificate; at most 4 MB
 _MAX_CHECKING = 20_000  # records being verified by workers
-_MAX_PER_SENDER = 10_000  # one sender's share of those, so that a flood of junk cannot fill the queue
+# Max records from one sender in verification, so that a flood of junk cannot fill the queue.
+_MAX_PER_SENDER = 10_000
 _BATCH = 200  # signatures per worker job
 
 
@@ -43,7 +44,8 @@ class Admitted:
     records: list[tuple[Record, PeerId, Record | None]]
     refused: list[tuple[PeerId, str]]
     effects: Out
-    older: list[Record] = field(default_factory=list)  # valid, but the catalog has a later one
+    # Valid records that were not admitted, because the catalog has a later version.
+    older: list[Record] = field(default_factory=list)
 
 
 class Admission:
@@ -53,11 +55,12 @@ class Admission:
         """`is_awaited`: whether to verify a record although the catalog has a later one."""
         self._catalog = catalog
         self._is_awaited = is_awaited
-        # Keyed by hash and signature, so that a copy with a forged signature cannot block the real one.
-        self._awaiting: dict[PeerId, dict[bytes, tuple[Record, PeerId]]] = {}  # by signer
+        # Records that wait for their signer's certificate, grouped by signer. Each is keyed by hash and
+        # signature, so that a copy with a forged signature cannot block the real one.
+        self._awaiting: dict[PeerId, dict[bytes, tuple[Record, PeerId]]] = {}
         self._checking: dict[int, tuple[tuple[Record, PeerId], ...]] = {}
         self._checked: dict[bytes, None] = {}  # index of the records in `_checking`
-        self._brought: dict[PeerId, int] = {}  # how many of those each member sent
+        self._brought: dict[PeerId, int] = {}  # member -> number of its records in verification
         self._awaiting_count = 0
         self._batch = 0
 

@@ -65,8 +65,10 @@ class AntiEntropy:
         self._catalog = catalog
         self._rng = rng
         self._linked: dict[PeerId, None] = {}
-        self._differs: dict[PeerId, tuple[float, bytes]] = {}  # since when, and the partner's root
-        self._apart: dict[PeerId, float] = {}  # linked peer -> since when an optional set differs
+        # Peers whose catalog root differs from ours: peer -> (time it first differed, its root).
+        self._differs: dict[PeerId, tuple[float, bytes]] = {}
+        # Linked peers that disagree with us on an optional record set: peer -> time it first differed.
+        self._apart: dict[PeerId, float] = {}
         self._agreed: dict[PeerId, float] = {}
         self._walking: _Walking | None = None
         self._wanted: PeerId | None = None
@@ -82,9 +84,9 @@ class AntiEntropy:
     # --- detecting differences --------------------------------------------------------------------
 
     def agrees(self, peer: PeerId, root: bytes, now: float) -> bool:
-        """Record a matching root from a peer that already agreed; return whether that is the case.
+        """Count a completed comparison if the peer's catalog root still matches ours.
 
-        This changes no deadline.
+        Return False if the root differs or a difference is already recorded. This changes no deadline.
         """
         if root != self._catalog.root or peer in self._differs:
             return False
@@ -201,7 +203,7 @@ class AntiEntropy:
             return due
         for since in self._apart.values():
             due = min(due, max(since + self._settings.settle, self._pause_until))
-            break  # the others began to differ later
+            break  # The first entry is the oldest, so no other is due sooner.
         for peer, (since, _) in self._differs.items():
             ready = max(since + self._settings.settle, self._pause_until)
             if peer in self._linked:
@@ -326,7 +328,8 @@ class AntiEntropy:
 
     def _send_records(self, message: RecordsWanted, sender: PeerId, now: float) -> Out:
         if not self._quota.has(sender, now):
-            return [LimitHit(sender, _LIMIT)]  # its next walk finds them
+            # The requester is over its quota. Its next catalog comparison finds these records again.
+            return [LimitHit(sender, _LIMIT)]
         self._quota.spend(sender, len(message.keys) / 32, now)
         keys = [message.keys[start : start + 32] for start in range(0, len(message.keys), 32)]
         if message.set in (CERTIFICATES, JOINED[CERTIFICATES]):

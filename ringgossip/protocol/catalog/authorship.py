@@ -36,8 +36,8 @@ from ringgossip.protocol.core import (
 from ringgossip.protocol.replicas.inventory import Inventory
 
 ALONE = 10.0  # seconds without any other member after which a fresh store may publish
-UNHEARD = 60.0  # the same limit when there are members but no exchange completes
-LEFTOVER_STAMP = 0  # below that of any other publication
+UNHEARD = 60.0  # max seconds after startup that publishing waits for the first catalog exchange
+LEFTOVER_STAMP = 0  # The lowest stamp, so an outdated file from the first scan displaces no version.
 REPUBLICATION = 0  # the ticket of publications that no user is waiting for
 
 
@@ -199,7 +199,8 @@ class Authorship:
         theirs = current.life
         if theirs.preexisting:  # Both files predate their nodes' starts, so compare mtimes, not start order.
             return life.modified_ns <= theirs.modified_ns
-        # Older peers send no time. Keeping their version does less harm: our next save wins anyway.
+        # Records from older releases have no publication time. Keep their version current: that does less
+        # harm, because the next change to our file replaces it anyway.
         return not theirs.published_at or life.modified_ns // 10**6 < theirs.published_at
 
     def _same(self, known: Record, draft: Draft) -> bool:
@@ -213,12 +214,12 @@ class Authorship:
         if known.withdrawn or self._catalog.unlisted(known) == "expired":
             return equal and not draft.revive
         if draft.revive and self._catalog.newer_author(known):
-            return False  # an explicit publication takes the name back
+            return False  # Another node published this name later; publishing makes ours current again.
         terms = known.life
         if draft.revive and (terms.versions, terms.lifetime) != (draft.life.versions, draft.life.lifetime):
             return False
         if self._catalog.unlisted(known):
-            return False  # signed with revoked credentials; signing it again relists it
+            return False  # The record was signed with revoked credentials; a new signature relists it.
         return equal and known.store == self._store and self._inventory.holds(known)
 
     def record_persisted(self, record: Record) -> int | None:
@@ -304,7 +305,7 @@ def _following(known: Record, draft: Draft, unlisted: str) -> Draft:
     elif not known.withdrawn:
         life = life._replace(pinned=before.pinned)
         if draft.withdrawn and not life.expired and known.expires_at:
-            # A withdrawal does not postpone the removal of replicas.
+            # Keep the original expiry time, so that withdrawing does not delay the removal of replicas.
             life = life._replace(published_at=before.published_at, lifetime=before.lifetime)
     if not (draft.amends or draft.withdrawn):
         return replace(draft, life=life)

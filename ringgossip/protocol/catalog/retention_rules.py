@@ -17,7 +17,7 @@ from ringgossip.protocol.core import NEVER, Draft, Out
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.placement import Placement
 
-_DELAY: Final = 1.0  # One pass serves all publications and receipts in this time.
+_DELAY: Final = 1.0  # seconds to wait, so that one pass handles many publications and receipts
 _RETRY: Final = 30.0  # recheck delay, in case a record that we signed fails to persist
 _BATCH: Final = 200  # records signed per pass
 
@@ -110,7 +110,7 @@ class RetentionRules:
         return listed
 
     def _beyond_count(self, listed: list[Record]) -> dict[ArtifactKey, None]:
-        """Return the artifacts that have as many safe successors as their rule keeps."""
+        """Return the artifacts that a `newest: N` rule expires, because N newer ones are safely copied."""
         groups: dict[RetentionRule, list[Record]] = {}
         for record in listed:
             counting = [rule for rule in self._matching(record.kind, record.name) if rule.newest is not None]

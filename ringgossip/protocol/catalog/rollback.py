@@ -9,7 +9,8 @@ from ringgossip.content.record import ArtifactKey, Life, Record
 from ringgossip.protocol.core import Draft
 
 ROLLBACK_OF = "rollback_of"  # in metadata: the version that has this content, as `origin@sequence`
-ROLLBACK_OVER = "rollback_over"  # in metadata: root prefix of the author's own file
+# Metadata key for the content hash prefix of the author's own file, which the rollback overrides.
+ROLLBACK_OVER = "rollback_over"
 _MARKER = ROLLBACK_OF.encode()
 
 
@@ -24,7 +25,8 @@ def rollback_draft(ticket: int, target: Record, current: Record, own: Record | N
     if own is not None:
         over = own.metadata.get(ROLLBACK_OVER) if is_rollback(own) else _prefix(own.root)
         metadata |= {} if over is None else {ROLLBACK_OVER: over}
-    # With the default terms, holders would delete the very history that the next rollback needs.
+    # Keep the current retention settings: with the defaults, holders would delete the older versions that the
+    # next rollback needs.
     terms = current.life
     life = Life(modified_ns=int(wall * 1e9), versions=terms.versions, lifetime=terms.lifetime)
     content = (target.size, target.chunk_size, target.root, metadata)

@@ -27,19 +27,20 @@ from ringgossip.protocol.core import DATAGRAM, LINK, NEVER, Draw, LinkId, Out, S
 from ringgossip.protocol.settings import RumorSettings
 from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT, Message, News, NewsKnown
 
-_MARGIN = 3.0  # sends per peer beyond ln N; on average e^-3 members miss a rumor
+_MARGIN = 3.0  # Each peer sends a rumor ln N times plus this margin; on average e^-3 members then miss it.
 
 
 @dataclass(slots=True, eq=False)
 class _Rumor:
     record: Record
     key: ArtifactKey
-    set: str  # catalog set
+    set: str  # name of the catalog set that the record belongs to
     useless: int = 0
     rounds: int = 0
     told: int = 0  # sends in this round
     known: int = 0  # "already known" replies in this round
-    knows: dict[PeerId, None] = field(default_factory=dict)  # sent it to us, or got it over a link
+    # Peers known to have the record: they sent it to us, or we sent it to them over a link.
+    knows: dict[PeerId, None] = field(default_factory=dict)
     untold: bool = False  # published here, and its initial broadcast is pending
 
 

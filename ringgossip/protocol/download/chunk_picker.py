@@ -36,7 +36,7 @@ def bits_of(chunks: int) -> Iterator[int]:
 
     Scans the bytes, because repeatedly extracting the lowest bit of a large integer takes quadratic time.
     """
-    if not chunks & (chunks - 1):  # one member, or none
+    if not chunks & (chunks - 1):  # Fast path: at most one bit is set.
         if chunks:
             yield chunks.bit_length() - 1
         return

@@ -37,7 +37,8 @@ class DownloadQueue:
         self._heaps: dict[str, list[Entry]] = {kind: [] for kind in kinds}
         # The live entries by kind, in arrival order. Heap entries that are not listed here are stale.
         self._entries: dict[str, dict[ArtifactKey, Entry]] = {kind: {} for kind in self._heaps}
-        self._clocks: dict[tuple[str, int, int], float] = {}  # by (kind, rank, holders); few keys
+        # The lottery's virtual clock for each (kind, rank, holder count); there are few such groups.
+        self._clocks: dict[tuple[str, int, int], float] = {}
         self._turns = dict.fromkeys(self._heaps, 0)
         self._serial = 0
 

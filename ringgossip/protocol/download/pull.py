@@ -27,7 +27,7 @@ from ringgossip.protocol.download.chunk_picker import Availability, ChunkSet, ev
 
 FEW = 8
 _MIN_GAIN = 1.4  # throughput gain required to keep a doubled limit
-_SAMPLE = 1.0  # seconds
+_SAMPLE = 1.0  # minimum length of a throughput sample, in seconds
 _FIRST = 2.0  # seconds until the first probe; throughput rises at the start anyway
 _COOLDOWN = 8.0  # seconds between probes; doubles after each unsuccessful one
 _MAX_COOLDOWN = 240.0
@@ -40,7 +40,8 @@ class SourceLimit:
 
     def __init__(self) -> None:
         self.places = FEW
-        self._before = 0.0  # during a probe, bytes per second at half the limit; otherwise 0
+        # Throughput in bytes per second before the limit was doubled on trial; 0 outside a trial.
+        self._before = 0.0
         self._rest = _COOLDOWN
         self._try_at = NEVER
         self._start = -NEVER
@@ -99,8 +100,9 @@ class Referral:
     """A holder's redirect to other peers, to which it has already sent the chunks."""
 
     others: Sequence[PeerId] = ()
-    until: float = NEVER  # when to evaluate the other peers; `NEVER` once we returned to the holder
-    had: int = 0  # chunks stored at the start of this period
+    # When to check whether the redirect is delivering chunks; `NEVER` once we went back to the holder.
+    until: float = NEVER
+    had: int = 0  # number of chunks that were stored when the current evaluation period began
     slow: bool = False  # Too little arrived in the previous period.
     in_vain: int = 0  # how often we returned to the holder
 
@@ -114,7 +116,7 @@ class Pull:
     """
 
     record: Record
-    rank: int  # smaller goes first
+    rank: int  # download priority; a lower rank is served first
     started_at: float
     urgency: float = 1.0  # weight within a rank: twice the weight gets twice the bytes
     phase: Phase = Phase.RESERVING
@@ -127,27 +129,30 @@ class Pull:
     needed: int = 0
     asked: dict[int, int] = field(default_factory=dict)  # chunk -> how many peers were asked
     availability: Availability = field(default_factory=Availability)
-    # Peer -> ALL or its chunk set. Until the manifest is verified, a partial holder has 0.
+    # The chunks that each peer has: `ALL`, or a bit set. A partial holder's set is 0 until the manifest is
+    # verified.
     holders: dict[PeerId, int] = field(default_factory=dict)
-    told: dict[PeerId, None] | None = None  # peers sent our `Interest`; None if we announce none
+    # The peers that we sent an `Interest` message to; None if this download is not announced.
+    told: dict[PeerId, None] | None = None
     reach: int = 0  # how many neighbours get our `Interest`, besides known holders
     expected: Sequence[PeerId] = ()  # other peers expected to download it under the rules, sorted
     referrals: dict[PeerId, Referral] = field(default_factory=dict)  # by the holder that redirected us
     newer: Record | None = None
-    _share: tuple[int, int, int] = (1, 0, ALL)  # cache: (downloaders, our index, our chunks)
+    # Cached result of `share_of`: (number of downloaders, our index among them, our chunks).
+    _share: tuple[int, int, int] = (1, 0, ALL)
     search_at: float = -NEVER  # when to search for more holders
     last_progress: float = 0.0
     asked_last: float = -NEVER
     stall_told: bool = False
     bytes_received: int = 0  # counted as uncompressed chunks
-    bytes_spared: int = 0  # of those, bytes saved by compression and deltas
+    bytes_spared: int = 0  # the part of `bytes_received` that compression and deltas saved
     bytes_wasted: int = 0  # bytes that arrived although their request was cancelled
     bytes_twice: int = 0  # bytes that arrived for chunks already stored
     rate: float = 0.0
     usual: float = 0.0  # seconds from a chunk's first byte to its end, smoothed; 0 while unknown
     delay: float = 0.0  # seconds from a chunk's request to its first byte, smoothed; 0 while unknown
     at_once: SourceLimit = field(default_factory=SourceLimit)  # limits partial holders only
-    root: bytes = field(init=False)  # the content's identity
+    root: bytes = field(init=False)  # the root hash that identifies the content
     count: int = field(init=False)  # number of chunks
     partial_holders: int = 0
     _neighbours: tuple[int, dict[PeerId, None]] | None = None  # cache: (limit, neighbours)
@@ -164,7 +169,7 @@ class Pull:
 
     @property
     def end(self) -> int:
-        """The last two chunks."""
+        """The bit set of the file's last two chunks."""
         return full_set(self.count) ^ full_set(max(0, self.count - 2))
 
     def bases(self, indices: list[int]) -> bytes:
@@ -174,7 +179,7 @@ class Pull:
         found = []
         for index in indices:
             hash_ = self.base.chunk_hash(index) if index < self.base.chunk_count else _NONE
-            # If the base has the same chunk and we still need it, our copy is unreadable.
+            # Skip an identical base chunk: we would have copied it, so it must be unreadable.
             found.append(hash_ if hash_ != self.manifest.chunk_hash(index) else _NONE)
         return b"".join(found) if any(hash_ != _NONE for hash_ in found) else b""
 

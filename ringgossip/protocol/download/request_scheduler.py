@@ -35,10 +35,15 @@ from ringgossip.protocol.settings import DownloadSettings
 from ringgossip.protocol.timers import Lag
 from ringgossip.wire.messages import CancelChunks, GetChunks, GetPages
 
-_MIN_SPEEDUP = 1.5  # A complete holder this many times faster than partial ones is not spared.
-_LATELY = 1.0  # Seconds. A partial holder silent for this long no longer replaces the seed.
+# A complete holder that is this many times faster than the partial holders is also asked for chunks that they
+# have.
+_MIN_SPEEDUP = 1.5
+# Seconds without progress after which a partial holder is no longer preferred to a complete one.
+_LATELY = 1.0
 _HANGS = 3.0  # minimum seconds of silence until a source stops counting toward `SourceLimit`
-_WASTE = 0.04  # tolerated fraction of wasted bytes; busy peers see cancellations too late
+# Hedging counts as cheap while it wastes at most this fraction of the received bytes. Waste arises when busy
+# peers see a cancellation too late.
+_WASTE = 0.04
 _MAX_DUPLICATES = 0.1  # Above this fraction of duplicates, the hedge delay is no longer capped.
 # A scheduling round visits every download. With more than 64, run at most one round per 20 ms.
 _MANY, _GATHER = 64, 0.02
@@ -75,9 +80,9 @@ class RequestScheduler:
         self._bucket = TokenBucket(rules.settings.bandwidth.receive_bytes_per_second, now, LATE)
         self._fairness = DownloadFairness()
         self.sources: dict[PeerId, Source] = {}
-        # Includes every source with open requests or a busy pause; a small part of a large cluster.
+        # Every source with open requests or in a pause after `Busy`. In a large cluster these are few.
         self.engaged: dict[PeerId, Source] = {}
-        self._strikes: dict[PeerId, int] = {}  # of disconnected peers
+        self._strikes: dict[PeerId, int] = {}  # disconnected peer -> number of wrong chunks it sent
         self._limits: dict[ArtifactKey, TokenBucket] = {}  # per-artifact rate limits set by the user
         self._request = 0
         self._looked_at = self._look_at = -NEVER  # last and next scan for chunks to hedge
@@ -191,7 +196,8 @@ class RequestScheduler:
 
     def _in_turn(self, now: float) -> list[Pull]:
         """Return the downloads by urgency; periodically a starved one is moved to the front."""
-        # Skip a single-chunk download whose page, or whose chunk with only one holder, is already requested.
+        # Skip a single-chunk download that has nothing left to request: its manifest page is already
+        # requested, or its chunk is and no second holder exists.
         pulls = [
             pull
             for pull in self._pulls.values()
@@ -320,7 +326,7 @@ class RequestScheduler:
                 asked = self._ask_pages(source, pull, holding, now)
                 if asked:
                     if pull.count == 1:
-                        pulls.remove(pull)  # That was its only page.
+                        pulls.remove(pull)  # A single-chunk download has only one manifest page.
                     return asked
                 continue
             if pull.phase is not Phase.PULLING or not holding:
@@ -350,7 +356,8 @@ class RequestScheduler:
         slack = self._lag.slack
         window = source.window(chunk_size, settings.window_seconds + slack, settings.largest_window, now)
         if slack and pull.partial_holders and holding != ALL:
-            # Its measured rate reflects how rarely it had new chunks, so request all that it announced.
+            # Widen the window to request all that this partial holder announced. Its measured rate is low
+            # only because it rarely had new chunks.
             window = max(window, int(settings.largest_window * slack))
         if source.outstanding >= window and self._owed_first(source, pull) >= window:
             return []
@@ -458,7 +465,8 @@ class RequestScheduler:
             queued = max(pause, queued) + 2 * self._lag.patience
             found = find_late_chunks(pull, self.engaged.values(), now, queued, patience, settings.asked_of)
             self._found_late[pull.root] = found
-        # Nothing becomes late before then, except through new requests or announcements (`_scan_by`).
+        # Scan again when the next chunk becomes late. New requests and announcements can move the scan
+        # forward (`_scan_by`).
         self._look_at = min(self._look_at, max(now + pause, found.due))
         self.ask_at = min(self.ask_at, self._look_at)
         if few := found.of(holding, found.overdue):
@@ -617,7 +625,7 @@ class RequestScheduler:
             if movable:
                 source.release(ask, movable)
                 pull.give_back(movable)
-                # If it recovers, it should not send the chunks that it has not begun.
+                # Cancel the reassigned chunks, so that the source does not send them if it recovers.
                 out.append(Send(source.peer, CancelChunks(ask.request, tuple(movable)), LINK))
         return out
 
@@ -665,12 +673,12 @@ def leave_to_pullers(
 class LateChunks:
     """The late chunks of one download, in one scheduling round."""
 
-    overdue: dict[int, None]  # not begun by any source
-    slow: dict[int, float]  # begun but slow: index -> start time
-    due: float  # when the next one becomes late
+    overdue: dict[int, None]  # requested chunks that no source has started to send
+    slow: dict[int, float]  # chunks that are arriving too slowly: index -> time of the first byte
+    due: float  # when the next outstanding chunk will count as late
 
     def of(self, holding: int, late: Iterable[int]) -> list[int]:
-        """Return those of `late` that a source with these chunks could send."""
+        """Return the chunks in `late` that are also in `holding`, the bit set of a source's chunks."""
         return list(late) if holding == ALL else [index for index in late if holding >> index & 1]
 
     def take(self, indices: list[int]) -> list[int]:

@@ -29,8 +29,9 @@ FIRST_DOUBT = 5.0  # seconds of distrust after a wrong chunk; doubles with each 
 MAX_DOUBT = 300.0
 _REFERRED = 3.0  # seconds for which we follow a holder's redirect before evaluating it
 _REFERRED_BLINDLY = 1.0  # replaces `_REFERRED` if we have no link to any peer that the holder named
-_REFERRED_ROUNDS = 7  # A redirect is too slow if the rest would take more than this many periods.
-_MAX_CANCELLED = 64  # more than are ever in flight on one link
+# A redirect is too slow if the remaining chunks would take more than this many `_REFERRED` periods.
+_REFERRED_ROUNDS = 7
+_MAX_CANCELLED = 64  # cancelled chunks remembered per source; more than are ever in flight on one link
 FORGIVEN_AFTER = 256  # good chunks that cancel one strike, since a disk can fail just once
 
 
@@ -45,7 +46,8 @@ class Ask:
     pages: tuple[tuple[int, int], ...] = ()
     critical: bool = False  # requested with critical priority
     compressed: bool = False  # Chunks may arrive compressed.
-    late: dict[int, int] = field(default_factory=dict)  # reassigned to other sources, but still accepted
+    # Chunks that were reassigned to other sources, but are still accepted if this peer sends them.
+    late: dict[int, int] = field(default_factory=dict)
     begun: dict[int, float] = field(default_factory=dict)  # index -> arrival time of its first byte
 
 
@@ -54,28 +56,30 @@ class Source:
     """A linked peer as a source of chunks."""
 
     peer: PeerId
-    strikes: int = 0  # wrong chunks and pages, on earlier links too
+    strikes: int = 0  # wrong chunks and manifest pages that the peer sent, including on earlier links
     asks: dict[int, Ask] = field(default_factory=dict)
     outstanding: int = 0  # bytes requested and not yet stored, excluding late ones
-    chunks: int = 0  # the same in chunks and pages
+    chunks: int = 0  # number of chunks and manifest pages that are outstanding
     rate: float = 0.0  # bytes per second, smoothed; 0 while unknown
     rtt: float = 0.0  # round-trip time without queueing, in seconds; 0 while unknown
     busy_until: float = -NEVER
-    busy_because: str = ""  # its reason for a lasting refusal; empty if only its queue is full
-    busy_since: float = -NEVER  # when it first gave that reason
-    spent_until: float = -NEVER  # Until then it serves only critical requests.
+    # The reason that the peer gave for a lasting refusal; empty if its queue was merely full.
+    busy_because: str = ""
+    busy_since: float = -NEVER  # when the peer first refused with `busy_because`
+    spent_until: float = -NEVER  # The peer serves only critical requests until this time.
     slow_until: float = -NEVER
     held_until: float = -NEVER  # blocked by its circuit breaker
     suspected: bool = False
-    answered_once: bool = False  # on this link
+    answered_once: bool = False  # whether the peer has answered any request on the current link
     last_progress: float = -NEVER
     heard_at: float = -NEVER  # when anything last arrived on its link
-    doubted_until: float = -NEVER  # Until then, its claim to a complete copy is ignored.
-    bucket: TokenBucket = field(default_factory=lambda: TokenBucket(None, 0.0))  # our receive limit for it
+    doubted_until: float = -NEVER  # We ignore the peer's claim to a complete copy until this time.
+    # Limits the rate at which we download from this peer.
+    bucket: TokenBucket = field(default_factory=lambda: TokenBucket(None, 0.0))
     # Cancelled and refunded chunks that may still arrive: (request, chunk) -> root.
     cancelled: dict[tuple[int, int], bytes] = field(default_factory=dict)
     looked_at: dict[bytes, float] = field(default_factory=dict)  # root -> time of its last hedging scan
-    taken: float = 0.0  # its virtual time in `DownloadFairness`
+    taken: float = 0.0  # virtual time for fair queueing: bytes requested, divided by weight
     _good: int = 0
     _busy_from: float = -NEVER  # when it last went from idle to having requests
     _sample_start: float = -NEVER
@@ -300,7 +304,7 @@ class HolderSearch:
             else:
                 referral.until, referral.in_vain = NEVER, min(2, referral.in_vain + 1)
                 if giver in pull.holders and giver not in self._holders(pull.record):
-                    out += self._announce(pull, [giver])  # It replies with what it has.
+                    out += self._announce(pull, [giver])  # The holder replies with the chunks that it has.
         return out
 
     def withdraw_interest(self, pull: Pull) -> Out:

@@ -77,7 +77,8 @@ _OVERTAKING = 4  # extra slots beyond `active` for downloads more urgent than a 
 # Each chunk costs 32 bytes of memory, so limit the count for chunks below 64 KiB.
 _SMALL_CHUNK, _MAX_SMALL = 2**16, 2**21
 _BACKLOG = 32  # queue length above which tiny downloads share slots
-_ROOM = 4  # times `active`: max pulls that reserve space, including those whose holder is silent
+# Up to this multiple of the `active` setting may hold reserved disk space, counting stalled downloads.
+_ROOM = 4
 STALLED = 30.0  # seconds without progress until a download is reported as stalled
 
 
@@ -117,7 +118,7 @@ class Transfer:
         self._breakers = breakers
         self._keep_predecessor = keep_predecessor
         self._name_of = name_of
-        self._pulls: dict[bytes, Pull] = {}  # by root
+        self._pulls: dict[bytes, Pull] = {}  # active downloads, by content root hash
         self._keys: dict[ArtifactKey, Pull] = {}
         lag = lag or Lag()
         self.scheduler = RequestScheduler(
@@ -136,7 +137,7 @@ class Transfer:
         self._tiny = 0  # number of active tiny downloads
         self._stalled = 0  # number of stalled downloads at the last wakeup
         self.chunk_bytes_wasted = 0
-        self.chunk_bytes_not_received = 0  # saved by compression and deltas
+        self.chunk_bytes_not_received = 0  # download bytes saved by compression and deltas
 
     # --- what we want -----------------------------------------------------------
 
@@ -163,7 +164,7 @@ class Transfer:
             if record != pull.record and record.sequence >= newest.sequence:
                 pull.newer = record
                 return self._leave_unserved(pull, now, patience=self._settings.look_interval)
-            # At its higher priority, sources that serve only critical requests may now be usable.
+            # If the download's priority rose, sources that serve only critical requests may now be usable.
             return self.scheduler.fill(now) if pull.rank < before else []
         waiting = self._queued.get(record.key)
         if waiting is not None and (waiting == record or waiting.sequence > record.sequence):
@@ -216,7 +217,7 @@ class Transfer:
         if pull.newer is not None and pull.newer.sequence <= record.sequence:
             pull.newer = None
         if pull.phase is Phase.FINISHING:
-            return []  # The store keeps it as `<name>@<sequence>`.
+            return []  # Let the download finish; the store keeps the older version as `<name>@<sequence>`.
         return self._drop(pull, keep=False, now=now)
 
     def _leave_unserved(self, pull: Pull, now: float, patience: float) -> Out:
@@ -224,7 +225,8 @@ class Transfer:
         if pull.newer is None or pull.phase not in ASKING or pull.copying:
             return []
         waited = now - pull.last_progress
-        # Give up after `patience` if no peer offers it, or after `silence` if an offer yields nothing.
+        # Abandon the older version after `patience` seconds without progress if no peer offers it, or after
+        # `silence` seconds even if one does.
         if (waited < patience or pull.offered()) and waited < self._settings.silence:
             return []
         return self._drop(pull, keep=True, now=now)
@@ -255,7 +257,8 @@ class Transfer:
         moving = taken - self._stalled
         if moving < most or moving >= most + _OVERTAKING or (first := self._queued.first_rank(kind)) is None:
             return moving < most
-        # Extra slots go to the first of its kind, or to one more urgent than a running download.
+        # A download gets an extra slot if none of its kind is running, or if it is more urgent than one that
+        # is.
         return not self._active.get(kind) or any(
             count and rank > first for rank, count in self._ranks.items()
         )
@@ -282,7 +285,7 @@ class Transfer:
                 if verdict:
                     out += self._start(record, entry[4], now)
                 elif isinstance(verdict, No):
-                    # The rules call `want` again once they allow it.
+                    # The policy refuses this version for now, and calls `want` again once it is allowed.
                     out.append(Tell(TransferStalled(record.key.text, record.sequence, verdict.sentence)))
             for entry in postponed:
                 self._queued.put_back(entry)
@@ -364,7 +367,7 @@ class Transfer:
         since = min(since, now if before is None else before.since)
         names = [self._name_of(peer) for peer in holders]
         if record.origin not in map(self._name_of, self._holders(record)):
-            names.append(record.origin)  # not a member yet
+            names.append(record.origin)  # Wait for the origin too, although it is not a known member yet.
         self.unserved.put(record, since, names, self._refusals(holders))
         for peer in holders:
             if peer in self.scheduler.sources or self._alive(peer):
@@ -394,7 +397,7 @@ class Transfer:
         return out + self._advance(now)
 
     def _resume(self, peer: PeerId, now: float) -> None:
-        """Queue what waits for this peer."""
+        """Requeue the parked versions that this peer could serve."""
         for record in self.unserved.waiting_for(self._name_of(peer)):
             self._enqueue(record, now)
 
@@ -491,7 +494,7 @@ class Transfer:
         missing = pull.count - len(pull.have)
         out: Out = [Tell(TransferStarted(record.key.text, record.sequence, record.size, missing))]
         if not pull.complete:
-            # Chunk sets can be tracked now, so ask the holders for theirs.
+            # Now that we can track which chunks each holder has, ask the holders for their chunk sets.
             pull.search_at = now
             out += self._search.tell(pull)
         return out + self._continue(pull, now)

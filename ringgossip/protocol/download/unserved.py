@@ -18,7 +18,7 @@ class Parked(NamedTuple):
 
     record: Record
     since: float
-    nodes: tuple[str, ...]  # that could serve it
+    nodes: tuple[str, ...]  # names of the nodes that could serve this version
     refusals: str  # the reasons that holders gave for refusing, if any
 
 

@@ -115,7 +115,7 @@ class _Probe:
         self.boot = boot  # the target's boot number when the probe started
         self.number = number
         self.timeout_at = timeout_at  # when to send (or repeat) the indirect probes; `NEVER` once sent
-        self.asked = 0  # number of helpers
+        self.asked = 0  # number of members asked to probe the target indirectly
         self.nacks = 0
         self.direct = True  # whether a failure counts against our local health
 

@@ -50,7 +50,8 @@ class BroadcastQueue(Generic[Item]):
     __slots__ = ("_told", "waiting")
 
     def __init__(self) -> None:
-        self._told: list[dict[bytes, tuple[int, Item]]] = []  # indexed by transmit count
+        # The queued broadcasts, grouped by transmit count: item n holds those sent n times.
+        self._told: list[dict[bytes, tuple[int, Item]]] = []
         self.waiting: dict[bytes, int] = {}  # member key -> transmit count
 
     def __len__(self) -> int:
@@ -149,7 +150,8 @@ class Broadcaster:
         self._factor = factor
         self._heard_too = heard_too
         self._updates: BroadcastQueue[bytes] = BroadcastQueue()
-        self.cards: BroadcastQueue[tuple[bytes, bytes]] = BroadcastQueue()  # separate because they are large
+        # Node metadata broadcasts have their own queue, because they are large.
+        self.cards: BroadcastQueue[tuple[bytes, bytes]] = BroadcastQueue()
         self._joined_updates: BroadcastQueue[bytes] = BroadcastQueue()
         self._joined_cards: BroadcastQueue[tuple[bytes, bytes]] = BroadcastQueue()
         self._pulse: bytes | None = None

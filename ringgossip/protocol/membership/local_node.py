@@ -67,7 +67,7 @@ class LocalNode:
         self._next_number = next_number
         self._rival: Card | None = None  # newer metadata with our key that we did not create
         self._outbid: bytes | None = None  # nonce of the last `_rival` whose boot number we exceeded
-        self.dirty = False  # state changed, or a broadcast was queued
+        self.dirty = False  # set when this node's state changes or a broadcast is queued
 
     @property
     def standing(self) -> Standing:

@@ -125,12 +125,13 @@ class MemberStates:
         self._certificates = certificates
         self._rng = rng
         self._suspicions: dict[bytes, Suspicion] = {}
-        self._superseded: dict[bytes, int] = {}  # key that lost its name -> generation of the new owner
+        # Members whose name another node took over: member key -> the new owner's generation.
+        self._superseded: dict[bytes, int] = {}
         self._backoff: dict[PeerId, tuple[Card, Statement | None, Origin]] = {}
         self._learned: dict[PeerId, NodeCertificate] = {}
         self._read: dict[bytes, None] = {}  # DER certificates already parsed
         self._complained_at = -NEVER
-        self.dirty = False  # state changed, or a broadcast was queued
+        self.dirty = False  # set when a member's state changes or a broadcast is queued
         self.back_at = -NEVER  # when this node last detected that it had been stalled
         self.changed_at = -NEVER  # when the member list last changed
         self.wall: int | None = None  # last wall-clock reading
@@ -242,7 +243,7 @@ class MemberStates:
         lived = old is not None and old.state < DEAD
         if old is None:
             return [Tell(PeerJoined(name, self._address(new))), MemberUp(peer, card.boot)] if lives else []
-        # Compare nonces, not boots: a boot raised because incarnations ran out is not a restart.
+        # Detect a restart by the nonce. The boot number also rises when a member runs out of incarnations.
         if old.card.nonce != card.nonce and lives:
             return [Tell(PeerRestarted(name, self._address(new))), MemberUp(peer, card.boot)]
         if lives and not lived:

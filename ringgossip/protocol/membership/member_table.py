@@ -344,7 +344,7 @@ class Rollout:
             if member.peer in valid:
                 out += self._note(member.peer, able)
             elif not able and catalog.certificate(member.peer) is None:
-                all_can = False  # its certificate has not arrived yet
+                all_can = False  # This member's certificate has not arrived yet.
         for peer in [peer for peer in self._able if peer not in valid]:
             out += self._note(peer, False)
         # A node that is alone cannot know which release its first peer will run.

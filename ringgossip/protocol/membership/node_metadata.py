@@ -58,7 +58,8 @@ from ringgossip.results import MemberFacts as MemberFacts
 TOKENS = "tokens"
 JOINED = "joined"
 HEARS_KEYS = "keys"  # accepts the authority's order to rotate the gossip key
-SHOWS_ITSELF = "sni"  # proves that it knows the cluster before it is shown a certificate
+# Ability: the node proves that it knows the cluster before the other side shows its certificate.
+SHOWS_ITSELF = "sni"
 KNOCKS = "knocks"
 COMPRESSION = "compression"
 REFERRALS = "referred"  # follows referrals to other holders of a chunk, and reports if they failed
@@ -146,8 +147,8 @@ class Card:
     facts: MemberFacts
     key: bytes  # first half of the peer id
     fingerprint: int  # 64-bit hash of `packed`, used in the member-list digest
-    joined: bool  # is a token node
-    hears_of_joined: bool  # supports token nodes
+    joined: bool  # whether the member is a token node (it joined with a token)
+    hears_of_joined: bool  # whether the member's release supports token nodes
 
     @property
     def age(self) -> tuple[int, bytes, int]:

@@ -188,7 +188,7 @@ class PushPull:
         self._waiting: dict[bytes, None] = {}  # members to sync with as soon as a link opens
         self._started_at = -NEVER
         self._agreed_on = 0  # the digest that `_agreed` refers to
-        self._agreed: dict[bytes, None] = {}  # members that reported that digest
+        self._agreed: dict[bytes, None] = {}  # members whose member-list digest equals `_agreed_on`
         # Members already notified of our restart; None unless we have learned that this run is a restart.
         self._greeted: dict[bytes, None] | None = None
 

@@ -24,7 +24,7 @@ class _Route:
     __slots__ = ("blocked", "indirect", "learned", "missed", "probes", "told", "voucher")
 
     def __init__(self) -> None:
-        self.learned: Address | None = None  # working address other than its first
+        self.learned: Address | None = None  # where the member answered, if not at its first address
         self.missed = 0  # consecutive probes acked only over the link or indirectly
         self.blocked = False
         self.indirect = False  # reachable only through other members
@@ -43,7 +43,8 @@ class Routes:
         self.linked: dict[bytes, PeerId] = {}
         self._ways: dict[bytes, _Route] = {}
         self._heard_at = -NEVER  # when we last received a datagram from any member
-        self._links_alone_since = NEVER  # the first link-only ack since then
+        # Time of the first ack that came only over a link since we last received a datagram.
+        self._links_alone_since = NEVER
 
     def addresses(self, standing: Standing) -> list[Address]:
         """Return a member's addresses, best first."""

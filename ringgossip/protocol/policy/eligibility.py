@@ -48,9 +48,10 @@ class Candidate:
     provider: str = ""
     storage_group: str | None = None
     disk: DiskUse | None = None
-    disk_stopped: bool = False  # hysteresis: the last result of `disk_stops`
+    disk_stopped: bool = False  # whether a full disk blocks receiving; the last result of `disk_stops`
     receive: tuple[str, ...] | None = None  # kinds it may receive; None: the default rules apply
-    want: tuple[str, ...] | None = None  # kinds it pulls; None: its role's defaults
+    # The kinds that the peer downloads automatically; None means the defaults for its role.
+    want: tuple[str, ...] | None = None
     excluded: tuple[str, ...] = ()  # kinds it is excluded from by configuration
     # Refusals from its metadata, kind -> code. None: derive them from the other fields.
     refuses: Mapping[str, str] | None = field(default=None, hash=False)

@@ -14,7 +14,7 @@ from ringgossip.protocol.core import Effect, Notice, Remember
 ASKED = "asked"
 EVICTED = "evicted"
 EXPECTED = "expected"  # requested before it was published; an empty origin matches any origin
-URGENCY = "priority"  # index in `PRIORITIES`, plus one
+URGENCY = "priority"  # flag for a request's priority, stored as its index in `PRIORITIES` plus one
 PINNED = "pinned"  # exempt from expiry and `keep:` on this node; the stored value is always 1
 TRIES = "tries"  # number of failed disk writes; written by `transfer`
 

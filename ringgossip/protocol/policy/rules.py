@@ -52,7 +52,7 @@ from ringgossip.strategies import Plan
 
 # The key of the persisted disk flag; no real artifact can have it.
 OUR_DISK = ArtifactKey("", "", "")
-DISK_STOPPED = "stopped"  # hysteresis state of `disk_stops`
+DISK_STOPPED = "stopped"  # name of the persisted flag that is set while a full disk blocks receiving
 
 _DISK_STEP = 0.05  # smallest usage change to advertise, so that writes do not cause constant gossip
 # A larger step while the event loop lags: each update costs every member CPU, and disks that receive the same
@@ -105,19 +105,21 @@ class Rules:
         self._disk_had_stopped = disk_had_stopped
         self._disk_stopped = disk_stops(disk_had_stopped, disk, settings.disk)
         self._myself: tuple[object, Candidate] | None = None  # (inputs, cached result) of `myself`
-        self._plans: dict[str, Plan] = {}  # by kind; cleared when `myself` changes
+        self._plans: dict[str, Plan] = {}  # cached replication plan per kind; cleared when `myself` changes
         self._asked: dict[ArtifactKey, tuple[int, str]] = {}
         self._gone: dict[PeerId, float] = {}  # lost member -> end of its grace period
         self._candidates: dict[tuple[PeerId, str], tuple[Member, Candidate]] = {}  # cache of recent lookups
         self._census: dict[str, Census] = {}
-        self._alone: dict[str, Census] = {}  # as `_census`, but ignoring our storage group
+        # Cached censuses, computed as if this node were in no storage group.
+        self._alone: dict[str, Census] = {}
         self.weights = Weighing(self.candidate)
         self._turns: Turns[PeerId] = Turns()
         self._partner_turns: Turns[PeerId] = Turns()
         self.choose: Choose | None = None  # optional callback that chooses gossip partners
         # Whether a chosen holder can skip a version. Decided by `placement`, which knows the copies.
         self.is_spared: Callable[[PeerId, Record], bool] = lambda peer, record: False
-        self.would_evict: Callable[[Record], bool] = lambda record: False  # see `keep_rules`
+        # Returns whether `keep:` would evict a version as soon as it arrived (see `keep_rules`).
+        self.would_evict: Callable[[Record], bool] = lambda record: False
         self._short: dict[ArtifactKey, int] = {}  # under-replicated versions wanted despite `keep:`
         self._refused: dict[tuple[PeerId, str], str] = {}  # last reported refusal code per (peer, kind)
         self._settled_at = now + timing.first_choice
@@ -515,7 +517,8 @@ class Rules:
             return []
         if self._scan is None:
             records = list(self.catalog.records())
-            cut = self._scan_position % max(1, len(records))  # resume, so that churn starves no record
+            # Resume where the last scan stopped, so that frequent membership changes starve no record.
+            cut = self._scan_position % max(1, len(records))
             self._scan = iter(records[cut:] + records[:cut])
         out = Out()
         for _ in range(self._timing.scan_batch):

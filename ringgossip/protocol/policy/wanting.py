@@ -111,8 +111,10 @@ class Census:
         eligible = [member for member in order if may_receive(member, kind)]
         self._takers = [member for member in eligible if kind in wanted_kinds(member)]
         self._taken = {member.place for member in self._takers}
-        self._chosen: dict[tuple[bytes, str], Sequence[Candidate]] = {}  # cache; the same for every version
-        self._by_role: dict[PeerId, Wanted] = {}  # cache; the same for every artifact
+        # Cache of the chosen holders per (key hash, origin); all versions of an artifact share them.
+        self._chosen: dict[tuple[bytes, str], Sequence[Candidate]] = {}
+        # Cache of the verdict for each member whose role wants this kind; it holds for every artifact.
+        self._by_role: dict[PeerId, Wanted] = {}
         self._spare = [
             (member, holder_worth(member).value) for member in eligible if member.place not in self._taken
         ]

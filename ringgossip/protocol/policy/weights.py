@@ -30,10 +30,10 @@ QUALITY_WEIGHT = 10.0
 UNKNOWN_QUALITY = 0.5
 HEADROOM = 20.0
 TRAINING = 50.0
-EPHEMERAL = 30.0  # drain urgency
+EPHEMERAL = 30.0  # points that an ephemeral node adds to its drain urgency
 PRIORITY_NODE = 20.0
 
-# Points for a peer as a holder.
+# Points that make up a peer's score as a holder of copies (`holder_worth`).
 HOLDER_BASE = 50.0
 HOLDER_EPHEMERAL = -15.0
 

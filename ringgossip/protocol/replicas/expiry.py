@@ -19,8 +19,8 @@ from ringgossip.protocol.policy.rules import OUR_DISK, Rules
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.timers import Deadlines
 
-_HORIZON: Final = "expired_until"  # the persisted flag
-_SWEEP_DELAY: Final = 1.0  # One pass over our holdings serves everything that expires in this time.
+_HORIZON: Final = "expired_until"  # name of the flag that persists the time up to which records have expired
+_SWEEP_DELAY: Final = 1.0  # seconds to wait, so that one sweep removes many expired replicas
 _BATCH: Final = 200  # replicas removed per sweep
 
 
@@ -42,7 +42,7 @@ class Expiry:
         self._flags = flags
         self._rules = rules
         self._caught_up = caught_up
-        self._deadlines = Deadlines()  # by key hash, in Unix seconds
+        self._deadlines = Deadlines()  # each artifact's expiry time in Unix seconds, by key hash
         self._persisted = 0
         self._advance_at = NEVER
         self._sweep_at = NEVER
@@ -104,7 +104,7 @@ class Expiry:
             record = catalog.with_key_hash(name[1])
             if record is not None:
                 out += [*self._persist(record.expires_at), Expired(record)]
-        # A little late, so that rounding cannot wake us before the second has begun.
+        # Wake 10 ms late, so that rounding cannot wake us just before the expiry time.
         self._advance_at = now + self._deadlines.next() - wall + 0.01
         return out
 

@@ -28,10 +28,13 @@ from ringgossip.protocol.replicas.replica_map import ReplicaMap, entries_of, ent
 from ringgossip.wire.messages import MAX_VERSIONS_WANTED, News, Offer, Records, VersionsWanted
 
 MAX_CACHED = 20_000  # records, about 1 kB each
-_RECENT = 4  # replaced records per artifact that are cached without a holder: one may still be downloading
-_TIMEOUTS = (1.0, 2.0, 4.0, 8.0)  # seconds, for each round of a query
+# This many of an artifact's most recently replaced records stay cached even with no known holder, because a
+# peer may still be downloading one.
+_RECENT = 4
+_TIMEOUTS = (1.0, 2.0, 4.0, 8.0)  # reply timeout in seconds for each successive round of a query
 _FANOUT = 2  # peers per round and missing record
-_FETCH_LAPSES = 3.0  # seconds after the last `fetch` until the newest version is downloaded again
+# Seconds after the last `fetch` call until the request expires and the newest version is downloaded again.
+_FETCH_LAPSES = 3.0
 
 
 @dataclass(slots=True)
@@ -65,12 +68,15 @@ class History:
         self._versions = versions
         self._replica_map = replica_map
         self._transfer = transfer
-        self._cache: dict[ArtifactKey, list[Record]] = {}  # least recently changed first
+        # Records of older versions per artifact, with the least recently changed artifact first.
+        self._cache: dict[ArtifactKey, list[Record]] = {}
         self._cached = 0
-        # The last withdrawal that we saw, for authors too old to sign it into later records.
+        # Sequence of the last withdrawal that we saw per artifact. Authors on older releases do not include
+        # it in their later records.
         self._ended_at: dict[ArtifactKey, int] = {}
         self._queries: dict[ArtifactKey, _Query] = {}
-        self._fetches: dict[ArtifactKey, tuple[Record, float]] = {}  # and when the request lapses
+        # Fetches in progress: artifact -> (requested version, time at which the request expires).
+        self._fetches: dict[ArtifactKey, tuple[Record, float]] = {}
         self._due = NEVER
 
     # --- what is available ------------------------------------------------------------------------

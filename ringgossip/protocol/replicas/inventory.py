@@ -110,7 +110,7 @@ class Versions:
         self._is_pulled = is_pulled
         self._visible: dict[ArtifactKey, Record] = {}
         self._pinned: dict[ArtifactKey, list[Record]] = {}
-        self._superseded: dict[ArtifactKey, list[Record]] = {}  # all other older versions
+        self._superseded: dict[ArtifactKey, list[Record]] = {}  # older versions held that are not pinned
         self._unsettled: dict[ArtifactKey, None] = {}  # artifacts with a superseded version to check
         self._leases: dict[Record, float] = {}  # record -> expiry time, earliest first
         self._alone: dict[ArtifactKey, None] = {}  # artifacts whose visible version was lost
@@ -173,7 +173,7 @@ class Versions:
     def lease(self, record: Record, now: float) -> None:
         """Keep an older version for `LEASE` seconds, also if it has yet to arrive."""
         if record.store == self._store and self._inventory.holds(record) and record not in self._leases:
-            return  # its path is the user's file, which has other content by now
+            return  # Our own older version cannot be kept: the user's file has been overwritten since.
         self._leases.pop(record, None)
         self._leases[record] = now + LEASE
         self._check_at = min(self._check_at, now + LEASE)

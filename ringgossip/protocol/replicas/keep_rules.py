@@ -25,9 +25,10 @@ from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.text import bytes_text, seconds_text
 
-_FIRST_SEEN: Final = "first_seen"  # the persisted flag, in Unix milliseconds
+_FIRST_SEEN: Final = "first_seen"  # name of the flag that persists when a version was first seen (Unix ms)
 _TOLERANCE: Final = 5000  # milliseconds by which an author's clock may be ahead without any bookkeeping
-# The cutoff is recomputed when one record in this many is new, so a large catalog costs O(n log n) in all.
+# The eviction cutoff is recomputed once one record in this many is new. That keeps the total cost for a large
+# catalog at O(n log n).
 _STALE_SHARE: Final = 8
 
 _Order = tuple[int, int, int, str]
@@ -56,7 +57,8 @@ class KeepRules:
         self._versions = versions
         self._placement = placement
         self._time = 0  # Unix milliseconds at the last input; 0 before the first reading of the clock
-        self._first_seen: dict[ArtifactKey, dict[int, int]] = {}  # by sequence
+        # When this node first saw each version: artifact -> sequence -> Unix milliseconds.
+        self._first_seen: dict[ArtifactKey, dict[int, int]] = {}
         self._persisted: dict[ArtifactKey, int] = {}
         # kind -> (newest version that the rules evict, new records left until this is recomputed).
         self._cutoffs: dict[str, tuple[_Order | None, int]] = {}

@@ -145,7 +145,7 @@ class Placement:
         if record.origin == self._name:
             copies = max(copies, self._rules.plan(record.kind).copies)
         elif not self.leaving:
-            copies = max(0, copies - 1)  # our own copy is one of them
+            copies = max(0, copies - 1)  # Our own copy counts toward the target.
         if not self.spares_spots or not self.is_archived(record):
             return copies
         # Copies that only ephemeral nodes could hold are not missing.

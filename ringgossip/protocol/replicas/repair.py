@@ -57,7 +57,7 @@ class _Item:
     copies: int
     quality: float | None
     tried: dict[PeerId, None] = field(default_factory=dict)
-    declined: dict[PeerId, None] = field(default_factory=dict)  # a subset of `tried`
+    declined: dict[PeerId, None] = field(default_factory=dict)  # the peers in `tried` that declined
     offered_at: float = -NEVER
     copied_at: float = -NEVER  # when another node last had, or confirmed, any version of the artifact
 
@@ -74,7 +74,7 @@ class _Drain:
     deadline: float
     copied: int = 0
     window: dict[ArtifactKey, _Item] = field(default_factory=dict)
-    bare_left: bool = False  # an artifact with no copy at all did not fit into the window
+    bare_left: bool = False  # whether an artifact with no other copy is still waiting for a drain slot
     look_at: float = NEVER
 
 
@@ -270,7 +270,7 @@ class Repair:
             and item.record.origin == name
             and self._rules.plan(item.record.kind).interval != NEVER
         ]
-        # Which members may receive an artifact depends only on its set of the catalog.
+        # Check one artifact per catalog set: the same members are eligible for all artifacts in a set.
         set_of = self._rules.catalog.set_of
         samples = {set_of(record): record for record, _ in found}
         possible = {set_: self._placement.attainable(record) for set_, record in samples.items()}

@@ -81,11 +81,11 @@ class ReplicaMap:
         self._rng = rng
         self._interval = interval
         self._books: dict[PeerId, _Book] = {}
-        self._peers: list[PeerId] = []  # by slot
-        self._versions: dict[bytes, int] = {}  # entry -> holders
+        self._peers: list[PeerId] = []  # the peer that each bit position in a holder set stands for
+        self._versions: dict[bytes, int] = {}  # version entry -> bit set of the peers that hold it
         self._by_key: dict[bytes, list[bytes]] = {}
         self._linked: dict[PeerId, float] = {}  # peer -> when to send the next digest
-        self._due: float | None = NEVER  # the earliest of these; None: recompute
+        self._due: float | None = NEVER  # earliest time that a digest is due; None if not computed
         self._own: dict[bytes, None] = {}  # the versions that this peer holds, as `entry_of` encodes them
         self._own_xor = 0
         self._news: dict[bytes, list[PeerId]] = {}  # changed entry -> peers already notified
@@ -422,7 +422,7 @@ PASS_RATE = 64 * 1024
 PASS_BURST = 1 << 20
 _MIN_MESSAGE_COST = 4096
 _SILENT = 3  # silent rounds until a holder's list is requested: it may have lost everything
-_FEW = 8  # holders queried per round even when the table of holders is full
+_FEW = 8  # minimum number of silent holders to query per round, even if the holder table is full
 
 _DOMAIN = b"ringgossip relayed 1\0"
 
@@ -471,7 +471,7 @@ class Relaying:
         self._member = member
         self._named = named
         self._certificate = certificate
-        self._booked = booked  # a holder's entries for our own artifacts
+        self._booked = booked  # returns the versions of our own artifacts that a peer is recorded as holding
         self._counted = counted  # the peers that hold any of our own artifacts
         self._interval = interval
         self._number = 0
@@ -480,7 +480,7 @@ class Relaying:
         self._news: dict[PeerId, dict[bytes, bool]] = {}
         self._news_at: dict[PeerId, float] = {}
         self._listed_at: dict[PeerId, float] = {}
-        # As an origin.
+        # State for the origin role: what each holder has reported to us through relays.
         self._told: dict[PeerId, _Reported] = {}
         self._heard: dict[PeerId, tuple[int, int]] = {}
         # As a relay, per sender: (tokens left, time of the last refill).

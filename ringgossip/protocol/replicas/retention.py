@@ -75,7 +75,7 @@ class Retention:
         self._replica_map = replica_map
         self._placement = placement
         self._rng = rng
-        self._leaving: dict[bytes, _Eviction] = {}  # by entry
+        self._leaving: dict[bytes, _Eviction] = {}  # evictions that wait for pledges, by version entry
         self._pledges: dict[bytes, float] = {}  # entry -> when our pledge expires
         self._collected: dict[Record, None] = {}  # databases that the local collector has read
         self._look_at = now + settings.evict_interval * (0.5 + rng.random())

@@ -45,8 +45,8 @@ _MAX_IN_FLIGHT = 16  # location requests and file checks in flight
 _REPLY_TIMEOUT = 10.0  # seconds that a member has to answer
 _MAX_REQUESTED = 10_000
 _STALE = 60.0  # seconds for which an NFS client may serve stale metadata (acregmax, acdirmax)
-_PULLED = 600.0  # seconds that the group has to put a version on the disk,
-_PULLED_RATE = 1_000_000  # plus its size at this many bytes per second
+_PULLED = 600.0  # base timeout in seconds for the storage group to put a version on the shared disk
+_PULLED_RATE = 1_000_000  # assumed bytes per second; `_PULLED` is extended by size / this rate
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,13 +89,18 @@ class SharedStorage:
         self._replica_map = replica_map
         self._placement = placement
         self._rng = rng
-        self._shown: dict[ArtifactKey, tuple[Shown, str]] = {}  # with the reported location
-        self._asked: dict[ArtifactKey, None] = {}  # requested by local users, regardless of our role
+        # Versions readable on the shared disk, each with the location that its holder reported.
+        self._shown: dict[ArtifactKey, tuple[Shown, str]] = {}
+        # Artifacts that local users requested; they are exposed regardless of this node's role.
+        self._asked: dict[ArtifactKey, None] = {}
         self._queue: dict[ArtifactKey, Record] = {}
         self._open: dict[ArtifactKey, _Lookup] = {}
-        self._unreadable: dict[ArtifactKey, tuple[int, float]] = {}  # (sequence, since when)
-        self._awaited: dict[ArtifactKey, tuple[int, float]] = {}  # (sequence, since when); not on disk yet
-        self._given_up: dict[ArtifactKey, int] = {}  # the sequence that we download ourselves
+        # Versions that we cannot read on the shared disk: artifact -> (sequence, time of the first failure).
+        self._unreadable: dict[ArtifactKey, tuple[int, float]] = {}
+        # Versions that are not on the shared disk yet: artifact -> (sequence, time the wait began).
+        self._awaited: dict[ArtifactKey, tuple[int, float]] = {}
+        # Versions that we download ourselves instead of using the shared disk: artifact -> sequence.
+        self._given_up: dict[ArtifactKey, int] = {}
         self._scan: Iterator[Record] | None = None
         self._scan_at = now + _FIRST
 
@@ -223,7 +228,7 @@ class SharedStorage:
             return []
         if not place:
             return self._ended(found, "its file lies on another disk", now)
-        # No timeout for the disk check.
+        # The member has replied, so clear the timeout; the local file check has none.
         found.place, found.until = place, NEVER
         return [CheckLocation(found.record, place, mate)]
 

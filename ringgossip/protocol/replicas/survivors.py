@@ -66,7 +66,8 @@ class Survivors:
         self._transfer = transfer
         self._repair = repair
         self._fallbacks = placement.fallbacks
-        self._suspects: dict[ArtifactKey, float] = {}  # when to decide; the earliest first
+        # Artifacts that may have lost their last holder -> end of the grace period, earliest first.
+        self._suspects: dict[ArtifactKey, float] = {}
         self._queried: set[ArtifactKey] = set()  # suspects whose older records have been requested
         # Only a loss that this peer witnessed is reported: a newcomer does not log the cluster's past.
         self._seen: set[bytes] = set()

@@ -22,8 +22,11 @@ from ringgossip.protocol.replicas.replica_map import ReplicaMap, entry_of
 from ringgossip.protocol.replicas.retention import Retention
 from ringgossip.wire.messages import Verified, VerifyWanted
 
-_REPEAT: Final = 5.0  # A request may be lost with its link, and a refused copy may have been repaired.
-_MAX_HASHING: Final = 64  # versions; a requester repeats what is dropped
+# Seconds between repeats of a request: it may be lost with its link, and a copy that failed may have been
+# repaired.
+_REPEAT: Final = 5.0
+# Max versions being hashed at once. Further requests are dropped, and their senders repeat them.
+_MAX_HASHING: Final = 64
 
 
 @dataclass(slots=True, eq=False)
@@ -32,7 +35,7 @@ class Check:
 
     record: Record
     copies: int
-    asked: dict[PeerId, float] = field(default_factory=dict)  # time of the last request
+    asked: dict[PeerId, float] = field(default_factory=dict)  # holder -> when we last asked it to verify
     answers: dict[PeerId, bool] = field(default_factory=dict)
     offered: dict[PeerId, None] = field(default_factory=dict)
     offer_at: float = 0.0

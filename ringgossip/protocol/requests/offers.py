@@ -31,7 +31,7 @@ from ringgossip.protocol.replicas.shared_storage import SharedStorage
 from ringgossip.wire.messages import Offer, OfferAnswered, RecordsWanted, SyncDone, SyncWanted
 
 _MARK = "for "
-_PRIORITIES = 8  # a flag stores sequence * _PRIORITIES + priority
+_PRIORITIES = 8  # An offer is persisted as one number: sequence * _PRIORITIES + priority.
 _MAX_PENDING = 10_000
 
 _MAX_EARLY = 10_000  # offers whose record has not arrived yet
@@ -51,7 +51,7 @@ class PendingOffers:
     """A durable outbox of offers, keyed by node name because an absent node's id may be unknown."""
 
     def __init__(self, restored: Iterable[tuple[ArtifactKey, str, int]] = ()) -> None:
-        # Node -> artifact -> sequence and priority.
+        # The pending offers: target node name -> artifact -> (sequence, priority).
         self._offers: dict[str, dict[ArtifactKey, tuple[int, int]]] = {}
         self._count = 0
         for key, flag, number in restored:

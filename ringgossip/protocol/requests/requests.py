@@ -57,7 +57,7 @@ from ringgossip.wire.messages import Offer, RecordsWanted, SyncDone, SyncWanted
 ORPHANS = "orphan_games_recovery"
 
 _LISTING_TIMEOUT = 5.0  # seconds to wait for a source's list before falling back to its own publications
-_MAX_ROWS = 200_000  # across all requests
+_MAX_ROWS = 200_000  # max (artifact, target) pairs in all running syncs together
 
 
 @dataclass(slots=True, eq=False)
@@ -80,11 +80,12 @@ class Request:
     asked: SyncRequest
     began: float
     deadline: float
-    limit: TokenBucket | None  # applies to this node's downloads
+    limit: TokenBucket | None  # rate limit for the downloads that this sync starts on this node
     rows: list[Row] = field(default_factory=list)
     open: int = 0
     errors: list[str] = field(default_factory=list)
-    listing: dict[int, str] = field(default_factory=dict)  # pending `SyncWanted` number -> kind
+    # Unanswered requests for the source node's list of versions: request number -> kind.
+    listing: dict[int, str] = field(default_factory=dict)
     list_until: float = -NEVER
     awaited: dict[bytes, int] = field(default_factory=dict)  # key hash -> sequence of requested records
 
@@ -551,7 +552,7 @@ class Signals:
         self._anti_entropy = anti_entropy
         self._transfer = transfer
         self._requests = requests
-        self._own_tickets = 0  # negative tickets, for syncs that this node starts itself
+        self._own_tickets = 0  # last ticket of a sync that this node started itself; these are negative
 
     def heard(self, signal: Signal, now: float) -> Out:
         """React to a signal about this node or another one."""

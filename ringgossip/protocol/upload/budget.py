@@ -166,7 +166,7 @@ class Forwarding:
         self._settings = settings
         self._bucket = TokenBucket(settings.bytes_per_second, now)
         self._day = 0
-        self.today = 0  # bytes; not persisted across restarts
+        self.today = 0  # bytes relayed today; not persisted across restarts
 
     def change(self, settings: Forward, now: float) -> None:
         """Switch to new limits."""

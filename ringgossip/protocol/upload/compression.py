@@ -19,19 +19,25 @@ from ringgossip.identity import PeerId
 from ringgossip.protocol.core import SendPages
 from ringgossip.wire.messages import Page
 
-_Key = tuple[PeerId, int, int]  # peer, request, chunk
-_Content = tuple[bytes, bool, float]  # root, whether sent as deltas, required gain
+_Key = tuple[PeerId, int, int]  # identifies a granted chunk: (peer, request number, chunk index)
+# Key of the compression statistics: (content root, whether sent as deltas, required saving).
+_Content = tuple[bytes, bool, float]
 
 # Link speed in bytes per second above which one core cannot compress fast enough to help.
 FASTER_THAN_US = 750e6
 # Bytes per second, an estimate: below it, a fifth fewer bytes saves more time than compressing takes.
 SLOW_LINE = 50e6
-_LARGE_GAIN = 1 / 3  # fraction of a chunk: more than weights shrink, less than games do
-_SAMPLE = 16 * 2**20  # bytes; a smaller sample measures only the copy into the kernel...
-_SAMPLE_SECONDS = 1.0  # ... unless it took this long
-_PAUSE = 0.25  # seconds
+# The fraction of a chunk that compression must save on a fast link. Games shrink by more than this, and model
+# weights by less.
+_LARGE_GAIN = 1 / 3
+# Bytes in a link rate sample; a smaller sample would measure only the copy into the kernel.
+_SAMPLE = 16 * 2**20
+_SAMPLE_SECONDS = 1.0  # A rate sample with fewer bytes is accepted once it has taken this many seconds.
+_PAUSE = 0.25  # A gap of more than this many seconds between sends counts as an idle link.
 _FIRST_COOLDOWN = 32  # chunks sent uncompressed after one that did not shrink
-_DELTA_COOLDOWN = 1  # A fully changed layer can be next to a barely changed one.
+# First cooldown, in chunks, after a delta did not shrink. It is short because a fully changed model layer can
+# be next to a barely changed one.
+_DELTA_COOLDOWN = 1
 _MAX_COOLDOWN = 1024
 _MAX_CONTENTS = 1024
 _WORTH_IT = 0.9  # average compressed/original size below which compression counts as working
@@ -152,7 +158,7 @@ class Compression:
             elif gain.share < _WORTH_IT:
                 # Other chunks shrank; this one may be entirely new, like the end of a growing file.
                 gain.share = 0.75 * gain.share + 0.25
-            elif not gain.resting:  # chunks that were tried together count once
+            elif not gain.resting:  # Several chunks that failed to shrink together start only one cooldown.
                 gain.rest = min(_MAX_COOLDOWN, 2 * gain.rest or gain.first_rest)
                 gain.share, gain.resting = 1.0, gain.rest
         return length - granted.expected, granted.length - length

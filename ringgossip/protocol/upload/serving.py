@@ -155,7 +155,10 @@ class Serving:
         refers: Callable[[PeerId], bool] = lambda peer: False,
         lag: Lag | None = None,
     ) -> None:
-        """`rate` limits all sending, in bytes per second; `refers(peer)`: it supports redirects."""
+        """`rate` limits all sending, in bytes per second.
+
+        `refers(peer)` returns whether a peer supports being redirected to other holders.
+        """
         self._settings = settings
         self._inventory = inventory
         self._limit_of = limit_of
@@ -169,9 +172,10 @@ class Serving:
         self._waiting: dict[PeerId, Requester] = {}  # includes every requester with a non-empty queue
         self._progress = Progress(settings.progress_interval, self._lag, inventory.elsewhere)
         self._referrals = Referrals(refers, self._requesters.__contains__)
-        self._draining: dict[bytes, int] = {}  # root -> drain priority, below 0
+        # Content to send first during a drain: root -> negative priority, lowest first.
+        self._draining: dict[bytes, int] = {}
         self._grant_at = NEVER
-        self.chunk_bytes_not_sent = 0  # saved by compression and deltas
+        self.chunk_bytes_not_sent = 0  # upload bytes saved by compression and deltas
 
     # --- links -----------------------------------------------------------------------
 

@@ -27,7 +27,8 @@ _HOLDS = 0.9  # half as many are enough if this share of the rate remains
 # Loss above this share is probably our own doing: several BBR connections overflow a short queue together.
 _CONGESTED = 0.03
 _HOLDS_WHEN_CONGESTED = 0.7
-_STARTUP_ROUNDS, _MIN_STARTUP_SAMPLE = 2, 0.1  # length of a sample: round trips, seconds
+# During startup, a rate sample lasts this many round trips, and at least this many seconds.
+_STARTUP_ROUNDS, _MIN_STARTUP_SAMPLE = 2, 0.1
 _PROBE_ROUNDS, _MIN_PROBE_SAMPLE = 10, 1.0
 _FIRST_PROBE = 3.0  # seconds; until then the rate and the loss are those of TCP's own startup
 _FIRST_COOLDOWN, _MAX_COOLDOWN = 10.0, 160.0
@@ -48,10 +49,12 @@ class StreamCount:
         self._started = self._startup = False
         self._sample_start, self._bytes, self._limited_bytes = NEVER, 0, 0
         self._settling = False  # the sample under way follows a change, and is discarded
-        self._before: tuple[int, float] | None = None  # count and rate before the probe under way
+        # The connection count and delivery rate before the current probe; None outside a probe.
+        self._before: tuple[int, float] | None = None
         self._upward = True
-        self._congested = False  # when the probe under way began
-        self._back_off_at = -NEVER  # from then on congestion starts a probe at once
+        self._congested = False  # whether the link was congested when the current probe began
+        # From this time on, congestion immediately starts a probe with fewer connections.
+        self._back_off_at = -NEVER
         self._probe_at, self._cooldown = NEVER, _FIRST_COOLDOWN
 
     def backlog(self, now: float, rtt: float, limit: int, bbr: bool, senders: int = 1) -> None:

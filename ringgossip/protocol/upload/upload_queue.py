@@ -69,7 +69,8 @@ class Throughput:
 NORMAL = PRIORITIES.index("normal")
 CRITICAL = PRIORITIES.index("critical")
 
-_WORDS = 1000  # larger than ranks times priorities
+# Multiplier that makes the drain position dominate the sort key; it exceeds ranks times priorities.
+_WORDS = 1000
 _LOOK_AHEAD = 32  # queue entries compared for rarity; small, as this runs for every chunk
 _SHARE = 8  # urgent bytes sent per byte of a starved request
 
@@ -84,7 +85,7 @@ class Wanted:
     root: bytes
     index: int
     length: int
-    rank: int  # of the kind
+    rank: int  # rank of the artifact's kind; a lower rank is served first
     priority: int = NORMAL
     asked_at: float = 0.0
     drained: int = 0  # below 0 for data being saved by a drain; the smallest goes first
@@ -108,7 +109,7 @@ class Wanted:
         return share_of(PRIORITIES[self.priority])
 
 
-_LAST = 1  # the level of what is not urgent
+_LAST = 1  # the urgency level of ordinary, non-urgent chunks
 
 
 def order_of(wanted: Wanted) -> int:
@@ -124,7 +125,7 @@ class Requester:
     pages: TokenBucket
     bucket: TokenBucket
     queue: list[Wanted] = field(default_factory=list)
-    # (request, index) -> bytes, and the root that they belong to
+    # Chunks being sent to this peer: (request number, chunk index) -> (length in bytes, content root).
     granted: dict[tuple[int, int], tuple[int, bytes]] = field(default_factory=dict)
     granted_bytes: int = 0
     given: float = 0.0  # virtual time: bytes sent divided by share; the lowest goes next
@@ -281,11 +282,13 @@ _MIN_GAIN = 1.4  # throughput gain required to keep a doubled limit
 _FIRST = 1.0  # seconds of sending before the first probe; short transfers need none
 _COOLDOWN = 8.0  # seconds between probes; doubles after each unsuccessful one
 _MAX_COOLDOWN = 240.0
-_STALE = 1.5  # A chunk is stale after this multiple of (bytes in flight / best rate).
-_MIN_STALE = 0.1  # seconds
-_STALE_UNKNOWN = 10.0  # seconds, until a rate has been measured
+# A chunk in flight stops counting toward the limit (is stale) after this multiple of the expected send time,
+# which is bytes in flight / best rate.
+_STALE = 1.5
+_MIN_STALE = 0.1  # minimum seconds before a chunk in flight counts as stale
+_STALE_UNKNOWN = 10.0  # seconds before a chunk counts as stale while no rate has been measured
 _FADES = 0.9  # decay of the best rate per sample
-_SELDOM = 16  # A failed probe delays chunks, so wait this multiple of its duration.
+_SELDOM = 16  # A failed probe delays chunks, so the next one waits at least this multiple of its duration.
 _LONG_SAMPLE = 1.0  # seconds; a throughput sample this long needs only a quarter as many chunks
 _SAMPLE = 0.05  # seconds; shorter samples measure the scheduler, not the link
 
@@ -305,9 +308,10 @@ class ConcurrencyLimit:
         self.rate = 0.0  # total bytes per second
         self._best_rate = 0.0  # highest recent rate; decays
         self._latest_rate = 0.0  # rate of the current sample
-        self._under_way: dict[_Key, tuple[float, int, int]] = {}  # (start time, bytes, level)
+        # Chunks in flight, each with its (start time, length in bytes, urgency level).
+        self._under_way: dict[_Key, tuple[float, int, int]] = {}
         self._bytes = 0
-        self._before = 0.0  # during a probe, the rate at half the limit; otherwise 0
+        self._before = 0.0  # throughput before the limit was doubled on trial; 0 outside a trial
         self._rest = _COOLDOWN
         self._try_at = NEVER
         self._start = 0.0
@@ -402,7 +406,9 @@ _PARTNERS = 4
 _NAMED = 64  # chunks per redirect; the wire format's limit
 _TIMES = 2  # maximum redirects of one peer for a small content
 _SHORT = 2**18  # bytes; smaller contents or chunks are never redirected
-_FEW_CHUNKS = 32  # From this many, neighbours are notified at once (`DownloadSettings.swarm_at_once`).
+# Content with fewer chunks counts as small. Larger downloads are announced to neighbours immediately
+# (`DownloadSettings.swarm_at_once`).
+_FEW_CHUNKS = 32
 _MAX_CHUNKS = 4096  # Larger contents are never redirected.
 _KEPT = 60.0  # seconds for which a content is tracked after its last grant
 _MAX_CONTENTS = 64  # contents tracked
@@ -456,7 +462,8 @@ class Referrals:
             return [], []
         if not self._is_spent(spread.given.get(first, ())) or not self._understands(peer):
             return [], []
-        # The latest are the rarest, which it would request next. Skip its own, which may be in flight.
+        # Also redirect the most recently sent chunks: they are the rarest, so the peer would request them
+        # next. Skip those that we sent to this peer, which may still be in flight.
         foreign = (at for at, takers in reversed(spread.given.items()) if at != first and peer not in takers)
         spent = [first, *islice((at for at in foreign if self._is_spent(spread.given[at])), _NAMED - 1)]
         others = [other for other in spread.pullers if other != peer and self._linked(other)]
