@@ -90,7 +90,7 @@ def test_set_aside_does_not_overwrite_earlier_files(tmp_path: Path) -> None:
         path.write_bytes(bytes([number]))
         layout.set_aside(path)
     assert sorted(file.read_bytes() for file in layout.damaged.iterdir()) == [b"\0", b"\1", b"\2"]
-    with pytest.raises(StoreError, match="not ours"):
+    with pytest.raises(StoreError, match="outside the data folder"):
         layout.set_aside(tmp_path)
 
 
