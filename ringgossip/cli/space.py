@@ -27,7 +27,7 @@ dry_run_option = click.option("--dry-run", is_flag=True, help="Only show what wo
     help="How many non-ephemeral nodes, each on a different disk, must verify a copy.",
 )
 @click.option("--name", metavar="NAME", help="Publish it under this name; default: the one it has.")
-@click.option("--force", is_flag=True, help="Delete it even though the artifact will expire.")
+@click.option("--force", is_flag=True, help="Delete PATH even if its other copies will expire.")
 @click.option(
     "--timeout",
     metavar="S",

@@ -155,7 +155,7 @@ def read_listing(packed: bytes, size: int, chunk_size: int) -> Listing:
     if listing.packed != packed:
         raise ArtifactRefused("the listing of its files is not in canonical form")
     if listing.size != size:
-        raise ArtifactRefused(f"its files have {listing.size} bytes with their listing, and not {size}")
+        raise ArtifactRefused(f"its files and their listing add up to {listing.size} bytes, not {size}")
     return listing
 
 

@@ -50,7 +50,7 @@ def quickest_cipher() -> bytes:
             continue
         except Exception as error:  # Another release of the library may behave differently.
             problem = f"{cipher.__name__} fails: {error}"
-            log.warning("chunk bodies are not sealed with %s", cipher.__name__, exc_info=error)
+            log.warning("cipher %s failed its self-test and is not used", cipher.__name__, exc_info=error)
     if not times:
         raise OSError(problem)
     return min(times, key=times.__getitem__)

@@ -85,7 +85,10 @@ class ChannelEvents(Protocol):
         """Send the pending acknowledgements (see `take_acks`) now."""
 
     def failed(self, connection: BulkConnection | None, ending: Ending) -> None:
-        """Handle an ended connection, and call `remove`. None means that a thread, and the channel, died."""
+        """Handle the end of a connection, and pass it to the channel's `remove`.
+
+        The connection is None if a thread of the channel crashed, which ends the whole channel.
+        """
 
 
 @dataclass(slots=True)

@@ -307,7 +307,7 @@ class LinkStreams:
         if now > self._first_body_at + _WORKING_AFTER > -math.inf and channel.connections:
             self._first_body_at = -math.inf
             self._host.perform(self._host.core.bulk_opened(self._link.peer, now))
-        # Choose the connection to keep by name, so that both sides keep the same one.
+        # A connection's `name` is a hash of its keys, so both sides choose the same one to keep.
         last = min(channel.connections, key=lambda connection: connection.name, default=None)
         # Keep connections longer while requested chunks are missing: the sender may be diagnosing a stall.
         waiting = all(connection.used_at < self._link.requested_at for connection in channel.connections)

@@ -250,7 +250,7 @@ class Store:
         return self._publishing.prepare(kind, path, name, metadata or {}, progress, inside, recycle)
 
     def keep_copies(self) -> None:
-        """Make private copies of sources that are saved in place, unless the disk is nearly full."""
+        """Make private copies of sources that their writer overwrites, unless the disk is nearly full."""
         if self._space.is_plenty():
             self._publishing.keep_copies()
 

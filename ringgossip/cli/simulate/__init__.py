@@ -178,9 +178,9 @@ def _refuse_with_truth(context: click.Context) -> None:
 @click.option("--seed", type=click.IntRange(0), default=0, show_default=True, help="Run this seed.")
 @click.option("--seeds", callback=_seed_range, metavar="A..B", help="Run all of these seeds.")
 @click.option("--jobs", type=click.IntRange(1, 256), default=1, show_default=True,
-              help="Worker processes for --seeds and --truth.")  # fmt: skip
+              help="Worker processes for --seeds, --sweep and --truth.")  # fmt: skip
 @click.option("--engine", type=click.Choice(["processes", "dask"]), default="processes", show_default=True,
-              help="The executor for --seeds and --truth.")  # fmt: skip
+              help="Run --seeds, --sweep and --truth in local processes or on Dask.")  # fmt: skip
 @click.option("--scheduler", metavar="ADDRESS", help="A running Dask scheduler; otherwise one is started.")
 @click.option("--nodes", type=click.IntRange(1, 10_000), help="Number of peers, instead of the story's.")
 @click.option("--if", "supposed", multiple=True, metavar="WHAT",

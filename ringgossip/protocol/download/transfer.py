@@ -933,7 +933,7 @@ class Transfer:
         return self.under_way(key) or self._backoff.get(key) or (None if parked is None else parked.record)
 
     def is_progressing(self, record: Record, now: float) -> bool:
-        """Return whether this version is being downloaded and has not just stopped."""
+        """Return whether this version is being downloaded and is not stalled."""
         pull = self._keys.get(record.key)
         if pull is None or pull.record != record:
             return False

@@ -272,7 +272,7 @@ class History:
     # --- time -------------------------------------------------------------------------------------
 
     def wake(self, now: float) -> Out:
-        """Retry queries; go back to the newest version where a fetch is over."""
+        """Retry due queries. After the fetch of an older version, resume downloading the newest."""
         out: Out = []
         for key, query in list(self._queries.items()):
             if now >= query.retry_at:

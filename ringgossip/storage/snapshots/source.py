@@ -254,7 +254,7 @@ def _is_in_wal_mode(source: Path) -> bool:
     if not header:
         raise ArtifactRefused(f"{source} is empty: publish it when something was committed to it")
     if len(header) < HEADER_BYTES or not header.startswith(b"SQLite format 3\0"):
-        raise ArtifactRefused(f"{source} is not an SQLite database, or an encrypted one")
+        raise ArtifactRefused(f"{source} is not an SQLite database, or is encrypted")
     return header[19] == 2
 
 
