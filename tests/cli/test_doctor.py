@@ -202,7 +202,7 @@ def test_small_path_mtu_is_reported() -> None:
     [found] = check_datagrams([row("alice"), row("bob", datagram=76)])
     assert not found.ok and "bob (76 bytes)" in found.text and "MTU" in found.do
     [found] = check_datagrams([row("alice", datagram=0)])
-    assert found.ok and "over TCP" in found.text
+    assert found.ok and "TCP is used instead" in found.text
     assert "by a token" in check_datagrams([row("alice", datagram=None)])[0].text
     assert check_datagrams([])[0].ok is None
 

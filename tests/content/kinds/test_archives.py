@@ -206,7 +206,7 @@ GOOD = "{'descr': '<f4', 'fortran_order': False, 'shape': (2,), }"
         (header(GOOD.replace("'<f4'", "'<f4junk'")) + bytes(8), "type"),
         (header("(" * 5000) + bytes(8), "cannot be read"),
         (header("-" * 9000 + "1") + bytes(8), "cannot be read"),
-        (header("{}") + bytes(8), "does not say"),
+        (header("{}") + bytes(8), "must have descr"),
         (header(GOOD, 2)[:20], "cut short"),
         (b"\x93NUMPY\x02\x00\xff\xff\xff\xff" + bytes(100), "its header needs"),
     ],
