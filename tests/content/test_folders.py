@@ -94,7 +94,7 @@ def test_large_checkpoints_are_within_the_limits() -> None:
         ([["a", ".."], ["x", 1, False]], "leads out"),
         ([["a/b", ".."], ["x", 1, False]], "write its target"),
         ([["x", 1, False], ["a", 1, False]], "canonical form"),
-        ([["x", 1, False]], "and not 100"),
+        ([["x", 1, False]], "bytes, not 100"),
         ([["x", -1, False]], "an invalid entry"),
         ([["x", True, False]], "an invalid entry"),
         ([["x", 1.5, False]], "an invalid entry"),

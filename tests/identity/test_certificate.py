@@ -99,7 +99,7 @@ def test_a_member_cannot_sign_another_member(cluster) -> None:
 def test_the_authority_is_no_node_and_a_node_is_no_authority(cluster) -> None:
     with pytest.raises(PeerMisbehaved, match="0 names"):
         NodeCertificate.parse(cluster.authority.der)
-    with pytest.raises(PeerMisbehaved, match="not an authority"):
+    with pytest.raises(PeerMisbehaved, match="not a CA certificate"):
         AuthorityCertificate.parse(certificate_in(cluster.alice).der)
 
 

@@ -64,9 +64,9 @@ def test_a_body_that_the_sender_gave_up_is_freed() -> None:
 def test_a_sender_cannot_make_the_receiver_keep_unbounded_state() -> None:
     with pytest.raises(PeerMisbehaved, match="only 1 bytes"):
         Reassembly().add(Head(1, 0, SIZE, 1, whole=False), memoryview(b"x"), 0.0)
-    with pytest.raises(PeerMisbehaved, match="unfinished"):
+    with pytest.raises(PeerMisbehaved, match="limit on partly sent chunks"):
         Reassembly().add(Head(1, 0, 1, 1, body=MAX_OPEN_BODIES + 1, whole=False), memoryview(b"x"), 0.0)
     reassembly, part = Reassembly(), memoryview(bytes(2**23))
-    with pytest.raises(PeerMisbehaved, match="unfinished"):
+    with pytest.raises(PeerMisbehaved, match="limit on partly sent chunks"):
         for serial in range(17):
             reassembly.add(Head(1, serial, 2**24, 2**23, body=serial, whole=False), part, 0.0)
