@@ -327,9 +327,7 @@ def _sync_text(result: dict[str, Any]) -> str:
 
 
 @click.command("drain")
-@click.option(
-    "--deadline", metavar="S", type=float, help="Time limit in seconds. [default: drain_seconds]"
-)
+@click.option("--deadline", metavar="S", type=float, help="Time limit in seconds. [default: drain_seconds]")
 @data_option
 @json_option
 def drain_command(deadline: float | None, data: Path | None, as_json: bool) -> int:

@@ -115,9 +115,7 @@ class ServiceManager:
 @click.command("peer")
 @config_option
 @click.option("--json", "as_json", is_flag=True, help="Print every event as one JSON object on its own line.")
-@click.option(
-    "--verbose", is_flag=True, help="Log every event, not only membership changes and problems."
-)
+@click.option("--verbose", is_flag=True, help="Log every event, not only membership changes and problems.")
 @log_option
 @beside_options
 def peer_command(
@@ -328,9 +326,7 @@ def _listed(names: list[str]) -> str:
     "[default: /var/lib/ringgossip; if not run by root, ~/.local/share/ringgossip]",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print every event as one JSON object on its own line.")
-@click.option(
-    "--verbose", is_flag=True, help="Log every event, not only membership changes and problems."
-)
+@click.option("--verbose", is_flag=True, help="Log every event, not only membership changes and problems.")
 @log_option
 def join_command(
     token: str, config_path: Path | None, data: str | None, as_json: bool, verbose: bool, log_format: str

@@ -126,9 +126,7 @@ def make_token(
             f"a token is valid for at most {MAX_VALIDITY / DAY:.0f} days: use a shorter --expires"
         )
     if not seeds:
-        raise UsageError(
-            "a token needs seed addresses: name running peers with --seeds HOST:PORT,HOST:PORT"
-        )
+        raise UsageError("a token needs seed addresses: name running peers with --seeds HOST:PORT,HOST:PORT")
     for seed in seeds:
         Address.parse(seed)
     if may is not None and len(pack_rights(may)) > _MAX_RIGHTS_BYTES:
@@ -167,9 +165,7 @@ def read_token(text: str) -> Token:
         return _token(*msgpack.unpackb(body, use_list=False)[:5])
     except (ValueError, TypeError, PeerMisbehaved, msgpack.UnpackException):
         # `from None`, because the original exception may quote the token.
-        raise UsageError(
-            "this token has invalid contents: make a new one with `ringgossip token`"
-        ) from None
+        raise UsageError("this token has invalid contents: make a new one with `ringgossip token`") from None
 
 
 def _token(grant: Any, key: Any, authority: Any, seeds: Any, ephemeral: Any) -> Token:

@@ -406,9 +406,7 @@ class DiskEffects:
         tiny: bool = False,
     ) -> None:
         """Run `job` in a worker thread, after all earlier jobs for the same content root."""
-        queue, jobs = self._queues.get(
-            root, (self._tiny_queue if tiny else self._pools.bookkeeper(root), 0)
-        )
+        queue, jobs = self._queues.get(root, (self._tiny_queue if tiny else self._pools.bookkeeper(root), 0))
         self._queues[root] = queue, jobs + 1
 
         def ended(answer: Callable[[Any], list[Effect]], result: object) -> None:

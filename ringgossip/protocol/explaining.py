@@ -243,9 +243,7 @@ class Explainer:
         current = self._placement.current(record)
         if current is None:
             return "It is lost until a holder returns."
-        return (
-            f"Version {current.sequence} is used instead." if current.sequence < record.sequence else ""
-        )
+        return f"Version {current.sequence} is used instead." if current.sequence < record.sequence else ""
 
     def _limit(self, peer: PeerId, name: str) -> str:
         """Describe our upload limit for a node; empty if there is none."""

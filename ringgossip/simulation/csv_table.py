@@ -9,9 +9,7 @@ from pathlib import Path
 from ringgossip.config.yaml_nodes import decoded
 from ringgossip.errors import ConfigError
 
-_SEPARATORS = (
-    ",;\t"  # spreadsheets write semicolons in decimal-comma locales, and tabs to the clipboard
-)
+_SEPARATORS = ",;\t"  # spreadsheets write semicolons in decimal-comma locales, and tabs to the clipboard
 _MAX_FILE_BYTES = 256 * 1024 * 1024
 
 

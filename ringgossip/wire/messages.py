@@ -189,8 +189,7 @@ class SegmentsReceived(Message):
 
 @frozen
 class RoundTrip(Message):
-    """Link-level: a probe or its reply; measures the end-to-end round-trip time, even through proxies.
-    """
+    """Link-level: a probe or its reply; measures the end-to-end round-trip time, even through proxies."""
 
     reply: bool
 

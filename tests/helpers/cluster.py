@@ -291,7 +291,8 @@ class Cluster:
             f"{node.name}: {line}"
             for node in self.nodes.values()
             for line in node.story("err").splitlines()
-            if "Traceback" in line or "a bug in ringgossip" in line
+            if "Traceback" in line
+            or "a bug in ringgossip" in line
             or "a bug of ringgossip" in line  # the wording of older releases
         ]
 

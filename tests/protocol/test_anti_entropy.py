@@ -71,9 +71,7 @@ NUMBERS = st.lists(st.integers(0, len(RECORDS) - 1), max_size=20)
 
 
 @given(NUMBERS, NUMBERS, st.integers())
-def test_catalogs_converge_and_then_stop_walking(
-    mine: list[int], theirs: list[int], seed: int
-) -> None:
+def test_catalogs_converge_and_then_stop_walking(mine: list[int], theirs: list[int], seed: int) -> None:
     alice, bob = Side(seed, mine, [0, 1, 2]), Side(seed + 1, theirs, [2])
     hellos = [(alice, alice.machine.link_opened(B, 0.0)), (bob, bob.machine.link_opened(A, 0.0))]
     talk(alice, bob, hellos, 0.0)

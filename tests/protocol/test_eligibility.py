@@ -89,9 +89,7 @@ def test_every_code_is_explained() -> None:
         (50, 3 * GB, True),  # under the absolute floor, however little is used
     ],
 )
-def test_disk_stop_depends_on_percent_used_and_free_bytes(
-    percent: float, total: int, stops: bool
-) -> None:
+def test_disk_stop_depends_on_percent_used_and_free_bytes(percent: float, total: int, stops: bool) -> None:
     assert disk_stops(False, disk(percent, total), RULES) is stops
 
 

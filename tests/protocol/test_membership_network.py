@@ -375,9 +375,7 @@ fault = st.tuples(
 
 @settings(max_examples=25)
 @given(st.integers(0, 2**32), st.integers(1, 10).flatmap(lambda n: st.lists(fault, min_size=n, max_size=n)))
-def test_views_converge_once_faults_stop(
-    seed: int, faults: list[tuple[str, int]]
-) -> None:
+def test_views_converge_once_faults_stop(seed: int, faults: list[tuple[str, int]]) -> None:
     net = MemberNetwork(seed)
     for _ in range(7):
         net.add(seeds=(0, 1))

@@ -29,9 +29,7 @@ def places(pull: Pull) -> list[set[int]]:
 
 
 @given(st.integers(0, full_set(COUNT)), st.integers(0, full_set(COUNT + 4)), st.integers())
-def test_every_chunk_is_in_exactly_one_state(
-    have: int, copying: int, seed: int
-) -> None:
+def test_every_chunk_is_in_exactly_one_state(have: int, copying: int, seed: int) -> None:
     pull, rng = a_pull(have, copying), Random(seed)
     asks: list[list[int]] = []
     for _ in range(60):

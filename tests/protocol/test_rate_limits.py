@@ -36,9 +36,7 @@ def test_bucket_never_exceeds_rate_plus_burst_plus_one_chunk(
 
 
 @given(st.floats(1, 1e9), st.floats(0, 1e9), st.integers(1, 2**24))
-def test_ready_at_is_in_the_future_and_accurate(
-    rate: float, now: float, amount: int
-) -> None:
+def test_ready_at_is_in_the_future_and_accurate(rate: float, now: float, amount: int) -> None:
     bucket = TokenBucket(rate, now)
     for _ in range(3):
         bucket.take(amount, now)

@@ -68,9 +68,7 @@ HELD = st.lists(st.sampled_from(RECORDS), max_size=5)
 
 
 @given(st.integers(), HELD, HELD)
-def test_replica_maps_converge_after_any_history(
-    seed: int, mine: list[Record], theirs: list[Record]
-) -> None:
+def test_replica_maps_converge_after_any_history(seed: int, mine: list[Record], theirs: list[Record]) -> None:
     rng, now = Random(seed), 0.0
     alice, bob = Keeper("a", 1, mine), Keeper("b", 2, theirs)
     linked = False

@@ -131,9 +131,7 @@ def test_origin_does_not_count_as_a_copy() -> None:
 
 
 @given(st.randoms(use_true_random=False), st.integers(0, 1999))
-def test_holder_choice_is_independent_of_member_order(
-    rng: Random, index: int
-) -> None:
+def test_holder_choice_is_independent_of_member_order(rng: Random, index: int) -> None:
     members = [*TRAINERS[:2], *PLAYERS]
     shuffled = members.copy()
     rng.shuffle(shuffled)

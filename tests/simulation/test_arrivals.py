@@ -127,9 +127,7 @@ def test_inapplicable_keys_are_refused(tmp_path: Path) -> None:
         read_story(write(tmp_path, story=STORY.replace("count: 3", "count: 3, speed: 3")))
 
 
-def test_changed_arrival_log_is_a_different_sweep(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_changed_arrival_log_is_a_different_sweep(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     story = write(tmp_path)
     asked = ["simulate", str(story), "--csv", str(tmp_path / "out.csv"), "--json"]
     assert main(asked) == 0

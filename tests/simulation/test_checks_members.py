@@ -90,9 +90,7 @@ def test_s7_detects_unbounded_refusal_events(world: World) -> None:
     broken("S7", lambda: checks.complained(node, StrangerRefused("10.0.0.9:1", "why")))
 
 
-def test_s5_detects_too_many_queued_chunks(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_s5_detects_too_many_queued_chunks(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     checks, node = BoundChecks(world, world.checks), world.nodes[0]
     assert node.core is not None
     chunk = SendChunk(node.core.me, 1, bytes(32), 0, 2**20)

@@ -217,9 +217,7 @@ def test_corrupt_chunk_reads_with_another_hash() -> None:
 
 
 @pytest.mark.parametrize(("chunks_of_room", "kept"), [(300, True), (210, False)])
-def test_spare_delta_base_is_kept_until_space_is_needed(
-    chunks_of_room: int, kept: bool
-) -> None:
+def test_spare_delta_base_is_kept_until_space_is_needed(chunks_of_room: int, kept: bool) -> None:
     disk = Disk(DiskTimes(capacity=chunks_of_room * 64 * KIB))
     old, new = content("old", 100), content("new", 100)
     before = filled(disk, old)

@@ -117,9 +117,7 @@ class ForgetName(Fault):
 del FAULTS["forget_name"]  # other tests iterate over all built-in faults
 
 
-def test_custom_fault_works_like_a_built_in_one(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_custom_fault_works_like_a_built_in_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(FAULTS, "forget_name", ForgetName)
     path = tmp_path / "story.yaml"
     path.write_text(

@@ -69,9 +69,7 @@ def test_times_are_counted_from_the_moment_of_publishing() -> None:
 @pytest.mark.parametrize(
     ("count", "share", "right"), [(4, 0.5, 2), (5, 0.5, 3), (10, 0.9, 9), (100, 0.99, 99), (1, 0.1, 1)]
 )
-def test_percentile_uses_nearest_rank(
-    count: int, share: float, right: int
-) -> None:
+def test_percentile_uses_nearest_rank(count: int, share: float, right: int) -> None:
     assert percentile(range(1, count + 1), share) == right
 
 

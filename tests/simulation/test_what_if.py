@@ -47,9 +47,7 @@ def test_cluster_file_becomes_a_story_with_default_workload(tmp_path: Path) -> N
     ("host", "why"),
     [("status: retired", "is ready"), ("status: ready, nat_blocked: true", "that is ready can be dialled")],
 )
-def test_cluster_file_without_usable_seed_is_an_error(
-    tmp_path: Path, host: str, why: str
-) -> None:
+def test_cluster_file_without_usable_seed_is_an_error(tmp_path: Path, host: str, why: str) -> None:
     with pytest.raises(ConfigError) as caught:
         read_story(hosts_of(tmp_path, f"hosts:\n  a: {{ssh_host: 10.0.0.1, role: coordinator, {host}}}\n"))
     assert str(caught.value).endswith(f"hosts.yaml:2:3: hosts: none {why}: there is nothing to simulate")

@@ -183,9 +183,7 @@ def _lives(rows: Sequence[Row], named: int, places: tuple[int, int], clock: _Clo
             events.setdefault(_name(row, named), []).append((time, word in _COMES))
         elif word not in _NEITHER:
             known = ", ".join((*_COMES, *_GOES))
-            raise row.wrong(
-                places[1], f"{row.cell(places[1])[:40]!r} is not a known state: use {known}"
-            )
+            raise row.wrong(places[1], f"{row.cell(places[1])[:40]!r} is not a known state: use {known}")
     found: Spans = {}
     for name, happened in events.items():
         happened.sort()

@@ -46,9 +46,7 @@ def test_residue_of_sequential_calls_follows_the_formula() -> None:
 
 
 @pytest.mark.parametrize(("style", "cycles"), [("push", 12.4), ("pull", 9.9), ("push-pull", 6.5)])
-def test_simple_epidemic_takes_the_published_number_of_cycles(
-    style: str, cycles: float
-) -> None:
+def test_simple_epidemic_takes_the_published_number_of_cycles(style: str, cycles: float) -> None:
     found = means(40, epidemic="simple", n=100, style=style)
     assert found["cycles"] == pytest.approx(cycles, abs=0.8)
 
