@@ -203,7 +203,7 @@ class Client:
         *,
         timeout: float | None = None,
     ) -> dict[str, Any]:
-        """Download the artifacts of `source_node` at the highest priority; return the result as `sync` does."""
+        """Download the artifacts of `source_node` at the highest priority; the result is that of `sync`."""
         options = {"source_node": source_node, "config_key": config_key, "timeout": timeout}
         return self._with_items(
             "trigger_priority_sync", {"reason": reason, "data_type": data_type, **options}, None
@@ -405,7 +405,7 @@ class Client:
     def converse(
         self, call: str, arguments: Mapping[str, Any], hear: Callable[[Mapping[str, Any]], None] | None = None
     ) -> Generator[Connection, None, Any]:
-        """Make a call without blocking: yield the connection whenever the caller must wait to read from it."""
+        """Make a call without blocking: yield the connection whenever the caller must wait to read."""
         given = {key: value for key, value in arguments.items() if value is not None}
         while True:
             # The pool needs no lock, because `list.pop` and `list.append` are atomic. A lock would be a risk:

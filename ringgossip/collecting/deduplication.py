@@ -237,7 +237,7 @@ class Merge:
             self._texts[game] = copy
 
     def _fill(self, copy: Copy, game: Any, owner: _Owner) -> None:
-        """Fill in a game's missing columns and tables from a copy; a changed game gets a new sequence number."""
+        """Fill in a game's missing columns and tables from a copy; a change gives it a new sequence."""
         missing = self._layouts.missing(owner.layout, self._copier.layout)
         if not missing:
             return
@@ -253,7 +253,7 @@ class Merge:
             )
 
     def _update(self, copy: Copy, game: Any, owner: _Owner) -> None:
-        """Apply the owner's update to a game. Copies with its former moves still count as duplicates of it."""
+        """Apply the owner's update to a game. Copies with its former moves still count as duplicates."""
         kept = owner.layout
         if copy.quick != owner.content and self._fingerprint(game) != copy.fingerprint():
             other, is_past = self._find(copy)

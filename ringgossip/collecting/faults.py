@@ -36,7 +36,7 @@ def _code(error: Exception) -> int:
 
 
 def is_transient(error: Exception) -> bool:
-    """Return whether an error is unrelated to the data, in which case no game may be skipped because of it."""
+    """Return whether an error is unrelated to the data, so that no game may be skipped because of it."""
     return isinstance(error, OSError | OperationFailed | MemoryError) or _code(error) in _TRANSIENT
 
 

@@ -1,4 +1,4 @@
-"""Games in an arbitrary schema: which tables belong to a game, when it is complete, and when two are equal."""
+"""Games in any schema: which tables belong to a game, when it is complete, and when two are equal."""
 
 import json
 import re
@@ -386,7 +386,7 @@ class Copy:
         return self._fingerprint
 
     def sketch(self) -> int:
-        """Return a cheap hash of a few sampled moves: equal for all copies of this game, and for few others."""
+        """Return a cheap hash of sampled moves: equal for all copies of this game, and for few others."""
         if self._sketch is not None:
             return self._sketch
         moves = self.moves

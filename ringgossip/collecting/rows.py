@@ -72,7 +72,7 @@ class Copier:
         self._database.executemany("INSERT INTO temp.plan VALUES(?, ?, ?)", games)
 
     def _match(self, table: Table) -> str:
-        """Return the SQL condition that matches row `ours` to row `theirs`; empty if there is no usable key."""
+        """Return the SQL condition that matches row `ours` to row `theirs`; empty without a usable key."""
         stored = self._stored[table.name]
         key = ("move_number",) if table is moves_of(self.shape) else () if table.numbered else table.key
         if not key or {name for name, _ in table.refers} & set(key):

@@ -356,7 +356,7 @@ def explain(artifact: str, node: str) -> Request[Explanation]:
 
 
 def cluster() -> Request[dict[str, Any]]:
-    """Return the status of the whole cluster: a summary, nodes, transfers, and problems with suggested fixes."""
+    """Return the status of the whole cluster: summary, nodes, transfers, and problems with their fixes."""
     return Request("cluster", {}, lambda result, parts: {**result, "nodes": parts})
 
 

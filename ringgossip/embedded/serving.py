@@ -105,7 +105,7 @@ def _collect_log(level: int) -> LogRecords:
 
 
 def _fail(parent: socket.socket, records: LogRecords | None, error: RinggossipError) -> None:
-    """Send pending log records and `error` to the parent. After a successful start the parent ignores them."""
+    """Send pending log records and `error` to the parent, which ignores them after a successful start."""
     while records is not None and (some := records.take()):
         _answer(parent, {"part": some})
     _answer(parent, {"error": pack_error(error)})

@@ -1,1 +1,1 @@
-"""A running peer: the engine that drives the protocol, the peer's API, shared folders and background tasks."""
+"""A running peer: the engine that drives the protocol, the API, shared folders and background tasks."""

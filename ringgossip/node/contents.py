@@ -41,7 +41,7 @@ class Contents:
         return [record for record in core.versions.all_visible() if not core.catalog.unlisted(record)]
 
     def find(self, key: ArtifactKey) -> Record | None:
-        """Return the newest complete local version of an artifact; None if there is none or it is unlisted."""
+        """Return the newest complete local version of an artifact; None if it is missing or unlisted."""
         core = self._engine.core
         record = core.versions.visible(key)
         return None if record is None or core.catalog.unlisted(record) else record

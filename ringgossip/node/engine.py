@@ -419,7 +419,7 @@ class Engine:
         self.stop(effect.reason)
 
     def stop(self, reason: str | None) -> None:
-        """Make `run` return. `reason` is the error that forces the peer to stop, or None for a normal stop."""
+        """Make `run` return. `reason` is the error that stops the peer, or None for a normal stop."""
         self.stop_reason = self.stop_reason or reason
         self._stopped.set()
 

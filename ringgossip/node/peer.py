@@ -641,7 +641,7 @@ class Peer:
         *,
         timeout: float | None = None,
     ) -> SyncResult:
-        """Download the artifacts of `source_node` (None: any node) at critical priority, with confirmation."""
+        """Download the artifacts of `source_node` (None: any node) at critical priority, confirmed."""
         board, players = (None, None) if config_key is None else parse_config_key(config_key)
         return await self.sync(
             data_type,
@@ -745,7 +745,7 @@ class Peer:
         return self._engine.core.transfer.flowing()
 
     def below_copies(self) -> tuple[int, float]:
-        """Return the number of under-replicated artifacts, and for how many seconds the oldest has been so."""
+        """Return the number of under-replicated artifacts, and the age in seconds of the oldest gap."""
         below = self._engine.core.repair.below(trio.current_time())
         return len(below), max((short.age for short in below), default=0.0)
 

@@ -91,7 +91,7 @@ class ShareRecords:
             self._leftovers[record.name] = file, record
 
     def warnings(self) -> list[str]:
-        """Return a warning for each outdated file from startup that still differs from the current version."""
+        """Return a warning for each outdated file from startup that differs from the current version."""
         lines = []
         for name, (file, record) in list(self._leftovers.items()):
             current = self._catalog.latest(record.kind, name)

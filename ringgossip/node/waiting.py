@@ -104,7 +104,7 @@ class Waiter:
         await self._event_bus.changed(seconds)
 
     async def first_exchange(self, deadline: float) -> None:
-        """After startup, wait until our catalog is synchronised with a member's: the stored one may be stale."""
+        """After startup, wait until our catalog is synchronised with a member's: it may be stale."""
         core, quiet = self._engine.core, 0
         end = min(deadline, self._engine.started_at + FIRST_EXCHANGE)
         while not self._caught_up and core.membership.seeds() and trio.current_time() < end:

@@ -447,7 +447,7 @@ class Attachments:
         return self.all_detached.is_set()
 
     def end(self) -> None:
-        """Flush the log and close the connections. Call this after closing the peer and its control socket."""
+        """Flush the log and close the connections. Call it after the peer and its socket are closed."""
         connections = [each for each in self._attached.values() if each is not None]
         self._attached.clear()
         while connections and self._log is not None and (records := self._log.take()):

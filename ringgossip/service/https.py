@@ -233,7 +233,7 @@ def _etag_matches(tag: str, text: str, weak: bool) -> bool:
 
 
 def _range_of(text: str, size: int) -> tuple[int, int] | None:
-    """Parse a `Range` header into (start, stop): an empty range if unsatisfiable, None to ignore the header."""
+    """Parse a `Range` header into (start, stop): empty if unsatisfiable, None to ignore the header."""
     found = _RANGE.fullmatch(text)
     if found is None or found[1] == found[2] == "":
         return None

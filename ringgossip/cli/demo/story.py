@@ -397,7 +397,7 @@ class Story:
         ]
 
     def _collect(self) -> Check:
-        """Publish overlapping game databases from the other nodes, and check that the collector merges them."""
+        """Publish overlapping game databases from the other nodes; check that the collector merges them."""
         published: dict[str, list[str]] = {}
         for number, node in enumerate(self._nodes[1:], 1):
             path = self._folder / f"selfplay-{number}.db"

@@ -212,7 +212,7 @@ class Rumors:
         return self._send(peer, _Batch(list(self._hot.values())))
 
     def _judge_round(self) -> None:
-        """Reset the counter of each rumor that was new to a peer in this round; count the others as useless."""
+        """Reset the counter of each rumor that was new to a peer this round; count the others as useless."""
         for prefix, rumor in list(self._hot.items()):
             if rumor.known < rumor.told:
                 rumor.useless = 0

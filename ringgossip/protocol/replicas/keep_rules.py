@@ -66,7 +66,7 @@ class KeepRules:
     # --- age ----------------------------------------------------------------------------------------
 
     def restore(self, flags: Iterable[tuple[ArtifactKey, str, int]], held: Iterable[Record]) -> None:
-        """Restore the persisted first-seen times: one per artifact, which applies to all its held versions."""
+        """Restore the persisted first-seen times: one per artifact, for all its held versions."""
         self._persisted = {key: number for key, flag, number in flags if flag == _FIRST_SEEN}
         for record in held:
             if record.key in self._persisted:

@@ -622,7 +622,7 @@ class Relaying:
         return sorted(self._links(), key=lambda peer: hash_bytes(min(peer, to) + max(peer, to)))
 
     def _any_relay(self, to: PeerId) -> list[PeerId]:
-        """Return a random one of the likeliest relays, so that one with no link to `to` is not always used."""
+        """Return a random one of the likeliest relays, since one of them may have no link to `to`."""
         relays = self._relays(to)[:_CHOICE]
         return [relays[int(self._rng.random() * len(relays))]] if relays else []
 
@@ -633,7 +633,7 @@ class Relaying:
     # --- receiving --------------------------------------------------------------------------------
 
     def receive(self, message: Relayed, sender: PeerId, now: float) -> tuple[Out, Holding | None]:
-        """Forward or handle a relayed message. A returned `Holding` is an announcement by `message.sender`."""
+        """Forward or handle a relayed message. A returned `Holding` is announced by `message.sender`."""
         author, to = PeerId(message.sender), PeerId(message.to)
         if to != self._me:
             # Forward only the sender's own messages: with a single hop there can be no loops.

@@ -233,7 +233,7 @@ class SharedStorage:
         return [CheckLocation(found.record, place, mate)]
 
     def looked(self, record: Record, path: str | None, reason: str, now: float) -> Out:
-        """Handle the driver's check: the file is intact at `path`, or `path` is None and `reason` says why."""
+        """Handle the driver's check: the file is intact at `path`, or `path` is None with a `reason`."""
         key = record.key
         question = self._open.get(key)
         if question is None or question.record != record:
