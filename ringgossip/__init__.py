@@ -42,7 +42,7 @@ def __getattr__(name: str) -> Any:
     home = _HOMES.get(name)
     if home is None:
         raise AttributeError(f"module 'ringgossip' has no name {name!r}")
-    from ringgossip.scheduling import short_switch_interval
+    from ringgossip._base.scheduling import short_switch_interval
 
     with short_switch_interval():
         module = import_module(home)

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any
 
-from ringgossip.frozen import Immutable, frozen
+from ringgossip._base.frozen import Immutable, frozen
 
 _WORDS = re.compile("(?<=[a-z])(?=[A-Z])")
 

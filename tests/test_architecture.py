@@ -19,9 +19,9 @@ PACKAGE = Path(ringgossip.__file__).parent
 
 # The layers, lowest first.
 FLOORS = (
-    ("errors", "frozen", "processes", "text"),
-    ("events", "log", "strategies"),
-    ("kinds", "scheduling"),
+    ("_base", "errors"),
+    ("events", "strategies"),
+    ("kinds",),
     ("identity",),
     ("config",),
     ("content",),

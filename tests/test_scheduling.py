@@ -10,11 +10,11 @@ import threading
 import pytest
 from waiting import TIMEOUT
 
-from ringgossip.scheduling import TIME_SLICE, short_switch_interval
+from ringgossip._base.scheduling import TIME_SLICE, short_switch_interval
 
 TUNED = """
 import json, logging, os, pathlib, threading
-from ringgossip import scheduling
+from ringgossip._base import scheduling
 logging.basicConfig(level=logging.INFO)
 {before}
 scheduling.tune_for_peer()

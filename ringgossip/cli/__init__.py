@@ -77,7 +77,7 @@ def _usage(error: "click.ClickException") -> str:
 
 
 def _fail(text: str, code: int) -> int:
-    from ringgossip.text import printable
+    from ringgossip._base.text import printable
 
     for line in text.splitlines() or [""]:
         print(f"error: {printable(line)}", file=sys.stderr)

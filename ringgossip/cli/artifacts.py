@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ringgossip._base.text import bytes_text, nodes_text, rate_text, seconds_text
 from ringgossip.cli.options import KINDS_HELP, data_option, duration, json_option, local_client
 from ringgossip.cli.output import count_only, emit, note, table
-from ringgossip.text import bytes_text, nodes_text, rate_text, seconds_text
 
 if TYPE_CHECKING:
     from ringgossip.client import Artifact, Receipt

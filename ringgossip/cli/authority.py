@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ringgossip._base.text import bytes_text, names_text
 from ringgossip.cli.options import data_option, duration, json_option, local_client, unused_data_option
 from ringgossip.cli.output import emit, note
 from ringgossip.errors import UsageError
-from ringgossip.text import bytes_text, names_text
 
 if TYPE_CHECKING:
     from ringgossip.client import Artifact

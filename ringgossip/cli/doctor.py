@@ -18,6 +18,7 @@ from typing import Any
 import click
 import trio
 
+from ringgossip._base.text import bytes_text, names_text, seconds_text
 from ringgossip.cli.options import beside_options, config_option, data_folder, json_option
 from ringgossip.cli.output import emit
 from ringgossip.config import PeerConfig, load_config
@@ -37,7 +38,6 @@ from ringgossip.node.shared_disk import mount_of
 from ringgossip.protocol.core import Dial
 from ringgossip.protocol.policy.eligibility import disk_stops
 from ringgossip.storage.disk import disk_use
-from ringgossip.text import bytes_text, names_text, seconds_text
 from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT
 from ringgossip.wire.seal import OVERHEAD_BYTES
 

@@ -1,8 +1,8 @@
 """Format each event as one line of text, for the peer's log and for `ringgossip watch`."""
 
 from ringgossip import events
+from ringgossip._base.text import bytes_text, names_text, printable, seconds_text
 from ringgossip.events import Event
-from ringgossip.text import bytes_text, names_text, printable, seconds_text
 
 
 def sentence(event: Event) -> str:

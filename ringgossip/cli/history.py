@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ringgossip._base.text import bytes_text, nodes_text
 from ringgossip.cli.artifacts import receipt_text
 from ringgossip.cli.options import KINDS_HELP, data_option, json_option, local_client
 from ringgossip.cli.output import count_only, emit, table
-from ringgossip.text import bytes_text, nodes_text
 
 if TYPE_CHECKING:
     from ringgossip.artifacts import Version

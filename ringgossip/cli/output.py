@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
-from ringgossip.text import printable, printable_lines
+from ringgossip._base.text import printable, printable_lines
 
 _MIN_WIDTH = 16  # a shortened column keeps at least this many characters
 

@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ringgossip._base.text import printable_lines
 from ringgossip.cli.options import beside_options, config_option
 from ringgossip.cli.output import note, print_json, say
 from ringgossip.errors import RinggossipError, only_error
-from ringgossip.text import printable_lines
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -224,7 +224,7 @@ class _PeerRunner:
     async def _live(self) -> None:
         import trio
 
-        from ringgossip.scheduling import tune_for_peer
+        from ringgossip._base.scheduling import tune_for_peer
         from ringgossip.service.host import open_peer
 
         tune_for_peer()

@@ -6,9 +6,9 @@ from typing import Any
 
 import click
 
+from ringgossip._base.text import bytes_text, printable
 from ringgossip.cli.options import data_option, json_option, local_client
 from ringgossip.cli.output import emit, table
-from ringgossip.text import bytes_text, printable
 
 _MAX_ROWS = 50
 

@@ -9,10 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ringgossip.cli.options import data_option, json_option, local_client
-from ringgossip.cli.output import count_only, cut, emit, print_json, say, table
-from ringgossip.errors import OperationFailed, PeerGone
-from ringgossip.text import (
+from ringgossip._base.text import (
     bytes_text,
     estimate_text,
     names_text,
@@ -21,6 +18,9 @@ from ringgossip.text import (
     rate_text,
     seconds_text,
 )
+from ringgossip.cli.options import data_option, json_option, local_client
+from ringgossip.cli.output import count_only, cut, emit, print_json, say, table
+from ringgossip.errors import OperationFailed, PeerGone
 
 if TYPE_CHECKING:
     from rich.console import Group

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from typing import Any
 from weakref import WeakSet
 
+from ringgossip._base.text import printable
 from ringgossip.errors import OperationFailed, PeerGone, PeerMisbehaved, TimedOut, UsageError
-from ringgossip.text import printable
 from ringgossip.wire.control import KEEPALIVE_SECONDS, MAX_ANSWER, MAX_REQUEST, Lines, pack, unpack
 
 _READ = 64 * 1024

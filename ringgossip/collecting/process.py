@@ -21,13 +21,13 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
+from ringgossip._base.text import bytes_text
 from ringgossip.collecting.faults import describe
 from ringgossip.collecting.games import MAX_GAME_BYTES, Rules
 from ringgossip.collecting.merging import Merger
 from ringgossip.collecting.reading import Collected
 from ringgossip.collecting.source import Source, SourceReplaced
 from ringgossip.errors import OperationFailed
-from ringgossip.text import bytes_text
 
 STOP_SECONDS: Final = 0.5  # A peer must stop within 2 s, and an abrupt exit loses no data.
 NICENESS: Final = 5

@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgpack
 
+from ringgossip._base.frozen import frozen
 from ringgossip.config.settings import MAX_VERSIONS
 from ringgossip.content.chunks import (
     HASH_BYTES,
@@ -39,7 +40,6 @@ from ringgossip.content.chunks import (
 )
 from ringgossip.content.manifest import root_hash
 from ringgossip.errors import PeerMisbehaved, UsageError
-from ringgossip.frozen import frozen
 from ringgossip.identity import PEER_ID_BYTES, PeerId, check_node_name
 from ringgossip.kinds import KINDS, is_kind_name
 

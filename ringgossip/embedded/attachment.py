@@ -37,6 +37,9 @@ from time import monotonic
 from typing import IO, Any, NamedTuple, TypeVar
 from weakref import WeakSet
 
+from ringgossip._base.log import log
+from ringgossip._base.processes import close_in_children
+from ringgossip._base.scheduling import short_switch_interval
 from ringgossip.client import Client, Listener
 from ringgossip.client.connection import SILENCE, Broken, Connection, PeerNotRunning, read_stop_reason
 from ringgossip.config import PeerConfig, load_config
@@ -45,9 +48,6 @@ from ringgossip.embedded import child
 from ringgossip.embedded.requests import Request
 from ringgossip.errors import OperationFailed, PeerGone, RinggossipError, StoreError
 from ringgossip.kinds import added_kinds
-from ringgossip.log import log
-from ringgossip.processes import close_in_children
-from ringgossip.scheduling import short_switch_interval
 from ringgossip.strategies import added_strategies
 from ringgossip.wire.control import Lines, unpack, unpack_error
 

@@ -21,13 +21,13 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
+from ringgossip._base.log import log
+from ringgossip._base.scheduling import tune_for_peer
 from ringgossip.client.connection import Connection, lock_holder
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.config.loading import load_config_apart
 from ringgossip.errors import ConfigError, OperationFailed, PeerGone, RinggossipError
-from ringgossip.log import log
 from ringgossip.node.joining import Joining
-from ringgossip.scheduling import tune_for_peer
 from ringgossip.service.control_socket import Attachments, LogRecords
 from ringgossip.service.host import open_peer
 from ringgossip.wire.control import pack, pack_error

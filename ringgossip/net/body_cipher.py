@@ -16,8 +16,8 @@ from functools import cache
 from cryptography.exceptions import InvalidTag, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM, AESOCB3
 
+from ringgossip._base.log import log
 from ringgossip.errors import PeerMisbehaved
-from ringgossip.log import log
 from ringgossip.net.segments import Head
 from ringgossip.wire.codec import MAX_BODY_BYTES
 

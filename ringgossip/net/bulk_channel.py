@@ -27,8 +27,8 @@ from typing import Protocol
 
 import trio
 
+from ringgossip._base.log import log
 from ringgossip.errors import PeerMisbehaved
-from ringgossip.log import log
 from ringgossip.net.body_cipher import TAG_BYTES
 from ringgossip.net.bulk_connection import BulkConnection
 from ringgossip.net.chunk_bodies import Body, BufferPool, Inbox, Outbox, Verdict

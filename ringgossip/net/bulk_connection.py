@@ -14,12 +14,12 @@ import threading
 
 import trio
 
+from ringgossip._base.processes import close_in_children
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.net.body_cipher import KEY_BYTES, TAG_BYTES, BodyOpener, BodySealer, Cipher
 from ringgossip.net.segments import Head
 from ringgossip.net.sockets import receive_exactly, wait_for_bytes
 from ringgossip.net.tcp import limit_unsent, limit_wakeups, tune
-from ringgossip.processes import close_in_children
 
 # The first bytes on a bulk connection, distinct from a TLS handshake. A letter for the cipher and the token
 # follow. The letter is a capital if bodies are sent in segments.

@@ -5,9 +5,9 @@ import errno
 import socket
 from dataclasses import dataclass
 
+from ringgossip._base.processes import close_in_children
 from ringgossip.errors import OperationFailed
 from ringgossip.identity import Address
-from ringgossip.processes import close_in_children
 
 _BACKLOG = 512
 _TRIES = 50

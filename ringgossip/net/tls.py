@@ -20,6 +20,7 @@ from dataclasses import dataclass
 
 import trio
 
+from ringgossip._base.processes import close_in_children
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import Address
 from ringgossip.identity.certificate import NodeCertificate
@@ -34,7 +35,6 @@ from ringgossip.identity.credentials import (
 from ringgossip.identity.web import WebIdentity
 from ringgossip.net.path import handshake_lost_packets
 from ringgossip.net.tcp import tune
-from ringgossip.processes import close_in_children
 from ringgossip.wire.codec import MAX_FRAME_BYTES, FrameReader, UnknownMessage, decode, encode, pack_frame
 from ringgossip.wire.messages import Message
 from ringgossip.wire.proof import NONCE_BYTES, KeyHandshake, KeysUnknown, NoSharedKey

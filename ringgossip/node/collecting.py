@@ -15,14 +15,14 @@ from typing import Any, Final
 
 import trio
 
+from ringgossip._base.log import log
+from ringgossip._base.processes import command
 from ringgossip.collecting.reading import FOLDER
 from ringgossip.config.settings import Collect
 from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed
-from ringgossip.log import log
 from ringgossip.node.engine import Engine
 from ringgossip.node.event_listeners import EventBus
-from ringgossip.processes import command
 
 _POLL_SECONDS: Final = 2.0  # How often to check for changes that emit no event.
 _DEBOUNCE: Final = 0.2  # Seconds to wait after an event, so that a burst of events is handled once.

@@ -9,11 +9,11 @@ from typing import Any, Final, NamedTuple
 
 import trio
 
+from ringgossip._base.text import bytes_text, estimate_text
 from ringgossip.config.settings import DiskRules
 from ringgossip.kinds import KINDS
 from ringgossip.node.engine import Engine
 from ringgossip.protocol.policy.eligibility import DiskUse, disk_stops
-from ringgossip.text import bytes_text, estimate_text
 
 INTERVAL: Final = 60.0
 HORIZON: Final = 3 * 86400.0

@@ -16,6 +16,7 @@ from typing import Any
 
 import trio
 
+from ringgossip._base.scheduling import follow_lag
 from ringgossip.config import PeerConfig
 from ringgossip.content.record import Record
 from ringgossip.errors import PeerMisbehaved
@@ -79,7 +80,6 @@ from ringgossip.protocol.membership.node_metadata import MemberFacts, https_port
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.requests.answers import DrainReport, SyncReport
 from ringgossip.protocol.settings import ProtocolSettings, rules_of, settings_of
-from ringgossip.scheduling import follow_lag
 from ringgossip.storage.store import Store
 from ringgossip.wire.seal import Opener, Sealer
 

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from ringgossip.log import log
+from ringgossip._base.log import log
 
 _PROTOCOL = "ringgossip.protocol."
 # A failed background task restarts with exponential backoff, in seconds.

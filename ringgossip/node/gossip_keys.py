@@ -6,10 +6,10 @@ The file's first line is the authority's signed rotation order, in hex; the rest
 
 from pathlib import Path
 
+from ringgossip._base.log import log
 from ringgossip.errors import CredentialsError, PeerMisbehaved, UsageError
 from ringgossip.identity.files import PRIVATE, read_file, write_atomic
 from ringgossip.identity.keyring import KeyOrder, KeyRing, key_id
-from ringgossip.log import log
 from ringgossip.protocol.core import KeyStep, Signer
 
 KEPT_KEYS = "gossip.keys"

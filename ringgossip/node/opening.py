@@ -14,13 +14,13 @@ from threading import Lock
 
 import trio
 
+from ringgossip._base.log import log
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.content.record import Record
 from ringgossip.errors import CredentialsError, OperationFailed, PeerGone
 from ringgossip.identity import Address
 from ringgossip.identity.credentials import Credentials
 from ringgossip.identity.web import load_web_identity
-from ringgossip.log import log
 from ringgossip.net.ports import open_ports, open_tcp
 from ringgossip.net.thread_pools import Mailbox, ThreadPools
 from ringgossip.net.tls import HttpsPort

@@ -16,6 +16,7 @@ from typing import Any
 
 import trio
 
+from ringgossip._base.log import log
 from ringgossip.collecting.reading import Collected, pick
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import PRIORITIES, check_terms
@@ -41,7 +42,6 @@ from ringgossip.events import (
 )
 from ringgossip.identity import Address, PeerId
 from ringgossip.kinds import KINDS, normalise_kind
-from ringgossip.log import log
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.collecting import Collector
 from ringgossip.node.contents import Contents

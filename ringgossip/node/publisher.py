@@ -12,11 +12,11 @@ from pathlib import Path
 
 import trio
 
+from ringgossip._base.frozen import frozen
 from ringgossip.collecting.reading import FOLDER
 from ringgossip.content.metadata import fold_name, require_artifact_name
 from ringgossip.content.record import ArtifactKey, Life, Record, Scalar
 from ringgossip.errors import OperationFailed, StoreError, TimedOut, UsageError
-from ringgossip.frozen import frozen
 from ringgossip.net.thread_pools import Workers, one_by_one
 from ringgossip.node.engine import Engine
 from ringgossip.protocol.core import Draft, Effect, Published, PublishRefused

@@ -10,10 +10,10 @@ from typing import Final
 
 import trio
 
+from ringgossip._base.log import log
 from ringgossip.config import ShareFolder
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import OperationFailed, StoreError, TimedOut
-from ringgossip.log import log
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publisher
 from ringgossip.node.renames import Look, Renames

@@ -31,6 +31,7 @@ from typing import Any, Final
 
 import trio
 
+from ringgossip._base.log import log
 from ringgossip.config import ShareFolder
 from ringgossip.config.settings import SshHost
 from ringgossip.content.chunks import TINY_BYTES
@@ -48,7 +49,6 @@ from ringgossip.errors import (
 )
 from ringgossip.events import Event, SnapshotDeferred, StorageTrouble
 from ringgossip.kinds import KINDS
-from ringgossip.log import log
 from ringgossip.net.routes.ssh import complaint, login_of
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.publisher import Outcome, Publication

@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 import trio
 
+from ringgossip._base.log import log
 from ringgossip.content.record import Record
 from ringgossip.errors import TimedOut
-from ringgossip.log import log
 from ringgossip.node.contents import Contents
 from ringgossip.node.engine import Engine
 from ringgossip.node.event_listeners import EventBus

@@ -57,10 +57,10 @@ from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
 from typing import TYPE_CHECKING, NamedTuple, NewType, Protocol, get_args
 
+from ringgossip._base.frozen import frozen
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import NO_LIFE, ArtifactKey, Life, Record
 from ringgossip.events import Event
-from ringgossip.frozen import frozen
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.requests.answers import DrainReport, SyncReport

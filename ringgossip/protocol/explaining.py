@@ -7,6 +7,7 @@ The exceptions are another node's explicit requests and `keep:` evictions, which
 from collections.abc import Callable, Iterator
 from itertools import islice
 
+from ringgossip._base.text import names_text, rate_text
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import OperationFailed
@@ -28,7 +29,6 @@ from ringgossip.protocol.replicas.shared_storage import SharedStorage
 from ringgossip.protocol.upload.serving import Serving
 from ringgossip.results import Explanation as Explanation
 from ringgossip.results import WaitingView as WaitingView
-from ringgossip.text import names_text, rate_text
 
 # --- one artifact at one node -----------------------------------------------------------------
 

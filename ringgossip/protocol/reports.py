@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from heapq import nlargest
 from itertools import islice
 
+from ringgossip._base.text import bytes_text, estimate_text, names_text
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
@@ -19,7 +20,6 @@ from ringgossip.protocol.membership.node_metadata import REPORTS
 from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.upload.serving import Serving
 from ringgossip.results import MemberFacts
-from ringgossip.text import bytes_text, estimate_text, names_text
 from ringgossip.wire.messages import Arriving, Message, Report, ReportWanted
 
 # --- reports ----------------------------------------------------------------------------------

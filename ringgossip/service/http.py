@@ -23,9 +23,9 @@ from urllib.parse import parse_qsl
 import h11
 import trio
 
+from ringgossip._base.log import log
 from ringgossip.errors import OperationFailed
 from ringgossip.identity import Address
-from ringgossip.log import log
 
 MONITOR_PAGES = ("/health", "/metrics")
 MAX_CONNECTIONS = 32

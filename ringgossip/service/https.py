@@ -16,14 +16,14 @@ from urllib.parse import parse_qs, quote, unquote
 import h11
 import trio
 
+from ringgossip._base.log import log
+from ringgossip._base.text import bytes_text, names_text
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import PeerMisbehaved, RinggossipError, UsageError
 from ringgossip.identity import Address
-from ringgossip.log import log
 from ringgossip.net.tls import HttpsPort, TlsStream
 from ringgossip.node.contents import Contents, Spans
 from ringgossip.service.http import BrokenOff, Download, Page, converse, json_page, text_page
-from ringgossip.text import bytes_text, names_text
 
 # --- serving files --------------------------------------------------------------------------------
 # Answer an HTTPS request for `/KIND/ORIGIN/NAME`, either the whole file or a byte range.

@@ -14,9 +14,9 @@ from pathlib import Path
 from threading import RLock
 from typing import IO, Final
 
+from ringgossip._base.processes import close_in_children
 from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import StoreError
-from ringgossip.processes import close_in_children
 from ringgossip.storage.disk import NoRoom, free_bytes, sync_folder, trouble
 from ringgossip.storage.folders import remove_all
 from ringgossip.storage.index import is_index

@@ -2,7 +2,7 @@
 
 from typing import Annotated
 
-from ringgossip.frozen import frozen
+from ringgossip._base.frozen import frozen
 
 
 @frozen

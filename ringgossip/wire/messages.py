@@ -11,7 +11,7 @@ tag. Peers skip and count unknown tags, and ignore unknown trailing fields.
 
 from typing import Annotated
 
-from ringgossip.frozen import frozen
+from ringgossip._base.frozen import frozen
 from ringgossip.identity.keyring import MAX_ORDER_BYTES
 from ringgossip.wire.fields import Bytes as Bytes
 from ringgossip.wire.fields import Card as Card

@@ -22,8 +22,8 @@ from typing import Annotated
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
+from ringgossip._base.frozen import frozen
 from ringgossip.errors import PeerMisbehaved
-from ringgossip.frozen import frozen
 from ringgossip.identity.keyring import KEY_ID_BYTES, MAX_KEYS, KeyRing
 from ringgossip.wire.fields import Bytes, Message
 

@@ -4,11 +4,11 @@ import json
 
 import pytest
 
+from ringgossip._base.log import log
+from ringgossip._base.text import bytes_text, nodes_text, printable, printable_html, rate_text, seconds_text
 from ringgossip.cli.event_text import sentence
 from ringgossip.cli.output import count_only, cut, emit, note, print_json, say, table
 from ringgossip.events import ArtifactWithdrawn
-from ringgossip.log import log
-from ringgossip.text import bytes_text, nodes_text, printable, printable_html, rate_text, seconds_text
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from browser import Browser, browsing
 from cluster import Cluster, free_port
 from waiting import until
 
-from ringgossip.text import bytes_text, estimate_text, printable, rate_text
+from ringgossip._base.text import bytes_text, estimate_text, printable, rate_text
 
 MB = 1_000_000
 # An HTML injection and a right-to-left override.

@@ -8,9 +8,9 @@ from pathlib import Path
 from selfplay import Selfplay
 from waiting import TIMEOUT
 
+from ringgossip._base.processes import command
 from ringgossip.collecting.process import Collecting, _Orders
 from ringgossip.collecting.target import Source
-from ringgossip.processes import command
 
 
 def test_process_exits_silently_when_its_peer_is_killed(tmp_path):
@@ -44,6 +44,6 @@ def test_process_switches_to_a_newer_version(tmp_path, monkeypatch):
 
 def test_package_is_found_beside_a_folder_with_the_same_name(tmp_path):
     (tmp_path / "ringgossip").mkdir()
-    program = "from ringgossip.processes import command; print(command('json')[4])"
+    program = "from ringgossip._base.processes import command; print(command('json')[4])"
     told = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True)
     assert Path(told.stdout.strip()).is_file(), told.stderr

@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from ringgossip._base.frozen import frozen
 from ringgossip.content.record import MAX_RECORD_BYTES
 from ringgossip.errors import PeerMisbehaved
-from ringgossip.frozen import frozen
 from ringgossip.wire import codec
 from ringgossip.wire.codec import MAX_FRAME_BYTES, Decoder, Shape, UnknownMessage, decode, encode, shapes_of
 from ringgossip.wire.messages import (

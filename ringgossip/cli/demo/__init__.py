@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ringgossip._base.text import bytes_text, rate_text
 from ringgossip.cli.options import json_option, unused_data_option
 from ringgossip.cli.output import emit, note
 from ringgossip.errors import RinggossipError, UsageError
-from ringgossip.text import bytes_text, rate_text
 
 if TYPE_CHECKING:
     from rich.table import Table

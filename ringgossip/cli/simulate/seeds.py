@@ -9,6 +9,7 @@ from shlex import quote
 from time import monotonic
 from typing import Any
 
+from ringgossip._base.text import bytes_text, rate_text, seconds_text
 from ringgossip.cli.output import emit, note, table
 from ringgossip.errors import UsageError
 from ringgossip.simulation.debugging import (
@@ -31,7 +32,6 @@ from ringgossip.simulation.stories.measures import percentile
 from ringgossip.simulation.stories.running import Progress, Run, plan_of, run_story
 from ringgossip.simulation.stories.story import MEASURES, Story, advice_on
 from ringgossip.simulation.sweep import Batch, Outcome, engine, seconds_left, sweep
-from ringgossip.text import bytes_text, rate_text, seconds_text
 
 # --- the HTML report --------------------------------------------------------------------------
 

@@ -4,12 +4,12 @@ import sys
 from pathlib import Path
 from time import monotonic
 
+from ringgossip._base.text import seconds_text
 from ringgossip.cli.output import emit, note
 from ringgossip.simulation.sweep import engine
 from ringgossip.simulation.truth import read_studies
 from ringgossip.simulation.truth.running import Progress, run_truth
 from ringgossip.simulation.truth.stories import read_own
-from ringgossip.text import seconds_text
 
 _INTERRUPTED = 130
 _PAUSE = 10.0  # seconds between progress lines when standard error is not a terminal

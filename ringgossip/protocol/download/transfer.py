@@ -20,6 +20,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from math import ceil
 
+from ringgossip._base.text import bytes_text, estimate_text, names_text
 from ringgossip.content.chunks import TINY_BYTES, chunk_count
 from ringgossip.content.manifest import Manifest, ManifestBuilder, changed_page
 from ringgossip.content.record import ArtifactKey, Record
@@ -59,7 +60,6 @@ from ringgossip.protocol.rate_limits import TokenBucket
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.settings import DownloadSettings
 from ringgossip.protocol.timers import Lag
-from ringgossip.text import bytes_text, estimate_text, names_text
 from ringgossip.wire.messages import (
     Busy,
     Have,

@@ -6,6 +6,7 @@ the broadcast, and notifies the application and the other state machines.
 
 from collections.abc import Callable
 
+from ringgossip._base.frozen import frozen
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.events import (
     Event,
@@ -19,7 +20,6 @@ from ringgossip.events import (
     PeerSuspected,
     StrangerRefused,
 )
-from ringgossip.frozen import frozen
 from ringgossip.identity import PeerId
 from ringgossip.identity.certificate import NodeCertificate, expired
 from ringgossip.protocol.core import (

@@ -14,11 +14,11 @@ An eligible peer does not necessarily want the data: see `wanting`.
 from collections.abc import Iterable, Mapping
 from dataclasses import field
 
+from ringgossip._base.frozen import frozen
+from ringgossip._base.text import bytes_text
 from ringgossip.config.settings import DiskRules
-from ringgossip.frozen import frozen
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
-from ringgossip.text import bytes_text
 
 
 @frozen

@@ -16,12 +16,12 @@ from dataclasses import replace
 from functools import lru_cache
 from math import log
 
-from ringgossip.frozen import frozen
+from ringgossip._base.frozen import frozen
+from ringgossip._base.text import names_text
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.policy.eligibility import Candidate, No, Verdict, may_receive
 from ringgossip.protocol.policy.weights import holder_worth
-from ringgossip.text import names_text
 
 _MASK = 2**64 - 1
 _MAX_CHOSEN = 256  # artifacts whose chosen holders are cached

@@ -9,9 +9,9 @@ from heapq import nsmallest
 from math import ceil, fsum, log
 from typing import Generic, TypeVar
 
+from ringgossip._base.frozen import frozen
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.record import Record
-from ringgossip.frozen import frozen
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import Draw

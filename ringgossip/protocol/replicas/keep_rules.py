@@ -11,6 +11,7 @@ requests it, or if another node offers it because it has too few copies.
 from collections.abc import Iterable
 from typing import Final
 
+from ringgossip._base.text import bytes_text, seconds_text
 from ringgossip.config.settings import Keep
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
@@ -23,7 +24,6 @@ from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.policy.wanting import wanted_kinds
 from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.placement import Placement
-from ringgossip.text import bytes_text, seconds_text
 
 _FIRST_SEEN: Final = "first_seen"  # name of the flag that persists when a version was first seen (Unix ms)
 _TOLERANCE: Final = 5000  # milliseconds by which an author's clock may be ahead without any bookkeeping

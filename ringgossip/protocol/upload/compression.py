@@ -13,8 +13,8 @@ from collections import OrderedDict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from ringgossip._base.frozen import frozen
 from ringgossip.content.manifest import page_changes
-from ringgossip.frozen import frozen
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import SendPages
 from ringgossip.wire.messages import Page

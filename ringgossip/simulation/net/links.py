@@ -16,8 +16,8 @@ from typing import Any, Protocol
 
 import msgpack
 
+from ringgossip._base.frozen import frozen
 from ringgossip.config.settings import Streams
-from ringgossip.frozen import frozen
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.simulation.kernel import Kernel

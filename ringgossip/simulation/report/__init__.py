@@ -3,11 +3,11 @@
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
+from ringgossip._base.text import printable_html as escape
 from ringgossip.simulation.report.charts import Point, bars, columns, heat, lanes, lines, matrix, number_text
 from ringgossip.simulation.report.timeline import RunReport, Timeline, Use, uses
 from ringgossip.simulation.stories.measures import percentile
 from ringgossip.simulation.stories.story import MEASURES
-from ringgossip.text import printable_html as escape
 
 STEPS = 120
 MAX_PEERS = 60  # max rows in a heat map, to keep it readable

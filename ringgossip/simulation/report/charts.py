@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import wraps
 from typing import Concatenate, ParamSpec
 
-from ringgossip.text import printable_html as escape
+from ringgossip._base.text import printable_html as escape
 
 RIGHT = 12
 TOP = 10

@@ -16,10 +16,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
 
+from ringgossip._base.processes import command
 from ringgossip.content.kinds import Inspection
 from ringgossip.content.kinds.games import GameCounts, inspection_of
 from ringgossip.errors import ArtifactRefused, OperationFailed, PeerGone, SnapshotPostponed, StoreError
-from ringgossip.processes import command
 
 MAX_STALL = 2.0  # Seconds. A snapshot that would block a writer for longer is postponed and reported.
 LOCK_TIMEOUT = 1.0  # Short, because other databases wait meanwhile; the caller retries.

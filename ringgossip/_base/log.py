@@ -3,7 +3,7 @@
 import logging
 from typing import Any
 
-from ringgossip.text import printable, printable_lines
+from ringgossip._base.text import printable, printable_lines
 
 _formatter = logging.Formatter()
 

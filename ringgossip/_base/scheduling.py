@@ -32,7 +32,7 @@ def tune_for_peer() -> None:
     try:
         _run_in_batches()
     except OSError as error:
-        from ringgossip.log import log
+        from ringgossip._base.log import log
 
         log.info("the kernel refuses long time slices (%s): chunks cost more CPU on a busy machine", error)
 

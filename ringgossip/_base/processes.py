@@ -28,7 +28,7 @@ def command(module: str, python: str = sys.executable) -> list[str]:
     """Return the command that calls `main` of one of our modules."""
     # -P: do not import from the working directory, which might hold a `json.py`. Avoid `ringgossip.__file__`:
     # next to a clone named ringgossip, Python takes that folder for the package.
-    package = str(Path(__file__).absolute().with_name("__init__.py"))
+    package = str(Path(__file__).absolute().parent.with_name("__init__.py"))
     return [python, "-P", "-c", _START, package, module, *filter(os.path.isabs, sys.path)]
 
 

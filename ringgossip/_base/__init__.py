@@ -1,0 +1,1 @@
+"""Small mechanisms that every package may use. Private: not part of the public API."""
