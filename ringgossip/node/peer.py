@@ -76,13 +76,11 @@ from ringgossip.node.results import (
     route_text,
     sync_result,
 )
-from ringgossip.node.share_records import ShareRecords
-from ringgossip.node.shared_folders import (
-    FetchedFolder,
-    SharedFolder,
-    Skipped,
-    warn_of_unshared,
-)
+from ringgossip.node.sharing.fetching import FetchedFolder
+from ringgossip.node.sharing.records import ShareRecords
+from ringgossip.node.sharing.skipped import Skipped
+from ringgossip.node.sharing.unmatched import warn_of_unshared
+from ringgossip.node.sharing.watcher import SharedFolder
 from ringgossip.node.waiting import Query, Waiter
 from ringgossip.protocol.core import BY_BULK, Published, Tell
 from ringgossip.protocol.explaining import Explanation

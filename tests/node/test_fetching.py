@@ -16,8 +16,8 @@ from ringgossip.config import PeerConfig, ShareFolder
 from ringgossip.config.settings import SshHost
 from ringgossip.errors import UsageError
 from ringgossip.identity import Address
-from ringgossip.node import shared_folders
 from ringgossip.node.opening import open_runtime_peer
+from ringgossip.node.sharing import fetching
 
 pytestmark = pytest.mark.skipif(
     not (AVAILABLE and shutil.which("rsync")), reason="OpenSSH or rsync is not installed"
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.skipif(
 def sshd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Sshd]:
     made = Sshd(tmp_path / "sshd")
     monkeypatch.setenv("PATH", f"{made.bin}:{os.environ['PATH']}")
-    monkeypatch.setattr(shared_folders, "POLL_SECONDS", 0.2)
+    monkeypatch.setattr(fetching, "POLL_SECONDS", 0.2)
     try:
         yield made
     finally:
@@ -89,7 +89,7 @@ async def test_remote_file_still_being_written_is_not_published(
     share = ShareFolder(kind="models", folder=here, fetch=f"box:{there}")
     login = SshHost(node="box", host="127.0.0.1", port=sshd.port, key=sshd.key)
     async with open_runtime_peer(config(nodes, tmp_path, "alice", share=(share,), ssh=(login,))) as alice:
-        aside = here / shared_folders.FETCHING / "a.pth"
+        aside = here / fetching.FETCHING / "a.pth"
         with (there / "a.pth").open("wb", buffering=0) as file:
 
             def looked_again(inode: int) -> bool:

@@ -13,7 +13,8 @@ from ringgossip.errors import UsageError
 from ringgossip.identity import Address
 from ringgossip.kinds import KINDS
 from ringgossip.node.opening import open_runtime_peer
-from ringgossip.node.shared_folders import SharedFolder, by_folder
+from ringgossip.node.sharing.unmatched import by_folder
+from ringgossip.node.sharing.watcher import SharedFolder
 from ringgossip.storage.store import Store
 
 INDEX = "model.safetensors.index.json"

@@ -18,7 +18,7 @@ from ringgossip.config import PeerConfig, ShareFolder, load_config
 from ringgossip.content.catalog import Catalog
 from ringgossip.events import CopiesMissing
 from ringgossip.node.opening import open_runtime_peer
-from ringgossip.node.shared_folders import SharedFolder
+from ringgossip.node.sharing.watcher import SharedFolder
 from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
 from ringgossip.protocol.core import NeedLink, Send
 from ringgossip.protocol.settings import rules_of, settings_of

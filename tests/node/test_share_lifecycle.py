@@ -14,10 +14,10 @@ from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import UsageError
 from ringgossip.identity import Address
 from ringgossip.kinds import KINDS
-from ringgossip.node import shared_folders
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
-from ringgossip.node.shared_folders import SharedFolder
+from ringgossip.node.sharing import watcher
+from ringgossip.node.sharing.watcher import SharedFolder
 
 Start = Callable[..., AbstractAsyncContextManager[Peer]]
 LONG_AGO = 1_700_000_000
@@ -32,7 +32,7 @@ def shared(tmp_path: Path) -> Path:
 @pytest.fixture
 def start(nodes: Any, tmp_path: Path, shared: Path, monkeypatch: pytest.MonkeyPatch) -> Start:
     """Start a peer; `share` has the keys of its shared folder."""
-    monkeypatch.setattr(shared_folders, "POLL_INTERVAL", 0.02)
+    monkeypatch.setattr(watcher, "POLL_INTERVAL", 0.02)
     monkeypatch.setattr("ringgossip.protocol.catalog.authorship.ALONE", 0.1)
 
     def start(name: str, seed: Peer | None = None, share: dict[str, Any] | None = None, **keys: Any) -> Any:

@@ -24,30 +24,27 @@ from ringgossip.errors import CredentialsError, OperationFailed, SnapshotPostpon
 from ringgossip.events import ArtifactCompleted, StorageTrouble
 from ringgossip.identity import Address
 from ringgossip.kinds import KINDS
-from ringgossip.node import shared_folders
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.publisher import OwnNames
-from ringgossip.node.renames import Renames
-from ringgossip.node.share_records import ShareRecords
-from ringgossip.node.shared_folders import (
-    MAX_LISTED,
-    SharedFolder,
-    Skipped,
-    by_folder,
-    scan_folder,
-)
+from ringgossip.node.sharing import watcher
+from ringgossip.node.sharing.records import ShareRecords
+from ringgossip.node.sharing.renames import Renames
+from ringgossip.node.sharing.scanning import scan_folder
+from ringgossip.node.sharing.skipped import MAX_LISTED, Skipped
+from ringgossip.node.sharing.unmatched import by_folder
+from ringgossip.node.sharing.watcher import SharedFolder
 from ringgossip.simulation.signer import Authority
 from ringgossip.storage.disk import Signature
 from ringgossip.storage.store import Store
 from ringgossip.storage.tables import PublishedRow
 
 
-def watcher(kind: str = "models") -> SharedFolder:
+def shared_folder(kind: str = "models") -> SharedFolder:
     return SharedFolder(ShareFolder(kind=kind, folder=Path("/shared")), None, None, None)
 
 
 def test_unchanged_file_is_published_after_the_settle_time() -> None:
-    folder = watcher()
+    folder = shared_folder()
     growing, still = {"a.pth": (10, 5, 5, 1)}, {"a.pth": (20, 6, 6, 1)}
     assert folder.finished(growing, 0.0) == []
     assert folder.finished(still, 4.0) == []
@@ -76,7 +73,7 @@ def test_rename_into_place_skips_the_settle_time_but_chmod_does_not(
 
 
 def test_published_file_is_published_again_only_when_it_changes() -> None:
-    folder = watcher()
+    folder = shared_folder()
     first, second = {"a.pth": (10, 5, 6, 1)}, {"a.pth": (10, 5, 7, 2)}
     folder.finished(first, 0.0)
     assert folder.finished(first, 5.0) == ["a.pth"]
@@ -87,7 +84,7 @@ def test_published_file_is_published_again_only_when_it_changes() -> None:
 
 
 def test_a_live_database_is_due_at_once_and_then_when_its_wal_changes() -> None:
-    folder = watcher("games")
+    folder = shared_folder("games")
     before, after = {"games.db": (10, 5, 5, 1, 7, 5, 5, 2)}, {"games.db": (10, 5, 5, 1, 9, 6, 6, 2)}
     assert folder.finished(before, 0.0) == ["games.db"]
     folder._seen["games.db"].done = before["games.db"]
@@ -231,7 +228,7 @@ async def test_symlink_loop_is_reported_and_the_peer_keeps_running(configs, tmp_
 @pytest.mark.trio
 async def test_publication_is_retried_after_a_disk_error(configs, tmp_path, monkeypatch) -> None:
     # The file never changes again, so without a retry it would never be published.
-    monkeypatch.setattr(shared_folders, "_RETRY_SECONDS", 0.1)
+    monkeypatch.setattr(watcher, "_RETRY_SECONDS", 0.1)
     shared = tmp_path / "shared"
     shared.mkdir()
     persist, refusals = Store.persist_all, ["the index cannot be written: the disk is full"] * 2
@@ -257,7 +254,7 @@ async def test_hung_file_server_blocks_no_other_folder(configs, tmp_path, monkey
     for number in range(8):
         (away / f"{number}.pth").write_bytes(os.urandom(1000))
     answers = threading.Event()
-    owner = shared_folders if hung == "scan_folder" else Store
+    owner = watcher if hung == "scan_folder" else Store
     real, waiting = getattr(owner, hung), []
 
     def hangs(*given):

@@ -1,6 +1,6 @@
 """What the catalog and the store know about the files of one shared folder.
 
-The scanner (`node/shared_folders.py`) sees only files. It asks this module what is already published, when
+The scanner (`watcher.py`) sees only files. It asks this module what is already published, when
 the old name of a renamed file can be withdrawn, and which files are leftovers: files that were there at
 startup and are older than the current version of their name.
 """
@@ -16,7 +16,7 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import OperationFailed, StoreError, TimedOut
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publisher
-from ringgossip.node.renames import Look, Renames
+from ringgossip.node.sharing.renames import Look, Renames
 from ringgossip.protocol.catalog.authorship import LEFTOVER_STAMP
 
 _BATCH: Final = 256  # Yield to other trio tasks after processing this many files.

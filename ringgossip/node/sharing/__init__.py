@@ -1,0 +1,1 @@
+"""`share:` and `fetch:`: folders whose finished files are published."""

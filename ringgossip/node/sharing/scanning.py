@@ -1,0 +1,117 @@
+"""List the files of a shared folder that its `share:` entry selects, without opening them.
+
+Symlinks are followed only within the folder, and the store checks this again when it opens a file
+(`storage.inside`).
+"""
+
+import os
+import stat
+from collections.abc import Iterator
+from contextlib import suppress
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import Final
+
+from ringgossip.config import ShareFolder
+from ringgossip.content.metadata import check_artifact_name
+from ringgossip.kinds import KINDS
+from ringgossip.node.sharing.renames import Look
+from ringgossip.node.sharing.skipped import MAX_SKIPPED
+from ringgossip.storage.disk import Signature
+
+FETCHING = ".ringgossip-fetching"  # staging subfolder for files that rsync has not finished
+_SIDECARS = ("-wal", "-shm", "-journal")
+# A rename sets the entry's ctime and its parent's mtime one after the other, from a clock that ticks every 1
+# to 10 ms. Timestamps this close together are taken to come from the same rename.
+CLOCK_TICK_NS: Final = 10_000_000
+
+
+def reason(error: OSError | RuntimeError) -> str:
+    return str(getattr(error, "strerror", None) or error)
+
+
+def scan_folder(
+    share: ShareFolder, renamed: dict[str, int] | None = None, skipped: dict[str, str] | None = None
+) -> Iterator[tuple[str, Look]]:
+    """Yield (name, stat signature) for every matching file. Blocks.
+
+    Adds name -> inode to `renamed` for files that were just renamed into place, and name -> reason to
+    `skipped` for files and folders that should be published but cannot be. Raises `OSError` if the shared
+    folder itself is unreadable.
+    """
+    top = share.folder.resolve(strict=True)
+    live = KINDS[share.kind].live
+    pending = [""]
+
+    def skip(name: str, why: str) -> None:
+        if skipped is not None and len(skipped) < MAX_SKIPPED:
+            skipped[name] = why
+
+    while pending:
+        below = pending.pop()
+        try:
+            # Stat before listing, so that a concurrent rename is recognised by the next scan.
+            changed = (top / below).stat().st_mtime_ns
+            entries = list(os.scandir(top / below))
+        except OSError as error:
+            if not below:
+                raise
+            if not isinstance(error, FileNotFoundError | NotADirectoryError):
+                skip(below, f"it cannot be read: {error.strerror}")
+            continue
+        for entry in entries:
+            if entry.name == FETCHING:
+                continue
+            name = f"{below}/{entry.name}" if below else entry.name
+            with suppress(OSError):  # `_examine` reports the error below.
+                if entry.is_dir(follow_symlinks=False):
+                    pending.append(name)
+                    continue
+            matches = not entry.name.endswith(_SIDECARS) and fnmatchcase(name, share.match)
+            if not matches and not entry.is_symlink():
+                continue
+            found, why = _examine(entry, name, top, matches)
+            if why is not None:
+                skip(name, why)
+            elif found is not None:
+                look = Signature.of(found)
+                if renamed is None:
+                    pass
+                elif look.ctime <= look.mtime:
+                    # The file's last change was a write. Forget the rename, so a later chmod is not taken for
+                    # one.
+                    renamed.pop(name, None)
+                elif abs(look.ctime - changed) < CLOCK_TICK_NS:
+                    renamed[name] = look.inode
+                # The WAL is next to the real file, not next to a symlink to it.
+                real = os.path.realpath(entry.path) if live and entry.is_symlink() else entry.path
+                yield name, look + (_sidecar(real + "-wal") if live else ())
+
+
+def _examine(
+    entry: "os.DirEntry[str]", name: str, top: Path, matches: bool
+) -> tuple[os.stat_result | None, str | None]:
+    """Return (stat, None) for a publishable file, (None, reason) to skip it, or (None, None) to ignore it.
+
+    A symlink to a folder under `top` is ignored, because its files are published under their real paths.
+    """
+    try:
+        found = entry.stat()
+        is_folder = stat.S_ISDIR(found.st_mode)
+        if not is_folder and not (matches and stat.S_ISREG(found.st_mode)):
+            return None, None
+        if entry.is_symlink() and not Path(entry.path).resolve(strict=True).is_relative_to(top):
+            return None, "it is a link that leads out of the shared folder"
+    except FileNotFoundError:
+        return None, "it is a broken symlink" if matches and entry.is_symlink() else None
+    except (OSError, RuntimeError) as error:  # a symlink loop raises RuntimeError
+        return None, f"it cannot be read: {reason(error)}" if matches else None
+    why = None if is_folder else check_artifact_name(name)
+    return (None, why) if is_folder or why else (found, None)
+
+
+def _sidecar(path: str) -> Look:
+    try:
+        return Signature.of(os.stat(path))  # noqa: PTH116  Called for every database in every scan.
+    except OSError:
+        return ()

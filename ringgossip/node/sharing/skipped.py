@@ -1,0 +1,54 @@
+"""Track the shared files that are not published, for the log and for `status`."""
+
+from collections.abc import Hashable, Mapping
+from itertools import islice
+from typing import Any
+
+from ringgossip._base.log import log
+
+MAX_SKIPPED = 1000  # Most skipped files that are tracked for one `share:` entry.
+MAX_LISTED = 100  # Most skipped files that are listed in `status` and in the log.
+
+
+class Skipped:
+    """The files that a peer skips in its shared folders. Each is logged once, and listed in `status`.
+
+    Both lists are bounded, because a misconfigured folder can hold millions of files.
+    """
+
+    def __init__(self) -> None:
+        self._found: dict[Hashable, Mapping[str, str]] = {}  # by `share:`; path -> reason
+        self._logged: dict[str, str] = {}
+        self._more = False  # whether the "more than N files" warning was logged
+
+    def update(self, share: Hashable, found: Mapping[str, str]) -> None:
+        """Replace the skipped files (path -> reason) of one `share:`, and log the new ones."""
+        if found == self._found.get(share, {}):
+            return
+        self._found[share] = found
+        now = self.files()
+        self._logged = {path: why for path, why in self._logged.items() if path in now}
+        if not now:
+            self._more = False
+        for path, why in now.items():
+            if self._logged.get(path) == why:
+                continue
+            if path not in self._logged and len(self._logged) >= MAX_LISTED:
+                if not self._more:
+                    log.warning(
+                        "more than %d shared files are not published: see `ringgossip status`", MAX_LISTED
+                    )
+                self._more = True
+                return
+            self._logged[path] = why
+            log.warning("%s is not published: %s", path, why)
+
+    def files(self) -> dict[str, str]:
+        """Return path -> reason for all currently skipped files."""
+        return {path: why for found in self._found.values() for path, why in found.items()}
+
+    def shape(self) -> dict[str, Any]:
+        """Return the `shared` section of `status`: the number of skipped files, and the first few."""
+        files = self.files()
+        listed = [{"path": path, "reason": why} for path, why in islice(files.items(), MAX_LISTED)]
+        return {"skipped": len(files), "files": listed}

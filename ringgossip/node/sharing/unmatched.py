@@ -1,0 +1,81 @@
+"""Warn about files in a shared folder that fit no `match:`.
+
+A typo in a pattern would otherwise be noticed only after the machine is gone.
+"""
+
+from collections.abc import Iterable
+from dataclasses import replace
+from fnmatch import fnmatchcase
+from pathlib import Path
+
+import trio
+
+from ringgossip._base.log import log
+from ringgossip.config import ShareFolder
+from ringgossip.net.thread_pools import Workers
+from ringgossip.node.sharing.renames import Look
+from ringgossip.node.sharing.scanning import scan_folder
+
+_UNSHARED_INTERVAL = 60.0
+_MAX_UNSHARED = 1000  # a scan stops counting at this many files
+
+
+class Unshared:
+    """Finds the files in one folder that fit none of its `share:` rules.
+
+    The folder is scanned once a minute. Files that are unchanged between two scans are counted, and a new
+    warning is logged each time their number has doubled.
+    """
+
+    def __init__(self, shares: list[ShareFolder]) -> None:
+        self._shares = shares
+        self._before: dict[str, Look] = {}
+        self._logged = 0
+
+    def look(self) -> str | None:
+        """Scan the folder; return a warning to log, or None. Blocks; raises `OSError`."""
+        everything = replace(self._shares[0], match="*")
+        found: dict[str, Look] = {}
+        for name, look in scan_folder(everything):
+            last = name.rpartition("/")[2]
+            marks = last.startswith(".") or last.endswith(".writing")
+            if not marks and not any(fnmatchcase(name, share.match) for share in self._shares):
+                found[name] = look
+                if len(found) >= _MAX_UNSHARED:
+                    break
+        still = [name for name, look in found.items() if self._before.get(name) == look]
+        self._before = found
+        if not still:
+            self._logged = 0
+        if not still or len(still) < 2 * self._logged:
+            return None
+        self._logged = len(still)
+        files = f"{len(still)} files fit" if len(still) > 1 else "1 file fits"
+        return (
+            f"not published from {self._shares[0].folder}: {files} no `match:` of `share:`, "
+            f"for example {min(still)}"
+        )
+
+
+def by_folder(shares: Iterable[ShareFolder]) -> list[Unshared]:
+    """Group `shares` by folder, and return one `Unshared` per folder."""
+    folders: dict[Path, list[ShareFolder]] = {}
+    for share in shares:
+        folders.setdefault(share.folder, []).append(share)
+    for folder in [folder for folder, rules in folders.items() if any(rule.folders for rule in rules)]:
+        del folders[folder]  # Other files are expected next to folder artifacts.
+    return [Unshared(rules) for rules in folders.values()]
+
+
+async def warn_of_unshared(shares: Iterable[ShareFolder], workers: Workers) -> None:
+    """Periodically log a warning about files that fit no `match:`."""
+    folders = by_folder(shares)
+    while True:
+        for folder in folders:
+            try:
+                told = await workers.call(folder.look)
+            except (OSError, RuntimeError):
+                continue  # `SharedFolder` reports errors of the folder itself
+            if told is not None:
+                log.warning("%s", told)
+        await trio.sleep(_UNSHARED_INTERVAL)
