@@ -8,7 +8,8 @@ from artifacts import peer
 
 from ringgossip.identity import PeerId
 from ringgossip.protocol.rate_limits import TokenBucket
-from ringgossip.protocol.upload.upload_queue import ConcurrencyLimit, Requester, UploadQueue, Wanted
+from ringgossip.protocol.upload.concurrency import ConcurrencyLimit
+from ringgossip.protocol.upload.upload_queue import Requester, UploadQueue, Wanted
 
 ROOT = b"r" * 32
 CHUNK = 65536

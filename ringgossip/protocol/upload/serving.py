@@ -35,14 +35,8 @@ from ringgossip.protocol.settings import UploadSettings
 from ringgossip.protocol.timers import Lag
 from ringgossip.protocol.upload.budget import Account
 from ringgossip.protocol.upload.compression import Compression, least_gain
-from ringgossip.protocol.upload.upload_queue import (
-    CRITICAL,
-    Referrals,
-    Requester,
-    UploadQueue,
-    Wanted,
-    order_of,
-)
+from ringgossip.protocol.upload.referrals import Referrals
+from ringgossip.protocol.upload.upload_queue import CRITICAL, Requester, UploadQueue, Wanted, order_of
 from ringgossip.wire.messages import (
     Busy,
     CancelChunks,
