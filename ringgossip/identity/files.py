@@ -1,9 +1,12 @@
 """Read and write PEM keys and certificates. Writes are atomic, and only the owner can read secrets."""
 
 import base64
+import contextlib
+import functools
 import os
 import secrets
 import ssl
+import tempfile
 from pathlib import Path
 
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -15,6 +18,7 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
+from ringgossip._base.log import log
 from ringgossip.errors import CredentialsError
 
 # --- writing ----------------------------------------------------------------------------------
@@ -33,7 +37,8 @@ def write_atomic(path: Path, content: bytes, mode: int) -> None:
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, PRIVATE)
     try:
         with os.fdopen(descriptor, "wb") as file:
-            os.fchmod(descriptor, mode)
+            with contextlib.suppress(OSError):  # Some volumes have no modes; see `ignores_modes`.
+                os.fchmod(descriptor, mode)
             file.write(content)
             file.flush()
             os.fsync(descriptor)
@@ -57,7 +62,7 @@ def read_file(path: Path, *, secret: bool, remedy: str) -> bytes:
     """Return the bytes of a small file.
 
     Raises `CredentialsError` if the file is missing, unreadable or too large (the message ends in `remedy`),
-    or if it is a `secret` that all users of the machine can access.
+    or if it is a `secret` that all users of the machine can access although `chmod` could prevent that.
     """
     try:
         with path.open("rb") as file:
@@ -68,10 +73,27 @@ def read_file(path: Path, *, secret: bool, remedy: str) -> bytes:
     except OSError as error:
         raise CredentialsError(f"cannot read {path} ({error.strerror}): {remedy}") from error
     if secret and mode & 0o007:
-        raise CredentialsError(f"{path} is a secret, and every user here can read it: run `chmod 600 {path}`")
+        if not ignores_modes(path.parent):
+            problem = f"{path} is a secret, and every user here can read it"
+            raise CredentialsError(f"{problem}: run `chmod 600 {path}`")
+        _warn_of_open_volume()
     if len(content) > MAX_FILE_BYTES:
         raise CredentialsError(f"{path} is too large for a credentials file: {remedy}")
     return content
+
+
+def ignores_modes(folder: Path) -> bool:
+    """Return whether a file in `folder` stays open to all users after `chmod 600`, as on some FUSE mounts."""
+    with contextlib.suppress(OSError), tempfile.NamedTemporaryFile(dir=folder, prefix=".mode-") as probe:
+        with contextlib.suppress(OSError):
+            os.fchmod(probe.fileno(), PRIVATE)
+        return bool(os.fstat(probe.fileno()).st_mode & 0o007)
+    return False
+
+
+@functools.cache  # once per process
+def _warn_of_open_volume() -> None:
+    log.warning("the volume with this node's secrets ignores chmod: every user who can open it can read them")
 
 
 # --- PEM --------------------------------------------------------------------------------------
