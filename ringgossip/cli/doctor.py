@@ -27,6 +27,7 @@ from ringgossip.errors import ConfigError, CredentialsError, OperationFailed, Us
 from ringgossip.identity import Address
 from ringgossip.identity.authority import AUTHORITY_KEY, GOSSIP_KEYS, NODE_KEY
 from ringgossip.identity.credentials import Credentials
+from ringgossip.identity.files import ignores_modes
 from ringgossip.net.ports import open_ports, open_tcp
 from ringgossip.net.routes import Ranking, Route
 from ringgossip.net.routes.direct import DirectRoute
@@ -38,6 +39,7 @@ from ringgossip.node.shared_disk import mount_of
 from ringgossip.protocol.core import Dial
 from ringgossip.protocol.policy.eligibility import disk_stops
 from ringgossip.storage.disk import disk_use
+from ringgossip.storage.openers import why_readers_are_unknown
 from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT
 from ringgossip.wire.seal import OVERHEAD_BYTES
 
@@ -118,7 +120,7 @@ def check_credentials(config: PeerConfig) -> list[Finding]:
         )
     secrets = [folder / name for name in (NODE_KEY, GOSSIP_KEYS, AUTHORITY_KEY)]
     open_to_others = [path for path in secrets if path.exists() and path.stat().st_mode & 0o077]
-    if open_to_others:
+    if open_to_others and not ignores_modes(folder):
         names = " ".join(map(str, open_to_others))
         found.append(wrong("credentials", "other users may read or change secrets", f"chmod 600 {names}"))
     if (folder / AUTHORITY_KEY).exists():
@@ -135,7 +137,8 @@ def check_credentials(config: PeerConfig) -> list[Finding]:
         text, _, do = expiry(certificate, left, folder).partition("; ")
         found.append(wrong("credentials", text, do))
     ends = time.strftime("%Y-%m-%d", time.gmtime(certificate.not_after))
-    return found or [well("credentials", f"{theirs[1]} of {theirs[0]}, valid until {ends}")]
+    exposed = "; this volume ignores chmod, so all its users can read the secrets" if open_to_others else ""
+    return found or [well("credentials", f"{theirs[1]} of {theirs[0]}, valid until {ends}{exposed}")]
 
 
 def check_data(config: PeerConfig) -> list[Finding]:
@@ -162,6 +165,15 @@ def check_data(config: PeerConfig) -> list[Finding]:
         return [wrong("data folder", f"{where}, which other machines can use as well", do)]
     group = f", shared by the nodes of {config.storage_group}" if config.storage_group else ""
     return [well("data folder", where + group)]
+
+
+def check_updates(config: PeerConfig) -> list[Finding]:
+    """State the cost if the file of an old database version cannot be reused for a new one."""
+    if not os.access(config.data, os.R_OK):
+        return []
+    reason = "other nodes use this disk" if config.storage_group else why_readers_are_unknown(config.data)
+    cost = "unless the disk has reflinks, each new version of a database is written in full"
+    return [well("disk writes", f"{cost}, because {reason}")] if reason else []
 
 
 def file_system_of(folder: Path, table: Path = Path("/proc/self/mountinfo")) -> str:
@@ -593,6 +605,7 @@ def _check_machine(config: PeerConfig, runs: bool) -> list[Finding]:
         *check_variables(config, os.environ),
         *check_credentials(config),
         *check_data(config),
+        *check_updates(config),
         *check_disk(config),
         *check_mapping(config, os.environ),
     ]

@@ -8,7 +8,6 @@ import ctypes
 import errno
 import fcntl
 import os
-import signal
 import struct
 import sys
 import time
@@ -29,11 +28,6 @@ _sync_file_range = getattr(ctypes.CDLL(None), "sync_file_range", None) if sys.pl
 _SYNC_FILE_RANGE_WRITE: Final = 2
 _renameat2 = getattr(ctypes.CDLL(None), "renameat2", None) if sys.platform == "linux" else None
 _AT_FDCWD, _RENAME_EXCHANGE = -100, 2
-_fstatfs = getattr(ctypes.CDLL(None), "fstatfs", None) if sys.platform == "linux" else None
-# statfs(2) types of ext2 to ext4, XFS, Btrfs, tmpfs and F2FS. On these, all access goes through the local
-# kernel, so it knows whether a file is open. Network and FUSE mounts have other readers, and not every kernel
-# counts a memory mapping of an overlayfs file.
-_LOCAL_FILE_SYSTEMS: Final = (0xEF53, 0x58465342, 0x9123683E, 0x01021994, 0xF2F52010)
 
 # Flush a file's data to disk, without its timestamps where the system supports that.
 sync_data: Final[Callable[[int], None]] = getattr(os, "fdatasync", os.fsync)
@@ -261,42 +255,11 @@ def begin_to_write(fd: int) -> None:
         _sync_file_range(fd, ctypes.c_int64(0), ctypes.c_int64(0), ctypes.c_uint(_SYNC_FILE_RANGE_WRITE))
 
 
-def is_sole_opener(fd: int) -> bool:
-    """Return True only if no other descriptor or memory mapping refers to this file.
-
-    Linux grants a write lease only in that case (fcntl(2), "Leases"). The lease is released at once. A
-    process that opens the file in between blocks briefly, and the kernel signals us: we select the harmless
-    SIGURG, because the default signal would terminate this process.
-    """
-    if _file_system(fd) not in _LOCAL_FILE_SYSTEMS:
-        return False
-    try:
-        fcntl.fcntl(fd, fcntl.F_SETSIG, signal.SIGURG)
-        fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_WRLCK)
-        fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
-    except (AttributeError, OSError):  # not Linux, open elsewhere, or owned by another user
-        return False
-    return True
-
-
 def exchange(one: Path, other: Path) -> bool:
     """Swap two paths atomically; return False where that is not supported. Source: renameat2(2)."""
     if _renameat2 is None:
         return False
     return not _renameat2(_AT_FDCWD, os.fsencode(one), _AT_FDCWD, os.fsencode(other), _RENAME_EXCHANGE)
-
-
-def can_detect_openers(fd: int) -> bool:
-    """Return whether `is_sole_opener` works on this file's file system."""
-    return hasattr(fcntl, "F_SETLEASE") and _file_system(fd) in _LOCAL_FILE_SYSTEMS
-
-
-def _file_system(fd: int) -> int:
-    """Return the statfs(2) type of the file's file system, or 0 if it is unavailable."""
-    found = ctypes.create_string_buffer(256)  # `struct statfs` has 120 bytes
-    if _fstatfs is None or _fstatfs(fd, found):
-        return 0
-    return int(ctypes.c_long.from_buffer(found).value)
 
 
 def copy_range(source: AnyFile, source_offset: int, length: int, target: AnyFile, target_offset: int) -> None:

@@ -47,10 +47,8 @@ from ringgossip.storage.disk import (
     Handle,
     Signature,
     begin_to_write,
-    can_detect_openers,
     clone,
     copy_range,
-    is_sole_opener,
     read_at,
     remove,
     set_mtime,
@@ -61,6 +59,7 @@ from ringgossip.storage.disk import (
     written_ranges,
 )
 from ringgossip.storage.index import Pending
+from ringgossip.storage.openers import is_in_use
 
 MAX_OPEN: Final = 16  # open files per folder
 MAX_PINNED: Final = 64  # A folder with more files than this is not kept open as a whole.
@@ -166,7 +165,7 @@ class FolderFiles:
             with contextlib.suppress(OSError):
                 fd = os.open(self.top / self.listing.entries[number].path, _READ)
                 try:
-                    if can_detect_openers(fd) and not is_sole_opener(fd):
+                    if is_in_use(fd):
                         return True
                 finally:
                     os.close(fd)

@@ -6,16 +6,15 @@ it needs a local file system and our own file. Writers on other machines show on
 """
 
 import contextlib
-import errno
 import fcntl
 import os
-import signal
 import stat
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from ringgossip.errors import OperationFailed, UsageError
-from ringgossip.storage.disk import Signature, can_detect_openers
+from ringgossip.storage.disk import Signature
+from ringgossip.storage.openers import has_leases, refuses_lease
 from ringgossip.storage.sqlite_files import SIDECARS
 
 _PROC = Path("/proc")
@@ -113,12 +112,7 @@ def _writes(fdinfo: Path) -> bool:
 
 def _refuses_lease(path: Path) -> bool:
     with path.open("rb", buffering=0) as file:
-        if not can_detect_openers(file.fileno()):
-            return False
         try:
-            fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)  # The default, SIGIO, would end this process.
-            fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_RDLCK)
-            fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_UNLCK)
-        except OSError as error:
-            return error.errno == errno.EAGAIN
-    return False
+            return has_leases(file.fileno()) and refuses_lease(file.fileno(), fcntl.F_RDLCK)
+        except OSError:  # The file belongs to another user.
+            return False

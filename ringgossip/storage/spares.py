@@ -37,13 +37,13 @@ from ringgossip.storage import manifests, tables
 from ringgossip.storage.disk import (
     Signature,
     clone,
-    is_sole_opener,
     remove,
     sync_folder,
 )
 from ringgossip.storage.folders import remove_all, staging_path
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.layout import Space
+from ringgossip.storage.openers import is_sole_opener
 from ringgossip.storage.places import BitSet, Place, PlaceKind, bit_set
 
 # A spare is used only for a file of at least this many bytes that shares at least `_MIN_COMMON` of its

@@ -12,7 +12,8 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-from ringgossip.storage.disk import is_sole_opener, remove
+from ringgossip.storage.disk import remove
+from ringgossip.storage.openers import is_sole_opener
 
 HEADER_BYTES: Final = 100
 SIDECARS: Final = ("-wal", "-shm", "-journal")

@@ -17,8 +17,9 @@ from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.storage import folders, layout, old_folders
-from ringgossip.storage.disk import Handle, can_detect_openers
+from ringgossip.storage.disk import Handle
 from ringgossip.storage.folders import FolderFiles
+from ringgossip.storage.openers import has_leases
 from ringgossip.storage.store import Store
 
 
@@ -181,7 +182,7 @@ def test_reader_of_the_older_version_is_not_disturbed(
         # The old folder is kept for as long as a reader has one of its files open.
         monkeypatch.setattr(old_folders, "LINGER_LAST", 0)
         with (first / "a.bin").open("rb") as file:
-            if can_detect_openers(file.fileno()):  # Linux with a local file system
+            if has_leases(file.fileno()):  # Linux with a local file system
                 two._holdings.old_folders.delete_due()
                 assert tree(first) == before
         two._holdings.old_folders.delete_due()

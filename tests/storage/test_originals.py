@@ -10,7 +10,7 @@ import pytest
 
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.storage import originals
-from ringgossip.storage.disk import can_detect_openers
+from ringgossip.storage.openers import has_leases
 from ringgossip.storage.originals import Original
 
 pytestmark = pytest.mark.linux
@@ -36,7 +36,7 @@ def test_open_writer_blocks_deletion_but_a_reader_does_not(file: Path) -> None:
 def test_writer_that_proc_does_not_show_is_found(file: Path, monkeypatch) -> None:
     monkeypatch.setattr(originals, "_writes", lambda _: False)
     with file.open("r+b") as writer, mmap.mmap(writer.fileno(), 0):
-        if not can_detect_openers(writer.fileno()):
+        if not has_leases(writer.fileno()):
             pytest.skip("this file system has no leases")
         with pytest.raises(OperationFailed, match="a program has"):
             Original(file, False).delete()

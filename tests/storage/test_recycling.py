@@ -10,8 +10,9 @@ from games import RandomWriter, large_games
 from stores import flip, publish, read_all
 
 from ringgossip.errors import ArtifactRefused
-from ringgossip.storage.disk import ChunkChanged, can_detect_openers
+from ringgossip.storage.disk import ChunkChanged
 from ringgossip.storage.layout import Space
+from ringgossip.storage.openers import has_leases
 from ringgossip.storage.snapshots.helper import SnapshotHelper
 from ringgossip.storage.store import Store
 
@@ -22,7 +23,7 @@ pytestmark = pytest.mark.linux
 def _a_disk_that_allows_it(tmp_path, monkeypatch):
     monkeypatch.setattr(Space, "is_plenty", lambda _: True)
     with (tmp_path / "probe").open("w") as file:
-        if not can_detect_openers(file.fileno()):
+        if not has_leases(file.fileno()):
             pytest.skip("this file system does not know who reads a file")
 
 

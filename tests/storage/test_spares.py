@@ -185,7 +185,7 @@ def test_versions_are_received_when_readers_cannot_be_detected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
     if how == "unknown file system":
-        monkeypatch.setattr(disk, "_file_system", lambda _: 0x6969)  # NFS
+        monkeypatch.setattr("ringgossip.storage.openers._file_system", lambda _: 0x6969)  # NFS
     if how == "no leases":
         monkeypatch.delattr("fcntl.F_SETLEASE", raising=False)
     with Store.open(tmp_path / "data", shared=how == "shared") as store:

@@ -30,8 +30,6 @@ from ringgossip.content.manifest import Manifest, changed_chunks
 from ringgossip.errors import StoreError
 from ringgossip.storage.disk import (
     Signature,
-    can_detect_openers,
-    is_sole_opener,
     read_at,
     remove,
     sync_folder,
@@ -40,6 +38,7 @@ from ringgossip.storage.disk import (
 )
 from ringgossip.storage.holdings import PREVIOUS_SECONDS, Holdings
 from ringgossip.storage.layout import Space
+from ringgossip.storage.openers import is_sole_opener, why_readers_are_unknown
 from ringgossip.storage.places import BitSet, Place, PlaceKind
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
 
@@ -152,11 +151,7 @@ class LiveDatabases:
         """Return whether there is space for two versions, and the kernel can detect their readers."""
         if not self.in_place or not self.space.is_plenty():
             return False
-        folder = os.open(self.holdings.layout.snapshots, os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            return can_detect_openers(folder)
-        finally:
-            os.close(folder)
+        return not why_readers_are_unknown(self.holdings.layout.snapshots)
 
     def _recycle(self, newest: bytes, mark: bytes) -> None:
         """Release the previous version; if it is a full file, it becomes a spare with the token `mark`."""

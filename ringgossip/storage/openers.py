@@ -1,0 +1,165 @@
+"""Detect whether another process has a file open or memory-mapped, before the file is overwritten.
+
+On a local file system a write lease answers this (fcntl(2), "Leases"). On overlayfs a lease sees descriptors
+but not mappings, so we also search `/proc/*/maps` (proc_pid_maps(5)). That shows only the processes of our
+own PID namespace, which are the ones that use a container's root disk. Network and FUSE mounts can have
+readers that our kernel does not know, so the answer there is always "unknown".
+"""
+
+import ctypes
+import errno
+import fcntl
+import mmap
+import os
+import signal
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+_fstatfs = getattr(ctypes.CDLL(None), "fstatfs", None) if sys.platform == "linux" else None
+# statfs(2) types of overlayfs, and of ext2 to ext4, XFS, Btrfs, tmpfs and F2FS.
+_OVERLAY: Final = 0x794C7630
+_LOCAL: Final = (_OVERLAY, 0xEF53, 0x58465342, 0x9123683E, 0x01021994, 0xF2F52010)
+_PROC = Path("/proc")
+_MAX_LISTINGS: Final = 10  # of /proc, while new processes keep appearing
+
+
+def is_in_use(fd: int) -> bool | None:
+    """Return whether another descriptor or a mapping refers to this file; None if that is unknown."""
+    if not has_leases(fd):
+        return None
+    try:
+        if refuses_lease(fd, fcntl.F_WRLCK):
+            return True
+        if _file_system(fd) != _OVERLAY or not os.fstat(fd).st_size:
+            return False
+        # The lease came first: a reader can turn a descriptor into a mapping, but not the reverse.
+        name = _name_in_maps(fd)
+        return any(name in maps for maps in _all_maps(fd))
+    except OSError:  # The file, or one of the processes, belongs to another user.
+        return None
+
+
+def is_sole_opener(fd: int) -> bool:
+    """Return True only if it is certain that no other descriptor or mapping refers to this file."""
+    return is_in_use(fd) is False
+
+
+def why_readers_are_unknown(folder: Path) -> str:
+    """Return why `is_in_use` has no answer for the files in `folder`, or "" if it has one."""
+    fd = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        if not has_leases(fd):
+            return "this file system does not report which files are open"
+        if _file_system(fd) == _OVERLAY:
+            for _ in _all_maps(fd):
+                pass
+    except OSError as error:
+        return f"the memory mappings of some processes cannot be read ({error.filename}: {error.strerror})"
+    finally:
+        os.close(fd)
+    return ""
+
+
+# --- leases ---------------------------------------------------------------------------------------
+
+
+def has_leases(fd: int) -> bool:
+    """Return whether a lease on this file accounts for every open descriptor."""
+    return hasattr(fcntl, "F_SETLEASE") and _file_system(fd) in _LOCAL
+
+
+def refuses_lease(fd: int, kind: int) -> bool:
+    """Take and release a lease; return whether an opener prevented that. Raises `OSError` otherwise.
+
+    A process that opens the file in between blocks briefly, and the kernel signals us. We select the harmless
+    SIGURG, because the default signal would terminate this process.
+    """
+    try:
+        fcntl.fcntl(fd, fcntl.F_SETSIG, signal.SIGURG)
+        fcntl.fcntl(fd, fcntl.F_SETLEASE, kind)
+    except BlockingIOError:
+        return True
+    fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+    return False
+
+
+def _file_system(fd: int) -> int:
+    """Return the statfs(2) type of the file's file system, or 0 if it is unavailable."""
+    found = ctypes.create_string_buffer(256)  # `struct statfs` has 120 bytes
+    if _fstatfs is None or _fstatfs(fd, found):
+        return 0
+    return int(ctypes.c_long.from_buffer(found).value)
+
+
+# --- mappings -------------------------------------------------------------------------------------
+
+
+def _name_in_maps(fd: int) -> bytes:
+    """Return the device and inode fields by which `maps` names this file.
+
+    Depending on the kernel they belong to the overlay or to the underlying file, so we map the file and look.
+    The mapping is never accessed, so truncating the file cannot cause SIGBUS.
+    """
+    with mmap.mmap(fd, 1, access=mmap.ACCESS_COPY) as mapping:
+        address = ctypes.addressof(ctypes.c_char.from_buffer(mapping))
+        for line in (_PROC / "self/maps").read_bytes().splitlines():
+            span, _, _, device, inode = line.split()[:5]
+            start, end = (int(bound, 16) for bound in span.split(b"-"))
+            if start <= address < end:
+                return b" %s %s " % (device, inode)
+    raise OSError(errno.ENOENT, "our own mapping is not listed")
+
+
+def _all_maps(fd: int) -> Iterator[bytes]:
+    """Yield the `maps` of every process that can reach this file. Raises `OSError` if one may be missing."""
+    mounts = (_PROC / "self/mounts").read_bytes().splitlines()
+    if os.geteuid() and any(b" /proc proc " in line and b"hidepid=" in line for line in mounts):
+        raise OSError(errno.EACCES, "mounted with hidepid", str(_PROC))
+    seen: set[Path] = set()
+    # A reader may fork and exit during the scan, so list again until no process is new.
+    for _ in range(_MAX_LISTINGS):
+        new = set(_PROC.glob("[0-9]*")) - seen
+        if not new:
+            return
+        seen |= new
+        for process in new:
+            try:
+                yield _maps_of(process)
+            except PermissionError:
+                # Processes of the host, or of the pod's other containers, have no path to our root disk.
+                if _has_mounted(process, fd):
+                    raise
+    raise OSError(errno.EAGAIN, "processes start too often", str(_PROC))
+
+
+def _has_mounted(process: Path, fd: int) -> bool:
+    """Return whether the file system of `fd` is mounted in the namespace of `process`."""
+
+    def devices(of: Path) -> dict[bytes, bytes]:
+        mounts = (line.split() for line in _read_unless_gone(of / "mountinfo").splitlines())
+        return {fields[0]: fields[2] for fields in mounts}
+
+    fields = (_PROC / f"self/fdinfo/{fd}").read_bytes().split()
+    ours = devices(_PROC / "self").get(fields[fields.index(b"mnt_id:") + 1])
+    return ours is None or ours in devices(process).values()
+
+
+def _maps_of(process: Path) -> bytes:
+    """Return the mappings of a process; nothing if it has exited."""
+    try:
+        # Once the main thread has exited, only the other threads show the mappings.
+        for thread in (process / "task").iterdir():
+            if maps := _read_unless_gone(thread / "maps"):
+                return maps
+    except (FileNotFoundError, ProcessLookupError):
+        pass
+    return b""
+
+
+def _read_unless_gone(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except (FileNotFoundError, ProcessLookupError):
+        return b""
