@@ -2,12 +2,12 @@
 
 `frozen` works like `dataclass(frozen=True, slots=True)` with `fields`, `replace`, `asdict` and `match`. It
 differs in two ways. Immutability is enforced only by mypy, because the run-time check is what makes frozen
-instances slow to create. And defining a class takes a quarter of the time, because only `__init__` is
-compiled; every start of a peer or command defines hundreds of them.
+instances slow to create. And defining a class takes a quarter of the time, because `dataclass` makes
+only its `__init__`; every start of a peer or command defines hundreds of them.
 """
 
 from collections.abc import Callable, Iterator
-from dataclasses import MISSING, Field, FrozenInstanceError, dataclass, field, fields
+from dataclasses import Field, FrozenInstanceError, dataclass, field, fields
 from operator import attrgetter
 from typing import Any, NoReturn, TypeVar, dataclass_transform
 
@@ -15,12 +15,17 @@ _T = TypeVar("_T")
 
 
 class Immutable:
-    """A base class that also enforces immutability at run time, for objects given to user code."""
+    """A base class that also enforces immutability at run time, for objects given to user code.
+
+    Each field can be assigned once, by `__init__`.
+    """
 
     __slots__ = ()
 
-    def __setattr__(self, name: str, value: object) -> NoReturn:
-        raise FrozenInstanceError(f"cannot assign to field {name!r}")
+    def __setattr__(self, name: str, value: object) -> None:
+        if hasattr(self, name) or not hasattr(type(self), name):
+            raise FrozenInstanceError(f"cannot assign to field {name!r}")
+        object.__setattr__(self, name, value)
 
     def __delattr__(self, name: str) -> NoReturn:
         raise FrozenInstanceError(f"cannot delete field {name!r}")
@@ -32,37 +37,12 @@ class Immutable:
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
 def frozen(kind: type[_T]) -> type[_T]:
     """Make a class a frozen dataclass with slots."""
-    made: Any = dataclass(init=False, repr=False, eq=False, slots=True)(kind)
-    made.__init__ = _init(made)
+    made: Any = dataclass(repr=False, eq=False, slots=True)(kind)
     made.__frozen__ = True  # lets the simulator's checks recognise immutable classes
     for method in _shared(fields(made)):
         if method.__name__ not in vars(kind):
             setattr(made, method.__name__, method)
     return made  # type: ignore[no-any-return]
-
-
-def _init(made: Any) -> Any:
-    space: dict[str, Any] = {}
-    arguments, body = ["self"], []
-    for each in fields(made):
-        name = each.name
-        assert each.default_factory is MISSING, f"{made.__name__}.{name}: a default is made anew"
-        if not each.init:
-            continue
-        if made.__setattr__ is object.__setattr__:
-            body.append(f" self.{name} = {name}")
-        else:  # `Immutable` subclasses forbid assignment, so set the slot through its descriptor.
-            space[f"set_{name}"] = getattr(made, name).__set__
-            body.append(f" set_{name}(self, {name})")
-        if each.default is MISSING:
-            arguments.append(name)
-        else:
-            space[f"default_{name}"] = each.default
-            arguments.append(f"{name}=default_{name}")
-    if hasattr(made, "__post_init__"):
-        body.append(" self.__post_init__()")
-    exec("\n".join([f"def __init__({', '.join(arguments)}):", *(body or [" pass"])]), space)
-    return space["__init__"]
 
 
 def _shared(all_fields: "tuple[Field[Any], ...]") -> Iterator[Callable[..., Any]]:

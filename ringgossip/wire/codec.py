@@ -1,39 +1,36 @@
 """Encode, decode and frame messages, and check received messages against their limits."""
 
+import re
+import sys
 import types
 from collections.abc import Callable
 from dataclasses import MISSING, dataclass, fields
-from math import isfinite
+from operator import attrgetter
 from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 
 import msgpack
-from msgpack import unpackb
+import msgspec
+from msgspec.structs import astuple
 
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.wire.messages import MESSAGES, TAGS, Bytes, Items, Message, Text, Whole
 
 # --- messages ---------------------------------------------------------------------------------
 # A message is the msgpack array `[tag, field, ...]`. Its limits are declared in the annotations in
-# `messages`, from which one decoder per message is compiled at first use. Decoding has these steps:
+# `messages`, from which a msgspec decoder is made at first use. Decoding has these steps:
 #
 # 1. Read only the tag. An unknown tag yields `UnknownMessage`, which is not an error.
 # 2. Reject input that is longer than the message's maximum size, before unpacking anything.
-# 3. For a long message, count its values first. One byte can encode an array, so a megabyte of input could
-#    expand to a hundred megabytes of objects.
-# 4. Unpack, with no maps, extension types or hooks, and with bounded arrays.
-# 5. Check each field's type and limits, and escape non-printable characters in text. Extra fields come from a
-#    newer peer and are ignored.
+# 3. Unpack with msgspec, which checks each type, range and array length as it goes, so a megabyte of input
+#    cannot expand to a hundred megabytes of objects. Extra fields come from a newer peer and are skipped.
+# 4. Check what msgspec cannot express: lengths that must be multiples, and the length of text in bytes.
+#    Escape non-printable characters in text.
 #
 # Any failure raises `PeerMisbehaved` with the reason, and no other exception. Bytes fields with nested
 # encodings (records, node metadata) are copied, never unpacked here.
 
 # Headroom for unknown fields that newer peers append.
 SPARE_BYTES = 4096
-SPARE_VALUES = 64
-
-# Input this short cannot expand dangerously, so it is unpacked without counting first.
-_SHORT_BYTES = 2048
-_MAX_DEPTH = 6
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +42,8 @@ class UnknownMessage:
 
 def encode(message: Message) -> bytes:
     """Return the wire form of `message`."""
-    return _ENCODERS[type(message)](message)
+    tag, values = _ENCODERS[type(message)]
+    return _pack(tag + values(message))
 
 
 def decode(data: bytes | memoryview) -> Message | UnknownMessage:
@@ -85,13 +83,6 @@ class Shape:
     optional: bool = False
 
     @property
-    def max_values(self) -> int:
-        """The maximum number of msgpack values in this field, including the field itself."""
-        if isinstance(self.limits, Items):
-            return 1 + self.limits.max * self.parts[0].max_values
-        return 1 + sum(part.max_values for part in self.parts)
-
-    @property
     def max_bytes(self) -> int:
         """The maximum encoded size in bytes, assuming the longest headers."""
         if isinstance(self.limits, Items):
@@ -99,12 +90,6 @@ class Shape:
         if isinstance(self.limits, Bytes | Text):
             return 5 + self.limits.max
         return 9 + sum(part.max_bytes for part in self.parts)
-
-    @property
-    def max_items(self) -> int:
-        """The maximum length of any array in this field."""
-        own = self.limits.max if isinstance(self.limits, Items) else len(self.parts)
-        return max([own, *(part.max_items for part in self.parts)])
 
 
 def shape_of(hint: Any, limits: Any = None) -> Shape:
@@ -141,205 +126,144 @@ def shapes_of(message: type[Message]) -> dict[str, Shape]:
     return {field.name: shape_of(hints[field.name]) for field in fields(message)}
 
 
-def _wrong(shape: Shape, value: str, depth: int = 0) -> str:
-    """Return a Python expression that is true when `value` violates `shape`."""
+def _msgspec_type(shape: Shape) -> Any:
+    """Return the type that makes msgspec enforce `shape`, as far as it can."""
     limits = shape.limits
-    tests = [f"type({value}) is not {shape.type.__name__}"]
+    parts = tuple(map(_msgspec_type, shape.parts))
+    kind: Any = shape.type
     if isinstance(limits, Whole):
-        tests.append(f"not {limits.min} <= {value} <= {limits.max}")
+        kind = Annotated[int, msgspec.Meta(ge=limits.min, le=limits.max)]
     elif isinstance(limits, Bytes):
-        if limits.min == limits.max:
-            tests.append(f"len({value}) != {limits.max}")
-        elif limits.min:
-            tests.append(f"not {limits.min} <= len({value}) <= {limits.max}")
-        else:
-            tests.append(f"len({value}) > {limits.max}")
-        if limits.multiple > 1:
-            tests.append(f"len({value}) % {limits.multiple}")
-    elif isinstance(limits, Text):
-        tests += [f"len({value}) > {limits.max}", f"len({value}.encode()) > {limits.max}"]
+        kind = Annotated[bytes, msgspec.Meta(min_length=limits.min, max_length=limits.max)]
     elif isinstance(limits, Items):
-        item = f"v{depth}"
-        tests.append(f"len({value}) > {limits.max}")
-        tests.append(f"any([{_wrong(shape.parts[0], item, depth + 1)} for {item} in {value}])")
-    elif shape.type is float:
-        # The sender may have encoded 1.0 as the integer 1.
-        tests = [f"type({value}) not in (float, int)", f"not isfinite({value})"]
-    elif shape.type is tuple:
-        tests.append(f"len({value}) != {len(shape.parts)}")
-        tests += [_wrong(part, f"{value}[{n}]", depth) for n, part in enumerate(shape.parts)]
-    test = "(" + " or ".join(tests) + ")"
-    return f"({value} is not None and {test})" if shape.optional else test
+        kind = Annotated[types.GenericAlias(tuple, (*parts, ...)), msgspec.Meta(max_length=limits.max)]
+    elif kind is tuple:
+        kind = types.GenericAlias(tuple, parts)
+    elif kind is float:  # The range excludes infinity and NaN.
+        kind = Annotated[float, msgspec.Meta(ge=-sys.float_info.max, le=sys.float_info.max)]
+    return kind | None if shape.optional else kind
+
+
+def _own_check(shape: Shape, name: str) -> Callable[[Any], None] | None:
+    """Return a check of the limits of the field `name` that msgspec cannot express; None if it has none."""
+    limits = shape.limits
+    if isinstance(limits, Bytes) and limits.multiple > 1:
+
+        def check(value: Any) -> None:
+            if len(value) % limits.multiple:
+                raise PeerMisbehaved(f"{name} has {len(value)} bytes, not a multiple of {limits.multiple}")
+
+    elif isinstance(limits, Text):
+
+        def check(value: Any) -> None:
+            if (size := len(value.encode())) > limits.max:
+                raise PeerMisbehaved(f"{name} has {size} bytes, at most {limits.max} are allowed")
+
+    elif inner := [(at, own) for at, part in enumerate(shape.parts) if (own := _own_check(part, name))]:
+
+        def check(value: Any) -> None:
+            for at, own in inner:
+                for item in value if limits else (value[at],):
+                    if item:
+                        own(item)
+
+    else:
+        return None
+    return check
 
 
 # --- one decoder and one encoder per message ------------------------------------------
 
 
 class Decoder:
-    """Decodes one message type, with field checks compiled from its annotations."""
+    """Decodes one message type, and checks the limits in its annotations."""
 
-    def __init__(self, message: type[Message]) -> None:
+    def __init__(self, message: type[Message], tag: int) -> None:
         shapes = shapes_of(message)
         self.name = message.__name__
         self.message = message
         self.max_bytes = 8 + sum(shape.max_bytes for shape in shapes.values()) + SPARE_BYTES
-        self.max_values = 2 + sum(shape.max_values for shape in shapes.values()) + SPARE_VALUES
-        longest = max([0, *(shape.max_items for shape in shapes.values())])
-        self._longest = max(longest, 1 + len(shapes) + SPARE_VALUES)
-        self._build = _compile(message, shapes)
+        self._names = [f"{self.name}.{name}" for name in shapes]
+        self._header = 0x90 + min(15, 1 + len(shapes))  # the first byte, unless there are extra fields
+        self._checks = [
+            (at, check, shape.limits.max if isinstance(shape.limits, Text) else 0)
+            for at, shape in enumerate(shapes.values())
+            if (check := _own_check(shape, self._names[at]))
+        ]
+        declared = [
+            (each.name, _msgspec_type(shape), msgspec.NODEFAULT if each.default is MISSING else each.default)
+            for each, shape in zip(fields(message), shapes.values())
+        ]
+        struct = msgspec.defstruct(self.name, declared, array_like=True, tag=tag, tag_field="_tag", gc=False)
+        self._unpack = msgspec.msgpack.Decoder(struct).decode
 
     def read(self, data: bytes | memoryview) -> Message:
         """Return the message, or raise `PeerMisbehaved`."""
-        size = len(data)
-        if size > _SHORT_BYTES:
-            if size > self.max_bytes:
-                raise PeerMisbehaved(f"{self.name} of {size} bytes, at most {self.max_bytes} are allowed")
-            count_through(data, self.max_values, self.name)
         try:
-            # Explicit keywords: passing the limits as **kwargs takes longer than unpacking a probe.
-            values = unpackb(data, use_list=False, max_array_len=self._longest, max_map_len=0, max_ext_len=0)
-        except (ValueError, msgpack.UnpackException) as error:
-            reason = " ".join(str(error).split()) or type(error).__name__
-            raise PeerMisbehaved(f"{self.name} is damaged: {reason:.100}") from None
-        return self._build(values)
+            if len(data) > SPARE_BYTES:
+                self._check_long(data)
+            values = astuple(self._unpack(data))
+        except (ValueError, RecursionError, msgspec.DecodeError, msgpack.UnpackException) as error:
+            raise PeerMisbehaved(self._reason(error)) from None
+        for at, check, max_text in self._checks:
+            if value := values[at]:
+                check(value)
+                # Text ends up in terminals and logs, where a control character could do harm or forge a line.
+                if max_text and not value.isprintable():
+                    values = (*values[:at], ascii(value)[1:-1][:max_text], *values[at + 1 :])
+        return self.message(*values)
 
+    def _check_long(self, data: bytes | memoryview) -> None:
+        if len(data) > self.max_bytes:
+            raise PeerMisbehaved(f"{self.name} of {len(data)} bytes, at most {self.max_bytes} are allowed")
+        if data[0] > self._header:
+            # msgspec skips extra fields recursively, which could overflow the C stack of a program that has
+            # raised the recursion limit. msgpack's `skip` refuses deep nesting without recursing.
+            unpacker = msgpack.Unpacker(max_buffer_size=len(data))
+            unpacker.feed(data)
+            unpacker.skip()
 
-def _compile(message: type[Message], shapes: dict[str, Shape]) -> Callable[[tuple[Any, ...]], Message]:
-    """Compile a function that builds the message from its unpacked array, with all checks inlined."""
-    name = message.__name__
-    required = [f.name for f in fields(message) if f.default is MISSING and f.default_factory is MISSING]
-    if required != list(shapes)[: len(required)]:
-        raise TypeError(f"{name}: fields with a default come last")
-    lines = ["def build(values):", " _length = len(values)"]
-    lines += [f" if _length < {1 + len(required)}: fail_short(_length)"]
-    for number, (field, shape) in enumerate(shapes.items(), 1):
-        if number > len(required):
-            arguments = ", ".join(list(shapes)[: number - 1])
-            lines += [f" if _length == {number}: return message({arguments})"]
-        lines += [f" {field} = values[{number}]", f" if {_wrong(shape, field)}: fail({number - 1}, {field})"]
-        if isinstance(shape.limits, Text):
-            # Text ends up in terminals and logs, where a control character could do harm or forge a line.
-            plain = f"ascii({field})[1:-1][:{shape.limits.max}]"
-            lines += [f" if {field} and not {field}.isprintable(): {field} = {plain}"]
-    lines += [f" return message({', '.join(shapes)})"]
-    listed = list(shapes.items())
-
-    def fail(number: int, value: Any) -> None:
-        field, shape = listed[number]
-        raise PeerMisbehaved(f"{name}.{field} {_complaint(shape, value)}")
-
-    def fail_short(count: int) -> None:
-        raise PeerMisbehaved(f"{name} has {count - 1} fields, at least {len(required)} are needed")
-
-    space: dict[str, Any] = {"message": message, "fail": fail, "fail_short": fail_short, "isfinite": isfinite}
-    exec(compile("\n".join(lines), f"<decoder of {name}>", "exec"), space)
-    build: Callable[[tuple[Any, ...]], Message] = space["build"]
-    return build
-
-
-def _complaint(shape: Shape, value: Any) -> str:
-    """Describe how `value` violates `shape`, for an error message."""
-    allowed = (float, int) if shape.type is float else (shape.type,)
-    if type(value) not in allowed:
-        return f"is {type(value).__name__}, not {shape.type.__name__}"
-    limits = shape.limits
-    if isinstance(limits, Whole) or shape.type is float:
-        return f"is {value!r:.30}, out of its range"
-    if isinstance(limits, Bytes) and limits.min <= len(value) <= limits.max:
-        return f"has {len(value)} bytes, not a multiple of {limits.multiple}"
-    if isinstance(limits, Bytes | Text):
-        size = len(value.encode()) if isinstance(value, str) else len(value)
-        return f"has {size} bytes, {getattr(limits, 'min', 0)} to {limits.max} are allowed"
-    if isinstance(limits, Items) and len(value) > limits.max:
-        return f"has {len(value)} items, at most {limits.max} are allowed"
-    return "has an invalid item"
-
-
-_PACKER = msgpack.Packer()
-
-
-def _encoder(message: type[Message]) -> Callable[[Any], bytes]:
-    values = "".join(f", message.{field.name}" for field in fields(message))
-    # Share one packer, because creating one takes longer than packing. It never calls back into Python, so no
-    # other thread can interrupt it.
-    space: dict[str, Any] = {"pack": _PACKER.pack}
-    exec(f"def encode(message): return pack(({TAGS[message]}{values},))", space)
-    encoder: Callable[[Any], bytes] = space["encode"]
-    return encoder
+    def _reason(self, error: Exception) -> str:
+        """Describe a decoding error in one line, with the field's name instead of its position."""
+        reason = " ".join(str(error).split()) or type(error).__name__
+        if found := re.fullmatch(r"(.*) - at `\$\[([1-9]\d*)\](.*)`", reason):
+            return f"{self._names[int(found[2]) - 1]}{found[3]} is invalid: {found[1]:.100}"
+        return f"{self.name} is damaged: {reason:.100}"
 
 
 class _Decoders(dict[int, "Decoder | None"]):
-    """Tag -> decoder, compiled at first use. Unknown tags are not cached: a peer could send many."""
+    """Tag -> decoder, made at first use. Unknown tags are not cached: a peer could send many."""
 
     def __missing__(self, tag: int) -> Decoder | None:
         message = MESSAGES.get(tag)
         if message is None:
             return None
-        decoder = self[tag] = Decoder(message)
+        decoder = self[tag] = Decoder(message, tag)
         return decoder
 
 
-class _Encoders(dict[type[Message], Callable[[Any], bytes]]):
-    def __missing__(self, message: type[Message]) -> Callable[[Any], bytes]:
-        encoder = self[message] = _encoder(message)
-        return encoder
+_Values = Callable[[Message], tuple[Any, ...]]
+
+
+def _values_of(message: type[Message]) -> _Values:
+    """Return a function that returns the fields of such a message, in order."""
+    names = [field.name for field in fields(message)]
+    if len(names) == 1:  # `attrgetter` returns a tuple only for several names.
+        return lambda one: (getattr(one, names[0]),)
+    return attrgetter(*names) if names else lambda one: ()
+
+
+def _plain(value: object) -> object:
+    """Convert a subclass that came from user code, such as `numpy.str_`, which msgspec does not encode."""
+    for kind in (str, bytes, int, float):
+        if isinstance(value, kind):
+            return kind(value)
+    raise NotImplementedError(f"no wire encoding for {type(value).__name__}")
 
 
 _DECODERS = _Decoders()
-_ENCODERS = _Encoders()
-
-
-# --- counting without unpacking ---------------------------------------------------------
-
-
-def _sizes() -> list[int]:
-    """Return the size of a msgpack value by its first byte. -n: an n-byte length follows; 0: other."""
-    sizes = [1] * 0x80 + [0] * 0x20 + [1 + n for n in range(0x20)] + [0] * 0x20 + [1] * 0x20
-    sizes[0xC0] = sizes[0xC2] = sizes[0xC3] = 1
-    for first, size in {0xC4: -1, 0xC5: -2, 0xC6: -4, 0xD9: -1, 0xDA: -2, 0xDB: -4}.items():
-        sizes[first] = size
-    sizes[0xCA], sizes[0xCB] = 5, 9
-    for power in range(4):
-        sizes[0xCC + power] = sizes[0xD0 + power] = 1 + (1 << power)
-    return sizes
-
-
-_SIZES = _sizes()
-
-
-def count_through(data: bytes | memoryview, max_values: int, name: str) -> None:
-    """Raise `PeerMisbehaved` if `data` has more than `max_values` values or nests more than 6 deep.
-
-    Uses constant memory. Detecting truncated input is left to the unpacker.
-    """
-    at, end, claimed = 0, len(data), 1
-    left = 1  # values left in the innermost open array
-    outer: list[int] = []  # values left in each enclosing array
-    while at < end:
-        while not left:
-            if not outer:
-                return
-            left = outer.pop()
-        left -= 1
-        first = data[at]
-        size = _SIZES[first]
-        if size > 0:
-            at += size
-        elif size < 0:
-            at += 1 - size + int.from_bytes(data[at + 1 : at + 1 - size], "big")
-        elif 0x90 <= first <= 0x9F or first in (0xDC, 0xDD):
-            width = 0 if first <= 0x9F else 2 if first == 0xDC else 4
-            count = int.from_bytes(data[at + 1 : at + 1 + width], "big") if width else first & 0x0F
-            at += 1 + width
-            claimed += count
-            if claimed > max_values:
-                raise PeerMisbehaved(f"{name} has more than {max_values} values")
-            outer.append(left)
-            left = count
-            if len(outer) > _MAX_DEPTH:
-                raise PeerMisbehaved(f"{name} is nested more than {_MAX_DEPTH} deep")
-        else:
-            raise PeerMisbehaved(f"{name} holds a map or an extension type")
+_ENCODERS = {message: ((tag,), _values_of(message)) for message, tag in TAGS.items()}
+_pack = msgspec.msgpack.Encoder(enc_hook=_plain).encode
 
 
 # --- frames -----------------------------------------------------------------------------------

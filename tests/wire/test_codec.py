@@ -2,6 +2,7 @@
 
 import json
 import math
+import sys
 import tracemalloc
 from pathlib import Path
 from typing import Annotated, Any
@@ -34,6 +35,7 @@ from ringgossip.wire.messages import (
     NoChunks,
     Records,
     RecordsWanted,
+    SetRoots,
     Text,
     Whole,
     merged,
@@ -192,7 +194,7 @@ class Grown(Message):
 
 
 def test_fields_that_an_older_peer_lacks_take_their_defaults() -> None:
-    decoder = Decoder(Grown)
+    decoder = Decoder(Grown, 9)
     assert decoder.read(msgpack.packb([9, 1])) == Grown(1)
     assert decoder.read(msgpack.packb([9, 1, False])) == Grown(1, False)
     full = Grown(1, False, ((b"ab", 3), (b"cd", 0)), "hello")
@@ -202,23 +204,23 @@ def test_fields_that_an_older_peer_lacks_take_their_defaults() -> None:
 @pytest.mark.parametrize(
     ("wire", "reason"),
     [
-        ([9], "Grown has 0 fields, at least 1 are needed"),
-        ([9, 10], "Grown.old is 10, out of its range"),
-        ([9, True], "Grown.old is bool, not int"),
-        ([9, None], "Grown.old is NoneType, not int"),
-        ([9, 1, 1], "Grown.flag is int, not bool"),
-        ([9, 1, True, [[b"ab"]]], "Grown.rows has an invalid item"),
-        ([9, 1, True, [[b"abc", 1]]], "Grown.rows has an invalid item"),
-        ([9, 1, True, [[b"ab", 4]]], "Grown.rows has an invalid item"),
-        ([9, 1, True, [[b"ab", 1]] * 5], "Grown.rows has 5 items, at most 4 are allowed"),
-        ([9, 1, True, [], "sechs!"], "Grown.extra has 6 bytes, 0 to 5 are allowed"),
-        ([9, 1, True, [], "äöü"], "Grown.extra has 6 bytes, 0 to 5 are allowed"),
+        ([9], "Grown is damaged: Expected `array` of at least length 2, got 1"),
+        ([9, 10], "Grown.old is invalid: Expected `int` <= 9"),
+        ([9, True], "Grown.old is invalid: Expected `int`, got `bool`"),
+        ([9, None], "Grown.old is invalid: Expected `int`, got"),
+        ([9, 1, 1], "Grown.flag is invalid: Expected `bool`, got `int`"),
+        ([9, 1, True, [[b"ab"]]], "Grown.rows[0] is invalid: Expected `array` of length 2"),
+        ([9, 1, True, [[b"abc", 1]]], "Grown.rows[0][0] is invalid: Expected `bytes` of length <= 2"),
+        ([9, 1, True, [[b"ab", 4]]], "Grown.rows[0][1] is invalid: Expected `int` <= 3"),
+        ([9, 1, True, [[b"ab", 1]] * 5], "Grown.rows is invalid: Expected `array` of length <= 4"),
+        ([9, 1, True, [], "sechs!"], "Grown.extra has 6 bytes, at most 5 are allowed"),
+        ([9, 1, True, [], "äöü"], "Grown.extra has 6 bytes, at most 5 are allowed"),
     ],
 )
 def test_every_broken_limit_has_its_own_reason(wire: list[Any], reason: str) -> None:
     with pytest.raises(PeerMisbehaved) as caught:
-        Decoder(Grown).read(msgpack.packb(wire))
-    assert str(caught.value) == reason
+        Decoder(Grown, 9).read(msgpack.packb(wire))
+    assert str(caught.value).startswith(reason)
 
 
 def test_field_without_limits_is_a_type_error() -> None:
@@ -227,7 +229,7 @@ def test_field_without_limits_is_a_type_error() -> None:
         data: bytes
 
     with pytest.raises(TypeError, match="needs Bytes"):
-        Decoder(Careless)
+        Decoder(Careless, 9)
 
 
 # --- invalid input --------------------------------------------------------------------------------
@@ -247,29 +249,28 @@ def wire(message: type[Message], *fields: Any) -> bytes:
         (b"\x91\xff", "does not begin with a tag"),
         (b"\x91\xcd\x01", "does not begin with a tag"),
         (b"\xdd\xff\xff\xff\xff\x01", "does not begin with a tag"),
-        (wire(HoldingsWanted) + b"\0", "extra data"),
-        (wire(Interest, bytes(32), True)[:-1], "incomplete"),
-        (wire(Interest, bytes(31), True), "Interest.root has 31 bytes, 32 to 32 are allowed"),
-        (wire(Interest, "x" * 32, True), "Interest.root is str, not bytes"),
-        (wire(Interest, bytes(32)), "Interest has 1 fields, at least 2 are needed"),
+        (wire(HoldingsWanted) + b"\0", "trailing characters"),
+        (wire(Interest, bytes(32), True)[:-1], "truncated"),
+        (wire(Interest, bytes(31), True), "Interest.root is invalid: Expected `bytes` of length >= 32"),
+        (wire(Interest, "x" * 32, True), "Interest.root is invalid: Expected `bytes`, got `str`"),
+        (wire(Interest, bytes(32)), "Interest is damaged: Expected `array` of at least length 3"),
         (wire(NewsKnown, bytes(9)), "NewsKnown.hashes has 9 bytes, not a multiple of 8"),
-        (wire(News, [bytes(1)] * 65), "News.records has 65 items, at most 64 are allowed"),
-        (wire(News, [bytes(1001)]), "News.records has an invalid item"),
-        (wire(News, {}), "News.records is dict, not tuple"),
-        (wire(News, {1: 2}), "max_map_len"),
-        (wire(News, [msgpack.ExtType(5, b"")]), "News.records has an invalid item"),
-        (wire(News, [msgpack.ExtType(5, b"x")]), "max_ext_len"),
-        (wire(News, [b""] * 200), "max_array_len"),
-        (wire(Records, [b""] * 3000), "Records has more than"),
-        (wire(Records, [bytes(1000)] * 3, [[[[[[[1]]]]]]]), "Records is nested more than 6 deep"),
-        (wire(Records, [bytes(1000)] * 3, {}), "Records holds a map"),
-        (wire(GetChunks, -1, bytes(32), []), "GetChunks.request is -1, out of its range"),
-        (wire(GetChunks, 2**32, bytes(32), []), "GetChunks.request is 4294967296, out of its range"),
-        (wire(GetChunks, 1, bytes(32), [True]), "GetChunks.indices has an invalid item"),
-        (wire(GetChunks, 1, bytes(32), [2**63]), "GetChunks.indices has an invalid item"),
-        (wire(Busy, 1, math.nan), "Busy.retry_after is nan, out of its range"),
-        (wire(Busy, 1, -math.inf), "Busy.retry_after is -inf, out of its range"),
-        (wire(NoChunks, 1, bytes(32), [], b"reason"), "NoChunks.reason is bytes, not str"),
+        (wire(News, [bytes(1)] * 65), "News.records is invalid: Expected `array` of length <= 64"),
+        (wire(News, [bytes(1001)]), "News.records[0] is invalid: Expected `bytes`"),
+        (wire(News, {}), "News.records is invalid: Expected `array`"),
+        (wire(News, {1: 2}), "News.records is invalid: Expected `array`"),
+        (wire(News, [msgpack.ExtType(5, b"")]), "News.records[0] is invalid: Expected `bytes`"),
+        (wire(News, [msgpack.ExtType(5, b"x")]), "News.records[0] is invalid: Expected `bytes`"),
+        (wire(News, [b""] * 200), "of length <= 64"),
+        (wire(Records, [b""] * 3000), "of length <= 500"),
+        (wire(SetRoots, [["", bytes(8)], ["ä" * 17, bytes(8)]]), "SetRoots.roots has 34 bytes, at most 32"),
+        (wire(GetChunks, -1, bytes(32), []), "GetChunks.request is invalid: Expected `int` >= 0"),
+        (wire(GetChunks, 2**32, bytes(32), []), "GetChunks.request is invalid: Expected `int` <= 4294967295"),
+        (wire(GetChunks, 1, bytes(32), [True]), "GetChunks.indices[0] is invalid: Expected `int`"),
+        (wire(GetChunks, 1, bytes(32), [2**63]), "GetChunks.indices[0] is invalid: Expected `int`"),
+        (wire(Busy, 1, math.nan), "Busy.retry_after is invalid: Expected `float`"),
+        (wire(Busy, 1, -math.inf), "Busy.retry_after is invalid: Expected `float`"),
+        (wire(NoChunks, 1, bytes(32), [], b"reason"), "NoChunks.reason is invalid: Expected `str`"),
         (wire(RecordsWanted, "games", bytes(70_000)), "RecordsWanted of 70013 bytes, at most"),
         (wire(HoldingsWanted) + bytes(5000), "HoldingsWanted of 5002 bytes, at most"),
     ],
@@ -293,6 +294,13 @@ def test_control_characters_from_peers_are_escaped() -> None:
 def test_text_that_is_not_utf8_is_refused() -> None:
     head = bytes([0x95, TAGS[NoChunks]]) + b"\x01\xc4\x20" + bytes(32) + b"\x90"
     assert "damaged" in refused(head + b"\xa1\xff")
+
+
+def test_subclass_of_str_is_encoded_as_text() -> None:
+    class Name(str):
+        pass
+
+    assert encode(RecordsWanted(Name("games"), b"")) == encode(RecordsWanted("games", b""))
 
 
 def test_integer_is_accepted_for_a_float_field() -> None:
@@ -324,6 +332,28 @@ def test_decoding_bomb_is_refused_before_allocating(bomb: bytes) -> None:
     assert peak < 200_000
 
 
+def test_extra_fields_are_skipped_without_unpacking_them() -> None:
+    data = b"\x93" + bytes([TAGS[Records]]) + b"\x90\xdd" + (400_000).to_bytes(4, "big") + b"\x90" * 400_000
+    tracemalloc.start()
+    try:
+        assert decode(data) == Records(())
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 2 * len(data)
+
+
+@pytest.mark.parametrize(("depth", "recursion_limit"), [(4000, 1000), (400_000, 10**7)])
+def test_deeply_nested_extra_field_cannot_overflow_the_stack(depth: int, recursion_limit: int) -> None:
+    data = b"\x93" + bytes([TAGS[Records]]) + b"\x90" + b"\x91" * depth
+    before = sys.getrecursionlimit()
+    sys.setrecursionlimit(recursion_limit)
+    try:
+        assert "Records is damaged" in refused(data)
+    finally:
+        sys.setrecursionlimit(before)
+
+
 def test_a_bomb_in_a_datagram_stays_small() -> None:
     bomb = b"\x92" + bytes([TAGS[HaveMore]]) + b"\xdc\x04\x00" * 430
     tracemalloc.start()
@@ -332,7 +362,7 @@ def test_a_bomb_in_a_datagram_stays_small() -> None:
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert peak < 5_000_000
+    assert peak < 200_000
 
 
 @settings(max_examples=300, deadline=None)

@@ -9,7 +9,6 @@ A machine that dies sends nothing, so its peers notice only when their data is n
 """
 
 from collections import deque
-from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Protocol
@@ -24,10 +23,9 @@ from ringgossip.simulation.kernel import Kernel
 from ringgossip.simulation.net.bandwidth import INFINITE, Carrier
 from ringgossip.simulation.net.network import Detour, Network
 from ringgossip.simulation.net.tcp import MAX_WINDOW, MSS, Connections, Sender
-from ringgossip.wire.codec import HEADER_BYTES, Shape, encode, shapes_of
+from ringgossip.wire.codec import HEADER_BYTES, encode
 from ringgossip.wire.messages import (
     MAX_DATAGRAM_PLAINTEXT,
-    TAGS,
     CancelChunks,
     HaveMore,
     Message,
@@ -38,87 +36,6 @@ from ringgossip.wire.messages import (
     SetRoots,
 )
 from ringgossip.wire.seal import OVERHEAD_BYTES
-
-# --- message encoding -----------------------------------------------------------------------------
-# The `real` wire encodes and decodes every message with the production codec, which catches messages that
-# exceed their own limits. The `sized` wire only computes the encoded length, with an expression compiled per
-# message type from its field annotations. `tests/simulation/test_sizes.py` compares that with the real codec.
-# Source: the msgpack format specification.
-
-# --- encoded sizes --------------------------------------------------------------------------------
-
-
-def packed_size(message: Message) -> int:
-    """Return `len(encode(message))`."""
-    return _SIZES[type(message)](message)
-
-
-def _whole(value: int) -> int:
-    if value < 0x80:
-        return 1
-    if value < 0x10000:
-        return 2 if value < 0x100 else 3
-    return 5 if value < 0x100000000 else 9
-
-
-def _bytes(length: int) -> int:
-    if length < 0x100:
-        return length + 2
-    return length + (3 if length < 0x10000 else 5)
-
-
-def _text(value: str) -> int:
-    length = len(value.encode())
-    return length + 1 if length < 32 else _bytes(length)
-
-
-def _array(length: int) -> int:
-    if length < 16:
-        return 1
-    return 3 if length < 0x10000 else 5
-
-
-def _expression(shape: Shape, value: str, depth: int = 0) -> str:
-    """Return the Python expression for the packed size of `value`."""
-    if shape.type is int:
-        size = f"whole({value})"
-    elif shape.type is bytes:
-        size = f"data(len({value}))"
-    elif shape.type is str:
-        size = f"text({value})"
-    elif shape.type is bool:
-        size = "1"
-    elif shape.type is float:
-        # The caller may pass an int (1) for a float field (1.0).
-        size = f"(9 if type({value}) is float else whole({value}))"
-    elif shape.limits is not None:
-        item = f"v{depth}"
-        each = _expression(shape.parts[0], item, depth + 1)
-        size = f"(array(len({value})) + sum([{each} for {item} in {value}]))"
-    else:
-        parts = (_expression(part, f"{value}[{n}]", depth) for n, part in enumerate(shape.parts))
-        size = f"({' + '.join([str(_array(len(shape.parts))), *parts])})"
-    return f"(1 if {value} is None else {size})" if shape.optional else size
-
-
-def _compiled(kind: type[Message]) -> Callable[[Any], int]:
-    shapes = shapes_of(kind)
-    terms = [str(_array(1 + len(shapes)) + _whole(TAGS[kind]))]
-    terms += [_expression(shape, f"message.{name}") for name, shape in shapes.items()]
-    space: dict[str, Any] = {"whole": _whole, "data": _bytes, "text": _text, "array": _array}
-    exec(f"def size(message): return {' + '.join(terms)}", space)
-    size: Callable[[Any], int] = space["size"]
-    return size
-
-
-class _Sizes(dict[type[Message], Callable[[Any], int]]):
-    def __missing__(self, kind: type[Message]) -> Callable[[Any], int]:
-        size = self[kind] = _compiled(kind)
-        return size
-
-
-_SIZES = _Sizes()
-
 
 # --- peers of another version ---------------------------------------------------------------------
 
@@ -167,7 +84,11 @@ Packet = tuple[PeerId, str, Any, int]
 
 
 class Wire:
-    """Converts messages to simulated network payloads and sizes."""
+    """Converts messages to simulated network payloads and sizes.
+
+    The `real` wire carries the encoded bytes, so the production codec catches messages that exceed their own
+    limits. The `sized` wire only takes their length, and carries the message itself.
+    """
 
     __slots__ = ("real",)
 
@@ -192,10 +113,10 @@ class Wire:
         return carried, size + HEADER_BYTES
 
     def _encode(self, message: Message, dialect: Dialect) -> tuple[Any, int]:
-        # If the software version adds extra fields, really encode the message, even on the `sized` wire.
-        if not self.real and not dialect.more_fields:
-            return message, packed_size(message)
         packed = encode(message)
+        # If the software version adds extra fields, the receiver must decode them, even on the `sized` wire.
+        if not self.real and not dialect.more_fields:
+            return message, len(packed)
         if dialect is not CURRENT:
             packed = dialect.spoken(packed)
         return packed, len(packed)
