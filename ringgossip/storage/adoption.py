@@ -11,6 +11,7 @@ import sqlite3
 from pathlib import Path
 from threading import Lock
 
+from ringgossip._base.bit_set import BitSet
 from ringgossip.content.chunks import HASH_BYTES, hash_bytes, hash_stream
 from ringgossip.content.folders import Listing
 from ringgossip.content.manifest import Manifest
@@ -20,7 +21,7 @@ from ringgossip.storage import sqlite_files, tables
 from ringgossip.storage.disk import Signature, read_at
 from ringgossip.storage.folders import list_folder, signature
 from ringgossip.storage.holdings import Holdings
-from ringgossip.storage.places import Place, PlaceKind, bit_set
+from ringgossip.storage.places import Place, PlaceKind
 
 _VERSION = re.compile(r"@[0-9]+\Z")
 
@@ -75,7 +76,7 @@ class Strays:
         holdings.manifests.store(manifest)
         if sqlite_files.is_database(first):
             # Mark every chunk as verified except the first, whose database header a reader may have changed.
-            place.verified = bit_set((1 << manifest.chunk_count) - 2, manifest.chunk_count)
+            place.verified = BitSet.of(manifest.chunk_count, (1 << manifest.chunk_count) - 2)
 
         def work(database: sqlite3.Connection) -> None:
             tables.put_holding(database, holdings.row(record, place))

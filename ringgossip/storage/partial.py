@@ -19,11 +19,11 @@ from threading import Condition, Lock, Thread
 from time import monotonic
 from typing import Final
 
+from ringgossip._base.bit_set import BitSet, bits_of, set_of
 from ringgossip.content.chunks import HASH_BYTES, chunk_length, hash_bytes
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
-from ringgossip.protocol.download.chunk_picker import bits_of, set_of
 from ringgossip.storage import tables
 from ringgossip.storage.disk import (
     AnyFile,
@@ -42,7 +42,6 @@ from ringgossip.storage.disk import (
 )
 from ringgossip.storage.folders import ArrivingFolder, OlderFolder, look, remove_all, staging_path
 from ringgossip.storage.index import Index, Pending
-from ringgossip.storage.places import BitSet, bit_set
 from ringgossip.storage.spares import Basis, IdleFile
 
 SYNC_BYTES: Final = 32 * 2**20  # Number of unsynced bytes at which a file is synced in the background.
@@ -345,7 +344,7 @@ class Partial:
             if self.read_back(index, view) < len(view) or hash_bytes(view) != self.manifest.chunk_hash(index):
                 wrong.append(index)
         with self._lock:
-            self.written = bit_set(self.written.as_int() & ~set_of(wrong), self.written.length)
+            self.written = BitSet.of(self.written.length, self.written.as_int() & ~set_of(wrong))
             self._unhashed = 0
         if wrong:
             raise StoreError(

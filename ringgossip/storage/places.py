@@ -5,13 +5,13 @@ import os
 import resource
 import stat
 from collections import OrderedDict
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 from threading import Lock
 from typing import Final
 
+from ringgossip._base.bit_set import BitSet
 from ringgossip.content.chunks import chunk_count
 from ringgossip.content.folders import Listing
 from ringgossip.content.record import Record
@@ -37,53 +37,6 @@ class PlaceKind(StrEnum):
     CHANGES = "changes"  # Our delta file: the chunks that differ from a base snapshot.
     REPLICA = "replica"  # A downloaded copy, visible to users.
     KEPT = "kept"  # A formerly visible version, at `<name>@<sequence>`.
-
-
-class BitSet:
-    """A fixed-size bit set in which setting a bit takes constant time."""
-
-    __slots__ = ("_bytes", "count", "length")
-
-    def __init__(self, length: int, packed: bytes = b"") -> None:
-        self.length = length
-        self._bytes = bytearray((length + 7) // 8)
-        if len(packed) == len(self._bytes):
-            self._bytes[:] = packed
-            if length % 8:
-                self._bytes[-1] &= (1 << length % 8) - 1
-        self.count = int.from_bytes(self._bytes, "little").bit_count()
-
-    def __contains__(self, index: int) -> bool:
-        return bool(self._bytes[index >> 3] >> (index & 7) & 1)
-
-    def add(self, index: int) -> bool:
-        """Set a bit; return whether it was clear."""
-        if index in self:
-            return False
-        self._bytes[index >> 3] |= 1 << (index & 7)
-        self.count += 1
-        return True
-
-    @property
-    def full(self) -> bool:
-        return self.count == self.length
-
-    def missing(self) -> Iterator[int]:
-        """Yield the bits that are clear, in ascending order."""
-        first = 8 * (len(self._bytes) - len(self._bytes.lstrip(b"\xff")))
-        return (index for index in range(first, self.length) if index not in self)
-
-    def packed(self) -> bytes:
-        return bytes(self._bytes)
-
-    def as_int(self) -> int:
-        """Return the set as the state machines represent it: an integer whose bit i is chunk i."""
-        return int.from_bytes(self._bytes, "little")
-
-
-def bit_set(chunks: int, length: int) -> BitSet:
-    """Return the `BitSet` for an integer whose bit i is chunk i."""
-    return BitSet(length, chunks.to_bytes((length + 7) // 8, "little"))
 
 
 @dataclass(slots=True, eq=False)

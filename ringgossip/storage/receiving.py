@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from threading import RLock
 
+from ringgossip._base.bit_set import BitSet
 from ringgossip.content.chunks import chunk_length, decompress, hash_bytes
 from ringgossip.content.kinds import check_arrival
 from ringgossip.content.kinds.folders import check_arrived_folder
@@ -46,7 +47,7 @@ from ringgossip.storage.folders import OlderFolder, look, rename_folder, set_mti
 from ringgossip.storage.holdings import PREVIOUS_SECONDS, Holdings, damaged_slot
 from ringgossip.storage.layout import ReplicaFolders, Space
 from ringgossip.storage.partial import Keeper, Partial
-from ringgossip.storage.places import BitSet, Place, PlaceKind
+from ringgossip.storage.places import Place, PlaceKind
 from ringgossip.storage.reuse import Reuse, twin
 from ringgossip.storage.snapshots.keeping import thin_superseded
 from ringgossip.storage.spares import IdleFile, Spares

@@ -10,6 +10,7 @@ from pathlib import Path
 from threading import Lock
 from typing import Final
 
+from ringgossip._base.bit_set import BitSet
 from ringgossip.content.chunks import chunk_count, chunk_length
 from ringgossip.content.folders import Listing
 from ringgossip.content.record import Record
@@ -20,7 +21,7 @@ from ringgossip.storage import manifests, tables
 from ringgossip.storage.disk import ChunkChanged, Signature, remove
 from ringgossip.storage.folders import file_signatures, look, remove_all, staging_path
 from ringgossip.storage.holdings import DAMAGED_SIZE, Holdings
-from ringgossip.storage.places import BitSet, Place, PlaceKind
+from ringgossip.storage.places import Place, PlaceKind
 from ringgossip.storage.receiving import Receiving
 from ringgossip.storage.sources import is_given_up
 

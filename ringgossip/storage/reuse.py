@@ -20,10 +20,10 @@ from threading import Thread
 from time import monotonic
 from typing import Final
 
+from ringgossip._base.bit_set import BitSet, bits_of, full_set, set_of
 from ringgossip.content.chunks import HASH_BYTES, hash_bytes
 from ringgossip.content.manifest import Manifest
 from ringgossip.errors import StoreError
-from ringgossip.protocol.download.chunk_picker import bits_of, full_set, set_of
 from ringgossip.storage import manifests
 from ringgossip.storage.disk import (
     AnyFile,
@@ -38,7 +38,7 @@ from ringgossip.storage.disk import (
 from ringgossip.storage.folders import ArrivingFolder
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.partial import Partial
-from ringgossip.storage.places import BitSet, PlaceKind
+from ringgossip.storage.places import PlaceKind
 
 _PIECE: Final = 1 * 2**20
 _REPORT_BYTES: Final = 64 * 2**20

@@ -29,6 +29,7 @@ from pathlib import Path
 from threading import Lock, RLock
 from typing import Final
 
+from ringgossip._base.bit_set import BitSet
 from ringgossip.content.chunks import chunk_count, hash_bytes
 from ringgossip.content.manifest import Manifest, changed_chunks
 from ringgossip.content.record import ArtifactKey, Record
@@ -44,7 +45,7 @@ from ringgossip.storage.folders import remove_all, staging_path
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.layout import Space
 from ringgossip.storage.openers import is_sole_opener
-from ringgossip.storage.places import BitSet, Place, PlaceKind, bit_set
+from ringgossip.storage.places import Place, PlaceKind
 
 # A spare is used only for a file of at least this many bytes that shares at least `_MIN_COMMON` of its
 # chunks. Both are estimates: a smaller file is quick to write in full, and less overlap saves little.
@@ -149,7 +150,7 @@ class Spares:
                 return False
             count = chunk_count(place.size, place.chunk_size)
             whole = (1 << count) - 1
-            row = tables.PartialRow(record, place.signature.inode, bit_set(whole, count).packed())
+            row = tables.PartialRow(record, place.signature.inode, BitSet.of(count, whole).packed())
             # Write the index row before the rename: after a crash in between, the file is still the old
             # version.
             self._index.ask(lambda database: tables.put_partial(database, row))
@@ -232,7 +233,7 @@ class Spares:
             trusted = idle.hashed if idle.is_unchanged(Signature.of(found)) else 0
             if not _is_whole(before) and same & ~trusted:
                 raise StoreError(f"{path} is not verified")  # The fallback copies and hashes its chunks.
-            have = bit_set(same & trusted, manifest.chunk_count)
+            have = BitSet.of(manifest.chunk_count, same & trusted)
             row = tables.PartialRow(record, before.inode, have.packed())
 
             def work(database: sqlite3.Connection) -> None:
@@ -268,7 +269,7 @@ class Spares:
                     self._clones = clone(source, fd)
                 self._holdings.inspect(place)
                 if self._clones:
-                    return Basis(fd, bit_set(have.as_int() & place.hashed, have.length), False, theirs)
+                    return Basis(fd, BitSet.of(have.length, have.as_int() & place.hashed), False, theirs)
             except (OSError, StoreError):
                 pass  # The next read of that copy reports the error.
             os.close(fd)
@@ -327,7 +328,7 @@ def same_chunks(manifest: Manifest, other: Manifest) -> BitSet:
     changed = BitSet(count)
     for index in changed_chunks(manifest.hashes, other.hashes):
         changed.add(index)
-    return bit_set(((1 << count) - 1) ^ changed.as_int(), count)
+    return BitSet.of(count, ((1 << count) - 1) ^ changed.as_int())
 
 
 def _has_much(common: BitSet) -> bool:

@@ -6,10 +6,10 @@ import tempfile
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from ringgossip._base.bit_set import BitSet
 from ringgossip.content.chunks import chunk_length, hash_bytes
 from ringgossip.content.manifest import Manifest
 from ringgossip.storage import tables
-from ringgossip.storage.places import BitSet
 
 _CHUNK_SIZES = {"games": 64 * 1024, "models": 2**20, "npz": 2**20}
 

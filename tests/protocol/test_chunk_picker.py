@@ -1,4 +1,4 @@
-"""Chunk bitsets and rarest-first selection."""
+"""Rarest-first selection."""
 
 from collections import Counter
 from random import Random
@@ -6,16 +6,8 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ringgossip.protocol.download.chunk_picker import (
-    Availability,
-    ChunkSet,
-    bits_of,
-    every,
-    full_set,
-    pick,
-    set_of,
-    without,
-)
+from ringgossip._base.bit_set import bits_of, full_set, set_of
+from ringgossip.protocol.download.chunk_picker import Availability, every, pick
 
 COUNT = 2500  # several windows of `pick`
 CHUNKS = st.integers(0, 3).flatmap(
@@ -27,36 +19,6 @@ CHUNKS = st.integers(0, 3).flatmap(
         )
     )
 )
-
-
-@given(CHUNKS)
-def test_bitset_round_trip(chunks: set[int]) -> None:
-    as_int = sum(1 << index for index in chunks)
-    assert set_of(sorted(chunks)) == as_int
-    assert list(bits_of(as_int)) == sorted(chunks)
-
-
-@given(st.lists(st.integers(0, 300), max_size=40))
-def test_bitset_accepts_unordered_and_duplicate_chunks(chunks: list[int]) -> None:
-    assert set(bits_of(set_of(chunks))) == set(chunks)
-
-
-@given(CHUNKS, CHUNKS)
-def test_without_is_the_difference(chunks: set[int], others: set[int]) -> None:
-    assert without(set_of(sorted(chunks)), set_of(sorted(others))) == set_of(sorted(chunks - others))
-
-
-@given(CHUNKS, CHUNKS, st.lists(st.integers(0, COUNT - 1), max_size=30))
-def test_chunk_set_matches_builtin_set(start: set[int], more: set[int], added: list[int]) -> None:
-    chunks = ChunkSet(COUNT, set_of(sorted(start)))
-    chunks.add_all(set_of(sorted(more)))
-    for index in added:
-        chunks.add(index)
-    expected = start | more | set(added)
-    assert len(chunks) == len(expected)
-    assert chunks.as_int() == set_of(sorted(expected))
-    assert int.from_bytes(chunks.bitmap(), "little") == chunks.as_int()
-    assert [index for index in range(COUNT + 9) if index in chunks] == sorted(expected)
 
 
 @given(st.lists(CHUNKS, min_size=1, max_size=9), st.data())

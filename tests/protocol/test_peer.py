@@ -175,7 +175,7 @@ def test_a_record_of_a_huge_file_takes_no_memory() -> None:
     bring(world, 1, News((huge.packed,)), *lies)
     (pull,) = core(world, 1).transfer.pulls()
     assert pull.record == huge
-    assert pull.needed == pull.copying == len(pull.have) == 0
+    assert pull.needed == pull.copying == pull.have.count == 0
 
 
 def test_malformed_record_is_reported_and_rest_of_message_processed() -> None:

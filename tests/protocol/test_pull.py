@@ -6,7 +6,7 @@ from artifacts import Origin, manifest_of, peer
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ringgossip.protocol.download.chunk_picker import bits_of, full_set
+from ringgossip._base.bit_set import bits_of, full_set
 from ringgossip.protocol.download.pull import ALL, Phase, Pull
 
 COUNT = 20
@@ -51,7 +51,7 @@ def test_every_chunk_is_in_exactly_one_state(have: int, copying: int, seed: int)
         found = places(pull)
         assert set().union(*found) == set(range(COUNT))
         assert sum(map(len, found)) == COUNT
-        assert pull.complete == (len(pull.have) == COUNT)
+        assert pull.complete == (pull.have.count == COUNT)
 
 
 @given(st.integers())
@@ -92,7 +92,7 @@ def test_late_reply_to_abandoned_request_is_accepted_once() -> None:
 def test_chunk_stored_before_the_partial_file_reopens_is_ignored() -> None:
     pull = Pull(RECORD, 1, started_at=0.0)
     assert not pull.stored(3, 65536, 1.0)
-    assert len(pull.have) == 0
+    assert pull.have.count == 0
 
 
 def test_claimed_size_allocates_nothing_before_manifest_is_verified() -> None:

@@ -3,9 +3,9 @@
 import pytest
 from artifacts import Origin, manifest_of, peer
 
+from ringgossip._base.bit_set import full_set
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import NEVER
-from ringgossip.protocol.download.chunk_picker import full_set
 from ringgossip.protocol.download.pull import ALL, Phase, Pull
 from ringgossip.protocol.download.request_scheduler import LateChunks, find_late_chunks, leave_to_pullers
 from ringgossip.protocol.download.sources import Ask, Source

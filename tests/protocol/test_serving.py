@@ -6,10 +6,10 @@ from artifacts import Origin, manifest_of, peer
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ringgossip._base.bit_set import BitSet
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import LINK, NEVER, LimitHit, LinkId, Send, SendChunk, SendPages
-from ringgossip.protocol.download.chunk_picker import ChunkSet
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.settings import UploadSettings
 from ringgossip.protocol.upload.serving import Out, Serving
@@ -190,7 +190,7 @@ def test_request_beyond_the_queue_limit_gets_busy() -> None:
 
 def test_missing_chunks_are_refused_and_the_rest_served() -> None:
     inventory = Inventory()
-    inventory.partial[RECORD.root] = (RECORD, ChunkSet(100, 0b110))
+    inventory.partial[RECORD.root] = (RECORD, BitSet.of(100, 0b110))
     machine = Serving(UploadSettings(), inventory, Random(1), 0.0)
     machine.link_opened(A, 0.0)
     out = hear(machine, A, GetChunks(1, RECORD.root, (1, 3, 2, 100, 2**62)))
@@ -225,7 +225,7 @@ def test_page_requests_go_to_the_store_and_are_rate_limited() -> None:
 
 def test_downloading_peer_serves_the_manifest() -> None:
     inventory = Inventory()
-    inventory.partial[RECORD.root] = (RECORD, ChunkSet(100))
+    inventory.partial[RECORD.root] = (RECORD, BitSet(100))
     machine = Serving(UploadSettings(), inventory, Random(1), 0.0)
     machine.link_opened(A, 0.0)
     nothing_yet = Send(A, Have(RECORD.root, 1, 0, bytes(13)), LINK)
@@ -235,7 +235,7 @@ def test_downloading_peer_serves_the_manifest() -> None:
 
 def test_progress_goes_only_to_interested_peers() -> None:
     inventory = Inventory()
-    inventory.partial[RECORD.root] = (RECORD, ChunkSet(100))
+    inventory.partial[RECORD.root] = (RECORD, BitSet(100))
     machine = Serving(UploadSettings(), inventory, Random(1), 0.0)
     for one in (A, B):
         machine.link_opened(one, 0.0)
@@ -266,7 +266,7 @@ def test_lost_version_is_refused_and_announced() -> None:
 
 def test_queued_chunk_of_abandoned_download_is_refused() -> None:
     inventory = Inventory()
-    inventory.partial[RECORD.root] = (RECORD, ChunkSet(100, 0b1111))
+    inventory.partial[RECORD.root] = (RECORD, BitSet.of(100, 0b1111))
     machine = Serving(UploadSettings(), inventory, Random(1), 0.0)
     machine.link_opened(A, 0.0)
     hear(machine, A, GetChunks(1, RECORD.root, (0, 2)))
@@ -285,7 +285,7 @@ def test_unreadable_chunk_refusal_leaks_no_local_details() -> None:
 def test_a_bitmap_too_large_for_one_message_comes_in_parts() -> None:
     inventory = Inventory()
     huge = ORIGIN.record(manifest_of(1), size=8_000_000 * 4096, chunk_size=4096)
-    inventory.partial[huge.root] = (huge, ChunkSet(8_000_000, 1 << 7_999_999))
+    inventory.partial[huge.root] = (huge, BitSet.of(8_000_000, 1 << 7_999_999))
     machine = Serving(UploadSettings(), inventory, Random(1), 0.0)
     machine.link_opened(A, 0.0)
     out = hear(machine, A, Interest(huge.root, True))

@@ -5,13 +5,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 
+from ringgossip._base.bit_set import BitSet, full_set, set_of, without
 from ringgossip.content.chunks import HASH_BYTES, chunk_count, chunk_length
 from ringgossip.content.manifest import Manifest, ManifestBuilder
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.connections import nearest
 from ringgossip.protocol.core import NEVER
-from ringgossip.protocol.download.chunk_picker import Availability, ChunkSet, every, full_set, set_of, without
+from ringgossip.protocol.download.chunk_picker import Availability, every
 
 # --- limit on concurrent sources ------------------------------------------------------------------
 # Limit how many partial holders (peers downloading the same content) we request from at once. The limit
@@ -124,7 +125,7 @@ class Pull:
     manifest: Manifest | None = None
     base: Manifest | None = None  # delta base: the manifest of a local older version
     pages_asked: dict[tuple[int, int], PeerId] = field(default_factory=dict)
-    have: ChunkSet = field(default_factory=lambda: ChunkSet(0))
+    have: BitSet = field(default_factory=lambda: BitSet(0))
     copying: int = 0
     needed: int = 0
     asked: dict[int, int] = field(default_factory=dict)  # chunk -> how many peers were asked
@@ -194,7 +195,7 @@ class Pull:
         """Enter the pulling phase with the chunks already stored and those being copied locally."""
         everything = full_set(self.count)
         have &= everything
-        self.have = ChunkSet(self.count, have)
+        self.have = BitSet.of(self.count, have)
         self.copying = without(copying & everything, have)
         self.needed = everything ^ have ^ self.copying
         self.phase = Phase.PULLING
@@ -358,7 +359,7 @@ class Pull:
         """Return the bytes stored so far, for progress reports."""
         if self.phase is Phase.FINISHING or not self.count:
             return self.record.size
-        whole = len(self.have) * self.record.chunk_size
+        whole = self.have.count * self.record.chunk_size
         if self.count - 1 in self.have:
             whole -= self.record.chunk_size - self.length(self.count - 1)
         return whole

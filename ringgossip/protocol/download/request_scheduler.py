@@ -21,12 +21,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
 
+from ringgossip._base.bit_set import without
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.record import ArtifactKey
 from ringgossip.identity import PeerId
 from ringgossip.protocol.breakers import Breakers
 from ringgossip.protocol.core import BY_ASKING, LINK, NEVER, Draw, Out, RouteFailed, RouteWorked, Send
-from ringgossip.protocol.download.chunk_picker import pick, without
+from ringgossip.protocol.download.chunk_picker import pick
 from ringgossip.protocol.download.pull import ALL, ASKING, FEW, Phase, Pull
 from ringgossip.protocol.download.sources import Ask, Source
 from ringgossip.protocol.policy.rules import Rules

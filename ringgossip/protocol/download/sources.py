@@ -285,7 +285,7 @@ class HolderSearch:
     def _wait_for_others(self, pull: Pull, referral: Referral, now: float) -> None:
         linked = pull.partial_holders > 1 or any(peer in self._sources for peer in referral.others)
         referral.until = now + (_REFERRED if linked else _REFERRED_BLINDLY) + self._lag.patience
-        referral.had = len(pull.have)
+        referral.had = pull.have.count
         pull.search_at = min(pull.search_at, referral.until)
 
     def _judge_referrals(self, pull: Pull, now: float) -> Out:
@@ -297,8 +297,8 @@ class HolderSearch:
                 if self._is_starved(pull, now):
                     out += self._invite(pull, referral.others)
                 continue
-            came, slow_before = len(pull.have) - referral.had, referral.slow
-            referral.slow = came * _REFERRED_ROUNDS < pull.count - len(pull.have)
+            came, slow_before = pull.have.count - referral.had, referral.slow
+            referral.slow = came * _REFERRED_ROUNDS < pull.count - pull.have.count
             if not referral.slow or (came and not slow_before):
                 self._wait_for_others(pull, referral, now)
             else:

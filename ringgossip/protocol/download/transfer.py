@@ -20,6 +20,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from math import ceil
 
+from ringgossip._base.bit_set import full_set
 from ringgossip._base.text import bytes_text, estimate_text, names_text
 from ringgossip.content.chunks import TINY_BYTES, chunk_count
 from ringgossip.content.manifest import Manifest, ManifestBuilder, changed_page
@@ -48,7 +49,6 @@ from ringgossip.protocol.core import (
     Send,
     Tell,
 )
-from ringgossip.protocol.download.chunk_picker import full_set
 from ringgossip.protocol.download.download_queue import DownloadQueue, Entry, RetryBackoff
 from ringgossip.protocol.download.pull import ALL, ASKING, Phase, Pull
 from ringgossip.protocol.download.request_scheduler import RequestScheduler
@@ -491,7 +491,7 @@ class Transfer:
         record = pull.record
         self._inventory.partial[root] = (record, pull.have)
         self._inventory.elsewhere[root] = pull.holders
-        missing = pull.count - len(pull.have)
+        missing = pull.count - pull.have.count
         out: Out = [Tell(TransferStarted(record.key.text, record.sequence, record.size, missing))]
         if not pull.complete:
             # Now that we can track which chunks each holder has, ask the holders for their chunk sets.

@@ -17,10 +17,10 @@ kept, as `name@sequence`, for one of these reasons:
 from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, field
 
+from ringgossip._base.bit_set import BitSet
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import NEVER, Drop, Effect, Notice
-from ringgossip.protocol.download.chunk_picker import ChunkSet
 
 MAX_SUPERSEDED = 2
 LEASE = 600.0
@@ -32,7 +32,7 @@ class Inventory:
     """The complete roots with their records, and the chunks received so far of roots being downloaded."""
 
     _complete: dict[bytes, list[Record]] = field(default_factory=dict)
-    partial: dict[bytes, tuple[Record, ChunkSet]] = field(default_factory=dict)
+    partial: dict[bytes, tuple[Record, BitSet]] = field(default_factory=dict)
     # For the roots in `partial`: the chunks that each other peer is known to have, as a bit set.
     elsewhere: dict[bytes, Mapping[PeerId, int]] = field(default_factory=dict)
 
@@ -75,7 +75,7 @@ class Inventory:
         """Return every version held, in insertion order of their roots."""
         return [record for records in self._complete.values() for record in records]
 
-    def available(self, root: bytes) -> tuple[Record, ChunkSet | None] | None:
+    def available(self, root: bytes) -> tuple[Record, BitSet | None] | None:
         """Return (a record with this root, the chunks held or None for all); None for an unknown root."""
         whole = self.complete(root)
         if whole is not None:

@@ -18,6 +18,7 @@ from collections.abc import Callable, Container, Iterable, Sequence, Set
 from dataclasses import dataclass, field
 from functools import lru_cache
 
+from ringgossip._base.bit_set import bits_of
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.record import Record
 from ringgossip.errors import PeerMisbehaved
@@ -25,7 +26,6 @@ from ringgossip.identity import Address, PeerId
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.protocol.catalog.rollback import source_of
 from ringgossip.protocol.core import LINK, NEVER, Draw, LimitHit, LinkId, Out, Send, Signer
-from ringgossip.protocol.download.chunk_picker import bits_of
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.results import Member
 from ringgossip.wire.codec import decode, encode

@@ -11,6 +11,7 @@ from bisect import insort
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TypeVar
 
+from ringgossip._base.bit_set import set_of
 from ringgossip.config.settings import Budget
 from ringgossip.content.chunks import HASH_BYTES, chunk_count, chunk_length
 from ringgossip.content.manifest import PAGE_BYTES
@@ -27,7 +28,6 @@ from ringgossip.protocol.core import (
     SendPages,
     Spent,
 )
-from ringgossip.protocol.download.chunk_picker import set_of
 from ringgossip.protocol.policy.weights import kind_rank
 from ringgossip.protocol.rate_limits import TokenBucket
 from ringgossip.protocol.replicas.inventory import Inventory
@@ -239,7 +239,7 @@ class Serving:
         if known[1] is None:
             return [Send(peer, Have(root, 2, 0, b""), LINK)]
         # Even with no chunks yet, we can serve the manifest.
-        bitmap = known[1].bitmap()
+        bitmap = known[1].packed()
         return [
             Send(peer, Have(root, 1, start * 8, bitmap[start : start + _BITMAP]), LINK)
             for start in range(0, len(bitmap), _BITMAP)

@@ -25,6 +25,7 @@ from threading import get_ident
 from time import time
 from typing import Final
 
+from ringgossip._base.bit_set import BitSet
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.manifest import Manifest, changed_chunks
 from ringgossip.errors import StoreError
@@ -39,7 +40,7 @@ from ringgossip.storage.disk import (
 from ringgossip.storage.holdings import PREVIOUS_SECONDS, Holdings
 from ringgossip.storage.layout import Space
 from ringgossip.storage.openers import is_sole_opener, why_readers_are_unknown
-from ringgossip.storage.places import BitSet, Place, PlaceKind
+from ringgossip.storage.places import Place, PlaceKind
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
 
 # An estimate: smaller databases are written in a second, and users may want them as regular files.
