@@ -261,7 +261,7 @@ def test_layer_violation_is_detected(name: str, text: str, complaint: str) -> No
             "ringgossip.protocol.core",
             "from ringgossip.wire import messages\nimport ringgossip.content.record",
         ),
-        ("ringgossip.config.schema", "from ringgossip.identity import Address"),
+        ("ringgossip.config.values", "from ringgossip.identity import Address"),
     ],
 )
 def test_downward_import_is_allowed(name: str, text: str) -> None:

@@ -4,10 +4,12 @@
 """
 
 import ast
-import functools
+import json
 import re
 from dataclasses import fields
+from operator import attrgetter
 from pathlib import Path
+from typing import Any
 
 import yaml
 from manual import MANUAL, REPOSITORY, TEXTS, table_rows
@@ -16,11 +18,9 @@ import ringgossip
 from ringgossip.cli.app import COMMANDS
 from ringgossip.cli.help import TOPICS
 from ringgossip.client import Client
-from ringgossip.config import PeerConfig, ShareFolder, knobs, load_config
-from ringgossip.config.settings import BLOCKS as BLOCKS_OF_YAML
-from ringgossip.config.settings import Keep, SshHost
+from ringgossip.config import PeerConfig, knobs, load_config
+from ringgossip.config.model import keys_of, leaves
 from ringgossip.kinds import KINDS
-from ringgossip.node.settings import AT_ONCE
 from ringgossip.protocol.policy.eligibility import CODES
 from ringgossip.simulation.faults.plans import FAULTS
 from ringgossip.simulation.stories.schema import BLOCKS as STORY_BLOCKS
@@ -129,47 +129,71 @@ def test_every_method_event_and_error_of_the_python_page_exists() -> None:
 # --- node.yaml ---------------------------------------------------------------------
 
 
-def configured(tmp_path: Path, text: str) -> PeerConfig:
-    """Load a node.yaml that contains `text`."""
-    given = yaml.safe_load(text)
+REQUIRED = {"cluster": "c", "node": "gpu-1", "data": "/d", "credentials": "/c"}
+
+
+def configured(tmp_path: Path, given: dict[str, Any]) -> PeerConfig:
+    """Load a node.yaml with these keys."""
     path = tmp_path / "node.yaml"
-    path.write_text(yaml.safe_dump({"cluster": "c", "node": "gpu-1", "data": "d"} | given))
+    path.write_text(yaml.safe_dump(REQUIRED | given))
     return load_config(path, {})
 
 
-def value_of(config: PeerConfig, key: str) -> object:
-    return functools.reduce(getattr, key.split("."), config)
+def documented_keys() -> dict[str, tuple[dict[str, Any], str, str]]:
+    """Return dotted key -> (example, default, reload) from the tables of the configuration page."""
+    names, found = {knob.name for knob in knobs()}, {}
+    for first, _, default, reload, _ in (row for row in table_rows("configuration.md") if len(row) == 5):
+        if first.startswith("`"):
+            example = yaml.safe_load(first.strip("`"))
+            [(name, value)] = example.items()
+            while name not in names and isinstance(value, dict):  # The first key of a block is the subject.
+                inner, value = next(iter(value.items()))
+                name = f"{name}.{inner}"
+            found[name] = (example, default, reload)
+    return found
+
+
+def with_value(example: dict[str, Any], name: str, value: object) -> dict[str, Any]:
+    first, _, rest = name.partition(".")
+    return example | {first: with_value(example[first], rest, value) if rest else value}
 
 
 def test_the_configuration_page_has_every_key_with_an_example_and_its_default(tmp_path: Path) -> None:
-    told = {}
-    for first, _, default, *_ in (row for row in table_rows("configuration.md") if len(row) == 4):
-        if not first.startswith("`"):
-            continue
-        [(key, value)] = yaml.safe_load(first.strip("`")).items()
-        if isinstance(value, dict) and key in BLOCKS_OF_YAML:
-            key = f"{key}.{next(iter(value))}"
-        told["chunks" if key == "https" else key] = (first.strip("`"), default)
-    entries = {entry.name.rstrip("_") for block in (ShareFolder, Keep, SshHost) for entry in fields(block)}
-    known = {knob.key: knob for knob in knobs()}
-    assert set(told) - entries == set(known) - entries
-    for key, knob in known.items():
-        example, default = told[key]
+    documented = documented_keys()
+    assert set(documented) == {knob.name for knob in knobs()}
+    for knob in knobs():
+        example, default, reload = documented[knob.name]
+        assert reload == ("yes" if knob.reload else "no"), knob.name
+        value_of = attrgetter(knob.key)
+        changed = value_of(configured(tmp_path, example))
         if knob.required:
-            assert default == "required" or key == "credentials"  # defaults to the folder of node.yaml
+            assert default == "required" or knob.key == "credentials"  # defaults to the folder of node.yaml
             continue
-        changed = value_of(configured(tmp_path, example), key)
-        usual = value_of(configured(tmp_path, "{}"), key)
-        assert changed != usual, f"{key}: the example says what holds anyway"
+        assert changed != knob.default, f"{knob.name}: the example is the default"
         if default.startswith("`"):
-            *outer, inner = key.split(".")
-            said = f"{inner}: {default.strip('`')}"
-            said = f"{outer[0]}: {{{said}}}" if outer else said
-            assert value_of(configured(tmp_path, said), key) == usual, key
+            written = with_value(example, knob.name, yaml.safe_load(default.strip("`")))
+            assert value_of(configured(tmp_path, written)) == knob.default, knob.name
         else:
-            assert knob.default in (None, (), ""), f"{key}: its default is not told"
+            assert knob.default in (None, (), ""), f"{knob.name}: its default is not stated"
 
 
-def test_configuration_page_lists_the_reloadable_keys() -> None:
-    told = TEXTS["configuration.md"].split("## Change a running peer")[1].split("says so:")[1]
-    assert tuple(re.findall(r"`(\w+)`", told.split("\n## ")[0])) == AT_ONCE
+def test_every_example_of_the_configuration_page_works_as_a_variable(tmp_path: Path) -> None:
+    for example, _, _ in documented_keys().values():
+        variables = {
+            f"RINGGOSSIP_{name.upper()}": as_variable(value) for name, value in (REQUIRED | example).items()
+        }
+        assert load_config(None, variables) == configured(tmp_path, example)
+
+
+def as_variable(value: Any) -> str:
+    if isinstance(value, list) and all(isinstance(each, str) for each in value):
+        return ",".join(value)
+    return value if isinstance(value, str) else json.dumps(value)
+
+
+def test_the_manual_names_every_key_of_a_list_entry() -> None:
+    words = set(re.findall(r"(\w+)[:`]", "\n".join(TEXTS.values())))
+    entries = [path[-1].type.entry for path in leaves(PeerConfig)]
+    sections = [entry.section for entry in entries if entry is not None and entry.section is not None]
+    assert len(sections) > 3
+    assert [each.name for section in sections for each in keys_of(section) if each.name not in words] == []

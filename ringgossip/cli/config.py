@@ -5,7 +5,7 @@ prints the equivalent node.yaml.
 """
 
 from collections.abc import Callable
-from dataclasses import asdict, is_dataclass
+from dataclasses import fields, is_dataclass
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +15,7 @@ from ringgossip.cli.options import beside_options, config_option, json_option
 from ringgossip.cli.output import emit, note, table
 from ringgossip.config import Knob, PeerConfig, knobs, load_config
 from ringgossip.config.environment import existing_config
-from ringgossip.config.settings import Proxy
+from ringgossip.config.proxy import Proxy
 from ringgossip.errors import CredentialsError
 from ringgossip.identity import Address
 
@@ -171,7 +171,7 @@ def _show(path: Path | None, with_origin: bool, as_json: bool, beside: dict[str,
 def _as_table(config: PeerConfig, entries: list[tuple[Knob, Any]], with_origin: bool) -> str:
     # The value is the last column because only it can be long.
     rows = [
-        (knob.key, *([config.origin(knob.key)] if with_origin else []), knob.unit or " ", _text(value))
+        (knob.name, *([config.origin(knob.key)] if with_origin else []), knob.unit or " ", _text(value))
         for knob, value in entries
     ]
     return table(("key", *(["origin"] if with_origin else []), "unit", "value"), rows)
@@ -180,7 +180,7 @@ def _as_table(config: PeerConfig, entries: list[tuple[Knob, Any]], with_origin: 
 def _value(config: PeerConfig, dotted_key: str) -> Any:
     value: Any = config
     for step in dotted_key.split("."):
-        value = getattr(value, step)
+        value = None if value is None else getattr(value, step)  # An optional block may be absent.
     return value
 
 
@@ -189,7 +189,7 @@ def plain(value: Any) -> Any:
     if isinstance(value, Path | Address | Proxy):
         return str(value)
     if is_dataclass(value) and not isinstance(value, type):
-        return {key.removesuffix("_"): plain(entry) for key, entry in asdict(value).items()}
+        return {each.name.removesuffix("_"): plain(getattr(value, each.name)) for each in fields(value)}
     if isinstance(value, tuple):
         return [plain(entry) for entry in value]
     return value

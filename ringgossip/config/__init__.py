@@ -1,12 +1,10 @@
 """A peer's configuration: every key with its unit, its default and the source of its value.
 
-`settings` defines the values and is cheap to import. `load_config` imports PyYAML and pydantic only when it
-is called.
+`settings` defines the values and is cheap to import. `load_config` imports PyYAML only when it is called.
 """
 
 from ringgossip.config.loading import load_config
 from ringgossip.config.settings import (
-    DEFAULT_PORT,
     PRIORITIES,
     ROLES,
     STATES,
@@ -23,6 +21,7 @@ from ringgossip.config.settings import (
     Termination,
     knobs,
 )
+from ringgossip.config.values import DEFAULT_PORT
 from ringgossip.kinds import FIRST_KINDS, normalise_kind
 from ringgossip.strategies import strategy_words
 

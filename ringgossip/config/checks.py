@@ -7,7 +7,6 @@ is a number.
 A check returns the parsed value, or raises `ValueError` with the reason.
 """
 
-import difflib
 import re
 from collections.abc import Iterable
 from contextlib import suppress
@@ -50,8 +49,16 @@ def unquoted(value: Any) -> Any:
 
 def did_you_mean(word: str, known: Iterable[str]) -> str:
     """Return `; did you mean 'x'?` for the closest match, or an empty string."""
-    close = difflib.get_close_matches(str(word)[:100], list(known), n=1)
+    from difflib import get_close_matches
+
+    close = get_close_matches(str(word)[:100], list(known), n=1)
     return f"; did you mean {close[0]!r}?" if close else ""
+
+
+def short(value: Any) -> str:
+    """Return the `repr` of a value for an error message, cut to 60 characters."""
+    shown = repr(value)
+    return shown if len(shown) <= 60 else shown[:57] + "..."
 
 
 def text(value: Any) -> str:

@@ -1,13 +1,15 @@
 """Read configuration from the environment: node.yaml keys, default folders and providers' port mappings."""
 
-import difflib
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ringgossip.config.settings import BLOCKS, is_socks, knobs
+from ringgossip.config.model import Key, keys_of
+from ringgossip.config.proxy import is_socks
+from ringgossip.config.settings import PeerConfig
+from ringgossip.config.values import SWITCH
 from ringgossip.errors import UsageError
 from ringgossip.identity import Address
 
@@ -131,9 +133,10 @@ def _mapped(environment: Mapping[str, str], provider: Provider, prefix: str, por
 # overrides variables, and variables override defaults. An unknown variable that looks misspelt causes a
 # notice, not an error.
 
-_LISTS = ("advertise", "seeds", "want", "receive", "priority_nodes", "status_names")
-_YAML = (*BLOCKS, "share", "keep", "retention", "ssh", "exclude", "copies_per_kind")
-_KEYS = tuple(dict.fromkeys(knob.key.partition(".")[0] for knob in knobs()))
+
+def top_keys() -> dict[str, Key]:
+    """Return the top-level keys of node.yaml, by their attribute of `PeerConfig`."""
+    return {each.attribute: each for each in keys_of(PeerConfig)}
 
 
 # The older sync daemon's variables, without prefix, and the keys that they set.
@@ -170,10 +173,9 @@ class FromEnvironment:
 
     @property
     def value(self) -> Any:
-        """The parsed value. Numbers stay text for the schema to parse. Raises `ConfigError`."""
-        if self.key in _LISTS:
-            return [word.strip() for word in self.text.split(",") if word.strip()]
-        if self.key in _YAML:
+        """The value as YAML would give it. Numbers stay text. Raises `ConfigError`."""
+        type_ = top_keys()[self.key].type
+        if type_.is_yaml:
             from ringgossip.config.yaml_nodes import read_text, refusal
 
             where = f"environment {self.variable}"
@@ -181,7 +183,7 @@ class FromEnvironment:
             if document.problems:
                 raise refusal(where, document.problems)
             return document.value
-        if self.key == "ephemeral":
+        if type_ is SWITCH:
             # Shells and container files often write booleans as 1 and 0.
             return {"1": True, "0": False}.get(self.text, self.text)
         return self.text
@@ -189,11 +191,12 @@ class FromEnvironment:
 
 def variables_of(key: str) -> tuple[str, ...]:
     """Return the variables that can set `key`, in order of precedence. Empty for an unknown key."""
-    if key not in _KEYS:
+    declared = top_keys().get(key)
+    if declared is None:
         return ()
     legacy = [name for name, theirs in _LEGACY_NAMES.items() if theirs == key]
     return (
-        f"RINGGOSSIP_{key.upper()}",
+        *(f"RINGGOSSIP_{name.upper()}" for name in declared.names),
         *(f"RINGGOSSIP_{name}" for name in legacy),
         *(f"RINGRIFT_{name}" for name in legacy),
         *_SHARED_NAMES.get(key, ()),
@@ -203,7 +206,7 @@ def variables_of(key: str) -> tuple[str, ...]:
 def from_environment(environment: Mapping[str, str]) -> dict[str, FromEnvironment]:
     """Return key -> variable for every key that `environment` sets; an empty variable sets nothing."""
     found: dict[str, FromEnvironment] = {}
-    for key in _KEYS:
+    for key in top_keys():
         for variable in variables_of(key):
             text = environment.get(variable, "").strip()
             if text and not (variable in _SHARED_NAMES.get(key, ()) and not is_socks(text)):
@@ -227,13 +230,16 @@ _taken = ""
 
 def slips(environment: Mapping[str, str]) -> tuple[str, ...]:
     """Return a notice for each variable that is ignored: misspelt names and unusable proxies."""
+    from difflib import get_close_matches
+
     found = [
         f"environment {variable}: is not a SOCKS5 proxy, and is ignored"
         for variable in _SHARED_NAMES["proxy"]
         if (text := environment.get(variable, "").strip()) and not is_socks(text)
     ]
     theirs = [f"RINGRIFT_{name}" for name in _LEGACY_NAMES]
-    ours = [f"RINGGOSSIP_{name}" for name in (*map(str.upper, _KEYS), *_LEGACY_NAMES, *_ELSEWHERE)]
+    keys = [name.upper() for each in keys_of(PeerConfig) for name in each.names]
+    ours = [f"RINGGOSSIP_{name}" for name in (*keys, *_LEGACY_NAMES, *_ELSEWHERE)]
     for variable in sorted(environment):
         prefix, _, name = variable.partition("_")
         # Other programs use many RINGRIFT_ variables, so require a closer match for those.
@@ -241,7 +247,7 @@ def slips(environment: Mapping[str, str]) -> tuple[str, ...]:
         if prefix not in ("RINGGOSSIP", "RINGRIFT") or variable in known:
             continue
         tails = [one.partition("_")[2] for one in known]
-        close = difflib.get_close_matches(name[:100], tails, n=1, cutoff=nearness)
+        close = get_close_matches(name[:100], tails, n=1, cutoff=nearness)
         if close:
             found.append(f"environment {variable}: sets nothing; did you mean {prefix}_{close[0]}?")
     return tuple(found)

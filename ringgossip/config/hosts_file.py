@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ringgossip.config.checks import text, truth, unquoted
-from ringgossip.config.settings import DEFAULT_PORT, STATES, Bandwidth, Rates, peer_limit, provider_of
+from ringgossip.config.settings import STATES, Bandwidth, Rates, peer_limit, provider_of
+from ringgossip.config.values import DEFAULT_PORT
 from ringgossip.errors import ConfigError, UsageError
 from ringgossip.identity import Address, check_node_name
 from ringgossip.kinds import KINDS

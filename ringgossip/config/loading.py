@@ -7,6 +7,7 @@ in the file are relative to its folder; those in the environment are relative to
 
 import os
 from collections.abc import Callable, Mapping, Set
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -21,25 +22,15 @@ from ringgossip.config.environment import (
     provider_here,
     public_address,
     slips,
+    top_keys,
     variables_of,
 )
-from ringgossip.config.settings import (
-    BLOCKS,
-    CollectTable,
-    Keep,
-    PeerConfig,
-    RetentionRule,
-    ShareFolder,
-    SshHost,
-    knobs,
-)
+from ringgossip.config.model import IS_MISSING, Invalid, KeyPath, Mistake, block, dotted, leaves
+from ringgossip.config.settings import PeerConfig
 from ringgossip.errors import ConfigError, PeerMisbehaved
 
 if TYPE_CHECKING:
-    from pydantic_core import ErrorDetails
-
-    from ringgossip.config.schema import NodeFile
-    from ringgossip.config.yaml_nodes import Document, KeyPath
+    from ringgossip.config.yaml_nodes import Document
 
 # Required keys, which have no default.
 _REQUIRED = ("cluster", "node", "data", "credentials")
@@ -73,7 +64,9 @@ def load_config(
     for key, text in (token or {}).items():
         from_env.setdefault(key, FromEnvironment(key, TOKEN_VARIABLE, text))
     said = {
-        key: value for key, value in (("node", node), ("data", data), ("credentials", credentials)) if value
+        key: str(value)
+        for key, value in (("node", node), ("data", data), ("credentials", credentials))
+        if value
     }
     for key in said:
         from_env.pop(key, None)
@@ -95,7 +88,7 @@ def load_config(
     return _advertise_mapped_port(settings, environment)
 
 
-def _complete(said: dict[str, Path | str], from_env: dict[str, FromEnvironment]) -> dict[str, str]:
+def _complete(said: Mapping[str, str], from_env: dict[str, FromEnvironment]) -> dict[str, str]:
     """Without a file, take the cluster and node names from the certificate and use the default folders.
 
     Returns the source of each added key.
@@ -105,7 +98,9 @@ def _complete(said: dict[str, Path | str], from_env: dict[str, FromEnvironment])
     from ringgossip.identity.files import first_pem
 
     found: dict[str, tuple[str, str]] = {}
-    folder = said.get("credentials") or (from_env["credentials"].text if "credentials" in from_env else None)
+    folder: Path | str | None = said.get("credentials") or (
+        from_env["credentials"].text if "credentials" in from_env else None
+    )
     # If the default credentials folder has a node.yaml, do not guess: that file should be used.
     if folder is None and not (USUAL_CREDENTIALS / "node.yaml").exists():
         folder = USUAL_CREDENTIALS
@@ -147,35 +142,53 @@ def _require(given: Set[str]) -> None:
 def _load_node(
     path: Path, document: "Document", said: Mapping[str, Any], from_env: Mapping[str, FromEnvironment]
 ) -> PeerConfig:
-    from pydantic import ValidationError
+    from ringgossip.config.yaml_nodes import Problem, refusal
 
-    from ringgossip.config.schema import NodeFile
-    from ringgossip.config.yaml_nodes import refusal
-
-    given = document.value
-    if given is None:
-        given = {}
+    given = {} if document.value is None else document.value
     if not isinstance(given, dict):
         raise ConfigError(f"{path}:1:1: must be keys and values, for example `node: gpu-1`")
     # Treat a key with an empty value as unset, unless null is a meaningful value for it.
-    silent = [key for key, value in given.items() if value is None and not _null_says_none(key)]
-    merged = {key: value for key, value in given.items() if key not in silent}
-    merged |= {key: _here(key, value) for key, value in said.items()}
+    nullable = {name for each in top_keys().values() if each.default is None for name in each.names}
+    given = {key: value for key, value in given.items() if value is not None or key in nullable}
+    merged = {**given, **said}
     theirs = _consolidation(path, document, merged, from_env)
     outside = dict.fromkeys(said, "the command line")
     for key, found in from_env.items():
-        if key not in merged and (value := found.value) is not None:
-            merged[key] = _here(key, value)
+        if merged.keys().isdisjoint(top_keys()[key].names) and (value := found.value) is not None:
+            merged[key] = value
             outside[key] = f"environment {found.variable}"
-    try:
-        parsed = NodeFile.model_validate(merged, context=path.absolute().parent)
-    except ValidationError as error:
-        raise _refusal(path, document, outside, error.errors()) from None
-    if document.problems:
-        raise refusal(str(path), document.problems)
+    settings, mistakes = _build(path, {"credentials": path.absolute().parent} | merged, outside.keys())
+    problems, elsewhere = list(document.problems), []
+    for mistake in mistakes:
+        where, text = mistake.path, mistake.text
+        if where and where[0] in outside:
+            elsewhere.append(f"{outside[str(where[0])]}: {mistake}")
+            continue
+        if len(where) == 1 and text == IS_MISSING:
+            text += f"; write it here or set {variables_of(str(where[0]))[0]}"
+        place = document.keys.get(where) if mistake.at_key else None
+        problems.append(Problem(place or document.place_of(where), dotted(where), text))
+    if settings is None or problems:
+        raise ConfigError("\n".join([*str(refusal(str(path), problems)).splitlines(), *elsewhere]))
     origins = _origins(path, document, outside, given) | theirs.origins
-    settings = _settings(path, parsed, merged, origins)
-    return replace(settings, notices=(*theirs.notices, *settings.notices))
+    return replace(settings, origins=origins, notices=theirs.notices)
+
+
+def _build(
+    path: Path, values: Mapping[str, Any], outside: Set[str]
+) -> tuple[PeerConfig | None, list[Mistake]]:
+    """Return the configuration, or its mistakes. The keys in `outside` are not from the file."""
+    values = dict(values)
+    for key in outside:
+        # Their relative paths start at the working directory. The second reading below reports mistakes.
+        with suppress(ValueError):
+            values[key] = top_keys()[key].type.parse(values[key])
+    try:
+        return block(PeerConfig).read(values, path.absolute().parent), []
+    except Invalid as error:
+        return None, error.mistakes
+    except ValueError as error:
+        return None, [Mistake((), str(error))]
 
 
 @dataclass(frozen=True, slots=True)
@@ -217,18 +230,6 @@ def _consolidation(
     return _Translated({each.key: f"{path.name}:{each.line}" for each in settings}, tuple(notices))
 
 
-def _here(key: str, value: Any) -> Any:
-    """Resolve the paths in a value from outside the file against the working directory."""
-    if isinstance(value, list):
-        return [_here(key, entry) for entry in value]
-    if isinstance(value, dict) and key != "metadata":
-        return {inner: _here(inner, entry) for inner, entry in value.items()}
-    is_path = key in ("data", "credentials", "shared_folder", "folder", "file")
-    if is_path and isinstance(value, str | Path) and not str(value).startswith(("~", "$")):
-        return str(Path(value).absolute())
-    return value
-
-
 def host_config(path: Path, document: "Document", node: str) -> PeerConfig:
     """Return one host's configuration from a parsed hosts file, with placeholders for its folders."""
     said = {"node": node, "data": "/", "credentials": "/", "cluster": "cluster"}
@@ -239,11 +240,7 @@ def _load_hosts(
     path: Path, document: "Document", said: Mapping[str, Any], from_env: Mapping[str, FromEnvironment]
 ) -> PeerConfig:
     """Return the configuration of one host of a `distributed_hosts.yaml`."""
-    from pydantic import ValidationError
-
     from ringgossip.config.hosts_file import read_hosts_file, rules_for
-    from ringgossip.config.schema import NodeFile
-    from ringgossip.config.yaml_nodes import dotted
 
     outside = dict(said) | {key: found.value for key, found in from_env.items() if key not in said}
     for key, word in (("node", "NAME"), ("data", "DIR"), ("credentials", "DIR")):
@@ -253,7 +250,7 @@ def _load_hosts(
                 f"(or set {variables_of(key)[0]})"
             )
     merged: dict[str, Any] = {}
-    origins = {knob.key: "default" for knob in knobs()}
+    origins = _origins(path, document, {}, {})
 
     def put(key: str, value: Any, origin: str) -> None:
         top, _, inner = key.partition(".")
@@ -268,123 +265,38 @@ def _load_hosts(
         if setting.line is None:
             put(setting.key, setting.value, setting.why)
     for key, value in from_env.items():
-        put(key, _here(key, value.value), f"environment {value.variable}")
+        put(key, value.value, f"environment {value.variable}")
     for setting in found.settings:
         if setting.line is not None:
             put(setting.key, setting.value, f"{path.name}:{setting.line}")
     for key, value in said.items():
-        put(key, _here(key, value), "the command line")
+        put(key, value, "the command line")
     if "cluster" not in merged:
         from ringgossip.identity.credentials import Credentials
 
-        put("cluster", Credentials.load(Path(merged["credentials"])).cluster, "the certificate")
-    try:
-        parsed = NodeFile.model_validate(merged, context=path.absolute().parent)
-    except ValidationError as error:
-        texts = []
-        for each in error.errors():
-            where: KeyPath = tuple(each["loc"])
-            origin = origins.get(str(where[0]), path.name)
-            texts.append(f"{origin}: {dotted(where)}: {_sentence(each, where)}")
-        raise ConfigError("\n".join(texts)) from None
-    notices = tuple(f"{path.name}: {notice}" for notice in found.notices)
-    settings = _settings(path, parsed, merged, origins)
-    return replace(settings, notices=(*notices, *settings.notices))
-
-
-def _null_says_none(key: str) -> bool:
-    return any(knob.key == key and not knob.required and knob.default is None for knob in knobs())
-
-
-def _settings(
-    path: Path, parsed: "NodeFile", merged: Mapping[str, Any], origins: dict[str, str]
-) -> PeerConfig:
-    """Build the `PeerConfig`. Unset keys get the dataclass defaults."""
-    values = {key: getattr(parsed, key) for key in merged if getattr(parsed, key, None) is not None}
-
-    def said(block: Any) -> dict[str, Any]:
-        return {key: value for key, value in block if value is not None}
-
-    # Keep explicit nulls. Those that meant "unset" are gone by now; the rest mean "none".
-    values |= {key: None for key, value in merged.items() if value is None}
-    if "https" in values:
-        if "chunks" in values and origins["chunks"].startswith(path.name):
-            raise ConfigError(f"{origins['chunks']}: `chunks:` is the old name of `https:`; keep only one")
-        values["chunks"] = values.pop("https")
-        origins["chunks"] = origins.pop("https")
-    for key in ("advertise", "seeds", "want", "receive"):
-        if values.get(key) is not None:
-            values[key] = tuple(values[key])
-    if parsed.share is not None:
-        values["share"] = tuple(ShareFolder(**said(entry)) for entry in parsed.share)
-    if parsed.ssh is not None:
-        values["ssh"] = tuple(SshHost(**said(entry)) for entry in parsed.ssh)
-    if parsed.keep is not None:
-        values["keep"] = tuple(Keep(**said(entry)) for entry in parsed.keep)
-    if parsed.retention is not None:
-        values["retention"] = tuple(RetentionRule(**said(entry)) for entry in parsed.retention)
-    for key, block in BLOCKS.items():
-        if values.get(key) is not None:
-            values[key] = block(**said(values[key]))
-    if parsed.collect is not None and parsed.collect.tables is not None:
-        tables = tuple(
-            CollectTable(root=each.root, by=tuple(each.by or ())) for each in parsed.collect.tables
+        put("cluster", Credentials.load(Path(merged["credentials"]).expanduser()).cluster, "the certificate")
+    settings, mistakes = _build(path, merged, outside.keys())
+    if settings is None:
+        sources = [origins.get(dotted(each.path[:1]), path.name) for each in mistakes]
+        raise ConfigError(
+            "\n".join(f"{source}: {each}" for source, each in zip(sources, mistakes, strict=True))
         )
-        values["collect"] = replace(values["collect"], tables=tables)
-    values.setdefault("credentials", path.absolute().parent)
-    return PeerConfig(**values, origins=origins)
+    return replace(settings, origins=origins, notices=tuple(f"{path.name}: {each}" for each in found.notices))
 
 
 def _origins(
     path: Path, document: "Document", outside: Mapping[str, str], given: Mapping[str, Any]
 ) -> dict[str, str]:
+    """Return the source of every dotted key. `outside` has those of the keys that are not from the file."""
     origins: dict[str, str] = {}
-    for knob in knobs():
-        top, _, inner = knob.key.partition(".")
-        here: KeyPath = (top, inner) if inner else (top,)
-        if inner == "enabled" and not isinstance(given.get(top), dict):
-            here = (top,)  # The file uses the short form, such as `collect: true`.
-        if top in outside:
-            origins[knob.key] = outside[top]
-        elif here in document.keys and (given[top] is not None or _null_says_none(top)):
-            origins[knob.key] = f"{path.name}:{document.keys[here].line}"
-        else:
-            origins[knob.key] = "default"
-    if given.get("https") is not None:
-        origins["https"] = f"{path.name}:{document.keys['https',].line}"
+    for top, *inner in leaves(PeerConfig):
+        name = next((name for name in top.names if name in given), None)
+        here: KeyPath = (name or "", *(each.name for each in inner))
+        if here[-1] == "enabled" and here[:-1] in document.keys and here not in document.keys:
+            here = here[:-1]  # The file uses a short form, such as `collect: true`.
+        in_file = f"{path.name}:{document.keys[here].line}" if here in document.keys else "default"
+        origins[".".join(each.attribute for each in (top, *inner))] = outside.get(top.attribute, in_file)
     return origins
-
-
-def _refusal(
-    path: Path, document: "Document", outside: Mapping[str, str], errors: "list[ErrorDetails]"
-) -> ConfigError:
-    """Return an error with one line per problem. `outside` names the sources of keys not from the file."""
-    from ringgossip.config.yaml_nodes import Problem, dotted, refusal
-
-    problems, elsewhere = list(document.problems), []
-    for error in errors:
-        where: KeyPath = tuple(error["loc"])
-        text = _sentence(error, where)
-        if where[0] in outside:
-            elsewhere.append(f"{outside[str(where[0])]}: {dotted(where)}: {text}")
-            continue
-        unknown = error["type"] == "extra_forbidden"
-        place = document.keys.get(where) if unknown else None
-        problems.append(Problem(place or document.place_of(where), dotted(where), text))
-    in_file = str(refusal(str(path), problems)).splitlines() if problems else []
-    return ConfigError("\n".join(in_file + elsewhere))
-
-
-def _sentence(error: "ErrorDetails", where: "KeyPath") -> str:
-    """Describe a validation error, and say where a misplaced key belongs if that is known."""
-    from ringgossip.config.schema import block_fields, block_of, sentence
-
-    at_top = len(where) == 1
-    if error["type"] == "missing" and at_top and (variables := variables_of(str(where[-1]))):
-        return f"is missing; write it here or set {variables[0]}"
-    if error["type"] == "extra_forbidden" and at_top and (block := block_of(str(where[-1]))):
-        return f"belongs below `{block}:`, indented"
-    return sentence(error, block_fields(where))
 
 
 def load_config_apart(
@@ -397,7 +309,7 @@ def load_config_apart(
 ) -> PeerConfig:
     """Like `load_config`, but parse in a short-lived forked child to save memory.
 
-    pydantic and PyYAML would otherwise stay resident and take 5 MiB of a standalone peer's 60 MiB budget.
+    PyYAML and the readers of the files would otherwise stay resident.
     Call this only before the program starts threads, while forking is safe.
     """
     return begin_loading(path, node=node, data=data, credentials=credentials, token=token)()

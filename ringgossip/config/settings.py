@@ -1,79 +1,43 @@
-"""The keys of node.yaml as dataclasses, with their defaults and allowed values.
+"""Every key of node.yaml, with its type, range, default and description (see `model`).
 
-Each field's metadata holds its unit and description, which `ringgossip config` prints. Units are seconds and
-bytes unless stated otherwise. Maps are tuples of pairs, so that they keep the file's order and can be
-compared and hashed.
-
-The checks here also apply to a `PeerConfig` built in code. A file is additionally validated key by key
-(`schema`), so that errors have line numbers. Kinds are defined in `ringgossip/kinds.py`, and strategies in
-`ringgossip/strategies.py`.
+To add a key, add a field: to `Policy` if the protocol core reads it, else to `PeerConfig`. A new block or
+list of rules is a `section` class and one such field. Units are seconds and bytes unless stated otherwise.
 """
 
+import re
 from collections.abc import Iterator, Mapping
-from dataclasses import MISSING, Field, dataclass, field, fields
+from dataclasses import MISSING, dataclass, field
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
-from urllib.parse import unquote, urlsplit
+from typing import Any
 
+from ringgossip.config.model import block, key, leaves, list_of, map_of, section
+from ringgossip.config.proxy import Proxy
+from ringgossip.config.values import (
+    DAY,
+    DEFAULT_PORT,
+    KIND,
+    KIND_LIST,
+    METADATA,
+    NODE,
+    PATH,
+    PERCENT,
+    RATE,
+    REMOTE_PATH,
+    SWITCH,
+    TEXT,
+    address,
+    one_of,
+    plain,
+    seconds,
+    size,
+    unique,
+    whole,
+)
 from ringgossip.errors import UsageError
-from ringgossip.identity import Address, check_cluster_name, check_node_name
+from ringgossip.identity import Address, check_cluster_name
 from ringgossip.kinds import KINDS
 from ringgossip.strategies import PLANS, strategy_words
-
-if TYPE_CHECKING:
-    from _typeshed import DataclassInstance
-
-# --- the proxy --------------------------------------------------------------------------------
-# The SOCKS5 proxy for outbound connections, such as `socks5://127.0.0.1:1055`.
-
-# `socks5h` means that the proxy resolves host names, which we request with either scheme.
-_SCHEMES = ("socks5", "socks5h")
-_MAX_FIELD_BYTES = 255  # bytes of a name or password (RFC 1929)
-
-
-def is_socks(text: str) -> bool:
-    """Return whether `text` is a SOCKS5 URL."""
-    scheme, colon, _ = text.partition("://")
-    return bool(colon) and scheme.lower() in _SCHEMES
-
-
-@dataclass(frozen=True, slots=True)
-class Proxy:
-    """A SOCKS5 proxy's address and optional login."""
-
-    address: Address
-    user: str = ""
-    password: str = field(default="", repr=False)
-
-    @classmethod
-    def parse(cls, text: str) -> "Proxy":
-        """Parse `socks5://[USER:PASSWORD@]HOST:PORT`. Raises `UsageError`, without the password."""
-        example = "write socks5://HOST:PORT, for example socks5://127.0.0.1:1055"
-        if not is_socks(text):
-            raise UsageError(f"is not a SOCKS5 proxy: {example}")
-        try:
-            parts = urlsplit(text)
-            host, port = parts.hostname, parts.port or 1080
-        except ValueError:
-            host = None
-        if not host:
-            raise UsageError(f"has no valid host and port: {example}")
-        if parts.path.strip("/") or parts.query or parts.fragment:
-            raise UsageError(f"has more than a host and a port: {example}")
-        user, password = unquote(parts.username or ""), unquote(parts.password or "")
-        if max(len(user.encode()), len(password.encode())) > _MAX_FIELD_BYTES:
-            raise UsageError(f"has a name or password of more than {_MAX_FIELD_BYTES} bytes")
-        address = Address.parse(f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
-        return cls(address, user, password)
-
-    def __str__(self) -> str:
-        """Return the URL, with the password masked."""
-        secret = ":***" if self.password else ""
-        return f"socks5://{f'{self.user}{secret}@' if self.user else ''}{self.address}"
-
-
-# --- the keys ---------------------------------------------------------------------------------
 
 # A backbone or proxy node stores the replicas assigned to it, and requests nothing for itself.
 ROLES = ("selfplay", "training", "coordinator", "backbone", "proxy")
@@ -88,8 +52,13 @@ MAX_STREAMS_PER_PEER = 64
 
 Rates = tuple[tuple[str, float], ...]
 
-DEFAULT_PORT = 7946
 MAX_PATIENCE = 60.0
+MAX_VERSIONS = 1000  # the most versions of one artifact that its author can ask holders to keep
+MAX_LIFETIME = 100 * 366 * 86400
+
+EXCLUSIONS = map_of(NODE, KIND_LIST, "{gpu-7: all, gpu-8: [games]}")
+_RATES = map_of(TEXT, RATE.then(float), "{vast-*: 50 MB/s}")
+_COPIES = whole(0, 1000, "copies")
 
 
 def provider_of(node: str) -> str:
@@ -97,41 +66,51 @@ def provider_of(node: str) -> str:
     return node.partition("-")[0]
 
 
-def about(meaning: str, unit: str = "") -> dict[str, str]:
-    """Return a field's metadata."""
-    return {"meaning": meaning, "unit": unit}
+def _proxy(value: Any) -> Proxy:
+    return value if isinstance(value, Proxy) else Proxy.parse(TEXT.parse(value))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+def _ssh_word(word: str) -> str:
+    if word.startswith("-") or any(map(str.isspace, word)):
+        raise ValueError(f"{word!r} is not a valid name for ssh")
+    return word
+
+
+def _host_name(word: str) -> str:
+    if not re.fullmatch(r"[\w.-]{1,253}", word):
+        raise ValueError(f"{word!r} is not a host name: omit scheme and port, as in gpu-1.example")
+    return word
+
+
+def _plain_http(url: str) -> str:
+    # Cloud providers serve termination notices from the machine's own host, without TLS.
+    if not url.startswith("http://"):
+        raise ValueError(f"{url!r} must start with http://")
+    return url
+
+
+@section
 class ShareFolder:
     """A folder whose finished files are published."""
 
-    kind: str = field(metadata=about(", ".join(KINDS)))
-    folder: Path = field(metadata=about("where the files appear"))
-    match: str = field(default="*", metadata=about("glob that a file's path below the folder must match"))
-    settle_seconds: float = field(
-        # The default is an estimate: longer than a writer pauses on a slow disk, yet barely noticeable.
-        default=5.0,
-        metadata=about("a file not renamed into place must stay still this long", "seconds"),
+    kind: str = key(KIND, ", ".join(KINDS))
+    folder: Path = key(PATH, "where the files appear")
+    match: str = key(TEXT, "glob that a file's path below the folder must match", default="*")
+    # The default is an estimate: longer than a writer pauses on a slow disk, yet barely noticeable.
+    settle_seconds: float = key(
+        seconds(0, DAY), "a file not renamed into place must stay still this long", default=5.0
     )
-    metadata: Mapping[str, str | int | float | bool] = field(
-        default_factory=dict,
-        hash=False,
-        metadata=about("published with every file: board_type, num_players, quality, ..."),
+    metadata: Mapping[str, str | int | float | bool] = key(
+        METADATA, "published with every file: board_type, num_players, quality, ...", default={}, hash=False
     )
-    fetch: str = field(
-        default="",
-        metadata=about("HOST:FOLDER of a machine without a peer, from where rsync brings the files"),
+    fetch: str = key(
+        TEXT, "HOST:FOLDER of a machine without a peer, from where rsync brings the files", default=""
     )
 
-    folders: bool = field(
-        default=False,
-        metadata=about("publish each folder whose path matches as one version, and no single files"),
+    folders: bool = key(
+        SWITCH, "publish each folder whose path matches as one version, and no single files", default=False
     )
-    as_: str = field(  # This key is spelled `as` in node.yaml.
-        default="",
-        metadata=about("publish each match as the next version of this one name"),
-    )
+    as_: str = key(TEXT, "publish each match as the next version of this one name", default="")
 
     def name_of(self, path: str) -> str:
         """Return the artifact name for a matching file or folder. `path` is relative to the shared folder."""
@@ -153,109 +132,86 @@ class ShareFolder:
             )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@section
 class SshHost:
     """The SSH login for another node, used when no other route reaches its peer."""
 
-    node: str = field(metadata=about("its name in the cluster"))
-    host: str = field(default="", metadata=about("host name or alias of ssh; none: the node's name"))
-    port: int | None = field(default=None, metadata=about("port of ssh there"))
-    user: str = field(default="", metadata=about("user there"))
-    key: Path | None = field(default=None, metadata=about("private key"))
-    data: Path | None = field(default=None, metadata=about("the peer's data folder there; none: as here"))
-    command: str = field(default="ringgossip", metadata=about("shell command that runs ringgossip there"))
+    node: str = key(NODE, "its name in the cluster")
+    host: str = key(TEXT.then(_ssh_word), "host name or alias of ssh; none: the node's name", default="")
+    port: int | None = key(whole(1, 65535), "port of ssh there", default=None)
+    user: str = key(TEXT.then(_ssh_word), "user there", default="")
+    data: Path | None = key(REMOTE_PATH, "the peer's data folder there; none: as here", default=None)
+    command: str = key(TEXT, "shell command that runs ringgossip there", default="ringgossip")
+    key: Path | None = key(PATH, "private key", default=None)  # last, because it hides the function `key`
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@section
 class Bandwidth:
     """Bandwidth limits for this node in total and per peer. None means no limit."""
 
-    send_bytes_per_second: float | None = field(default=None, metadata=about("total sent", "bytes/second"))
-    receive_bytes_per_second: float | None = field(
-        default=None, metadata=about("total received", "bytes/second")
-    )
-    hosts: Rates = field(default=(), metadata=about("with one node, each direction", "bytes/second"))
-    globs: Rates = field(
-        default=(), metadata=about("with nodes whose name matches; the first match counts", "bytes/second")
-    )
-    providers: Rates = field(
-        default=(), metadata=about("with nodes of a provider, each direction", "bytes/second")
-    )
-    peer_bytes_per_second: float | None = field(
-        default=None, metadata=about("with any other node, each direction", "bytes/second")
-    )
+    send_bytes_per_second: float | None = key(RATE, "total sent", default=None)
+    receive_bytes_per_second: float | None = key(RATE, "total received", default=None)
+    hosts: Rates = key(_RATES, "with one node, each direction", default=())
+    globs: Rates = key(_RATES, "with nodes whose name matches; the first match counts", default=())
+    providers: Rates = key(_RATES, "with nodes of a provider, each direction", default=())
+    peer_bytes_per_second: float | None = key(RATE, "with any other node, each direction", default=None)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@section
 class Budget:
     """Egress budgets, for nodes that pay for outbound traffic. None means no budget."""
 
-    send_bytes_per_day: int | None = field(default=None, metadata=about("sent in one UTC day", "bytes"))
-    send_bytes_per_month: int | None = field(default=None, metadata=about("sent in one UTC month", "bytes"))
+    send_bytes_per_day: int | None = key(size(), "sent in one UTC day", default=None)
+    send_bytes_per_month: int | None = key(size(), "sent in one UTC month", default=None)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@section
 class Forward:
     """Limits on relaying between two nodes that cannot reach each other."""
 
-    enabled: bool = field(default=True, metadata=about("relay links and messages between other nodes"))
-    bytes_per_second: float | None = field(default=None, metadata=about("max relayed", "bytes/second"))
-    bytes_per_day: int = field(
-        # The default is an estimate: ten times the largest database seen so far.
-        default=10**12,
-        metadata=about("max relayed in one UTC day", "bytes"),
+    enabled: bool = key(SWITCH, "relay links and messages between other nodes", default=True)
+    bytes_per_second: float | None = key(RATE, "max relayed", default=None)
+    # The default is an estimate: ten times the largest database seen so far.
+    bytes_per_day: int = key(size(), "max relayed in one UTC day", default=10**12)
+
+
+@section
+class Streams:
+    """The TCP connections that carry chunks."""
+
+    per_peer: int = key(whole(1, MAX_STREAMS_PER_PEER, "connections"), "to one node at most", default=16)
+    total: int = key(whole(1, 10_000, "connections"), "to all nodes together at most", default=128)
+    congestion: str = key(
+        one_of(CONGESTION_CONTROLS), "congestion control on links that are not local", default="bbr"
     )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Streams:
-    """The TCP connections that carry chunks. Raises `UsageError` for an impossible value."""
-
-    per_peer: int = field(default=16, metadata=about("to one node at most", "connections"))
-    total: int = field(default=128, metadata=about("to all nodes together at most", "connections"))
-    congestion: str = field(default="bbr", metadata=about("congestion control on links that are not local"))
-
-    def __post_init__(self) -> None:
-        if not 1 <= self.per_peer <= MAX_STREAMS_PER_PEER:
-            raise UsageError(f"per_peer: must be from 1 to {MAX_STREAMS_PER_PEER}, not {self.per_peer!r}")
-        if self.total < 1:
-            raise UsageError(f"total: must be at least 1, not {self.total!r}")
-        if self.congestion not in CONGESTION_CONTROLS:
-            raise UsageError(f"congestion: {self.congestion!r} is none of {', '.join(CONGESTION_CONTROLS)}")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
+@section
 class Memory:
     """Memory limits of the peer's process."""
 
-    in_flight_bytes: int = field(
-        default=64 * 1024 * 1024, metadata=about("chunks requested or held in memory", "bytes")
+    # At least two 1 MiB chunks, so that one can be in flight while another is being stored.
+    in_flight_bytes: int = key(
+        size(2 * 2**20), "chunks requested or held in memory", default=64 * 1024 * 1024
     )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@section
 class DiskRules:
-    """When a node stops receiving because its disk is filling up. Raises `UsageError` for invalid values.
+    """When a node stops receiving because its disk is filling up.
 
     Receiving stops only if the disk is above `stop_percent` and also has less than `min_free_bytes` free. A
     percentage alone once blocked a cluster for five days with 228 GB free.
     """
 
-    stop_percent: float = field(
-        default=70.0, metadata=about("stop games and npz above this, if below min_free_bytes", "%")
+    stop_percent: float = key(PERCENT, "stop games and npz above this, if below min_free_bytes", default=70.0)
+    resume_percent: float = key(PERCENT, "resume receiving at this usage", default=60.0)
+    # The default is an estimate, just above the largest database seen so far (89 GB).
+    min_free_bytes: int = key(
+        size(0), "stop_percent applies only with less free space than this", default=100 * 10**9
     )
-    resume_percent: float = field(default=60.0, metadata=about("resume receiving at this usage", "%"))
-    min_free_bytes: int = field(
-        # The default is an estimate, just above the largest database seen so far (89 GB).
-        default=100 * 10**9,
-        metadata=about("stop_percent applies only with less free space than this", "bytes"),
-    )
-    floor_percent: float = field(
-        default=0.0, metadata=about("always stop games and npz below this free share", "%")
-    )
-    floor_bytes: int = field(
-        default=2 * 2**30, metadata=about("receive nothing below this free space", "bytes")
-    )
+    floor_percent: float = key(PERCENT, "always stop games and npz below this free share", default=0.0)
+    floor_bytes: int = key(size(0), "receive nothing below this free space", default=2 * 2**30)
 
     def __post_init__(self) -> None:
         if not 0 < self.resume_percent <= self.stop_percent <= 100:
@@ -263,40 +219,35 @@ class DiskRules:
                 f"resume_percent {self.resume_percent:g} must be above 0 and at most stop_percent "
                 f"{self.stop_percent:g}, and that at most 100"
             )
-        if not 0 <= self.floor_percent < 100 or self.min_free_bytes < 0 or self.floor_bytes < 0:
-            raise UsageError("floor_bytes and floor_percent must be 0 or more, and floor_percent below 100")
+        if self.floor_percent == 100:
+            raise UsageError("floor_percent must be below 100")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@section
 class Keep:
     """Limits on the replicas of one kind in the store. Source files never count. None means no limit."""
 
-    kind: str = field(metadata=about(", ".join(KINDS)))
-    newest: int | None = field(default=None, metadata=about("artifacts kept, the newest", "artifacts"))
-    seconds: float | None = field(default=None, metadata=about("age at which to evict a copy", "seconds"))
-    bytes: int | None = field(default=None, metadata=about("size of all copies together", "bytes"))
+    kind: str = key(KIND, ", ".join(KINDS))
+    newest: int | None = key(whole(1, 10**9, "artifacts"), "artifacts kept, the newest", default=None)
+    seconds: float | None = key(seconds(high=MAX_LIFETIME), "age at which to evict a copy", default=None)
+    bytes: int | None = key(size(), "size of all copies together", default=None)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@section
 class RetentionRule:
     """How long this node's own artifacts stay available in the whole cluster. None: no limit."""
 
-    kind: str = field(metadata=about(", ".join(KINDS)))
-    match: str = field(default="*", metadata=about("glob that the artifact's name must match"))
-    versions: int | None = field(default=None, metadata=about("versions that holders keep", "versions"))
-    newest: int | None = field(default=None, metadata=about("matching names that stay", "artifacts"))
-    seconds: int | None = field(default=None, metadata=about("lifetime after the last version", "seconds"))
+    kind: str = key(KIND, ", ".join(KINDS))
+    match: str = key(TEXT, "glob that the artifact's name must match", default="*")
+    versions: int | None = key(whole(1, MAX_VERSIONS, "versions"), "versions that holders keep", default=None)
+    newest: int | None = key(whole(1, 10**9, "artifacts"), "matching names that stay", default=None)
+    seconds: int | None = key(
+        whole(1, MAX_LIFETIME, "seconds"), "lifetime after the last version", default=None
+    )
 
     def __post_init__(self) -> None:
         if self.versions is None and self.newest is None and self.seconds is None:
             raise UsageError("a retention rule needs `versions`, `newest` or `seconds`")
-        check_terms(self.versions, self.seconds)
-        if self.newest is not None and self.newest < 1:
-            raise UsageError(f"newest must be at least 1, not {self.newest}")
-
-
-MAX_VERSIONS = 1000  # the most versions of one artifact that its author can ask holders to keep
-MAX_LIFETIME = 100 * 366 * 86400
 
 
 def check_terms(versions: int | None, lifetime: float | None) -> None:
@@ -307,64 +258,59 @@ def check_terms(versions: int | None, lifetime: float | None) -> None:
         raise UsageError(f"the time until expiry must be from 1 second to 100 years, not {lifetime!r} s")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@section
 class Scrub:
     """Background re-verification of stored copies, which detects silent disk corruption."""
 
-    bytes_per_second: int = field(
-        # The default is an estimate. It verifies 700 GB per day and uses less than 1 % of a core.
-        default=8 * 1024 * 1024,
-        metadata=about("max read rate, lower during transfers; 0: off", "bytes/second"),
+    # The default is an estimate. It verifies 700 GB per day and uses less than 1 % of a core.
+    bytes_per_second: int = key(
+        size(0, unit="bytes/second"), "max read rate, lower during transfers; 0: off", default=8 * 1024 * 1024
     )
-    rest_seconds: float = field(default=6 * 3600.0, metadata=about("pause between passes", "seconds"))
+    rest_seconds: float = key(seconds(), "pause between passes", default=6 * 3600.0)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@section
 class CollectTable:
     """A table whose rows are collected like games, together with all rows that refer to them."""
 
-    root: str = field(metadata=about("the table to which the others refer"))
-    by: tuple[str, ...] = field(
+    root: str = key(TEXT, "the table to which the others refer")
+    by: tuple[str, ...] = key(
+        list_of(TEXT, 8),
+        "columns whose values each get a separate database; by default all rows share one",
         default=(),
-        metadata=about("columns whose values each get a separate database; by default all rows share one"),
     )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@section
 class Collect:
     """Settings for merging all games that this node receives into one database."""
 
-    enabled: bool = field(default=False, metadata=about("merge the games of all databases"))
-    min_free_bytes: int = field(
-        default=2 * 2**30, metadata=about("pause and warn below this free space", "bytes")
+    enabled: bool = key(SWITCH, "merge the games of all databases", default=False)
+    min_free_bytes: int = key(size(0), "pause and warn below this free space", default=2 * 2**30)
+    # The default is an estimate: about 6 MB of small games. A program that also writes to the database
+    # then waits a few tenths of a second for one transaction.
+    games_at_once: int = key(whole(1, 10_000, "games"), "max per transaction", default=250)
+    tables: tuple[CollectTable, ...] = key(
+        list_of(block(CollectTable), 100), "what is collected beside games", default=()
     )
-    games_at_once: int = field(
-        # The default is an estimate: about 6 MB of small games. A program that also writes to the database
-        # then waits a few tenths of a second for one transaction.
-        default=250,
-        metadata=about("max per transaction", "games"),
-    )
-    tables: tuple[CollectTable, ...] = field(default=(), metadata=about("what is collected beside games"))
-    max_game_bytes: int = field(default=64 * 2**20, metadata=about("a larger game is skipped", "bytes"))
+    max_game_bytes: int = key(size(10**6, 10**9), "a larger game is skipped", default=64 * 2**20)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@section
 class Termination:
     """Where to poll for the provider's termination notice, which starts a drain."""
 
-    file: Path | None = field(default=None, metadata=about("a file that appears"))
-    url: str | None = field(default=None, metadata=about("an http URL that answers 200"))
-    provider: str | None = field(
-        default=None, metadata=about("aws, gcp or azure: ask its metadata service for spot interruptions")
+    file: Path | None = key(PATH, "a file that appears", default=None)
+    url: str | None = key(TEXT.then(_plain_http), "an http URL that answers 200", default=None)
+    provider: str | None = key(
+        one_of(CLOUDS), "aws, gcp or azure: ask its metadata service for spot interruptions", default=None
     )
-    endpoint: str | None = field(
-        default=None, metadata=about("where that service is, if not at its documented address")
+    endpoint: str | None = key(
+        TEXT.then(_plain_http), "where that service is, if not at its documented address", default=None
     )
-    every_seconds: float = field(default=5.0, metadata=about("polling interval", "seconds"))
+    every_seconds: float = key(seconds(0.1, 3600), "polling interval", default=5.0)
 
     def __post_init__(self) -> None:
-        if self.provider is not None and self.provider not in CLOUDS:
-            raise UsageError(f"provider: {self.provider!r} is none of {', '.join(CLOUDS)}")
         if self.endpoint is not None and self.provider is None:
             raise UsageError(f"endpoint: needs a provider, for example provider: {CLOUDS[0]}")
 
@@ -395,221 +341,213 @@ def peer_limit(name: str, provider: str, bandwidth: Bandwidth) -> Limit:
     return Limit(rate_of_all, key, "no limit" if rate_of_all is None else "the default per-peer limit")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PeerConfig:
-    """The complete configuration of one peer. Construct it directly or with `load_config`.
+@section
+class Policy:
+    """The keys that the protocol core reads, as `Rules.settings`. All of them are reloaded."""
 
-    Raises `UsageError` for invalid values.
-    """
-
-    # --- identity ---------------------------------------------------------------------------------
-    cluster: str = field(metadata=about("name of the cluster, as given to `init`"))
-    node: str = field(metadata=about("name of this node, as given to `enroll`"))
-    role: str = field(default="selfplay", metadata=about(f"one of {', '.join(ROLES)}"))
-    state: str = field(default="ready", metadata=about("ready takes part; any other word receives nothing"))
-    ephemeral: bool = field(default=False, metadata=about("may vanish at any time; SIGTERM drains"))
-    provider: str = field(default="", metadata=about("hosting provider; else the name's prefix before '-'"))
-    storage_group: str | None = field(
-        default=None, metadata=about("peers with the same value share a disk (NFS)")
+    state: str = key(
+        one_of(STATES), "ready takes part; any other word receives nothing", default="ready", reload=True
     )
-
-    shared_folder: Path | None = field(
-        default=None, metadata=about("where that disk is mounted; none: the mount that holds `data`")
+    strategy: str = key(one_of(strategy_words), ", ".join(strategy_words()), default="auto", reload=True)
+    want: tuple[str, ...] | None = key(
+        KIND_LIST, "kinds this node pulls; none: as its role says", default=None, reload=True
     )
-
-    # --- folders ----------------------------------------------------------------------------------
-    data: Path = field(metadata=about("folder of replicas, partial files and the index; made if missing"))
-    credentials: Path = field(metadata=about("folder that `enroll` wrote"))
-
-    # --- network ----------------------------------------------------------------------------------
-    listen: Address = field(
-        default=Address("0.0.0.0", DEFAULT_PORT),
-        metadata=about("address of TCP and UDP; port 0: any free one"),
+    receive: tuple[str, ...] | None = key(
+        KIND_LIST, "kinds this node may be given; none: as the rules say", default=None, reload=True
     )
-    advertise: tuple[Address, ...] = field(
-        default=(), metadata=about("addresses advertised to peers, if ports are mapped")
+    copies: int = key(_COPIES, "copies wanted beside the origin's own", default=3, reload=True)
+    copies_per_kind: tuple[tuple[str, int], ...] = key(
+        map_of(KIND, _COPIES, "{models: 5}"), "copies wanted of one kind", default=(), reload=True
     )
-    seeds: tuple[Address, ...] = field(default=(), metadata=about("peers to contact at startup"))
-    proxy: Proxy | None = field(
-        default=None, metadata=about("SOCKS5 proxy, the only way into a Tailscale that runs in user space")
+    exclude: tuple[tuple[str, tuple[str, ...]], ...] = key(
+        EXCLUSIONS, "nodes that receive nothing, or none of these kinds", default=(), reload=True
     )
-    ssh: tuple[SshHost, ...] = field(
-        default=(), metadata=about("nodes that may be reached by ssh, when nothing else works")
+    priority_nodes: tuple[str, ...] = key(
+        list_of(NODE).then(unique),
+        "nodes that get a higher weight and count as training nodes",
+        default=(),
+        reload=True,
     )
-    patience: float = field(
-        default=15.0,
-        metadata=about(
-            "how long an embedded peer may stall before it is declared dead; at most 60", "seconds"
-        ),
+    disk: DiskRules = key(
+        block(DiskRules), "when a filling disk stops receiving", default=DiskRules(), reload=True
     )
-
-    # --- replication ------------------------------------------------------------------------------
-    strategy: str = field(default="auto", metadata=about(", ".join(strategy_words())))
-    share: tuple[ShareFolder, ...] = field(default=(), metadata=about("folders to publish from"))
-    want: tuple[str, ...] | None = field(
-        default=None, metadata=about("kinds this node pulls; none: as its role says")
+    keep: tuple[Keep, ...] = key(
+        list_of(block(Keep), 100), "how much of a kind stays; none: everything", default=(), reload=True
     )
-    receive: tuple[str, ...] | None = field(
-        default=None, metadata=about("kinds this node may be given; none: as the rules say")
+    retention: tuple[RetentionRule, ...] = key(
+        list_of(block(RetentionRule), 100),
+        "how long our artifacts stay in the cluster; none: for ever",
+        default=(),
+        reload=True,
     )
-    copies: int = field(default=3, metadata=about("copies wanted beside the origin's own", "copies"))
-    copies_per_kind: tuple[tuple[str, int], ...] = field(
-        default=(), metadata=about("copies wanted of one kind", "copies")
+    bandwidth: Bandwidth = key(block(Bandwidth), "limits; none: no limit", default=Bandwidth(), reload=True)
+    budget: Budget = key(block(Budget), "egress budgets; none: no budget", default=Budget(), reload=True)
+    forward: Forward = key(
+        block(Forward), "limits on relaying for other nodes", default=Forward(), reload=True
     )
-    exclude: tuple[tuple[str, tuple[str, ...]], ...] = field(
-        default=(), metadata=about("nodes that receive nothing, or none of these kinds")
-    )
-    priority_nodes: tuple[str, ...] = field(
-        default=(), metadata=about("nodes that get a higher weight and count as training nodes")
-    )
-    min_games_to_sync: int = field(
-        default=10, metadata=about("a database with fewer games is not pushed, only offered", "games")
-    )
-    disk: DiskRules = field(default=DiskRules(), metadata=about("when a filling disk stops receiving"))
-    keep: tuple[Keep, ...] = field(default=(), metadata=about("how much of a kind stays; none: everything"))
-    retention: tuple[RetentionRule, ...] = field(
-        default=(), metadata=about("how long our artifacts stay in the cluster; none: for ever")
-    )
-
-    # --- intervals and limits ---------------------------------------------------------------------
-    # While the intervals below keep their defaults, each replication strategy uses its own interval.
-    interval_seconds: float = field(
-        default=PLANS["hybrid"].interval, metadata=about("retry interval for missing copies", "seconds")
-    )
-    ephemeral_interval_seconds: float = field(
-        default=PLANS["ephemeral"].interval,
-        metadata=about("the same for an ephemeral node's artifacts", "seconds"),
-    )
-    min_interval_seconds: float = field(
-        default=2.0, metadata=about("shortest time between two publications of a shared file", "seconds")
-    )
-    gossip_interval_seconds: float = field(
-        default=15.0, metadata=about("longest time between two comparisons of catalogs", "seconds")
-    )
-    sync_timeout_seconds: float = field(
-        default=300.0, metadata=about("how long a `sync` tries before it reports", "seconds")
-    )
-    # The default comes from the older sync daemon, whose hosts file explicitly sets 12 (its environment
-    # variable has 6).
-    max_concurrent_syncs: int = field(
-        default=12,
-        metadata=about("concurrent downloads; more urgent ones may exceed this", "artifacts"),
-    )
-    batch_size: int | None = field(
-        default=None, metadata=about("chunks one request asks for; none: about a MiB", "chunks")
-    )
-    parallel: int = field(default=4, metadata=about("holders dialed at once for one download", "holders"))
-    drain_seconds: float = field(
-        # The default ends the drain before Docker kills the process, 10 s after SIGTERM.
-        default=8.0,
-        metadata=about("deadline of the drain at SIGTERM", "seconds"),
-    )
-    bandwidth: Bandwidth = field(default=Bandwidth(), metadata=about("limits; none: no limit"))
-    budget: Budget = field(default=Budget(), metadata=about("egress budgets; none: no budget"))
-    forward: Forward = field(default=Forward(), metadata=about("limits on relaying for other nodes"))
-    streams: Streams = field(default=Streams(), metadata=about("connections that carry chunks"))
-    memory: Memory = field(default=Memory(), metadata=about("memory limits"))
-
-    scrub: Scrub = field(default=Scrub(), metadata=about("background verification of stored copies"))
-
-    collect: Collect = field(default=Collect(), metadata=about("one database of all games"))
-
-    # --- termination ------------------------------------------------------------------------------
-    termination: Termination = field(
-        default=Termination(), metadata=about("where to poll for a termination notice")
-    )
-
-    # --- HTTP endpoints ---------------------------------------------------------------------------
-    status: Address | None = field(default=None, metadata=about("HTTP status, health and metrics; none: off"))
-    status_names: tuple[str, ...] = field(
-        default=(), metadata=about("further host names under which `status` answers")
-    )
-    chunks: Address | None = field(
-        default=None, metadata=about("HTTPS for files, and for peers that cannot use `listen`; none: off")
-    )
-
-    origins: Mapping[str, str] = field(
-        default_factory=dict,
-        compare=False,
-        metadata=about("key -> `node.yaml:12`, `environment NAME` or `default`"),
-    )
-    notices: tuple[str, ...] = field(
-        default=(), compare=False, metadata=about("keys that mean nothing here, or not yet")
-    )
-
-    def __post_init__(self) -> None:
-        check_cluster_name(self.cluster)
-        check_node_name(self.node)
-        for word, allowed, key in (
-            (self.role, ROLES, "role"),
-            (self.state, STATES, "state"),
-            (self.strategy, strategy_words(), "strategy"),
-        ):
-            if word not in allowed:
-                raise UsageError(f"{key}: {word!r} is none of {', '.join(allowed)}")
-        if not 0 < self.patience <= MAX_PATIENCE:
-            raise UsageError(f"patience: {self.patience} is not above 0 and at most {MAX_PATIENCE:g} s")
-        kinds = [*(self.want or ()), *(self.receive or ()), *(kind for kind, _ in self.copies_per_kind)]
-        kinds += [folder.kind for folder in self.share] + [rule.kind for rule in self.keep]
-        kinds += [rule.kind for rule in self.retention]
-        kinds += [kind for _, excluded in self.exclude for kind in excluded]
-        for kind in kinds:
-            if kind not in KINDS:
-                raise UsageError(f"{kind!r} is not a kind of artifact: use one of {', '.join(KINDS)}")
-        if not self.provider:
-            object.__setattr__(self, "provider", provider_of(self.node))
 
     def copies_of(self, kind: str) -> int:
         """Return how many copies of this kind are wanted, the origin's own not counted."""
         return dict(self.copies_per_kind).get(kind, self.copies)
+
+    def excluded(self, name: str) -> tuple[str, ...]:
+        """Return the kinds that a node is excluded from."""
+        return tuple(kind for node, kinds in self.exclude if node == name for kind in kinds)
+
+
+@section
+class PeerConfig(Policy):
+    """The complete configuration of one peer. Construct it directly or with `load_config`.
+
+    Accepts what node.yaml accepts, and raises `UsageError` for the values that node.yaml refuses.
+    """
+
+    # --- identity ---------------------------------------------------------------------------------
+    cluster: str = key(TEXT.then(check_cluster_name), "name of the cluster, as given to `init`")
+    node: str = key(NODE, "name of this node, as given to `enroll`")
+    role: str = key(one_of(ROLES), f"one of {', '.join(ROLES)}", default="selfplay", reload=True)
+    ephemeral: bool = key(SWITCH, "may vanish at any time; SIGTERM drains", default=False, reload=True)
+    provider: str = key(TEXT, "hosting provider; else the name's prefix before '-'", default="", reload=True)
+    storage_group: str | None = key(
+        TEXT, "peers with the same value share a disk (NFS)", default=None, reload=True
+    )
+
+    shared_folder: Path | None = key(
+        PATH, "where that disk is mounted; none: the mount that holds `data`", default=None
+    )
+
+    # --- folders ----------------------------------------------------------------------------------
+    data: Path = key(PATH, "folder of replicas, partial files and the index; made if missing")
+    credentials: Path = key(PATH, "folder that `enroll` wrote")
+
+    # --- network ----------------------------------------------------------------------------------
+    listen: Address = key(
+        address(listens=True),
+        "address of TCP and UDP; port 0: any free one",
+        default=Address("0.0.0.0", DEFAULT_PORT),
+    )
+    advertise: tuple[Address, ...] = key(
+        list_of(address(), 16), "addresses advertised to peers, if ports are mapped", default=(), reload=True
+    )
+    seeds: tuple[Address, ...] = key(list_of(address()), "peers to contact at startup", default=())
+    proxy: Proxy | None = key(
+        plain(_proxy), "SOCKS5 proxy, the only way into a Tailscale that runs in user space", default=None
+    )
+    ssh: tuple[SshHost, ...] = key(
+        list_of(block(SshHost)), "nodes that may be reached by ssh, when nothing else works", default=()
+    )
+    patience: float = key(
+        seconds(high=MAX_PATIENCE),
+        "how long an embedded peer may stall before it is declared dead; at most 60",
+        default=15.0,
+        reload=True,
+    )
+
+    # --- replication ------------------------------------------------------------------------------
+    share: tuple[ShareFolder, ...] = key(list_of(block(ShareFolder)), "folders to publish from", default=())
+    min_games_to_sync: int = key(
+        whole(0, 10**9, "games"),
+        "a database with fewer games is not pushed, only offered",
+        default=10,
+        reload=True,
+    )
+
+    # --- intervals and limits ---------------------------------------------------------------------
+    # While the intervals below keep their defaults, each replication strategy uses its own interval.
+    interval_seconds: float = key(
+        seconds(), "retry interval for missing copies", default=PLANS["hybrid"].interval, reload=True
+    )
+    ephemeral_interval_seconds: float = key(
+        seconds(),
+        "the same for an ephemeral node's artifacts",
+        default=PLANS["ephemeral"].interval,
+        reload=True,
+    )
+    min_interval_seconds: float = key(
+        seconds(0, DAY), "shortest time between two publications of a shared file", default=2.0
+    )
+    gossip_interval_seconds: float = key(
+        seconds(), "longest time between two comparisons of catalogs", default=15.0
+    )
+    sync_timeout_seconds: float = key(
+        seconds(), "how long a `sync` tries before it reports", default=300.0, reload=True
+    )
+    # The default comes from the older sync daemon, whose hosts file explicitly sets 12 (its environment
+    # variable has 6).
+    max_concurrent_syncs: int = key(
+        whole(1, 1000, "artifacts"), "concurrent downloads; more urgent ones may exceed this", default=12
+    )
+    batch_size: int | None = key(
+        whole(1, 4096, "chunks"), "chunks one request asks for; none: about a MiB", default=None
+    )
+    parallel: int = key(whole(1, 1000, "holders"), "holders dialed at once for one download", default=4)
+    # The default ends the drain before Docker kills the process, 10 s after SIGTERM.
+    drain_seconds: float = key(seconds(), "deadline of the drain at SIGTERM", default=8.0, reload=True)
+    streams: Streams = key(block(Streams), "connections that carry chunks", default=Streams())
+    memory: Memory = key(block(Memory), "memory limits", default=Memory())
+
+    scrub: Scrub = key(block(Scrub), "background verification of stored copies", default=Scrub())
+
+    collect: Collect = key(block(Collect), "one database of all games", default=Collect())
+
+    # --- termination ------------------------------------------------------------------------------
+    termination: Termination = key(
+        block(Termination), "where to poll for a termination notice", default=Termination()
+    )
+
+    # --- HTTP endpoints ---------------------------------------------------------------------------
+    status: Address | None = key(
+        address(8790, listens=True), "HTTP status, health and metrics; none: off", default=None
+    )
+    status_names: tuple[str, ...] = key(
+        list_of(TEXT.then(_host_name)).then(unique),
+        "further host names under which `status` answers",
+        default=(),
+    )
+    chunks: Address | None = key(
+        address(8770, listens=True),
+        "HTTPS for files, and for peers that cannot use `listen`; none: off",
+        default=None,
+        name="https",
+    )
+
+    # --- results of loading, which are no keys -----------------------------------------------------
+    # key -> `node.yaml:12`, `environment NAME` or `default`
+    origins: Mapping[str, str] = field(default_factory=dict, compare=False)
+    notices: tuple[str, ...] = field(default=(), compare=False)  # about keys and variables that are ignored
+
+    def __post_init__(self) -> None:
+        if not self.provider:
+            object.__setattr__(self, "provider", provider_of(self.node))
 
     def origin(self, key: str) -> str:
         """Return the source of `key`, which is dotted for blocks: `bandwidth.send_bytes_per_second`."""
         return self.origins.get(key, "default" if self.origins else "the program")
 
 
-# The keys whose values are blocks of further keys.
-BLOCKS: "dict[str, type[DataclassInstance]]" = {
-    "disk": DiskRules,
-    "bandwidth": Bandwidth,
-    "budget": Budget,
-    "forward": Forward,
-    "streams": Streams,
-    "memory": Memory,
-    "scrub": Scrub,
-    "collect": Collect,
-    "termination": Termination,
-}
-
-
 @dataclass(frozen=True, slots=True)
 class Knob:
     """One key of node.yaml as `ringgossip config` shows it."""
 
-    key: str
+    key: str  # the dotted attribute of `PeerConfig`, and the key in JSON
     unit: str
     meaning: str
     required: bool
     default: Any
+    name: str = ""  # as written in node.yaml: `https` for `chunks`
+    reload: bool = False  # whether SIGHUP applies it
 
 
 def knobs() -> Iterator[Knob]:
-    """Yield every key of node.yaml in the order of this file; keys of blocks are dotted."""
-    for entry in fields(PeerConfig):
-        if entry.name in ("origins", "notices"):
-            continue
-        block = BLOCKS.get(entry.name)
-        if block is None:
-            yield _knob(entry.name, entry)
-        else:
-            yield from (_knob(f"{entry.name}.{inner.name}", inner) for inner in fields(block))
-
-
-def _knob(key: str, entry: "Field[Any]") -> Knob:
-    return Knob(
-        key,
-        entry.metadata["unit"],
-        entry.metadata["meaning"],
-        entry.default is MISSING,
-        None if entry.default is MISSING else entry.default,
-    )
+    """Yield every key of node.yaml; keys of blocks are dotted."""
+    for path in leaves(PeerConfig):
+        last = path[-1]
+        yield Knob(
+            ".".join(each.attribute for each in path),
+            last.type.unit,
+            last.meaning,
+            last.default is MISSING,
+            None if last.default is MISSING else last.default,
+            ".".join(each.name for each in path),
+            path[0].reload,
+        )

@@ -1,12 +1,13 @@
 """Read a YAML file into plain values, recording the line and column of each.
 
 PyYAML's constructor accepts duplicate keys and discards positions, so we walk its node tree instead. `checks`
-defines how scalars are parsed.
+defines how scalars are parsed. Anchors, aliases and merge keys (`<<:`) work as in PyYAML.
 
 This module imports PyYAML, so import it only when loading a configuration.
 """
 
 import codecs
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -15,6 +16,8 @@ from typing import Any
 import yaml
 
 from ringgossip.config.checks import BOOL, FLOAT, INT, NULL, read_bool, read_number
+from ringgossip.config.model import KeyPath as KeyPath
+from ringgossip.config.model import dotted as dotted
 from ringgossip.errors import ConfigError
 
 # Limits for a hand-written file, enforced while it is read.
@@ -32,9 +35,6 @@ _MARKED = (
 
 # typographic quotes, as word processors insert them
 _CURLY = tuple("\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb")
-
-# The path from the document's root to a value: keys and list indexes.
-KeyPath = tuple[str | int, ...]
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -81,14 +81,6 @@ class Document:
         return self.values.get(path, Place(1, 1))
 
 
-def dotted(path: KeyPath) -> str:
-    """Format `path` as `share[0].kind`, escaping it if it is long or not printable."""
-    text = ""
-    for step in path:
-        text += f"[{step}]" if isinstance(step, int) else f".{step}" if text else step
-    return text if text.isprintable() and len(text) <= 100 else repr(text[:100])
-
-
 class _Loader(yaml.SafeLoader):
     """A loader that only composes nodes, with our own implicit resolvers."""
 
@@ -99,6 +91,7 @@ for _kind, _shape, _first in (
     ("float", FLOAT, "-+.0123456789"),
     ("bool", BOOL, "yYnNtTfFoO"),
     ("null", NULL, "~nN"),
+    ("merge", re.compile(r"<<\Z"), "<"),
 ):
     # PyYAML selects resolvers by a scalar's first character; "" selects the one for an empty scalar.
     _letters = [*_first, *([""] if _kind == "null" else [])]
@@ -216,43 +209,64 @@ class _Walk:
         self._left = MAX_VALUES
 
     def value(self, node: yaml.Node, path: KeyPath) -> Any:
-        # Count values, because nested aliases can expand a few lines to billions of them.
-        self._left -= 1
-        place = _place(node)
-        if self._left < 0:
-            raise _TooMuch(place, "holds too many values")
-        if len(path) >= MAX_DEPTH:
-            # An alias can make a value contain itself.
-            raise _TooMuch(place, _DEEP)
-        self._document.values[path] = place
+        self._count(node, len(path))
+        self._document.values[path] = _place(node)
         if isinstance(node, yaml.MappingNode):
             return self._mapping(node, path)
         if isinstance(node, yaml.SequenceNode):
             return [self.value(entry, (*path, index)) for index, entry in enumerate(node.value)]
         return self._scalar(node, path)
 
+    def _count(self, node: yaml.Node, depth: int) -> None:
+        # Count values, because nested aliases can expand a few lines to billions of them.
+        self._left -= 1
+        if self._left < 0:
+            raise _TooMuch(_place(node), "holds too many values")
+        if depth >= MAX_DEPTH:
+            # An alias can make a value contain itself.
+            raise _TooMuch(_place(node), _DEEP)
+
     def _mapping(self, node: yaml.MappingNode, path: KeyPath) -> dict[str, Any]:
         found: dict[str, Any] = {}
+        for key, (place, value_node) in self._entries(node, path, len(path)).items():
+            self._document.keys[*path, key] = place
+            found[key] = self.value(value_node, (*path, key))
+        return found
+
+    def _entries(
+        self, node: yaml.MappingNode, path: KeyPath, depth: int
+    ) -> dict[str, tuple[Place, yaml.Node]]:
+        """Return key -> (its position, its value). Own keys override merged ones; so do earlier merges."""
+        merged: dict[str, tuple[Place, yaml.Node]] = {}
+        own: dict[str, tuple[Place, yaml.Node]] = {}
         for key_node, value_node in node.value:
-            place = _place(key_node)
+            place, key = _place(key_node), key_node.value
+            if depth > len(path):
+                self._count(key_node, depth)
             if not isinstance(key_node, yaml.ScalarNode):
                 self._problem(place, path, "a key must be a word")
-                continue
-            key = key_node.value
-            here = (*path, key)
-            if key in found:
-                first = self._document.keys[here].line
-                self._problem(place, here, f"appears a second time (first on line {first}); keep one")
-                continue
-            self._document.keys[here] = place
-            found[key] = self.value(value_node, here)
-        return found
+            elif key_node.tag.endswith(":merge"):
+                sources = value_node.value if isinstance(value_node, yaml.SequenceNode) else [value_node]
+                for source in reversed(sources):
+                    self._count(source, depth)
+                    if isinstance(source, yaml.MappingNode):
+                        merged |= self._entries(source, path, depth + 1)
+                    else:
+                        self._problem(
+                            place, (*path, key), "must be a block or a list of blocks, as in `<<: *name`"
+                        )
+            elif key in own:
+                first = own[key][0].line
+                self._problem(place, (*path, key), f"appears a second time (first on line {first}); keep one")
+            else:
+                own[key] = place, value_node
+        return merged | own
 
     def _scalar(self, node: yaml.Node, path: KeyPath) -> Any:
         text, kind = str(node.value), node.tag.rpartition(":")[2]
         if kind == "null":
             return None
-        if kind == "str":
+        if kind in ("str", "merge"):
             if text[:1] in _CURLY and text[-1:] in _CURLY and len(text) > 1:
                 self._problem(_place(node), path, f"{text[0]} is not a quotation mark in YAML: write ' or \"")
             return text

@@ -1,11 +1,12 @@
-"""Build this node's metadata from its configuration, and decide which keys reload without a restart."""
+"""Build this node's metadata from its configuration, and apply a reloaded configuration."""
 
 import ipaddress
 import socket
-from dataclasses import fields, replace
+from dataclasses import replace
 
 import ringgossip
 from ringgossip.config import PeerConfig
+from ringgossip.config.model import keys_of
 from ringgossip.identity import Address
 from ringgossip.protocol.membership.node_metadata import LEAF, MemberFacts, our_abilities
 
@@ -63,36 +64,6 @@ def own_addresses(bound: Address) -> tuple[Address, ...]:
 
 # --- reloading ------------------------------------------------------------------------------------
 
-# The keys that a reload applies immediately: rules, limits and node metadata.
-AT_ONCE = (
-    "role",
-    "state",
-    "ephemeral",
-    "provider",
-    "storage_group",
-    "advertise",
-    "patience",
-    "strategy",
-    "want",
-    "receive",
-    "copies",
-    "copies_per_kind",
-    "exclude",
-    "keep",
-    "retention",
-    "priority_nodes",
-    "min_games_to_sync",
-    "disk",
-    "interval_seconds",
-    "ephemeral_interval_seconds",
-    "sync_timeout_seconds",
-    "drain_seconds",
-    "bandwidth",
-    "budget",
-    "forward",
-)
-_SILENT = ("origins", "notices")
-
 
 def apply_reload(old: PeerConfig, new: PeerConfig) -> tuple[PeerConfig, tuple[str, ...], tuple[str, ...]]:
     """Return (configuration in effect, keys applied, changed keys that need a restart).
@@ -100,10 +71,11 @@ def apply_reload(old: PeerConfig, new: PeerConfig) -> tuple[PeerConfig, tuple[st
     Keys that need a restart keep their old values.
     """
     changed = [
-        entry.name
-        for entry in fields(PeerConfig)
-        if entry.name not in _SILENT and getattr(old, entry.name) != getattr(new, entry.name)
+        each for each in keys_of(PeerConfig) if getattr(old, each.attribute) != getattr(new, each.attribute)
     ]
-    now = {key: getattr(new, key) for key in changed if key in AT_ONCE}
-    held = replace(old, **now, origins=new.origins, notices=new.notices)
-    return held, tuple(now), tuple(key for key in changed if key not in AT_ONCE)
+    applied = {each.attribute: getattr(new, each.attribute) for each in changed if each.reload}
+    return (
+        replace(old, **applied, origins=new.origins, notices=new.notices),
+        tuple(each.name for each in changed if each.reload),
+        tuple(each.name for each in changed if not each.reload),
+    )

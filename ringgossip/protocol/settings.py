@@ -9,26 +9,17 @@ they protect.
 """
 
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, is_dataclass, replace
 from functools import cache
 from types import NoneType, UnionType
 from typing import Annotated, Any, NamedTuple, get_args, get_origin, get_type_hints
 
 from ringgossip.config.checks import did_you_mean, read_size, unquoted
-from ringgossip.config.settings import (
-    STATES,
-    Bandwidth,
-    Budget,
-    DiskRules,
-    Forward,
-    Keep,
-    PeerConfig,
-    RetentionRule,
-)
+from ringgossip.config.model import Type, keys_of, section
+from ringgossip.config.settings import PeerConfig, Policy
 from ringgossip.errors import UsageError
-from ringgossip.kinds import KINDS
-from ringgossip.strategies import PLANS, strategy_words
+from ringgossip.strategies import PLANS
 
 
 class Range(NamedTuple):
@@ -37,12 +28,6 @@ class Range(NamedTuple):
     least: float
     most: float
     unit: str = ""
-
-
-class Words(NamedTuple):
-    """The allowed values of a string setting."""
-
-    allowed: Callable[[], Iterable[str]]
 
 
 _LONG = 3650 * 86_400.0
@@ -55,7 +40,6 @@ Count = Annotated[int, Range(1, 10**9)]
 Number = Annotated[int, Range(0, 10**9)]  # an integer setting that may be 0
 Bytes = Annotated[int, Range(1, 2**50, "bytes")]
 Rate = Annotated[float, Range(1.0, 1e15, "bytes a second")]
-Kind = Annotated[str, Words(lambda: KINDS)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -284,36 +268,14 @@ class ReplicaSettings:
     shared_disk_interval: Seconds = 30.0  # how often to check for other nodes' files on a shared disk
 
 
-@dataclass(frozen=True, slots=True)
-class RuleSettings:
-    """The replication policy from node.yaml, whose keys document each field."""
+@section
+class RuleSettings(Policy):
+    """The replication policy: node.yaml's `Policy`, and what `rules_of` derives from other keys."""
 
-    state: Annotated[str, Words(lambda: STATES)] = "ready"
-    receive: tuple[Kind, ...] | None = None
-    want: tuple[Kind, ...] | None = None
-    exclude: tuple[tuple[str, tuple[str, ...]], ...] = ()
-    priority_nodes: tuple[str, ...] = ()
-    strategy: Annotated[str, Words(strategy_words)] = "auto"
-    copies: Number = 3
-    copies_per_kind: tuple[tuple[str, int], ...] = ()
     min_games: Number = 10
     interval: Seconds | None = None  # time between replication cycles; None uses the strategy's default
     ephemeral_interval: Seconds | None = None
-    disk: DiskRules = field(default_factory=DiskRules)
-    bandwidth: Bandwidth = field(default_factory=Bandwidth)
-    budget: Budget = field(default_factory=Budget)
-    forward: Forward = field(default_factory=Forward)
-    keep: tuple[Keep, ...] = ()
-    retention: tuple[RetentionRule, ...] = ()
     collects: bool = False  # the local collector reads every database that arrives
-
-    def copies_of(self, kind: str) -> int:
-        """Return how many copies of this kind are wanted, the origin's own not counted."""
-        return dict(self.copies_per_kind).get(kind, self.copies)
-
-    def excluded(self, name: str) -> tuple[str, ...]:
-        """Return the kinds that a node is excluded from."""
-        return tuple(kind for node, kinds in self.exclude if node == name for kind in kinds)
 
 
 @dataclass(frozen=True, slots=True)
@@ -352,23 +314,10 @@ class ProtocolSettings:
 def rules_of(config: PeerConfig) -> RuleSettings:
     """Return the replication policy that a configuration defines."""
     return RuleSettings(
-        state=config.state,
-        receive=config.receive,
-        want=config.want,
-        exclude=config.exclude,
-        priority_nodes=config.priority_nodes,
-        strategy=config.strategy,
-        copies=config.copies,
-        copies_per_kind=config.copies_per_kind,
+        **{each.attribute: getattr(config, each.attribute) for each in keys_of(Policy)},
         min_games=config.min_games_to_sync,
         interval=_changed(config.interval_seconds, PLANS["hybrid"].interval),
         ephemeral_interval=_changed(config.ephemeral_interval_seconds, PLANS["ephemeral"].interval),
-        disk=config.disk,
-        bandwidth=config.bandwidth,
-        budget=config.budget,
-        forward=config.forward,
-        keep=config.keep,
-        retention=config.retention,
         collects=config.collect.enabled,
     )
 
@@ -418,19 +367,16 @@ def setting_types() -> dict[str, Any]:
             if is_dataclass(hint) and isinstance(hint, type):
                 walk(hint, f"{name}.")
             else:
-                found[name] = _with_unit(hint, each.metadata["unit"]) if each.metadata else hint
+                found[name] = _of_key(each.metadata["type"], each.default) if each.metadata else hint
 
     walk(ProtocolSettings, "")
     return found
 
 
-def _with_unit(hint: Any, unit: str) -> Any:
-    """Add a range with `unit` to the type of a numeric node.yaml key."""
-    number: Any = next((each for each in (hint, *get_args(hint)) if each in (int, float)), None)
-    if number is None:
-        return hint
-    ranged = Annotated[number, Range(0, 2**63, unit)]
-    return ranged | None if NoneType in get_args(hint) else ranged
+def _of_key(type_: Type, default: object) -> Any:
+    """Return the hint for a key of node.yaml, which its own type checks."""
+    hint: Any = Annotated[object, type_]
+    return hint | None if default is None else hint
 
 
 def _read(name: str, value: object) -> object:
@@ -456,7 +402,9 @@ def _checked(value: object, hint: Any) -> object:
         [hint] = [each for each in get_args(hint) if each is not NoneType]
     if get_origin(hint) is Annotated:
         kind, limits = get_args(hint)[:2]
-        return _word(value, limits) if isinstance(limits, Words) else _number(value, kind, limits)
+        if isinstance(limits, Type):
+            return limits.parse(value)
+        return _number(value, kind, limits)
     if hint in (int, float):
         return _number(value, hint, Range(0, _LONG))
     if hint is bool:
@@ -468,20 +416,9 @@ def _checked(value: object, hint: Any) -> object:
         if not isinstance(value, str):
             raise ValueError(f"must be a word, not {value!r}")
         return value
-    if get_args(hint)[1:] == (...,):
-        [inner, _] = get_args(hint)
-        if get_origin(inner) is not tuple and not is_dataclass(inner):
-            if not isinstance(value, list | tuple):
-                raise ValueError(f"must be a list, not {value!r}")
-            return tuple(_checked(each, inner) for each in value)
-    raise ValueError("is a per-node rule: set it in the description of the nodes")
-
-
-def _word(value: object, words: Words) -> object:
-    allowed = tuple(words.allowed())
-    if value not in allowed:
-        raise ValueError(f"{value!r} is none of {', '.join(allowed)}")
-    return value
+    if not isinstance(value, list | tuple):
+        raise ValueError(f"must be a list, not {value!r}")
+    return tuple(_checked(each, get_args(hint)[0]) for each in value)
 
 
 def _number(value: object, kind: type, limits: Range) -> float:

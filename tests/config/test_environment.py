@@ -1,13 +1,12 @@
-"""Configuration from environment variables alone, and the manual's list of those variables."""
+"""Configuration from environment variables alone."""
 
 import shutil
 from pathlib import Path
 from typing import Any
 
 import pytest
-from manual import table_rows
 
-from ringgossip.config import knobs, load_config
+from ringgossip.config import load_config
 from ringgossip.config.environment import default_data
 from ringgossip.errors import ConfigError
 from ringgossip.identity import Address
@@ -65,17 +64,3 @@ def test_rented_container_advertises_its_mapped_address(nodes: Any) -> None:
     assert load_config(None, said | {"RINGGOSSIP_LISTEN": "0.0.0.0:7950"}).advertise == ()
     told = load_config(None, said | {"RINGGOSSIP_ADVERTISE": "10.0.0.5:7946"})
     assert told.advertise == (Address("10.0.0.5", 7946),)
-
-
-def test_the_manual_lists_a_variable_for_every_key_with_an_example_that_works() -> None:
-    keys = dict.fromkeys(knob.key.partition(".")[0] for knob in knobs())
-    rows = [(row[0].strip("`"), row[1].strip("`")) for row in table_rows("configuration.md")]
-    examples = dict(reversed([row for row in rows if row[0].startswith("RINGGOSSIP_")]))
-    required = {"CLUSTER": "c", "NODE": "n", "DATA": "/d", "CREDENTIALS": "/c"}
-    around = {f"RINGGOSSIP_{key}": text for key, text in required.items()}
-    for key in keys:
-        variable = f"RINGGOSSIP_{key.upper()}"
-        assert variable in examples, "add its row to the table of variables in docs/configuration.md"
-        config = load_config(None, around | {variable: examples[variable]})
-        origins = {origin for each, origin in config.origins.items() if each.partition(".")[0] == key}
-        assert origins == {f"environment {variable}"}

@@ -98,13 +98,13 @@ def complaints(tmp_path: Path, text: str | bytes, **environment: str) -> list[st
         ),
         (
             "bandwidth: {globs: {vast-*: fast}}",
-            "5:20: bandwidth.globs: a rate must be a number of bytes above 0, for example 67108864 "
+            "5:29: bandwidth.globs.vast-*: must be a number of bytes above 0, for example 67108864 "
             "or 64 MiB, not 'fast'",
         ),
         ("keep: [{kind: npz, newest: 0}]", "5:28: keep[0].newest: must be greater than or equal to 1, not 0"),
         (
             "exclude: {gpu-7: [gams]}",
-            f"5:10: exclude: 'gams' is not a kind of artifact: use one of {', '.join(KINDS)}; "
+            f"5:18: exclude.gpu-7: 'gams' is not a kind of artifact: use one of {', '.join(KINDS)}; "
             "did you mean 'games'?",
         ),
         (

@@ -7,7 +7,8 @@ import pytest
 
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.config.hosts_file import node_yaml, read_hosts_file, rules_for
-from ringgossip.config.settings import Proxy, SshHost
+from ringgossip.config.proxy import Proxy
+from ringgossip.config.settings import SshHost
 from ringgossip.errors import ConfigError
 from ringgossip.identity import Address
 from ringgossip.kinds import KINDS

@@ -10,7 +10,7 @@ import pytest
 
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.config.loading import load_config_apart
-from ringgossip.config.settings import Proxy
+from ringgossip.config.proxy import Proxy
 from ringgossip.errors import ConfigError
 from ringgossip.identity import Address
 from ringgossip.kinds import KINDS
@@ -379,11 +379,15 @@ def test_a_program_can_make_the_settings_without_a_file() -> None:
     ("changes", "complaint"),
     [
         ({"node": "../etc"}, "not a node name"),
-        ({"cluster": ""}, "not a cluster name"),
+        ({"cluster": "a b"}, "not a cluster name"),
         ({"role": "trainer"}, "role: 'trainer'"),
         ({"strategy": "push"}, "strategy: 'push'"),
         ({"patience": 61.0}, "patience"),
-        ({"want": ("game",)}, "'game' is not a kind"),
+        ({"want": ("gams",)}, "'gams' is not a kind"),
+        ({"copies": -1}, "copies: must be greater than or equal to 0, not -1"),
+        ({"drain_seconds": "8s"}, "drain_seconds: must be a number, not '8s'"),
+        ({"parallel": None}, "parallel: must be a whole number, not None"),
+        ({"keep": [{"kind": "npz", "newest": 0}]}, r"keep\[0\].newest: must be greater"),
     ],
 )
 def test_invalid_peer_config_raises_at_construction(changes: dict[str, object], complaint: str) -> None:
@@ -499,6 +503,12 @@ consolidation:
         load(tmp_path, f"{SMALL}consolidation: {{enabled: true, min_disk_free_gb: much}}\nrole: 7\n")
     places = [line.partition("node.yaml:")[2].partition(" ")[0] for line in str(refusal.value).splitlines()]
     assert places == ["5:50:", "6:7:"]
+
+
+def test_https_has_a_variable_under_both_names() -> None:
+    assert load_config(None, ALONE | {"RINGGOSSIP_CHUNKS": "a:1"}).chunks == Address("a", 1)
+    config = load_config(None, ALONE | {"RINGGOSSIP_CHUNKS": "a:1", "RINGGOSSIP_HTTPS": "b"})
+    assert (config.chunks, config.notices) == (Address("b", 8770), ())
 
 
 def test_https_is_an_alias_of_chunks(tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ from waiting import TIMEOUT, until_async
 
 from ringgossip.cli.status import _text
 from ringgossip.config import PeerConfig
-from ringgossip.config.settings import Proxy
+from ringgossip.config.proxy import Proxy
 from ringgossip.events import RouteUnavailable
 from ringgossip.identity import Address
 from ringgossip.net.routes import Ranking, Route

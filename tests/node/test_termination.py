@@ -172,7 +172,7 @@ async def test_each_notice_and_an_unavailable_provider_are_reported_once(metadat
         assert len(told) == count
 
     async with trio.open_nursery() as nursery:
-        going = Termination(provider="gcp", endpoint=metadata.url, every_seconds=0.01)
+        going = Termination(provider="gcp", endpoint=metadata.url, every_seconds=0.1)
         nursery.start_soon(watch_termination, going, noticed, told.append, 0.0)
         await expect(1)
         metadata.said[f"{instance}/maintenance-event"] = "TERMINATE_ON_HOST_MAINTENANCE"

@@ -43,7 +43,7 @@ def test_with_values_changes_only_the_named_settings() -> None:
         ("rules.want", ["games"], ("games",)),
         ("rules.interval", None, None),
         ("rules.disk.floor_bytes", "1 GB", 10**9),
-        ("rules.bandwidth.send_bytes_per_second", 1_000_000, 1e6),
+        ("rules.bandwidth.send_bytes_per_second", "1 MB/s", 1e6),
     ],
 )
 def test_human_readable_values_are_parsed(name: str, said: object, meant: object) -> None:
@@ -70,12 +70,8 @@ def test_human_readable_values_are_parsed(name: str, said: object, meant: object
         ("membership.stalled_after", 0, "must be a number of seconds from 0.001 on, or never, not 0"),
         ("gossip.forward", "perhaps", "must be true or false, not 'perhaps'"),
         ("rules.strategy", "hasty", "'hasty' is none of "),
-        ("rules.want", ["gmaes"], f"'gmaes' is none of {', '.join(KINDS)}"),
-        (
-            "rules.exclude",
-            [["gpu-1", ["games"]]],
-            "is a per-node rule: set it in the description of the nodes",
-        ),
+        ("rules.want", ["gmaes"], f"'gmaes' is not a kind of artifact: use one of {', '.join(KINDS)}"),
+        ("rules.copies", -1, "must be greater than or equal to 0, not -1"),
         ("rules.disk.stop_percent", 5, "resume_percent 60 must be above 0 and at most stop_percent 5"),
     ],
 )

@@ -9,7 +9,7 @@ import socket
 
 import trio
 
-from ringgossip.config.settings import Proxy
+from ringgossip.config.proxy import Proxy
 from ringgossip.identity import Address
 from ringgossip.net.routes import MAX_COOLDOWN, RouteDown
 from ringgossip.net.routes.direct import CONNECT_TIMEOUT

@@ -17,24 +17,10 @@ from typing import Annotated, Any, TypeVar
 
 from pydantic import AfterValidator, Field, PlainValidator, ValidationError
 
+from ringgossip.config import model
 from ringgossip.config.checks import did_you_mean, unquoted
 from ringgossip.config.hosts_file import ClusterRules, is_hosts_file, read_hosts_file
 from ringgossip.config.loading import host_config
-from ringgossip.config.schema import (
-    Block,
-    Exclusions,
-    Kinds,
-    Number,
-    RetentionBlock,
-    Role,
-    State,
-    Strategy,
-    StreamsBlock,
-    Switch,
-    Text,
-    Whole,
-    sentence,
-)
 from ringgossip.config.settings import Keep, RetentionRule, Streams
 from ringgossip.config.yaml_nodes import (
     Document,
@@ -57,6 +43,19 @@ from ringgossip.simulation.faults.plans import FAULTS
 from ringgossip.simulation.net.links import DIALECTS
 from ringgossip.simulation.net.network import Weather
 from ringgossip.simulation.specs import PeerSpec
+from ringgossip.simulation.stories.blocks import (
+    Block,
+    Exclusions,
+    Kinds,
+    Number,
+    Role,
+    State,
+    Strategy,
+    Switch,
+    Text,
+    Whole,
+    sentence,
+)
 from ringgossip.simulation.stories.story import (
     Burst,
     Change,
@@ -252,7 +251,7 @@ class PeerBlock(Block):
     udp_blocked: Switch = False
     up: Rate = None
     down: Rate = None
-    streams: StreamsBlock | None = None
+    streams: Annotated[Streams, PlainValidator(model.block(Streams).parse)] | None = None
     want: Kinds | None = None
     receive: Kinds | None = None
     region: Text = ""
@@ -265,7 +264,10 @@ class PeerBlock(Block):
     state: State | None = None
     strategy: Strategy | None = None
     keep_newest: Annotated[Whole, Field(ge=0, le=10**6)] | None = None
-    retention: list[RetentionBlock] | None = None
+    retention: (
+        Annotated[tuple[RetentionRule, ...], PlainValidator(model.list_of(model.block(RetentionRule)).parse)]
+        | None
+    ) = None
     send_limit: Rate = None
     receive_limit: Rate = None
     day_budget: Size | None = None
@@ -323,7 +325,7 @@ class StoryFile(Block):
 BLOCKS: dict[str, type[Block]] = {
     "network": NetworkBlock, "swarm": SwarmRange, "liveness": Liveness, "promises": Promises,
 }  # fmt: skip
-_IN_GROUP: dict[str, type[Block]] = {"streams": StreamsBlock, "stay": Stay, "retention": RetentionBlock}
+_IN_GROUP: dict[str, type[Block]] = {"stay": Stay}
 TASKS: dict[str, type[Block]] = {
     "publish": Publish, "train": Train, "terminate": Terminate, "withdraw": Withdraw, "retire": Retire,
     "enroll": Enroll,
@@ -501,6 +503,10 @@ class _Reader:
             for each in error.errors():
                 # Pydantic appends "[key]" to the location of an invalid mapping key.
                 inner: KeyPath = tuple(step for step in each["loc"] if step != "[key]")
+                if isinstance(cause := each.get("ctx", {}).get("error"), model.Invalid):
+                    for mistake in cause.mistakes:
+                        self._problem((*path, *inner, *mistake.path), mistake.text, at_key=mistake.at_key)
+                    continue
                 block = BLOCKS.get(str(inner[0]), kind) if len(inner) > 1 and not path else kind
                 if kind is PeerBlock and len(inner) > 1:
                     block = _IN_GROUP.get(str(inner[0]), block)
@@ -770,21 +776,16 @@ def group_of(said: PeerBlock, common: RuleSettings) -> Group:
         """Return the values of those `keys` that were set, under the names that `keys` maps them to."""
         return {theirs: given[ours] for ours, theirs in keys.items() if ours in given}
 
-    rules = some({key: key for key in ("want", "receive", "state", "strategy")})
-    rules |= {key: tuple(rules[key]) for key in ("want", "receive") if key in rules}
+    rules = some({key: key for key in ("want", "receive", "state", "strategy", "retention")})
     if said.keep_newest is not None:
-        rules["keep"] = tuple(Keep(kind=kind, newest=said.keep_newest) for kind in KINDS)
-    if said.retention is not None:
-        rules["retention"] = tuple(
-            RetentionRule(**one.model_dump(exclude_none=True)) for one in said.retention
-        )
+        # node.yaml has no `newest: 0`; a limit of one byte keeps nothing either.
+        limit = {"newest": said.keep_newest} if said.keep_newest else {"bytes": 1}
+        rules["keep"] = tuple(Keep(kind=kind, **limit) for kind in KINDS)
     limits = {"send_limit": "send_bytes_per_second", "receive_limit": "receive_bytes_per_second"}
     rules["bandwidth"] = replace(common.bandwidth, **some(limits))
     rules["budget"] = replace(common.budget, **some({"day_budget": "send_bytes_per_day"}))
     disk = {"disk_capacity": "capacity", "disk_sync": "sync", "disk_rate": "bytes_per_second"}
     alike = some({field.name: field.name for field in fields(PeerSpec)})
-    if said.streams is not None:
-        alike["streams"] = Streams(**said.streams.model_dump(exclude_none=True))
     name = alike.pop("name", "stranger" if said.stranger else given.get("role", "peer"))
     spec = PeerSpec(name, disk=DiskTimes(**some(disk)), rules=replace(common, **rules), **alike)
     return Group(said.count, spec, named="name" in given and "count" not in given, stay=said.stay)

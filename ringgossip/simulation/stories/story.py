@@ -14,8 +14,8 @@ from pydantic import Field, PlainValidator, ValidationInfo, model_validator
 
 from ringgossip import events
 from ringgossip.config.checks import SIZES, did_you_mean, text, truth, unquoted
-from ringgossip.config.schema import Block, Kind, Number, Role, State, Switch, Whole, one_of
 from ringgossip.config.settings import PRIORITIES, ROLES
+from ringgossip.config.values import one_of
 from ringgossip.content.metadata import check_artifact_name
 from ringgossip.content.record import Scalar
 from ringgossip.errors import ConfigError, UsageError
@@ -44,6 +44,7 @@ from ringgossip.simulation.net.network import (
     read_matrix,
 )
 from ringgossip.simulation.specs import PeerSpec
+from ringgossip.simulation.stories.blocks import Block, Kind, Number, Role, State, Switch, Whole
 from ringgossip.simulation.world import Partners, World
 
 # --- promises ---------------------------------------------------------------------------------
@@ -337,7 +338,7 @@ def _share(value: Any) -> float:
 
 # The keys of a peer selector, and their validators.
 _SELECTORS: dict[str, Callable[[Any], Any]] = {
-    "role": one_of(ROLES), "provider": text, "region": text, "storage_group": text, "ephemeral": truth,
+    "role": one_of(ROLES).parse, "provider": text, "region": text, "storage_group": text, "ephemeral": truth,
     "accepts": truth, "share": _share,
 }  # fmt: skip
 
@@ -363,7 +364,7 @@ def read_who(value: Any) -> Any:
 Who = Annotated[Any, PlainValidator(read_who)]
 ArtifactName = Annotated[str, PlainValidator(_artifact_name)]
 KindOrAll = Annotated[str, PlainValidator(_kind_or_all)]
-Priority = Annotated[str, PlainValidator(one_of(PRIORITIES))]
+Priority = Annotated[str, PlainValidator(one_of(PRIORITIES).parse)]
 SignalWord = Annotated[str, PlainValidator(word_of(SIGNALS))]
 Size = Annotated[int, PlainValidator(_size)]
 Rate = Annotated[float | None, PlainValidator(_rate)]
