@@ -9,9 +9,16 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ringgossip._base.text import bytes_text, names_text
-from ringgossip.cli.options import data_option, duration, json_option, local_client, unused_data_option
+from ringgossip.cli.options import (
+    configured_data,
+    data_option,
+    duration,
+    json_option,
+    local_client,
+    unused_data_option,
+)
 from ringgossip.cli.output import emit, note
-from ringgossip.errors import UsageError
+from ringgossip.errors import PeerGone, UsageError
 
 if TYPE_CHECKING:
     from ringgossip.client import Artifact
@@ -225,16 +232,21 @@ def _parse_seeds(seeds: str) -> tuple[str, ...]:
 
 
 def _default_seeds(data: Path | None) -> tuple[str, ...]:
-    """Return seed addresses from the local peer's member list; none if `data` is not given.
+    """Return seed addresses from the local peer's member list; none if no peer is selected.
 
     A seed must be alive, enrolled, not ephemeral, and recent enough to admit token nodes.
     """
     from ringgossip.protocol.membership.node_metadata import JOINED, TOKENS
 
-    if data is None:
-        return ()
-    with local_client(data) as client:
-        members = client.members()
+    try:
+        if (folder := data or configured_data()) is None:
+            return ()
+        with local_client(folder) as client:
+            members = client.members()
+    except PeerGone:
+        if data is None:  # A node.yaml whose peer is not running: the user did not ask for seeds.
+            return ()
+        raise
     found = [
         str(member["addresses"][0])
         for member in members
@@ -291,7 +303,9 @@ def retire_command(
 def deliver(order: bytes, node: str, output: Path | None, data: Path | None, as_json: bool) -> None:
     """Write an order to `output`, submit it to the peer in `data`, or both; print the result."""
     if output is None and data is None:
-        raise UsageError("the order has no destination: send it to a peer with --data DIR, or use -o FILE")
+        data = configured_data()
+        if data is None:
+            raise UsageError("the order has no destination: give a peer with --data DIR, or use -o FILE")
     result: dict[str, Any] = {"node": node, "order": None, "handed": False}
     if output is not None and str(output) == "-":
         from ringgossip.identity.files import pem_of

@@ -1,11 +1,14 @@
-"""Options shared between commands, and the connection to the local peer that `--data` selects."""
+"""Options shared between commands, and the connection to the local peer that they select."""
 
+import functools
+import os
 import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+from click.core import ParameterSource
 
 from ringgossip.errors import UsageError
 from ringgossip.kinds import KINDS
@@ -24,14 +27,32 @@ json_option: _Decorator = click.option(
 # The last line of the help of commands that take a KIND.
 KINDS_HELP = f"KIND is one of {', '.join(KINDS)}."
 
-# For commands that talk to the local peer, whose control socket is found through its data folder.
-data_option: _Decorator = click.option(
-    "--data",
-    envvar="RINGGOSSIP_DATA",
-    metavar="DIR",
-    type=click.Path(path_type=Path, file_okay=False),
-    help="The local peer's data folder (or RINGGOSSIP_DATA).",
-)
+
+def data_option(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add `--data` and `--config`, which select the local peer. The command receives only `data`."""
+
+    @click.option(
+        "--data",
+        envvar="RINGGOSSIP_DATA",
+        metavar="DIR",
+        type=click.Path(path_type=Path, file_okay=False),
+        help="The local peer's data folder (or RINGGOSSIP_DATA).",
+    )
+    @click.option(
+        "--config",
+        metavar="FILE",
+        type=click.Path(path_type=Path),
+        help="Take the data folder from this file (or RINGGOSSIP_CONFIG; by default node.yaml here).",
+    )
+    @functools.wraps(command)
+    def with_data(*, data: Path | None, config: Path | None, **options: Any) -> Any:
+        source = click.get_current_context().get_parameter_source("data")
+        if config is not None and source is not ParameterSource.COMMANDLINE:
+            data = _data_named_in(config) or data or _default_data()
+        return command(data=data, **options)
+
+    return with_data
+
 
 # Scripts pass --data to every command, so commands that need no peer accept and ignore it.
 unused_data_option: _Decorator = click.option(
@@ -74,16 +95,44 @@ def duration(text: str) -> float:
 
 
 def data_folder(data: Path | None) -> Path:
-    """Return `data` if given, else the default data folder if a peer has used it.
+    """Return `data` if given, else the folder in the configuration file, else the default one if in use.
 
-    Raises `UsageError` if there is neither.
+    Raises `UsageError` if there is none of these.
     """
-    if data is None:
-        from ringgossip.config.environment import local_data
+    return data or configured_data() or _default_data()
 
-        data = local_data()
-    if data is None:
-        raise UsageError("which peer? give its data folder with --data DIR, or set RINGGOSSIP_DATA")
+
+def configured_data() -> Path | None:
+    """Return the data folder in the file that RINGGOSSIP_CONFIG names, or in node.yaml here."""
+    named = os.environ.get("RINGGOSSIP_CONFIG", "").strip()
+    return _data_named_in(Path(named) if named else None)
+
+
+def _data_named_in(config: Path | None) -> Path | None:
+    """Return `data:` of this file, or by default of node.yaml here.
+
+    Other keys are not validated: commands must reach the peer while its file is being edited.
+    """
+    from ringgossip.config.environment import existing_config
+
+    if (path := existing_config(config)) is None:
+        return None
+    from ringgossip.config.yaml_nodes import read_document
+
+    keys = read_document(path).value
+    if not isinstance(keys, dict) or not isinstance(keys.get("data"), str):
+        return None
+    return path.absolute().parent / os.path.expanduser(os.path.expandvars(keys["data"]))  # noqa: PTH111
+
+
+def _default_data() -> Path:
+    from ringgossip.config.environment import local_data
+
+    if (data := local_data()) is None:
+        raise UsageError(
+            "which peer? give its data folder with --data DIR or its node.yaml with --config FILE, "
+            "or set RINGGOSSIP_DATA"
+        )
     return data
 
 

@@ -197,6 +197,33 @@ def test_status_begins_with_the_verdict(pair: tuple[PeerProcess, PeerProcess], c
     assert {"chunk_bytes_received", "chunk_bytes_sent", "datagram_bytes_sent"} <= set(shown["counters"])
     text = as_text(capsys, "status", "--data", alice.data)
     assert text.startswith("alice is healthy: 2 members alive")
+    assert (
+        len(text.splitlines())
+        <= 12
+        < len(as_text(capsys, "status", "--all", "--data", alice.data).splitlines())
+    )
+
+
+def test_commands_find_the_peer_by_its_configuration(pair, capsys, tmp_path, monkeypatch):
+    alice, bob = pair
+    (tmp_path / "node.yaml").write_text(f"data: {os.path.relpath(alice.data, tmp_path)}\ncopies: half edited")
+    (tmp_path / "bob.yaml").write_text("data: $BOB")
+    monkeypatch.setenv("BOB", str(bob.data))
+
+    def node(*options):
+        return as_json(capsys, "status", *options)["node"]
+
+    assert node("--config", tmp_path / "node.yaml") == "alice"
+    monkeypatch.chdir(tmp_path)
+    assert node() == "alice"
+    monkeypatch.setenv("RINGGOSSIP_CONFIG", "bob.yaml")
+    assert node() == "bob"
+    monkeypatch.setenv("RINGGOSSIP_DATA", str(alice.data))
+    assert node() == "alice"
+    assert node("--config", "bob.yaml") == "bob"
+    assert node("--config", "bob.yaml", "--data", alice.data) == "alice"
+    assert main(["members", "--config", "missing.yaml"]) == 2
+    assert "there is no file missing.yaml" in capsys.readouterr().err
 
 
 def test_transfers_are_shown_while_they_last(
@@ -258,7 +285,7 @@ def test_transfers_works_with_a_peer_that_lacks_uploads(
         raise OperationFailed("this peer knows no call 'uploads'")
 
     client = contextlib.nullcontext(SimpleNamespace(transfers=list, uploads=uploads, status=dict))
-    monkeypatch.setattr("ringgossip.cli.status.local_client", lambda _: client)
+    monkeypatch.setattr("ringgossip.cli.transfers.local_client", lambda _: client)
     assert as_text(capsys, "transfers") == "Nothing is being received.\n"
 
 

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from ringgossip.cli.status import said, sections
+from ringgossip.cli.top import said, sections
 
 MB = 2**20
 

@@ -1,0 +1,174 @@
+"""The `top` command: a live view of the whole cluster."""
+
+import shutil
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from ringgossip._base.text import (
+    bytes_text,
+    names_text,
+    printable,
+    rate_text,
+)
+from ringgossip.cli.options import data_option, json_option, local_client
+from ringgossip.cli.output import cut, emit, table
+from ringgossip.cli.transfers import time_left
+from ringgossip.errors import PeerGone
+
+if TYPE_CHECKING:
+    from rich.console import Group
+
+    from ringgossip.client import Client
+
+
+_PAUSE = 1.0
+_COLOURS = {"good": "green", "moving": "blue", "trouble": "red"}
+_ALL = 10**9
+
+Cluster = Mapping[str, Any]
+
+
+@click.command("top")
+@data_option
+@json_option
+def top_command(data: Path | None, as_json: bool) -> None:
+    """Show a live view of the cluster: nodes, missing data, transfers and problems.
+
+    On a terminal it refreshes until Ctrl-C; to a file or a pipe it prints once.
+    """
+    with local_client(data) as client:
+        seen = client.cluster()
+        if as_json or not sys.stdout.isatty():
+            emit(seen, as_json, lambda: "\n\n".join([said(seen), *sections(seen)]))
+        else:
+            _follow(client, seen)
+
+
+def _follow(client: "Client", seen: Cluster) -> None:
+    """Redraw the view every second on the alternate screen, until Ctrl-C."""
+    from rich.console import Console
+    from rich.live import Live
+
+    gone = ""
+    with Live(console=Console(highlight=False), screen=True, auto_refresh=False) as live:
+        try:
+            while True:
+                live.update(_screen(seen, gone), refresh=True)
+                time.sleep(_PAUSE)
+                try:
+                    seen, gone = client.cluster(), ""
+                except PeerGone as error:  # the peer may restart
+                    gone = str(error)
+        except KeyboardInterrupt:
+            pass
+
+
+def _screen(seen: Cluster, gone: str) -> "Group":
+    """Render the view to fit the terminal; long tables keep their first, most important rows."""
+    from rich.console import Group
+    from rich.text import Text
+
+    width, height = shutil.get_terminal_size()
+    lines = [Text(said(seen), "dim" if gone else f"bold {_COLOURS[seen['mood']]}")]
+    if gone:
+        lines.insert(0, Text(printable(gone), "bold red"))
+    left = height - sum(1 + len(line) // width for line in lines)
+    for part in sections(seen, left):
+        head, _, rest = part.partition("\n")
+        lines.append(Text.assemble("\n", (head, "dim"), "\n", rest, no_wrap=True, overflow="ellipsis"))
+    return Group(*lines)
+
+
+def said(seen: Cluster) -> str:
+    """Return the cluster's one-line health summary."""
+    return printable(seen["verdict"])
+
+
+def sections(seen: Cluster, lines: int = _ALL) -> list[str]:
+    """Return the tables of problems, transfers and nodes, shortened to about `lines` lines in total."""
+    trouble = table(("node", "what to do"), [(each["node"], each["text"]) for each in seen["trouble"]])
+    found = [trouble] if seen["trouble"] else []
+    if seen["transfers"]:
+        # Transfers get at most half of the remaining lines; nodes get the rest.
+        room = (lines - sum(part.count("\n") + 2 for part in found)) // 2
+        found.append(_shortened(_transfers(seen["transfers"]), room, seen["more_transfers"]))
+    room = lines - sum(part.count("\n") + 2 for part in found) - 1
+    return [*found, _shortened(_nodes(seen["nodes"]), room, seen["more_nodes"])]
+
+
+def _shortened(text: str, most: int, more: int) -> str:
+    """Truncate a table to `most` lines, and append the number of rows left out, including `more`."""
+    rows = text.splitlines()
+    if len(rows) > max(most, 3):
+        more += len(rows) - max(most, 3) + 1
+        rows = rows[: max(most, 3) - 1]
+    return "\n".join([*rows, *([f"and {more} more"] if more else [])])
+
+
+def _transfers(transfers: Sequence[Mapping[str, Any]]) -> str:
+    return table(
+        ("transfer", "from", "to", "size", "%", "rate", "left"),
+        [
+            (
+                each["artifact"],
+                names_text(each["from"], 1) or "no source",
+                each["to"],
+                bytes_text(each["total"]),
+                100 * each["done"] // each["total"] if each["total"] else 100,
+                _rate(each["bytes_per_second"]),
+                time_left(each["seconds_left"]),
+            )
+            for each in transfers
+        ],
+        right=("size", "%", "rate", "left"),
+        shorten={"transfer": cut},
+    )
+
+
+def _nodes(nodes: Sequence[Mapping[str, Any]]) -> str:
+    return table(
+        ("node", "state", "role", "lacks", "left", "holds", "in", "out", "disk", "version"),
+        [
+            (
+                node["name"],
+                node["state"],
+                node["role"],
+                _lacks(node),
+                time_left(node["seconds_left"]),
+                bytes_text(_sum(node["held"])) if node["reported"] else "",
+                _rate(node["receive_bytes_per_second"]),
+                _rate(node["send_bytes_per_second"]),
+                "" if node["disk_used"] is None else f"{node['disk_used']:.0%}",
+                node["software"].removeprefix("ringgossip "),
+            )
+            for node in sorted(nodes, key=_sort_key)
+        ],
+        right=("left", "holds", "in", "out", "disk"),
+    )
+
+
+def _sort_key(node: Mapping[str, Any]) -> tuple[int, str]:
+    """Return the sort key of a node: dead and suspected nodes first, then those that lack data."""
+    states = {"dead": 0, "suspect": 1, "alive": 3, "left": 4}
+    return 2 if node["lacked"] else states.get(node["state"], 3), node["name"]
+
+
+def _lacks(node: Mapping[str, Any]) -> str:
+    if not node["reported"]:
+        return "" if node["state"] in ("dead", "left") else "not reported"
+    if not node["lacked"]:
+        return "nothing"
+    return f"{bytes_text(_sum(node['lacked']))} of {names_text([each['kind'] for each in node['lacked']])}"
+
+
+def _sum(amounts: Sequence[Mapping[str, Any]]) -> int:
+    return sum(each["bytes"] for each in amounts)
+
+
+def _rate(bytes_per_second: int) -> str:
+    return rate_text(bytes_per_second) if bytes_per_second else ""
