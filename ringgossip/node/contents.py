@@ -1,6 +1,7 @@
 """Read local artifacts for HTTPS clients. Every chunk is verified, and this node's send limits apply."""
 
 import hashlib
+import time
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
@@ -26,6 +27,7 @@ class Contents:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
+        self._started = int(time.time())
         self._hashes: dict[tuple[bytes, tuple[tuple[int, int], ...]], str] = {}
         self._hashing = trio.Lock()
         self._folder: tuple[bytes, Mapping[str, Spans]] | None = None  # cache of the last folder listing
@@ -37,14 +39,23 @@ class Contents:
 
     def all(self) -> list[Record]:
         """Return the newest complete local version of every listed artifact."""
-        core = self._engine.core
-        return [record for record in core.versions.all_visible() if not core.catalog.unlisted(record)]
+        return [record for record in self._engine.core.versions.all_visible() if self._is_listed(record)]
 
     def find(self, key: ArtifactKey) -> Record | None:
         """Return the newest complete local version of an artifact; None if it is missing or unlisted."""
-        core = self._engine.core
-        record = core.versions.visible(key)
-        return None if record is None or core.catalog.unlisted(record) else record
+        record = self._engine.core.versions.visible(key)
+        return record if record is not None and self._is_listed(record) else None
+
+    def _is_listed(self, record: Record) -> bool:
+        catalog = self._engine.core.catalog
+        return not catalog.unlisted(record) and not catalog.is_over(record.key)
+
+    def published_at(self, record: Record) -> int:
+        """Return when a version was published, in Unix seconds; for older releases, our copy's mtime."""
+        if record.life.published_at:
+            return record.life.published_at // 1000
+        signature = None if record.is_folder else self._engine.store.signature_of(record)
+        return self._started if signature is None else signature.mtime // 10**9
 
     async def verify(self, record: Record, deadline: float) -> bool:
         """Return whether our copy has the published bytes; False also if hashing it outlasts `deadline`."""

@@ -7,10 +7,13 @@ The token is sent as the HTTP Basic password, for which browsers prompt, or as a
 import base64
 import hmac
 import html
+import json
 import re
+from collections import OrderedDict
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
+from email.utils import formatdate
 from urllib.parse import parse_qs, quote, unquote
 
 import h11
@@ -23,7 +26,7 @@ from ringgossip.errors import PeerMisbehaved, RinggossipError, UsageError
 from ringgossip.identity import Address
 from ringgossip.net.tls import HttpsPort, TlsStream
 from ringgossip.node.contents import Contents, Spans
-from ringgossip.service.http import BrokenOff, Download, Page, converse, json_page, text_page
+from ringgossip.service.http import BrokenOff, Download, Page, converse, text_page
 
 # --- serving files --------------------------------------------------------------------------------
 # Answer an HTTPS request for `/KIND/ORIGIN/NAME`, either the whole file or a byte range.
@@ -32,8 +35,13 @@ from ringgossip.service.http import BrokenOff, Download, Page, converse, json_pa
 # root before it is sent, so a client that resumes with `If-Range` never mixes two versions. Range and
 # conditional requests follow RFC 9110, sections 13 and 14. A request for several ranges gets the whole file,
 # as the RFC allows.
+#
+# Mirroring programs such as rclone compare only size and `Last-Modified`, and delete what a listing lacks or
+# `HEAD` fails for. So each version gets a date of its own, listings are complete, and `HEAD` needs no budget.
 
-_MAX_LISTED = 10_000
+_MAX_DATES = 100_000  # artifacts whose last `Last-Modified` is remembered
+_MAX_DATE = 253_402_300_799  # the end of the year 9999
+_ROWS_AT_ONCE = 1000  # A listing yields to other tasks after this many entries.
 _RANGE = re.compile(r"bytes=\s*(\d{0,18})-(\d{0,18})\s*")
 _SAFE = (("x-content-type-options", "nosniff"), ("referrer-policy", "no-referrer"))
 _POLICY = ("content-security-policy", "default-src 'none'; base-uri 'none'; frame-ancestors 'none'")
@@ -71,13 +79,14 @@ class Files:
 
     def __init__(self, contents: Contents) -> None:
         self._contents = contents
+        self._dates = OrderedDict[ArtifactKey, tuple[bytes, int]]()  # the root last served, and its date
 
     async def answer(self, request: h11.Request) -> Page | Download:
         """Return a file, a folder listing, or a one-line error."""
         if request.method not in (b"GET", b"HEAD"):
             return text_page("only GET and HEAD", 405)
         target, _, query = request.target.decode("ascii", "replace").partition("?")
-        path = unquote(target).removeprefix("/")
+        path = unquote(target).replace("/./", "/").removeprefix("/")  # rclone writes ./ before a colon.
         headers = {name.decode(): value.decode("latin-1").strip() for name, value in request.headers}
         if not path or path.endswith("/"):
             return await self._list(path, headers)
@@ -92,7 +101,7 @@ class Files:
             return text_page(f"{path} is now version {file.record.sequence}, {file.root}", 410)
         if "sha256" in params:
             return await self._sum(file)
-        return self._serve_file(file, headers)
+        return self._serve_file(file, headers, request.method == b"HEAD")
 
     async def _sum(self, file: _File) -> Page:
         """Return the file's checksum in the format of `sha256sum`."""
@@ -125,23 +134,40 @@ class Files:
 
     # --- one file ---------------------------------------------------------------------------
 
-    def _serve_file(self, file: _File, headers: Mapping[str, str]) -> Page | Download:
-        tag, size = f'"{file.root}"', file.size
-        name = file.path.rpartition("/")[2]
+    def _last_modified(self, record: Record) -> str:
+        """Return the time of publication, but later than that of another content served under this name.
+
+        HTTP dates have whole seconds, and two versions can be published within one.
+        """
+        root, before = self._dates.pop(record.key, (b"", 0))
+        seconds = before if root == record.root else max(before + 1, self._contents.published_at(record))
+        self._dates[record.key] = record.root, seconds
+        if len(self._dates) > _MAX_DATES:
+            self._dates.popitem(last=False)
+        return formatdate(min(seconds, _MAX_DATE), usegmt=True)
+
+    def _serve_file(self, file: _File, headers: Mapping[str, str], head: bool) -> Page | Download:
+        tag, size, modified = f'"{file.root}"', file.size, self._last_modified(file.record)
         about: tuple[tuple[str, str], ...] = (
             ("etag", tag),
+            ("last-modified", modified),
             ("accept-ranges", "bytes"),
             ("cache-control", "private, no-cache"),  # cacheable, but revalidated on every use
             ("content-type", "application/octet-stream"),
-            ("content-disposition", f"attachment; filename*=UTF-8''{quote(name, safe='')}"),
+            # No filename: the URL ends in it, and recent rclone would take it for the file's whole path.
+            ("content-disposition", "attachment"),
             *_SAFE,
         )
         if "if-match" in headers and not _etag_matches(tag, headers["if-match"], weak=False):
             return text_page(f"it is now version {file.record.sequence}, {file.root}", 412)
-        if "if-none-match" in headers and _etag_matches(tag, headers["if-none-match"], weak=True):
+        if "if-none-match" in headers:
+            unchanged = _etag_matches(tag, headers["if-none-match"], weak=True)
+        else:  # Only our own date counts: a version can arrive here long after it was published.
+            unchanged = headers.get("if-modified-since") == modified
+        if unchanged:
             return Page(304, "", b"", (("etag", tag), ("cache-control", "private, no-cache")))
         start, stop, status = 0, size, 200
-        if "range" in headers and headers.get("if-range", tag) == tag:
+        if "range" in headers and headers.get("if-range", tag) in (tag, modified):
             found = _range_of(headers["range"], size)
             if found is not None:
                 start, stop = found
@@ -150,7 +176,7 @@ class Files:
                     return replace(text_page(text, 416), headers=(("content-range", f"bytes */{size}"),))
                 status = 206
                 about = (("content-range", f"bytes {start}-{stop - 1}/{size}"), *about)
-        if self._contents.is_budget_spent():
+        if not head and self._contents.is_budget_spent():
             return text_page("the budget of this node is spent: ask another, or tomorrow", 503)
         spans = file.part(start, stop)
         return Download(status, about, stop - start, lambda: self._read(file, spans))
@@ -182,30 +208,45 @@ class Files:
                 found.append(_File(text, record, [(0, record.size)]))
         return sorted(found, key=lambda file: file.path)
 
-    async def _list(self, folder: str, headers: Mapping[str, str]) -> Page:
+    async def _list(self, folder: str, headers: Mapping[str, str]) -> Page | Download:
         """List a folder: its direct children as HTML, or all paths under it if the client accepts JSON."""
         found = await self._below(folder)
         if folder and not found:
             return self._missing(folder.rstrip("/"))
         if "application/json" in headers.get("accept", ""):
-            return json_page([_about(file) for file in found[:_MAX_LISTED]])
+            entries = [json.dumps(_about(file)) async for file in _paced(found)]
+            return _listing("application/json", f"[{', '.join(entries)}]\n")
         rows: dict[str, str] = {}
-        for file in found:
+        async for file in _paced(found):
             step, slash, _ = file.path.removeprefix(folder).partition("/")
-            rows.setdefault(step + slash, "" if slash else _row(file, step))
-        shown = [
-            f'<tr><td><a href="{quote(step)}">{html.escape(step)}</a></td>{about}</tr>'
-            for step, about in list(rows.items())[:_MAX_LISTED]
-        ]
-        if len(rows) > _MAX_LISTED:
-            shown.append(f"<tr><td>and {len(rows) - _MAX_LISTED} more</td></tr>")
+            if step + slash not in rows:
+                link = f'<a href="{quote(step)}{slash}">{html.escape(step)}{slash}</a>'
+                rows[step + slash] = f"<tr><td>{link}</td>{'' if slash else _row(file, step)}</tr>"
         title = html.escape(f"/{folder}")
         up = '<p><a href="../">..</a></p>' if folder else ""
         text = (
             f'<!doctype html><html lang="en"><meta charset="utf-8"><title>{title}</title><h1>{title}</h1>{up}'
-            f'<table cellpadding="4">{"".join(shown)}</table></html>\n'
+            f'<table cellpadding="4">{"".join(rows.values())}</table></html>\n'
         )
-        return Page(200, "text/html; charset=utf-8", text.encode(), (_POLICY, _SAFE[1]))
+        return _listing("text/html; charset=utf-8", text)
+
+
+async def _paced(files: list[_File]) -> AsyncGenerator[_File, None]:
+    for number, file in enumerate(files, 1):
+        if number % _ROWS_AT_ONCE == 0:
+            await trio.lowlevel.checkpoint()
+        yield file
+
+
+def _listing(content_type: str, text: str) -> Download:
+    """Return a listing as a download, which may take longer to send than a page."""
+    body = memoryview(text.encode())
+
+    async def pieces() -> AsyncGenerator[memoryview, None]:
+        yield body
+
+    headers = (("content-type", content_type), ("cache-control", "no-store"), _POLICY, *_SAFE)
+    return Download(200, headers, len(body), pieces)
 
 
 def _row(file: _File, step: str) -> str:

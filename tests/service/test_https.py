@@ -10,6 +10,7 @@ import ssl
 import subprocess
 import time
 from collections.abc import Callable
+from email.utils import parsedate_to_datetime
 from functools import partial
 from http.client import HTTPResponse, HTTPSConnection, IncompleteRead
 from pathlib import Path
@@ -144,6 +145,61 @@ async def test_a_browser_finds_a_file_and_downloads_it(published, tmp_path: Path
             assert (there / "model.pth").read_bytes() == file.read_bytes()
 
     await trio.to_thread.run_sync(visit)
+
+
+@pytest.mark.skipif(shutil.which("rclone") is None, reason="rclone is not installed")
+async def test_rclone_sync_mirrors_a_node(config: Make, tmp_path: Path, monkeypatch) -> None:
+    source, mirror = tmp_path / "source", tmp_path / "mirror"
+    files = {
+        "a:b #?%é.pth": b"one",
+        "sub/c.pth": b"c",
+        "run 1/empty": b"",
+        "run 1/shards/a.bin": b"a",
+        "run 1/b.json": b"{}",
+    }
+    for name, content in files.items():
+        (source / name).parent.mkdir(parents=True, exist_ok=True)
+        (source / name).write_bytes(content)
+    # All versions are published within the same second.
+    monkeypatch.setattr("ringgossip.node.contents.Contents.published_at", lambda *_: 1_700_000_000)
+    async with open_peer(config(chunks=ANY)) as peer:
+        visitor = Visitor(peer)
+
+        async def sync(remote: str = "") -> dict[str, bytes]:
+            url = f"https://me:{visitor.token}@localhost:{visitor.port}/"
+            options = ["--config", "", "--ca-cert", visitor.folder / "certificate.pem", "--http-url", url]
+            command = ["rclone", "sync", *options, f":http:{remote}", mirror / remote]
+            await trio.run_process(command, env={"PATH": os.environ["PATH"], "HOME": str(tmp_path)})
+            top = mirror / "models" / "alice"
+            return {
+                str(path.relative_to(top)): path.read_bytes() for path in top.rglob("*") if path.is_file()
+            }
+
+        for name in ("a:b #?%é.pth", "sub/c.pth"):
+            await peer.publish("models", source / name, name=name)
+        await peer.publish("models", source / "run 1")
+        assert await sync() == files
+        for remote, content in (("", b"two"), ("models", b"six"), ("models/alice", b"ten")):
+            files["a:b #?%é.pth"] = content
+            (source / "a:b #?%é.pth").write_bytes(content)
+            await peer.publish("models", source / "a:b #?%é.pth")
+            assert await sync(remote) == files
+        await peer.withdraw("models/alice/sub/c.pth")
+        del files["sub/c.pth"]
+        # Nothing is downloaded again, and nothing else is deleted, also when the budget is spent.
+        monkeypatch.setattr(peer.contents, "is_budget_spent", lambda: True)
+        assert await sync() == files
+
+
+async def test_last_modified_is_the_time_of_publication(published) -> None:
+    visitor, *_ = published
+    ask = partial(visitor.ask, "/models/alice/model.pth")
+    date = (await ask(method="HEAD"))[1]["last-modified"]
+    assert abs(parsedate_to_datetime(date).timestamp() - time.time()) < 3600
+    assert (await ask(if_modified_since=date))[0] == 304
+    assert (await ask(if_modified_since=date, if_none_match='"old"'))[0] == 200
+    assert (await ask(if_modified_since="Fri, 01 Jan 2100 00:00:00 GMT"))[0] == 200
+    assert (await ask(range="bytes=-7", if_range=date))[0] == 206
 
 
 async def test_range_requests_return_the_requested_bytes(published) -> None:
