@@ -111,6 +111,9 @@ class ShareFolder:
         SWITCH, "publish each folder whose path matches as one version, and no single files", default=False
     )
     as_: str = key(TEXT, "publish each match as the next version of this one name", default="")
+    exclude: tuple[str, ...] = key(
+        list_of(TEXT, split=False), "globs of files and folders that are not published", default=()
+    )
 
     def name_of(self, path: str) -> str:
         """Return the artifact name for a matching file or folder. `path` is relative to the shared folder."""

@@ -29,6 +29,7 @@ def sshd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Sshd]:
     made = Sshd(tmp_path / "sshd")
     monkeypatch.setenv("PATH", f"{made.bin}:{os.environ['PATH']}")
     monkeypatch.setattr(fetching, "POLL_SECONDS", 0.2)
+    monkeypatch.setattr(fetching, "MTIME_SECONDS", 0.0)
     try:
         yield made
     finally:
@@ -89,7 +90,7 @@ async def test_remote_file_still_being_written_is_not_published(
     share = ShareFolder(kind="models", folder=here, fetch=f"box:{there}")
     login = SshHost(node="box", host="127.0.0.1", port=sshd.port, key=sshd.key)
     async with open_runtime_peer(config(nodes, tmp_path, "alice", share=(share,), ssh=(login,))) as alice:
-        aside = here / fetching.FETCHING / "a.pth"
+        aside = fetching.Staging(share).path / "a.pth"
         with (there / "a.pth").open("wb", buffering=0) as file:
 
             def looked_again(inode: int) -> bool:

@@ -1,108 +1,213 @@
-"""Use rsync to copy finished files from a machine without a peer into a shared folder, which publishes them.
+"""Copy finished files from a machine without a peer into a shared folder, which publishes them.
 
-They are published under this node's name, because the remote machine signs nothing. From then on they are
-verified like any other artifact. A file counts as finished when two consecutive rsync runs leave it
-unchanged; until then it stays in a staging folder.
+They are published under this node's name, because the remote machine signs nothing. Each poll lists the
+remote folder, and downloads what is new into a staging folder. A file, or with `folders: true` a whole
+folder, moves into the shared folder when the next poll lists it unchanged. What has vanished by then is
+deleted from the staging folder.
 """
 
 import os
-import shlex
-import subprocess
-from collections.abc import Sequence
+import posixpath
+import stat
+import time
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
 import trio
 
+from ringgossip._base.backoff import Backoff
 from ringgossip.config import ShareFolder
 from ringgossip.config.settings import SshHost
-from ringgossip.net.routes.ssh import complaint, login_of
+from ringgossip.content.chunks import hash_bytes
+from ringgossip.content.metadata import check_artifact_name
+from ringgossip.errors import OperationFailed
 from ringgossip.net.thread_pools import Workers
-from ringgossip.node.sharing.scanning import FETCHING
-from ringgossip.node.sharing.skipped import Skipped
-from ringgossip.storage.disk import Signature
+from ringgossip.node.sharing.rsync import Remote, Rsync, Tree, parse_listing
+from ringgossip.node.sharing.scanning import selection_of
+from ringgossip.node.sharing.selection import RESERVED
+from ringgossip.node.sharing.skipped import MAX_SKIPPED, Skipped
+from ringgossip.storage.disk import exchange
+from ringgossip.storage.folders import remove_all
 
-POLL_SECONDS = 30.0  # Delay between two rsync runs.
-_MAX_BACKOFF = 900.0  # Longest delay, in seconds, before a failed rsync run is retried.
-_PARTIAL = ".rsync-partial"  # holds interrupted transfers, which the next run resumes
-_SOME_FAILED = (23, 24)  # rsync exit codes: some files were unreadable, or vanished
-_NOISE = (
-    "rsync error:",
-    "rsync: connection unexpectedly closed",
-    "rsync: [Receiver] write error: Broken pipe",
-)
+FETCHING: Final = f"{RESERVED}-fetching"  # holds one staging folder for each `fetch:` entry
+POLL_SECONDS = 30.0
+# A listing shows whole seconds. After this pause, a further write gives a file another mtime than it listed.
+MTIME_SECONDS = 1.0
+_MAX_BACKOFF: Final = 900.0
+_ABANDONED_SECONDS: Final = 7 * 86400  # A staging folder that is unused this long belongs to a removed entry.
+_MAX_LINK_DEPTH: Final = 8
+
+# What is published as one version, by path: a file or a folder, with its files by their paths.
+Items = dict[str, dict[str, Remote]]
 
 
-def command_of(share: ShareFolder, hosts: Sequence[SshHost]) -> list[str]:
-    """Return the rsync command. The login comes from `hosts`, or else from the user's ssh configuration."""
-    name, _, there = share.fetch.partition(":")
-    host = next((each for each in hosts if each.node == name), None) or SshHost(node=name)
-    # Let rsync filter by `match:` only if the pattern has no slash, because only then does rsync interpret it
-    # as we do. Otherwise fetch all files.
-    only = (
-        [f"--include={share.match}", "--exclude=*"] if share.match != "*" and "/" not in share.match else []
-    )
-    return [
-        *("rsync", "--recursive", "--times", "--secluded-args", f"--partial-dir={_PARTIAL}", "--timeout=60"),
-        *("--rsh", shlex.join(login_of(host)), f"--compare-dest={share.folder.absolute()}"),
-        *("--exclude=.*", "--include=*/", *only, "--prune-empty-dirs"),
-        *(f"{host.host or name}:{there.rstrip('/')}/", f"{share.folder.absolute() / FETCHING}/"),
-    ]
+def select(share: ShareFolder, tree: Tree, errors: Sequence[str]) -> tuple[Items, dict[str, str]]:
+    """Return what `share` selects from a listing, and path -> reason for what cannot be fetched."""
+    selection, items, refused = selection_of(share), Items(), dict[str, str]()
+
+    def item_of(path: str) -> str | None:
+        steps = path.split("/")
+        for count in range(1, len(steps)) if share.folders else (len(steps),):
+            if steps[count - 1].startswith("."):
+                break
+            if selection.matches(item := "/".join(steps[:count])):
+                return None if selection.ignores_any(item) else item
+        return None
+
+    for path in (*tree.files, *tree.links):
+        if (item := item_of(path)) is None:
+            continue
+        target = _resolve(tree, path)
+        if target in tree.files:
+            items.setdefault(item, {})[path] = tree.files[target]
+        elif share.folders or target not in tree.folders:
+            refused[item] = f"{path} is a link that leads to no file in the fetched folder"
+    for item, files in items.items():
+        if why := check_artifact_name(item):
+            refused[item] = why
+        elif any(step in ("", ".", "..") for path in files for step in path.split("/")):
+            refused[item] = "rsync lists a path that leaves it"
+        elif share.folders and (error := next((one for one in errors if _names(one, item)), None)):
+            refused[item] = error  # The listing may lack some of its files.
+    return {item: files for item, files in items.items() if item not in refused}, refused
+
+
+def _names(error: str, folder: str) -> bool:
+    """Return whether an error of rsync names a path in this folder."""
+    return any(f"{before}{folder}{after}" in error for before in '/"' for after in '/"')
+
+
+def _resolve(tree: Tree, path: str) -> str:
+    """Follow symlinks within a listing; the result is no path of the listing if they lead elsewhere."""
+    for _ in range(_MAX_LINK_DEPTH):
+        target = tree.links.get(path)
+        if target is None:
+            break
+        if not target.startswith("/"):
+            path = posixpath.normpath(posixpath.join(posixpath.dirname(path), target))
+            continue
+        # The remote folder's real path is unknown, so take the longest ending that is listed. If that is
+        # wrong, the download differs from the listing and is not used.
+        steps = posixpath.normpath(target).split("/")
+        endings = ("/".join(steps[first:]) for first in range(1, len(steps)))
+        path = next(
+            (end for end in endings if end in tree.files or end in tree.links or end in tree.folders), ""
+        )
+    return path
+
+
+def _holds(folder: Path, files: Mapping[str, Remote]) -> bool:
+    """Return whether `folder` has all these files, with their sizes and mtimes."""
+    for path, remote in files.items():
+        try:
+            found = (folder / path).lstat()
+        except OSError:
+            return False
+        if not stat.S_ISREG(found.st_mode) or (found.st_size, found.st_mtime_ns // 10**9) != remote:
+            return False
+    return True
+
+
+class Staging:
+    """The downloads of one `fetch:` entry that are not known to be finished. All methods block."""
+
+    def __init__(self, share: ShareFolder) -> None:
+        self.folder = share.folder.absolute()
+        entry = repr((share.kind, share.fetch, share.match, share.exclude, share.folders))
+        self.path = self.folder / FETCHING / hash_bytes(os.fsencode(entry)).hex()[:16]
+        self._before: Items = {}
+
+    def advance(self, items: Items, refused: dict[str, str]) -> list[str]:
+        """Process one listing; return the files to download. Adds errors of single items to `refused`."""
+        self.path.mkdir(parents=True, exist_ok=True)
+        new = {item: files for item, files in items.items() if not _holds(self.folder, files)}
+        self._prune({path for files in new.values() for path in files})
+        before, self._before = self._before, new
+        wanted: list[str] = []
+        # Oldest first, which is the order in which `as:` publishes them.
+        for item, files in sorted(new.items(), key=lambda pair: max(one.mtime for one in pair[1].values())):
+            if before.get(item) != files or not _holds(self.path, files):
+                wanted += files
+                continue
+            try:
+                self._move_in(item, files)
+            except OSError as error:
+                refused[item] = f"{self.folder / item} cannot be written: {error.strerror}"
+        return wanted
+
+    def _prune(self, keep: set[str]) -> None:
+        """Delete all staged files but these, and abandoned staging folders."""
+        for folder, _, names in os.walk(self.path, topdown=False):
+            below = Path(folder).relative_to(self.path)
+            for name in names:
+                if str(below / name) not in keep:
+                    (self.path / below / name).unlink()
+            if below.parts:
+                with suppress(OSError):  # It is not empty.
+                    Path(folder).rmdir()
+        os.utime(self.path)
+        for other in self.path.parent.iterdir():
+            with suppress(OSError):
+                if other.lstat().st_ctime < time.time() - _ABANDONED_SECONDS:
+                    remove_all(other)
+
+    def _move_in(self, item: str, files: Mapping[str, Remote]) -> None:
+        staged, target = self.path / item, self.folder / item
+        for path in files:  # After a power failure, size and mtime must not vouch for lost data.
+            with (self.path / path).open("rb") as file:
+                os.fsync(file.fileno())
+        target.parent.mkdir(parents=True, exist_ok=True)
+        if not (staged.is_dir() and target.is_dir()):
+            staged.replace(target)
+        elif exchange(staged, target):
+            remove_all(staged)
+        else:
+            old = target.rename(self.path / f"{RESERVED}-old")
+            staged.rename(target)
+            remove_all(old)
 
 
 class FetchedFolder:
-    """Runs rsync for one `share:` entry with `fetch:`."""
+    """Polls the remote folder of one `share:` entry with `fetch:`."""
 
     def __init__(
         self, share: ShareFolder, hosts: Sequence[SshHost], workers: Workers, skipped: Skipped
     ) -> None:
         """Fetch failures are recorded in `skipped`."""
         self._share = share
-        self._command = command_of(share, hosts)
+        self._rsync = Rsync(share.fetch, hosts)
+        self._staging = Staging(share)
         self._workers = workers
         self._skipped = skipped
-        self._before: dict[Path, Signature] = {}
 
     async def run(self) -> None:
-        """Fetch new files until cancelled, with exponential backoff after failures."""
-        pause = POLL_SECONDS
+        """Poll until cancelled. Backs off only while rsync fails as a whole."""
+        backoff = Backoff(2 * POLL_SECONDS, _MAX_BACKOFF)
         while True:
-            why = await self._fetch()
-            pause = min(2 * pause, _MAX_BACKOFF) if why else POLL_SECONDS
-            self._skipped.update(self, {self._share.fetch: f"it cannot be fetched: {why}"} if why else {})
+            try:
+                problems, pause = await self.poll(), POLL_SECONDS
+                backoff.reset()
+            except (OperationFailed, OSError) as error:
+                problems, pause = {self._share.fetch: f"it cannot be fetched: {error}"}, backoff.failed()
+            self._skipped.update(self, problems)
             await trio.sleep(pause)
 
-    async def _fetch(self) -> str:
-        """Run rsync once; return the error, or an empty string on success."""
-        staging = self._share.folder / FETCHING
-        try:
-            await self._workers.call(lambda: staging.mkdir(parents=True, exist_ok=True))
-            done = await trio.run_process(
-                self._command, check=False, capture_stderr=True, stdout=subprocess.DEVNULL
-            )
-        except OSError as error:
-            return f"{error.filename or 'rsync'}: {error.strerror or error}"
-        why = complaint(done.stderr, _NOISE) or f"rsync ended with code {done.returncode}"
-        if done.returncode in (0, *_SOME_FAILED):
-            try:
-                await self._workers.call(self._take)
-            except OSError as error:
-                return f"{error.filename}: {error.strerror or error}"
-        return why if done.returncode else ""
-
-    def _take(self) -> None:
-        """Move the staged files that the last rsync run left unchanged into the shared folder. Blocks."""
-        staging = self._share.folder / FETCHING
-        found = {}
-        for folder, _, names in os.walk(staging, topdown=False):
-            for name in names if Path(folder).name != _PARTIAL else ():
-                path = Path(folder, name)
-                found[path] = Signature.of(path.stat())
-                if self._before.get(path) == found[path]:
-                    place = self._share.folder / path.relative_to(staging)
-                    place.parent.mkdir(parents=True, exist_ok=True)
-                    path.replace(place)
-                    del found[path]
-            with suppress(OSError):  # fails if the folder is not empty
-                Path(folder).rmdir()
-        self._before = found
+    async def poll(self) -> dict[str, str]:
+        """List, move in what is finished and download the rest; return source -> reason for each problem."""
+        share, staging = self._share, self._staging
+        output, errors = await self._rsync.list(hidden=share.folders)
+        items, refused = await self._workers.call(lambda: select(share, parse_listing(output), errors))
+        wanted = await self._workers.call(lambda: staging.advance(items, refused))
+        if wanted:
+            await trio.sleep(MTIME_SECONDS)
+            failed = await self._rsync.download(wanted, staging.path, staging.folder)
+            # A file that vanished since the listing is no problem.
+            errors = [*errors, *(one for one in failed if "No such file or directory" not in one)]
+        problems = {share.fetch: errors[0]} if errors else {}
+        for item in sorted(refused)[:MAX_SKIPPED]:
+            problems[f"{share.fetch.rstrip('/')}/{item}"] = refused[item]
+        if len(errors) > 1:
+            problems[share.fetch] += f"; and {len(errors) - 1} more"
+        return {source: f"it cannot be fetched: {why}" for source, why in problems.items()}

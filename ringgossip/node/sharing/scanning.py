@@ -8,7 +8,6 @@ import os
 import stat
 from collections.abc import Iterator
 from contextlib import suppress
-from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final
 
@@ -16,10 +15,10 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.metadata import check_artifact_name
 from ringgossip.kinds import KINDS
 from ringgossip.node.sharing.renames import Look
+from ringgossip.node.sharing.selection import Selection
 from ringgossip.node.sharing.skipped import MAX_SKIPPED
 from ringgossip.storage.disk import Signature
 
-FETCHING = ".ringgossip-fetching"  # staging subfolder for files that rsync has not finished
 _SIDECARS = ("-wal", "-shm", "-journal")
 # A rename sets the entry's ctime and its parent's mtime one after the other, from a clock that ticks every 1
 # to 10 ms. Timestamps this close together are taken to come from the same rename.
@@ -28,6 +27,11 @@ CLOCK_TICK_NS: Final = 10_000_000
 
 def reason(error: OSError | RuntimeError) -> str:
     return str(getattr(error, "strerror", None) or error)
+
+
+def selection_of(share: ShareFolder) -> Selection:
+    """Return the compiled patterns of a `share:` entry."""
+    return Selection(share.match, share.exclude)
 
 
 def scan_folder(
@@ -41,6 +45,7 @@ def scan_folder(
     """
     top = share.folder.resolve(strict=True)
     live = KINDS[share.kind].live
+    selection = selection_of(share)
     pending = [""]
 
     def skip(name: str, why: str) -> None:
@@ -60,14 +65,14 @@ def scan_folder(
                 skip(below, f"it cannot be read: {error.strerror}")
             continue
         for entry in entries:
-            if entry.name == FETCHING:
-                continue
             name = f"{below}/{entry.name}" if below else entry.name
+            if selection.ignores(name):
+                continue
             with suppress(OSError):  # `_examine` reports the error below.
                 if entry.is_dir(follow_symlinks=False):
                     pending.append(name)
                     continue
-            matches = not entry.name.endswith(_SIDECARS) and fnmatchcase(name, share.match)
+            matches = not entry.name.endswith(_SIDECARS) and selection.matches(name)
             if not matches and not entry.is_symlink():
                 continue
             found, why = _examine(entry, name, top, matches)

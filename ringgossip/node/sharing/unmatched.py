@@ -34,7 +34,8 @@ class Unshared:
 
     def look(self) -> str | None:
         """Scan the folder; return a warning to log, or None. Blocks; raises `OSError`."""
-        everything = replace(self._shares[0], match="*")
+        excluded = tuple(pattern for share in self._shares for pattern in share.exclude)
+        everything = replace(self._shares[0], match="*", exclude=excluded)
         found: dict[str, Look] = {}
         for name, look in scan_folder(everything):
             last = name.rpartition("/")[2]

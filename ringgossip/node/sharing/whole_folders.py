@@ -9,7 +9,6 @@ state after them. Files that a writer adds later become the next version.
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from fnmatch import fnmatchcase
 from os import scandir
 from pathlib import Path
 
@@ -22,7 +21,7 @@ from ringgossip.errors import (
 )
 from ringgossip.kinds import KINDS
 from ringgossip.node.sharing.renames import Look
-from ringgossip.node.sharing.scanning import CLOCK_TICK_NS
+from ringgossip.node.sharing.scanning import CLOCK_TICK_NS, selection_of
 from ringgossip.storage.disk import Signature
 from ringgossip.storage.folders import list_folder, scan, signature
 
@@ -34,6 +33,7 @@ class FoundFolders:
         self.whole: dict[str, Look] = {}  # signatures of folders that need not wait for the settle time
         self.modified: dict[str, int] = {}  # the mtime of each folder's newest file
         self._share = share
+        self._selection = selection_of(share)
         self._chunk_size = KINDS[share.kind].chunk_size
         self._known: dict[str, tuple[int, Look]] = {}  # name -> (hash of its files' stats, signature)
 
@@ -75,7 +75,9 @@ class FoundFolders:
                 continue  # It was removed meanwhile.
             for folder in folders:
                 name = f"{below}{folder}/"
-                if not fnmatchcase(name[:-1], self._share.match):
+                if self._selection.ignores(name[:-1]):
+                    continue
+                if not self._selection.matches(name[:-1]):
                     pending.append(name)
                 elif (why := check_artifact_name(name)) is not None:
                     skipped[name] = why

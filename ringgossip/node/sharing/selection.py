@@ -1,0 +1,48 @@
+"""Decide which paths a `share:` entry selects: `match:`, `exclude:` and temporary names.
+
+`match:` applies to a whole path below the shared folder. An `exclude:` pattern with a slash does too; one
+without, like a temporary name, applies to a name at any depth. Scans do not enter an excluded folder.
+"""
+
+import re
+from collections.abc import Iterable
+from fnmatch import translate
+from typing import Final
+
+RESERVED: Final = ".ringgossip"  # the prefix of our own staging folders, temporary files and backups
+# Names that programs give to what they have not finished writing, each with the text by which a `match:`
+# pattern asks for them.
+TEMPORARY: Final = {
+    "*.tmp": ".tmp",
+    "*.tmp.*": ".tmp",
+    "*.part": ".part",
+    "*.partial": ".part",
+    "*.incomplete": ".incomplete",  # huggingface_hub
+    "*.orbax-checkpoint-tmp*": "orbax-checkpoint-tmp",
+    "tmp-checkpoint-*": "tmp-checkpoint",  # the Trainer of some transformers releases
+}
+
+
+class Selection:
+    """The patterns of one `share:` entry. Paths are relative to its folder, without a trailing slash."""
+
+    def __init__(self, match: str, exclude: Iterable[str] = ()) -> None:
+        temporary = [pattern for pattern, mark in TEMPORARY.items() if mark not in match]
+        patterns = [f"{RESERVED}*", *temporary, *(pattern.removesuffix("/") for pattern in exclude)]
+        self._match = re.compile(translate(match)).match
+        self._by_name = re.compile("|".join(translate(one) for one in patterns if "/" not in one)).match
+        self._by_path = [re.compile(translate(one.removeprefix("/"))).match for one in patterns if "/" in one]
+
+    def matches(self, path: str) -> bool:
+        """Return whether `match:` fits the path."""
+        return self._match(path) is not None
+
+    def ignores(self, path: str) -> bool:
+        """Return whether this entry is excluded or temporary. Does not check the folders above it."""
+        return bool(self._by_name(path.rpartition("/")[2])) or any(fits(path) for fits in self._by_path)
+
+    def ignores_any(self, path: str) -> bool:
+        """Return whether this entry, or a folder above it, is excluded or temporary."""
+        while path and not self.ignores(path):
+            path = path.rpartition("/")[0]
+        return bool(path)

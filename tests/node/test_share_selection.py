@@ -1,0 +1,59 @@
+"""Which files and folders a `share:` entry selects: `exclude:` and temporary names."""
+
+from pathlib import Path
+
+import pytest
+
+from ringgossip.config import ShareFolder
+from ringgossip.node.sharing.scanning import scan_folder
+from ringgossip.node.sharing.unmatched import by_folder
+from ringgossip.node.sharing.whole_folders import FoundFolders
+
+FINISHED = ["a.pth", "a_opt.pth", "old/b.pth", "run/old/c.pth", "run/department.pth"]
+TEMPORARY = ["a.pth.tmp", "a.tmp.pth", "b.part", "7.orbax-checkpoint-tmp-1/d.pth", ".ringgossip-x/old/e.pth"]
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    for name in FINISHED + TEMPORARY:
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(name)
+    return tmp_path
+
+
+@pytest.mark.parametrize(
+    ("exclude", "excluded"),
+    [
+        ((), ()),
+        (("*_opt.pth", "c.pth"), ("a_opt.pth", "run/old/c.pth")),
+        (("old",), ("old/b.pth", "run/old/c.pth")),
+        (("old/",), ("old/b.pth", "run/old/c.pth")),
+        (("/old",), ("old/b.pth",)),
+        (("run/old",), ("run/old/c.pth",)),
+        (("run/*",), ("run/old/c.pth", "run/department.pth")),
+    ],
+)
+def test_excluded_and_temporary_files_are_not_found(folder: Path, exclude, excluded) -> None:
+    skipped: dict[str, str] = {}
+    found = dict(scan_folder(ShareFolder(kind="models", folder=folder, exclude=exclude), skipped=skipped))
+    assert (found.keys(), skipped) == (set(FINISHED) - set(excluded), {})
+
+
+@pytest.mark.parametrize(("match", "name"), [("*.part", "b.part"), ("*.tmp.pth", "a.tmp.pth")])
+def test_match_can_name_a_temporary_file(folder: Path, match: str, name: str) -> None:
+    assert list(dict(scan_folder(ShareFolder(kind="models", folder=folder, match=match)))) == [name]
+
+
+def test_excluded_and_temporary_folders_are_not_found(folder: Path) -> None:
+    def found(match: str, *exclude: str) -> set[str]:
+        share = ShareFolder(kind="models", folder=folder, match=match, folders=True, exclude=exclude)
+        return set(FoundFolders(share).scan_folder({}))
+
+    assert found("*") == {"old/", "run/"}
+    assert found("*old", "run") == {"old/"}
+
+
+def test_excluded_files_cause_no_warning_about_match(folder: Path) -> None:
+    [unshared] = by_folder([ShareFolder(kind="models", folder=folder, match="a.pth", exclude=("run", "old"))])
+    unshared.look()
+    assert "1 file fits no `match:` of `share:`, for example a_opt.pth" in unshared.look()
