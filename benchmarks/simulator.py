@@ -72,8 +72,8 @@ def members(count: int, wire: str, seconds: float) -> Row:
     world.acquaint()
     world.run(seconds)
     # Compare digests: building every member list would dominate peak memory.
-    seen = [node.core.membership for node in world.nodes if node.core is not None]
-    digests = dict.fromkeys(membership.state_digest for membership in seen)
+    seen = [node.core.query for node in world.nodes if node.core is not None]
+    digests = dict.fromkeys(query.member_digest() for query in seen)
     assert len(seen) == len(seen[0].alive()) == count and len(digests) == 1, "membership has not converged"
     return Row(time.process_time(), f"{world.kernel.events} events")
 

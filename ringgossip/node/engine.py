@@ -5,7 +5,6 @@ calls the core; slow work returns its result through the mailbox. An exception f
 the core stops the peer; any other fails only the affected task (`node/faults.py`).
 """
 
-import os
 import resource
 import time
 from collections import deque
@@ -19,30 +18,27 @@ import trio
 from ringgossip._base.scheduling import follow_lag
 from ringgossip.config import PeerConfig
 from ringgossip.content.record import Record
-from ringgossip.errors import PeerMisbehaved
 from ringgossip.events import Event, StorageTrouble
-from ringgossip.identity import Address, PeerId
-from ringgossip.identity.certificate import NodeCertificate
+from ringgossip.identity import Address
 from ringgossip.identity.credentials import Credentials
-from ringgossip.identity.keyring import KeyOrder
 from ringgossip.net.chunk_bodies import BufferPool, Inbox
 from ringgossip.net.datagrams import Datagrams, boot_nonce
 from ringgossip.net.links import Links
 from ringgossip.net.path import BlackHoles
 from ringgossip.net.ports import Ports
-from ringgossip.net.routes import Ranking, Route
-from ringgossip.net.routes.direct import DirectRoute, HttpsRoute
-from ringgossip.net.routes.proxy import ProxyRoute
-from ringgossip.net.routes.relay import RelayRoute
-from ringgossip.net.routes.ssh import SshRoute
+from ringgossip.net.routes import Ranking
 from ringgossip.net.sockets import Resolver
 from ringgossip.net.thread_pools import PAUSE, Call, Mailbox, ThreadPools
 from ringgossip.net.tls import HttpsPort
 from ringgossip.node.disk_effects import DiskEffects
 from ringgossip.node.faults import Faults
 from ringgossip.node.gossip_keys import change_keys, keep_keys, restore_keys
+from ringgossip.node.randomness import BufferedRandom
+from ringgossip.node.routing import routes_of
 from ringgossip.node.settings import apply_reload, facts_of
 from ringgossip.node.shared_disk import SharedDisk
+from ringgossip.node.signer import CredentialsSigner
+from ringgossip.node.wall_clock import watch_calendar
 from ringgossip.protocol.core import (
     DATAGRAM,
     Abandon,
@@ -76,7 +72,7 @@ from ringgossip.protocol.core import (
     VerifyCopy,
     VerifyRecords,
 )
-from ringgossip.protocol.membership.node_metadata import MemberFacts, https_port
+from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.requests.answers import DrainReport, SyncReport
 from ringgossip.protocol.settings import ProtocolSettings, rules_of, settings_of
@@ -190,6 +186,9 @@ class Engine:
         """Run until cancelled or stopped, by `stop` or by a `Stop` effect of the core."""
         async with trio.open_nursery() as nursery:
             inbox = Inbox(self, self.store, self.pools.writers, self.receiving, self.arriving)
+            routes = routes_of(
+                self.config, self._core.query, lambda: self.links, self.resolver, self._black_holes, nursery
+            )
             self._links = Links(
                 self._credentials,
                 self,
@@ -199,7 +198,7 @@ class Engine:
                 self.pools.readers,
                 self.sending,
                 nursery,
-                Ranking(self._routes(nursery)),
+                Ranking(routes),
                 self.config.streams,
                 self._black_holes,
             )
@@ -219,30 +218,6 @@ class Engine:
             task_status.started()
             await self._stopped.wait()
             nursery.cancel_scope.cancel()
-
-    def _routes(self, nursery: trio.Nursery) -> list[Route]:
-        """Return the routes by which this node can connect to other peers."""
-        core, direct = self._core, DirectRoute(self.resolver, self._black_holes)
-        routes: list[Route] = [direct, HttpsRoute(direct, self._https_port)]
-        if self.config.proxy is not None:
-            routes.append(ProxyRoute(self.config.proxy, self.resolver))
-        if self.config.ssh:
-            name_of = core.membership.name_of
-            routes.append(SshRoute(self.config.ssh, self.config.data, name_of, self._is_linked, nursery))
-        routes.append(
-            RelayRoute(
-                lambda: self.links.bridges, lambda: self.links.all(), core.can_use_relay, core.is_relay
-            )
-        )
-        return routes
-
-    def _https_port(self, peer: PeerId) -> int | None:
-        member = self._core.membership.member(peer)
-        return None if member is None else https_port(member.facts.abilities)
-
-    def _is_linked(self, node: str) -> bool:
-        """Return whether we have a link to `node` without a relay, so that no ssh tunnel is needed."""
-        return any(link.certificate.name == node and not link.bridged for link in self.links.all())
 
     async def _wake(self) -> None:
         while True:
@@ -435,79 +410,3 @@ def _within_open_files(settings: ProtocolSettings) -> ProtocolSettings:
 def boot_of(store: Store) -> int:
     """Return a new boot number, higher than that of any earlier start of this peer. Blocks on the disk."""
     return store.next_boot(int(time.time()))
-
-
-# --- randomness -----------------------------------------------------------------------------------
-
-
-class BufferedRandom:
-    """Random numbers from `os.urandom`, fetched in blocks because each system call releases the GIL."""
-
-    def __init__(self) -> None:
-        self._block = b""
-
-    def getrandbits(self, k: int, /) -> int:
-        """Return an integer of `k` random bits."""
-        length = (k + 7) // 8
-        if length > len(self._block):
-            self._block = os.urandom(length + 1024)
-        taken, self._block = self._block[:length], self._block[length:]
-        return int.from_bytes(taken) >> (8 * length - k)
-
-    def random(self) -> float:
-        """Return a float in [0, 1)."""
-        return self.getrandbits(53) / 2**53
-
-
-# --- certificates and signatures -----------------------------------------------------------
-
-
-class CredentialsSigner:
-    """The `Signer` of a real peer, backed by its credentials."""
-
-    def __init__(self, credentials: Credentials) -> None:
-        self._credentials = credentials
-
-    @property
-    def certificate(self) -> NodeCertificate:
-        """Our own certificate."""
-        return self._credentials.certificate
-
-    def sign(self, data: bytes) -> bytes:
-        """Sign with our node key; about 30 us."""
-        return self._credentials.sign(data)
-
-    def read_certificate(self, der: bytes) -> NodeCertificate:
-        """Parse a certificate; raise `PeerMisbehaved` unless our authority signed it. Takes about 200 us."""
-        certificate = NodeCertificate.parse(der)
-        reason = self._credentials.authority.verify(certificate)
-        if reason is not None:
-            raise PeerMisbehaved(reason)
-        return certificate
-
-    def read_key_order(self, packed: bytes) -> KeyOrder:
-        """Parse a key rotation order; raise `PeerMisbehaved` unless our authority signed it."""
-        return KeyOrder.read(packed, self._credentials.cluster, self._credentials.authority.verify_signature)
-
-    def verify(self, certificate: NodeCertificate, signature: bytes, data: bytes) -> bool:
-        """Return whether the holder of `certificate` signed `data`."""
-        return certificate.verify_signature(signature, data)
-
-
-# --- the wall clock -------------------------------------------------------------------------------
-
-_CALENDAR_INTERVAL = 30.0  # Poll instead of sleeping until midnight: clocks get set, and machines suspend.
-_DAY = 86400
-
-
-def today() -> int:
-    """Return the days since 1970-01-01 UTC."""
-    return int(time.time()) // _DAY
-
-
-async def watch_calendar(core: PeerCore, perform: Callable[[list[Effect]], None]) -> None:
-    """Periodically pass the wall clock time and the date to the core."""
-    while True:
-        perform(core.clock_read(time.time(), trio.current_time()))
-        perform(core.day_changed(today(), trio.current_time()))
-        await trio.sleep(_CALENDAR_INTERVAL)

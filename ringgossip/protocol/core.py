@@ -72,6 +72,7 @@ if TYPE_CHECKING:
     from ringgossip.identity.keyring import KeyOrder
 
 LinkId = NewType("LinkId", int)  # assigned by the driver; unique within one boot
+Source = Address | LinkId  # where a message came from: the address of a datagram, or a link
 
 
 class Lane(Enum):

@@ -33,7 +33,8 @@ from ringgossip.protocol.core import (
     Tell,
 )
 from ringgossip.protocol.membership.membership import Member, Membership
-from ringgossip.protocol.membership.node_metadata import MemberFacts
+from ringgossip.protocol.membership.node_metadata import Card, MemberFacts
+from ringgossip.protocol.peer.queries import MemberQueries
 from ringgossip.protocol.settings import ProtocolSettings
 from ringgossip.simulation.node import Node
 from ringgossip.simulation.specs import PeerSpec
@@ -47,7 +48,7 @@ class MembersCore:
     """A peer core that runs only membership and dialing."""
 
     __slots__ = (
-        "_hello", "counters", "dialing", "membership",
+        "_hello", "counters", "dialing", "membership", "query",
     )  # fmt: skip
 
     def __init__(
@@ -78,6 +79,7 @@ class MembersCore:
             certificates,
         )
         self.dialing = Dialing(settings.links, self.membership.me, rng, self.membership.addresses)
+        self.query = MemberQueries(self.membership)
 
     # --- driver inputs: see `protocol.peer` -------------------------------------------------------
 
@@ -99,6 +101,12 @@ class MembersCore:
 
     def change_facts(self, facts: MemberFacts, now: float) -> Out:
         return self._settle(self.membership.change_facts(facts, now), now)
+
+    def acquaint(self, cards: tuple[Card, ...], now: float) -> None:
+        self.membership.acquaint(cards)
+
+    def preload_certificates(self, source: object) -> None:
+        """Do nothing: certificates come straight from the authority."""
 
     def clock_read(self, wall: float, now: float) -> Out:
         """Do nothing: membership needs no wall clock."""

@@ -15,13 +15,11 @@ The same arguments and the same calls give the same `run_hash`.
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import fields, is_dataclass, replace
 from enum import Enum
-from functools import partial
 from random import Random
 from struct import Struct
 from typing import Any
 
 from ringgossip.config.settings import Streams
-from ringgossip.content.catalog import Catalog
 from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record, Scalar, unpack_record
@@ -525,17 +523,9 @@ class World:
 def acquaint(nodes: Sequence[Node]) -> None:
     """Give all running peers each other's metadata and certificates; they still have to open links."""
     running = [(node, core) for node in nodes if (core := node.core) is not None]
-    cards = tuple(read_card(core.membership.own_card) for _, core in running)
-    first: Catalog | None = None
+    cards = tuple(read_card(core.query.own_card()) for _, core in running)
+    certificates, first = [node.certificate for node, _ in running], None
     for node, core in running:
-        core.membership.acquaint(cards)
-        if not isinstance(core, PeerCore):
-            continue  # This core is a `MembersCore`, which keeps no certificates.
-        if first is None:
-            first = core.catalog
-            for other, _ in running:
-                first.add_certificate(other.certificate)
-        else:
-            core.catalog.share_certificates(first)
-        core.membership.catalog_changed(partial(getattr, core.catalog, "root"))
-        core.rules.members_changed(node.clock())
+        core.preload_certificates(first or certificates)
+        core.acquaint(cards, node.clock())
+        first = first or core

@@ -68,6 +68,10 @@ class RecordingCore:
     def may_open_bulk(self, peer: PeerId, now: float) -> bool:
         return True
 
+    @property
+    def query(self) -> Any:
+        return self
+
     def max_streams(self, peer: PeerId) -> int:
         return self.streams
 

@@ -329,7 +329,7 @@ async def test_closed_peer_raises_peer_gone(config, tmp_path) -> None:
 async def test_member_with_an_expired_certificate_leaves_and_its_files_stay(
     config, tmp_path, monkeypatch, set_date_ahead
 ):
-    monkeypatch.setattr("ringgossip.node.engine._CALENDAR_INTERVAL", 0.1)
+    monkeypatch.setattr("ringgossip.node.wall_clock._CALENDAR_INTERVAL", 0.1)
     monkeypatch.setattr("ringgossip.net.links._WATCH_INTERVAL", 0.1)
     create_cluster(tmp_path / "authority", "ringrift")
     here = [enroll(tmp_path / "authority", name) for name in ("alice", "bob")]
@@ -390,7 +390,7 @@ async def test_refusals_of_many_unauthenticated_peers_are_aggregated(config, mon
 
 
 async def test_certificate_is_hidden_once_all_members_send_the_server_name(config, monkeypatch) -> None:
-    monkeypatch.setattr("ringgossip.node.engine._CALENDAR_INTERVAL", 0.1)
+    monkeypatch.setattr("ringgossip.node.wall_clock._CALENDAR_INTERVAL", 0.1)
 
     def shown(address: Address) -> bytes:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -10,6 +10,7 @@ from pytest import MonkeyPatch
 from ringgossip.content.record import ArtifactKey, Life, Record
 from ringgossip.events import ArtifactLost, ArtifactShrank, VersionLost
 from ringgossip.protocol.core import LINK, PublishRefused, Send
+from ringgossip.protocol.peer.dispatch import finish
 from ringgossip.protocol.replicas import history
 from ringgossip.protocol.replicas.inventory import LEASE
 from ringgossip.protocol.replicas.replica_map import entry_of
@@ -212,7 +213,7 @@ def test_expiry_removes_the_history_too() -> None:
     publish(world, 3)
     author = core(world, 0)
     world.nodes[0].give(
-        3, 0, lambda now: author._settle(author.authorship.withdraw(900, KEY, now, True), now)
+        3, 0, lambda now: finish(author.machines, author.authorship.withdraw(900, KEY, now, True), now)
     )
     world.run(120.0)
     assert on_disk(world, 1) == []

@@ -13,7 +13,8 @@ from ringgossip.identity import PeerId
 from ringgossip.protocol.core import Effect, LimitHit, Notice, Send
 from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.replicas import replica_map
-from ringgossip.protocol.replicas.replica_map import PASS_BURST, PASS_RATE, Relaying, entry_of
+from ringgossip.protocol.replicas.relaying import PASS_BURST, PASS_RATE, Relaying
+from ringgossip.protocol.replicas.replica_map import entry_of
 from ringgossip.results import Member
 from ringgossip.simulation.signer import Authority
 from ringgossip.wire.codec import encode

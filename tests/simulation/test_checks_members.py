@@ -8,8 +8,9 @@ import pytest
 from ringgossip.events import ArtifactAnnounced, PeerLost, PeerRecovered, PeerSuspected, StrangerRefused
 from ringgossip.protocol.catalog.anti_entropy import _Walking
 from ringgossip.protocol.core import SendChunk
+from ringgossip.protocol.peer.bounds import MAX_SIZES
 from ringgossip.simulation.checks.invariants import PromiseBroken, Quiet
-from ringgossip.simulation.checks.periodic import MAX_SIZES, BoundChecks, MemberChecks, Tables, find_tables
+from ringgossip.simulation.checks.periodic import BoundChecks, MemberChecks
 from ringgossip.simulation.faults.builtin import Partition
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
@@ -135,30 +136,28 @@ def test_s5_detects_growth_of_unlisted_table(world: World) -> None:
     assert core is not None
     world.publish(0, "models", "best.pth", size=1_000_000)
     world.run(5.0)
-    checks.check_all_tables()
     core.repair.strangers_seen = dict.fromkeys(range(64))  # type: ignore[attr-defined]
     world.crash(1)  # tables of a crashed core are no longer checked
-    fresh = BoundChecks(world, world.checks)
-    fresh.check_all_tables()
+    checks.check_all_tables()
     core.repair.strangers_seen |= dict.fromkeys(range(1000))  # type: ignore[attr-defined]
-    broken("S5", fresh.check_all_tables)
+    broken("S5", checks.check_all_tables)
 
 
 def test_every_table_with_an_explicit_limit_is_found(world: World) -> None:
     assert world.nodes[0].core is not None
-    found = find_tables(world.nodes[0].core)
+    found = world.nodes[0].core.query.bounds.sizes()
     assert len(found) > 60 and set(MAX_SIZES) <= set(found)
     some = {"dialing._links", "serving._requesters", "rumors._hot", "replica_map._books", "overlay._seen"}
     assert some <= set(found)
 
 
 def test_table_disappears_with_its_owner(world: World) -> None:
-    core, tables, path = world.nodes[0].core, Tables(), "anti_entropy._walking.open_steps"
+    core, path = world.nodes[0].core, "anti_entropy._walking.open_steps"
     assert core is not None
     core.anti_entropy._walking = _Walking(core.me, 1, [], 9.0)
-    assert path in dict(tables.sizes(0, core))
+    assert path in core.query.bounds.sizes()
     core.anti_entropy._walking = None
-    assert path not in dict(tables.sizes(0, core))
+    assert path not in core.query.bounds.sizes()
 
 
 def test_s5_detects_growth_of_nested_table(world: World) -> None:
@@ -166,7 +165,7 @@ def test_s5_detects_growth_of_nested_table(world: World) -> None:
     assert node.core is not None
     [one, *_] = node.core.serving._requesters.values()
     one.interests |= dict.fromkeys((bytes([number]) for number in range(100)), None)
-    broken("S5", lambda: checks.check_nested_tables(node, node.core, 64))
-    checks.check_nested_tables(node, node.core, 128)
+    broken("S5", lambda: checks.check_nested_tables(node, 64))
+    checks.check_nested_tables(node, 128)
     node.core.flags._tables["asked"] |= dict.fromkeys(range(1000), 1)  # type: ignore[arg-type]
-    broken("S5", lambda: checks.check_nested_tables(node, node.core, 128))
+    broken("S5", lambda: checks.check_nested_tables(node, 128))

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from ringgossip.protocol.membership.member_states import MemberStates
-from ringgossip.protocol.peer import PeerCore
+from ringgossip.protocol.peer import on_members
 from ringgossip.simulation import read_story, run_story
 
 STORY = Path(__file__).parent.parent.parent / "simulations" / "joined_nodes.yaml"
@@ -22,7 +22,7 @@ def test_token_nodes_converge_without_protocol_errors_on_older_peers(
         blamed.append(reason)
         return []
 
-    monkeypatch.setattr(PeerCore, "misbehaved", note)
+    monkeypatch.setattr(on_members, "misbehaved", note)
     monkeypatch.setattr(MemberStates, "complain", note)
     run = run_story(read_story(STORY), seed)
     assert run.passed, [promise for promise in run.promises if promise.broken]

@@ -23,6 +23,7 @@ from ringgossip.protocol.membership.failure_detector import Suspicion
 from ringgossip.protocol.membership.local_node import LocalNode
 from ringgossip.protocol.membership.member_table import Standing
 from ringgossip.protocol.peer import PeerCore
+from ringgossip.protocol.peer.dispatch import finish
 from ringgossip.protocol.policy.eligibility import YES
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.inventory import Versions
@@ -261,7 +262,7 @@ def receipt_before_the_rename(patch: pytest.MonkeyPatch) -> None:
                 core.inventory.add(effect.record)
                 concerned = core.shared_storage.concerned(effect.record)
                 held = core.replica_map.held(effect.record, concerned, arguments[-1])
-                effects += core._settle(held, arguments[-1])
+                effects += finish(core.machines, held, arguments[-1])
         return effects
 
     patch.setattr(PeerCore, "chunk_stored", early)

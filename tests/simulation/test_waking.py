@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from ringgossip.protocol.peer import PeerCore
+from ringgossip.protocol.peer.schedule import ALL
 from ringgossip.simulation import read_story, run_story
 
 STORIES = Path(__file__).parents[2] / "simulations"
@@ -18,9 +19,10 @@ def test_after_every_input_the_next_wakeup_is_the_earliest_of_all_machines(
     answers = [0, 0]
 
     def compared(core: PeerCore) -> float:
-        answers[core._due is None] += 1
+        m = core.machines
+        answers[m.schedule._due is None] += 1
         due = asked(core)
-        assert due == min(each.next_wakeup() for each in (core.membership, core.versions, *core._timed))
+        assert due == min(each.next_wakeup() for each in (m.versions, *m.schedule._machines[ALL]))
         return due
 
     monkeypatch.setattr(PeerCore, "next_wakeup", compared)

@@ -14,24 +14,18 @@ The holders of a version are a bit set in one integer, so tracking fifty peers a
 small object per version.
 """
 
-from collections.abc import Callable, Container, Iterable, Sequence, Set
-from dataclasses import dataclass, field
+from collections.abc import Container, Iterable, Set
+from dataclasses import dataclass
 from functools import lru_cache
 
 from ringgossip._base.bit_set import bits_of
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.record import Record
-from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import Address, PeerId
-from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.protocol.catalog.rollback import source_of
-from ringgossip.protocol.core import LINK, NEVER, Draw, LimitHit, LinkId, Out, Send, Signer
+from ringgossip.protocol.core import LINK, NEVER, Draw, LimitHit, LinkId, Out, Send
 from ringgossip.protocol.replicas.inventory import Inventory
-from ringgossip.results import Member
-from ringgossip.wire.codec import decode, encode
-from ringgossip.wire.messages import Holding, HoldingsDigest, HoldingsList, HoldingsWanted, Message, Relayed
-
-# --- the map ----------------------------------------------------------------------------------
+from ringgossip.wire.messages import Holding, HoldingsDigest, HoldingsList, HoldingsWanted, Message
 
 ENTRY = 72
 PART = 1000  # entries in one message: 72 kB
@@ -144,7 +138,7 @@ class ReplicaMap:
         news, self._news, self._news_at = self._news, {}, NEVER
         if not news:
             return []
-        parts = _parts(list(news))
+        parts = parts_of(list(news))
         words = [self._update_message(part, last=part is parts[-1]) for part in parts]
         due = now + self._interval * (0.75 + 0.5 * self._rng.random())
         out: Out = []
@@ -263,7 +257,7 @@ class ReplicaMap:
         return added
 
     def _list_all(self, peer: PeerId) -> Out:
-        parts = _parts(list(self._own)) or [[]]
+        parts = parts_of(list(self._own)) or [[]]
         return [
             Send(peer, HoldingsList(place == 0, place == len(parts) - 1, b"".join(part)), LINK)
             for place, part in enumerate(parts)
@@ -396,343 +390,6 @@ def entries_of(joined: bytes) -> Iterable[bytes]:
     return (joined[start : start + ENTRY] for start in range(0, len(joined), ENTRY))
 
 
-def _parts(entries: list[bytes]) -> list[list[bytes]]:
+def parts_of(entries: list[bytes]) -> list[list[bytes]]:
+    """Split a list of entries into the parts that fit in one message each."""
     return [entries[start : start + PART] for start in range(0, len(entries), PART)]
-
-
-# --- relayed announcements ------------------------------------------------------------------------
-# Report holdings to an origin through a third member (the relay) when holder and origin have no link.
-#
-# Two peers that both cannot accept connections never link. The holder then signs the messages that it would
-# have sent on the link, and a relay forwards them one hop without inspecting them. So a receipt still rests
-# on the holder's own statement about a verified, fsynced and visible copy (promise S6).
-#
-# Only the recipient's own artifacts are reported, since it is the peer that counts their copies. Updates go
-# immediately, through two relays. Every 30 seconds a digest goes through a random relay, and the full list
-# follows only if the digest differs. A peer that holds nothing sends nothing, so the origin requests the list
-# from a counted holder that has long been silent. Late messages are rejected by their sequence number, and
-# messages for an earlier boot by the signature. A relay rate-limits each sender.
-
-MAX_REPORTED = 10_000  # entries that one holder may report to one origin by relay: 720 kB
-MAX_HOLDERS = 1024
-_GAP = 0.25  # minimum seconds between two updates for the same origin
-_CHOICE = 8  # a random relay is drawn from this many best candidates
-# A relay's token bucket per sender: bytes per second, burst size, and the minimum cost of a message.
-PASS_RATE = 64 * 1024
-PASS_BURST = 1 << 20
-_MIN_MESSAGE_COST = 4096
-_SILENT = 3  # silent rounds until a holder's list is requested: it may have lost everything
-_FEW = 8  # minimum number of silent holders to query per round, even if the holder table is full
-
-_DOMAIN = b"ringgossip relayed 1\0"
-
-
-@dataclass(slots=True)
-class _Reported:
-    """The entries that one holder has reported through relays, and their digest."""
-
-    entries: dict[bytes, None] = field(default_factory=dict)
-    xor: int = 0
-    heard_at: float = -NEVER
-    asked_at: float = -NEVER
-    listed: bool = False  # a full list has arrived; until then the map may have stale entries from a link
-    asked: bool = False  # we requested a list, and its first part has not arrived
-    coming: dict[bytes, None] | None = None  # the parts of the list received so far
-
-
-class Relaying:
-    """The state machine for all three roles of relayed announcements: holder, origin and relay."""
-
-    def __init__(
-        self,
-        cluster: str,
-        signer: Signer,
-        boot: int,
-        rng: Draw,
-        held: Callable[[], Sequence[Record]],
-        links: Callable[[], Sequence[PeerId]],
-        linked: Callable[[PeerId], bool],
-        member: Callable[[PeerId], Member | None],
-        named: Callable[[str], PeerId | None],
-        certificate: Callable[[PeerId], NodeCertificate | None],
-        booked: Callable[[PeerId], Iterable[bytes]],
-        counted: Callable[[], Iterable[PeerId]],
-        now: float,
-        interval: float = 30.0,
-    ) -> None:
-        self._cluster = cluster
-        self._signer = signer
-        self._me = signer.certificate.peer_id
-        self._boot = boot
-        self._rng = rng
-        self._held = held
-        self._links = links
-        self._linked = linked
-        self._member = member
-        self._named = named
-        self._certificate = certificate
-        self._booked = booked  # returns the versions of our own artifacts that a peer is recorded as holding
-        self._counted = counted  # the peers that hold any of our own artifacts
-        self._interval = interval
-        self._number = 0
-        self._round_at = now + interval * rng.random()
-        # As a holder, per origin: pending updates, when they may be sent, and when our list was last sent.
-        self._news: dict[PeerId, dict[bytes, bool]] = {}
-        self._news_at: dict[PeerId, float] = {}
-        self._listed_at: dict[PeerId, float] = {}
-        # State for the origin role: what each holder has reported to us through relays.
-        self._told: dict[PeerId, _Reported] = {}
-        self._heard: dict[PeerId, tuple[int, int]] = {}
-        # As a relay, per sender: (tokens left, time of the last refill).
-        self._budget: dict[PeerId, tuple[float, float]] = {}
-
-    # --- links ------------------------------------------------------------------------------
-
-    def link_opened(self, peer: PeerId) -> None:
-        """Drop the relay state for a peer: announcements now use the link."""
-        for table in (self._news, self._news_at, self._listed_at, self._told):
-            table.pop(peer, None)
-
-    def link_broken(self, peer: PeerId) -> None:
-        """Drop a peer's token bucket."""
-        self._budget.pop(peer, None)
-
-    # --- what we hold --------------------------------------------------------------------------
-
-    def held(self, record: Record, now: float) -> None:
-        """Queue the announcement of a verified, fsynced and visible copy."""
-        self._note(record, True, now)
-
-    def dropped(self, record: Record, now: float) -> None:
-        """Queue the announcement that we dropped a copy."""
-        self._note(record, False, now)
-
-    def _note(self, record: Record, here: bool, now: float) -> None:
-        origin = self._named(record.origin)
-        if origin is None or not self._is_unlinked(origin):
-            return
-        news = self._news.setdefault(origin, {})
-        if len(news) < MAX_REPORTED:  # the full list covers any overflow
-            news[entry_of(record)] = here
-        self._news_at.setdefault(origin, now)
-
-    def _is_unlinked(self, peer: PeerId) -> bool:
-        """Return whether this is a live member that we have no link to."""
-        if peer == self._me or self._linked(peer):
-            return False
-        member = self._member(peer)
-        return member is not None and member.state in ("alive", "suspect")
-
-    def wake(self, now: float) -> Out:
-        """Send the updates, digests and list requests that are due."""
-        out: Out = []
-        for origin, at in list(self._news_at.items()):
-            if at <= now:
-                out += self._send_updates(origin, now)
-        if now >= self._round_at:
-            self._round_at = now + self._interval * (0.75 + 0.5 * self._rng.random())
-            if self._links():
-                out += self._send_digests()
-                out += self._ask_silent(now)
-        return out
-
-    def next_wakeup(self) -> float:
-        """Return the nearest deadline."""
-        return min(self._round_at, *self._news_at.values()) if self._news_at else self._round_at
-
-    def _send_updates(self, origin: PeerId, now: float) -> Out:
-        news = self._news.pop(origin, None)
-        if not news:
-            self._news_at.pop(origin, None)  # no change since the last update
-            return []
-        self._news_at[origin] = now + _GAP
-        part = list(news.items())[:PART]
-        if len(news) > PART:
-            self._news[origin] = dict(list(news.items())[PART:])
-        added = b"".join(entry for entry, here in part if here)
-        dropped = b"".join(entry for entry, here in part if not here)
-        # Use the same two relays each time, so that messages mostly arrive in order.
-        return self._send_signed(origin, [Holding(added, dropped)], self._relays(origin)[:2])
-
-    def _send_digests(self) -> Out:
-        out: Out = []
-        for name, entries in self._entries_by_origin().items():
-            origin = self._named(name)
-            if origin is not None and self._is_unlinked(origin):
-                digest = HoldingsDigest(len(entries), _xor(entries).to_bytes(16))
-                out += self._send_signed(origin, [digest], self._any_relay(origin))
-        return out
-
-    def _ask_silent(self, now: float) -> Out:
-        """Request the full list from counted holders that have long been silent."""
-        out: Out = []
-        unknown: list[PeerId] = []
-        for holder in self._counted():
-            if self._is_unlinked(holder):
-                told = self._told.get(holder)
-                if told is None:
-                    unknown.append(holder)
-                elif now >= max(told.heard_at + _SILENT * self._interval, told.asked_at + self._interval):
-                    out += self._ask(holder, told, now)
-        # With more holders than table slots, query a few per round, or they would all evict each other.
-        room = max(_FEW, MAX_HOLDERS - len(self._told))
-        start = int(self._rng.random() * len(unknown)) if len(unknown) > room else 0
-        for holder in (unknown[start:] + unknown[:start])[:room]:
-            out += self._ask(holder, self._book(holder), now)
-        return out
-
-    def _entries_by_origin(self) -> dict[str, list[bytes]]:
-        found: dict[str, list[bytes]] = {}
-        for record in self._held():
-            entries = found.setdefault(record.origin, [])
-            if len(entries) < MAX_REPORTED:
-                entries.append(entry_of(record))
-        return {origin: list(dict.fromkeys(entries)) for origin, entries in found.items()}
-
-    def _send_list(self, origin: PeerId, now: float) -> Out:
-        if now < self._listed_at.get(origin, -NEVER) + 0.8 * LIST_PAUSE:
-            return []
-        self._listed_at[origin] = now
-        member = self._member(origin)
-        entries = [] if member is None else self._entries_by_origin().get(member.name, [])
-        parts = [
-            HoldingsList(start == 0, start + PART >= len(entries), b"".join(entries[start : start + PART]))
-            for start in range(0, max(1, len(entries)), PART)
-        ]
-        # Use one relay for all parts: they must arrive in order.
-        return self._send_signed(origin, parts, self._any_relay(origin))
-
-    # --- sending ----------------------------------------------------------------------------------
-
-    def _send_signed(self, to: PeerId, messages: Sequence[Message], relays: Sequence[PeerId]) -> Out:
-        member = self._member(to)
-        if member is None or not relays:
-            return []
-        out: Out = []
-        for message in messages:
-            self._number += 1
-            body = encode(message)
-            signed = self._signed(self._me, to, member.boot, self._boot, self._number, body)
-            word = Relayed(self._me, to, self._boot, self._number, body, self._signer.sign(signed))
-            out += [Send(relay, word, LINK) for relay in relays]
-        return out
-
-    def _relays(self, to: PeerId) -> list[PeerId]:
-        """Return our linked peers, those most likely to be linked to `to` first (see `connections`)."""
-        return sorted(self._links(), key=lambda peer: hash_bytes(min(peer, to) + max(peer, to)))
-
-    def _any_relay(self, to: PeerId) -> list[PeerId]:
-        """Return a random one of the likeliest relays, since one of them may have no link to `to`."""
-        relays = self._relays(to)[:_CHOICE]
-        return [relays[int(self._rng.random() * len(relays))]] if relays else []
-
-    def _signed(self, sender: PeerId, to: PeerId, to_boot: int, boot: int, number: int, body: bytes) -> bytes:
-        numbers = b"".join(each.to_bytes(8) for each in (to_boot, boot, number))
-        return _DOMAIN + self._cluster.encode() + b"\0" + sender + to + numbers + body
-
-    # --- receiving --------------------------------------------------------------------------------
-
-    def receive(self, message: Relayed, sender: PeerId, now: float) -> tuple[Out, Holding | None]:
-        """Forward or handle a relayed message. A returned `Holding` is announced by `message.sender`."""
-        author, to = PeerId(message.sender), PeerId(message.to)
-        if to != self._me:
-            # Forward only the sender's own messages: with a single hop there can be no loops.
-            if author != sender or not self._linked(to):
-                return [], None
-            if not self._may_pass(sender, len(message.body), now):
-                return [LimitHit(sender, "messages that are passed on for it")], None
-            return [Send(to, message, LINK)], None
-        if author == self._me or self._linked(author) or not self._is_genuine(message, author):
-            return [], None
-        try:
-            word = decode(message.body)
-        except PeerMisbehaved:
-            return [], None
-        match word:
-            case Holding():
-                return [], self._receive_update(author, word, now)
-            case HoldingsDigest():
-                return self._receive_digest(author, word, now), None
-            case HoldingsWanted():
-                return self._send_list(author, now), None
-            case HoldingsList():
-                return [], self._receive_list(author, word, now)
-        return [], None
-
-    def _may_pass(self, sender: PeerId, size: int, now: float) -> bool:
-        left, since = self._budget.get(sender, (float(PASS_BURST), now))
-        left = min(PASS_BURST, left + (now - since) * PASS_RATE)
-        cost = max(size, _MIN_MESSAGE_COST)
-        self._budget[sender] = (left - cost if left >= cost else left, now)
-        return left >= cost
-
-    def _is_genuine(self, message: Relayed, author: PeerId) -> bool:
-        order = (message.boot, message.number)
-        certificate, ourselves = self._certificate(author), self._member(self._me)
-        if certificate is None or ourselves is None or order <= self._heard.get(author, (-1, -1)):
-            return False
-        signed = self._signed(author, self._me, ourselves.boot, *order, message.body)
-        if not self._signer.verify(certificate, message.signature, signed):
-            return False
-        self._heard.pop(author, None)
-        self._heard[author] = order
-        if len(self._heard) > MAX_HOLDERS:
-            del self._heard[next(iter(self._heard))]
-        return True
-
-    def _heard_from(self, author: PeerId, now: float) -> _Reported:
-        told = self._book(author)
-        told.heard_at = now
-        return told
-
-    def _book(self, author: PeerId) -> _Reported:
-        told = self._told.pop(author, None) or _Reported()
-        self._told[author] = told
-        if len(self._told) > MAX_HOLDERS:
-            del self._told[next(iter(self._told))]
-        return told
-
-    def _receive_update(self, author: PeerId, word: Holding, now: float) -> Holding:
-        told = self._heard_from(author, now)
-        for entry in entries_of(word.added):
-            if entry not in told.entries and len(told.entries) < MAX_REPORTED:
-                told.entries[entry] = None
-                told.xor ^= fingerprint(entry)
-        for entry in entries_of(word.dropped):
-            if entry in told.entries:
-                del told.entries[entry]
-                told.xor ^= fingerprint(entry)
-        return word
-
-    def _receive_digest(self, author: PeerId, word: HoldingsDigest, now: float) -> Out:
-        told = self._heard_from(author, now)
-        same = len(told.entries) == word.count and told.xor.to_bytes(16) == word.xor
-        if (told.listed and same) or now < told.asked_at + LIST_PAUSE:
-            return []
-        return self._ask(author, told, now)
-
-    def _ask(self, author: PeerId, told: _Reported, now: float) -> Out:
-        told.asked_at, told.asked, told.coming = now, True, None
-        return self._send_signed(author, [HoldingsWanted()], self._any_relay(author))
-
-    def _receive_list(self, author: PeerId, word: HoldingsList, now: float) -> Holding | None:
-        told = self._heard_from(author, now)
-        if word.first and told.asked:
-            told.asked, told.coming = False, {}
-        if told.coming is None or len(told.coming) > MAX_REPORTED:
-            return None
-        for entry in entries_of(word.entries):
-            told.coming[entry] = None
-        if not word.last:
-            return None
-        told.entries, told.coming, told.listed = told.coming, None, True
-        told.xor = _xor(told.entries)
-        stale = [entry for entry in self._booked(author) if entry not in told.entries]
-        return Holding(b"".join(told.entries), b"".join(stale))
-
-
-def _xor(entries: Iterable[bytes]) -> int:
-    total = 0
-    for entry in entries:
-        total ^= fingerprint(entry)
-    return total

@@ -237,8 +237,8 @@ class Checks:
         holding = node.disk.holdings.get((record.key, record.sequence))
         if holding is None:
             return
-        catalog = None if node.core is None else node.core.catalog
-        if catalog is not None and catalog.unlisted(catalog.get(record.key) or record) == "expired":
+        query = None if node.core is None else node.core.query
+        if query is not None and query.unlisted(query.record(record.key) or record) == "expired":
             return  # Any peer may evict an expired version. The origin only stops serving the user's file.
         if holding.of_user or record.origin == node.name:
             self.fail("S2", node, f"evicts {holding.path}, which it published or its user owns")
@@ -367,14 +367,14 @@ def _catalogs(nodes: list[Node]) -> list[str]:
     sets: dict[str, dict[bytes, list[Node]]] = {}
     for node in nodes:
         assert node.core is not None
-        catalog = node.core.catalog
-        sets.setdefault("", {}).setdefault(catalog.root, []).append(node)
-        folders = [folders_of(kind) for kind in catalog.kinds] if node.signer.knows_tokens else []
+        query = node.core.query
+        sets.setdefault("", {}).setdefault(query.catalog_root(), []).append(node)
+        folders = [folders_of(kind) for kind in query.kinds] if node.signer.knows_tokens else []
         # Added kinds and folder kinds are compared only among the peers that know them.
-        for kind in (*catalog.kinds[len(FIRST_KINDS) :], *folders):
-            sets.setdefault(kind, {}).setdefault(catalog.added_root(kind), []).append(node)
+        for kind in (*query.kinds[len(FIRST_KINDS) :], *folders):
+            sets.setdefault(kind, {}).setdefault(query.set_root(kind), []).append(node)
         for set_ in JOINED.values() if node.signer.knows_tokens else ():
-            sets.setdefault(set_, {}).setdefault(catalog.added_root(set_), []).append(node)
+            sets.setdefault(set_, {}).setdefault(query.set_root(set_), []).append(node)
     differing = [list(roots.values()) for roots in sets.values() if len(roots) > 1]
     return [f"L1: catalogs differ: {_missing(alike)}" for alike in differing]
 
@@ -481,7 +481,7 @@ def copy_problems(world: Cluster) -> list[str]:
                 continue
             others = [other for other in nodes if other is not node]
             cores = [other.core for other in others if other.core is not None]
-            wanting = sum(bool(each.rules.wanting(record)) for each in cores)
+            wanting = sum(bool(each.query.wanting(record)) for each in cores)
             holders = {other.name for other in others if other.disk.holds(record.key, record.sequence)}
             wanted = min(core.rules.settings.copies_of(record.kind), wanting)
             if len(holders) < wanted:
@@ -502,7 +502,7 @@ def breaker_problems(world: Cluster) -> list[str]:
     found = []
     for node in nodes:
         assert node.core is not None
-        for view in node.core.breakers.views(node.clock()):
+        for _, view in node.core.query.breakers(node.clock()):
             other = by_peer.get(view.peer)
             if view.state == "open" and other and (accepts[node.index] or accepts[other.index]):
                 text = f"has an open breaker for {other.name} by {view.route}: {view.reason}"

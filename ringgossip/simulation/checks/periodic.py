@@ -4,10 +4,6 @@ Full scans are too expensive to run after every step; `invariants` checks only w
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
-from functools import cache
-from itertools import islice
-from operator import attrgetter, gt
 from typing import Any
 
 from ringgossip.events import (
@@ -23,141 +19,16 @@ from ringgossip.events import (
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import AcceptBody, Reserve, Send, SendChunk
 from ringgossip.protocol.membership.membership import Member
-from ringgossip.protocol.peer import PeerCore
+from ringgossip.protocol.peer.bounds import Excess
 from ringgossip.simulation.checks.invariants import Checks
 from ringgossip.simulation.node import Node
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 from ringgossip.wire.messages import GetChunks
 
-# --- finding a peer's tables ----------------------------------------------------------------------
-# Tables are found by introspection, so that a new one cannot be overlooked: every dict, list, deque or set
-# reachable from the core through attributes. A table nested in another table's entries has the outer table's
-# path followed by `[]`.
-
-_CONTAINERS = (dict, list, deque, set)
-_MAX_DEPTH = 4
-_NOT_OURS = ("_signer",)  # the simulated signer holds every certificate of the cluster
-
-
-@cache
-def _slots_of(kind: type) -> tuple[str, ...]:
-    names: dict[str, None] = {}
-    for each in kind.__mro__:
-        slots = each.__dict__.get("__slots__", ())
-        names |= dict.fromkeys((slots,) if isinstance(slots, str) else slots)
-    return tuple(sorted(names))
-
-
-def names_of(thing: object) -> Sequence[str]:
-    """Return an object's attribute names in a deterministic order."""
-    slots = _slots_of(type(thing))  # type: ignore[arg-type]  # a type has a hash
-    others = getattr(thing, "__dict__", None)
-    return sorted({**others, **dict.fromkeys(slots)}) if others else slots
-
-
-def find_tables(core: object) -> list[str]:
-    """Return the shortest attribute path, such as `serving._requesters`, to each table of a core."""
-    found: list[str] = []
-    seen: dict[int, None] = {id(core): None}
-    level: list[tuple[str, object]] = [("", core)]
-    for _ in range(_MAX_DEPTH + 1):  # breadth first, because the state machines refer to each other
-        inside: list[tuple[str, object]] = []
-        for path, thing in level:
-            for name in names_of(thing):
-                value: Any = getattr(thing, name, None)
-                if name in _NOT_OURS or id(value) in seen:
-                    continue
-                if isinstance(value, _CONTAINERS):
-                    seen[id(value)] = None
-                    found.append(path + name)
-                elif type(value).__module__.startswith("ringgossip."):
-                    seen[id(value)] = None
-                    inside.append((f"{path}{name}.", value))
-        level = inside
-    return found
-
-
-_ENTRIES = 100  # entries sampled per table; a leak is assumed to affect all entries alike
-# Caches the result of `_names_inside` for each type.
-_inner_names: dict[type, tuple[str, ...] | None] = dict.fromkeys(_CONTAINERS)
-
-
-def _names_inside(kind: type) -> tuple[str, ...] | None:
-    """Return the attributes of a type that may hold tables (none if frozen); None if it is a table."""
-    if issubclass(kind, _CONTAINERS):
-        return None
-    ours = kind.__module__.startswith("ringgossip.") and not issubclass(kind, tuple)
-    params = getattr(kind, "__dataclass_params__", None)
-    frozen = hasattr(kind, "__frozen__") or (params is not None and params.frozen)
-    slots = [name for each in kind.__mro__ for name in each.__dict__.get("__slots__", ())]
-    return tuple(sorted(slots)) if ours and not frozen else ()
-
-
-def _largest_inside(table: Any, path: str, found: dict[str, int]) -> None:
-    """Record in `found`, by path, the largest size of the tables nested in a table's entries."""
-    known = _inner_names
-    entries: Iterable[Any] = table.values() if isinstance(table, dict) else table
-    for entry in islice(entries, _ENTRIES):
-        kind = type(entry)
-        if kind not in known:
-            known[kind] = _names_inside(kind)
-        names = known[kind]
-        if names is None:
-            inside = f"{path}[]"
-            found[inside] = max(found.get(inside, 0), len(entry))
-            if entry:
-                _largest_inside(entry, inside, found)
-            continue
-        for name in names:
-            value = getattr(entry, name, None)
-            if isinstance(value, _CONTAINERS):
-                inside = f"{path}[].{name}"
-                found[inside] = max(found.get(inside, 0), len(value))
-
-
-class Tables:
-    """Measures the tables of many cores, caching each core's table paths."""
-
-    def __init__(self) -> None:
-        self._known: dict[int, tuple[object, list[str], Callable[[], list[int]]]] = {}
-
-    def _found(self, owner: int, core: object) -> tuple[list[str], list[int]]:
-        known = self._known.get(owner)
-        if known is not None and known[0] is core:
-            try:
-                return known[1], known[2]()
-            except (AttributeError, TypeError):
-                pass  # A table's owner is gone (for example a finished digest walk), so search again.
-        paths = find_tables(core)
-        get = attrgetter(*paths)  # fetches all tables in one call
-
-        def sizes() -> list[int]:
-            return list(map(len, get(core)))
-
-        self._known[owner] = (core, paths, sizes)
-        return paths, sizes()
-
-    def sizes(self, owner: int, core: object) -> list[tuple[str, int]]:
-        """Return the path and the size of every table of the core that runs at `owner` now."""
-        return list(zip(*self._found(owner, core), strict=True))
-
-    def inside(self, owner: int, core: object) -> dict[str, int]:
-        """Return the largest size of each kind of nested table, by path."""
-        found: dict[str, int] = {}
-        for path, size in zip(*self._found(owner, core), strict=True):
-            if size:
-                _largest_inside(attrgetter(path)(core), path, found)
-        return found
-
-    def largest(self, owner: int, core: object) -> int:
-        """Return the size of a core's largest table."""
-        return max(self._found(owner, core)[1])
-
-
 # --- memory and rates stay within their limits (S5) -----------------------------------------------
-# Grants and requests are checked in every step that makes one; tables and rates periodically. A table may
-# grow beyond the number of peers and versions only if it is listed here with its own limit.
+# Grants and requests are checked in every step that makes one; tables and rates periodically. The limits
+# of the tables are in `protocol/peer/bounds.py`.
 
 _MAX_CHUNK = 16 * 2**20
 
@@ -166,67 +37,6 @@ _MAX_CHUNK = 16 * 2**20
 MAX_PACKETS = 60
 PACKETS_EACH_MEMBER = 25
 
-Size = Callable[[Any], int]
-Limit = Callable[[PeerCore], float]
-
-
-def _links(core: PeerCore) -> float:
-    return core.dialing._settings.most_links
-
-
-# Bounded tables: description, attribute path, limit.
-_TABLES: tuple[tuple[str, str, Limit], ...] = (
-    ("members", "membership._table", lambda core: core._settings.membership.most_members),
-    ("links", "dialing._links", lambda core: 2 * _links(core)),
-    ("rumors", "rumors._hot", lambda core: core._settings.rumors.hot),
-    ("records being checked", "admission._checked", lambda core: 20_000),
-    ("requesters", "serving._requesters", lambda core: 2 * _links(core)),
-    ("holder sets", "replica_map._books", lambda core: 8192),
-    ("relayed holders", "relaying._told", lambda core: 1024),
-    ("relayed message numbers", "relaying._heard", lambda core: 1024),
-    ("senders with a relay budget", "relaying._budget", lambda core: 2 * _links(core)),
-    ("wanted certificates", "_asked_certificates", lambda core: 4096),
-    ("reported errors", "_event_throttle._told", lambda core: 256),
-    ("unauthenticated hosts", "_refusal_summary._hosts", lambda core: 1000),
-    ("comparisons", "anti_entropy._linked", lambda core: 2 * _links(core)),
-)
-# Bounded tables whose size must be computed.
-_COUNTED: tuple[tuple[str, Size, Limit], ...] = (
-    ("records awaiting a certificate", lambda core: core.admission._awaiting_count, lambda core: 4096),
-    (
-        "chunks queued for upload",
-        lambda core: sum([len(requester.queue) for requester in core.serving._waiting.values()]),
-        lambda core: core._settings.upload.total_queue,
-    ),
-    (
-        "entries in the download queues",
-        lambda core: sum(map(len, core.transfer._queued._heaps.values())),
-        lambda core: 3 * (65 + 4 * len(core.transfer._queued)),
-    ),
-)
-_tables_of = attrgetter(*[path for _, path, _ in _TABLES])
-
-
-def _sizes_of(core: Any) -> list[int]:
-    return [*map(len, _tables_of(core)), *[size(core) for _, size, _ in _COUNTED]]
-
-
-# Limits of the tables that remote peers can fill, by path.
-MAX_SIZES = {
-    "offers._early": 10_000, "offers._offerers": 10_000, "offers._listed": 4096, "_asked_certificates": 4096,
-    "_event_throttle._told": 256, "limits_hit._hits": 256,
-    "_refusal_summary._hosts": 1000, "admission._checked": 20_000, "transfer._hopeless": 10_000,
-    "transfer.scheduler._strikes": 4096, "retention._pledges": 100_000,
-}  # fmt: skip
-# Limits of nested tables, which hold requested or queued chunks.
-MAX_NESTED_SIZES = {
-    "transfer._pulls[].asked": 4096, "transfer._keys[].asked": 4096,
-    "transfer.scheduler.sources[].asks": 1024, "transfer.scheduler.sources[].cancelled": 64,
-    "serving._requesters[].queue": 8192, "serving._requesters[].granted": 1024,
-    "serving._waiting[].queue": 8192, "serving._waiting[].granted": 1024,
-    "transfer.scheduler.engaged[].asks": 1024, "transfer.scheduler.engaged[].cancelled": 64,
-    "serving._referrals._spreads[].given": 4096,
-}  # fmt: skip
 # The default limit: a constant, plus a few entries per peer and per published version.
 _ENTRIES_PER_ITEM = 4
 _BASE_ENTRIES = 64
@@ -242,9 +52,6 @@ class BoundChecks:
         self._packets: list[int] = []
         self._looked_at = 0.0
         self._looks = 0
-        self._tables = Tables()
-        # Cached limits of each core; settings do not change while a peer runs.
-        self._limits: dict[int, tuple[PeerCore, list[float]]] = {}
         checks.watch(SendChunk, self.granted)
         checks.watch(GetChunks, self._asked)
 
@@ -253,7 +60,7 @@ class BoundChecks:
         core = node.core
         if core is None:
             return
-        settings = core._settings.upload
+        settings = core.query.settings.upload
         waiting = node.bodies.granted_to(effect.peer)
         if len(waiting) > settings.ahead_least and sum(waiting) > settings.ahead_most + _MAX_CHUNK:
             self._checks.fail("S5", node, f"granted {len(waiting)} chunks to one link, {sum(waiting)} bytes")
@@ -265,7 +72,7 @@ class BoundChecks:
     def in_flight(self, node: Node, outstanding: int) -> None:
         """Check that the bytes requested but not yet stored stay within the in-flight budget."""
         assert node.core is not None
-        most = node.core._settings.download.in_flight + _MAX_CHUNK
+        most = node.core.query.settings.download.in_flight + _MAX_CHUNK
         if outstanding > most:
             self._checks.fail("S5", node, f"has {outstanding} bytes in flight, at most {most} are allowed")
 
@@ -274,33 +81,19 @@ class BoundChecks:
         world = self._world
         usual = _BASE_ENTRIES + _ENTRIES_PER_ITEM * (len(world.nodes) + len(world.publications))
         for node in world.nodes:
-            if node.core is None:
-                continue
-            if self._tables.largest(node.index, node.core) <= usual:
-                continue
-            for path, size in self._tables.sizes(node.index, node.core):
-                if size > usual and size > MAX_SIZES.get(path, 0):
-                    most = max(usual, MAX_SIZES.get(path, 0))
-                    self._checks.fail("S5", node, f"has {size} entries in {path}, at most {most} are allowed")
-
+            if node.core is not None:
+                self._report(node, node.core.query.bounds.check_all(usual))
         # Nested tables are slow to scan, so check only one peer each time.
-        node = world.nodes[self._looks // _FULL_SCAN_EVERY % len(world.nodes)]
+        self.check_nested_tables(world.nodes[self._looks // _FULL_SCAN_EVERY % len(world.nodes)], usual)
+
+    def check_nested_tables(self, node: Node, usual: int) -> None:
+        """Check the sizes of a peer's nested tables."""
         if node.core is not None:
-            self.check_nested_tables(node, node.core, usual)
+            self._report(node, node.core.query.bounds.check_nested(usual))
 
-    def check_nested_tables(self, node: Node, core: PeerCore, usual: int) -> None:
-        """Check the sizes of a core's nested tables."""
-        for path, size in self._tables.inside(node.index, core).items():
-            most = max(usual, MAX_NESTED_SIZES.get(path, 0))
-            if size > most:
-                self._checks.fail("S5", node, f"has {size} entries in {path}, at most {most} are allowed")
-
-    def _limits_of(self, owner: int, core: PeerCore) -> list[float]:
-        known = self._limits.get(owner)
-        if known is None or known[0] is not core:
-            limits = [limit(core) for _, _, limit in (*_TABLES, *_COUNTED)]
-            known = self._limits[owner] = (core, limits)
-        return known[1]
+    def _report(self, node: Node, found: list[Excess]) -> None:
+        for what, size, limit in found:
+            self._checks.fail("S5", node, f"has {size} {what}, at most {limit:g} are allowed")
 
     def look(self) -> None:
         """Check table sizes, and the packet rates since the last call."""
@@ -313,12 +106,7 @@ class BoundChecks:
         for node in self._world.nodes:
             if node.core is None:
                 continue
-            limits = self._limits_of(node.index, node.core)
-            sizes = _sizes_of(node.core)
-            if any(map(gt, sizes, limits)):
-                for (name, *_), found, limit in zip((*_TABLES, *_COUNTED), sizes, limits, strict=True):
-                    if found > limit:
-                        self._checks.fail("S5", node, f"has {found} {name}, at most {limit:g} are allowed")
+            self._report(node, node.core.query.bounds.check_named())
             sent = network.packets_sent[node.index]
             before = self._packets[node.index] if self._packets else 0
             if sent - before > most and node.name not in self._checks.liars:

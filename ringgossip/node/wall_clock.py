@@ -1,0 +1,27 @@
+"""Feeds the wall clock and the date to the core."""
+
+import time
+from collections.abc import Callable
+
+import trio
+
+from ringgossip.protocol.core import (
+    Effect,
+)
+from ringgossip.protocol.peer import PeerCore
+
+_CALENDAR_INTERVAL = 30.0  # Poll instead of sleeping until midnight: clocks get set, and machines suspend.
+_DAY = 86400
+
+
+def today() -> int:
+    """Return the days since 1970-01-01 UTC."""
+    return int(time.time()) // _DAY
+
+
+async def watch_calendar(core: PeerCore, perform: Callable[[list[Effect]], None]) -> None:
+    """Periodically pass the wall clock time and the date to the core."""
+    while True:
+        perform(core.clock_read(time.time(), trio.current_time()))
+        perform(core.day_changed(today(), trio.current_time()))
+        await trio.sleep(_CALENDAR_INTERVAL)

@@ -1,0 +1,14 @@
+"""`PeerCore`: one peer without I/O. Other packages give it inputs, and read it through `core.query`.
+
+inputs.py     `PeerCore` and its inputs
+machines.py   the state machines and their wiring; all state
+dispatch.py   the table of messages and notices, and `finish`, which ends every input
+on_*.py       reactions: functions that call several state machines in order
+schedule.py   the deadlines
+queries.py    everything that other packages may read
+bounds.py     the limits of the tables, which the simulator checks
+"""
+
+from ringgossip.protocol.peer.inputs import PeerCore
+
+__all__ = ["PeerCore"]

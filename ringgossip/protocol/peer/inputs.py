@@ -1,0 +1,599 @@
+"""`PeerCore` and its inputs: everything that can change the state of a peer.
+
+An input returns a list of effects; `protocol/core.py` describes both. The few that cannot cause an effect
+return None. Nothing here raises because of what another peer sent: a protocol violation becomes a counter and
+an event.
+"""
+
+from collections.abc import Iterable
+
+from ringgossip.config.settings import PRIORITIES
+from ringgossip.content.manifest import Manifest
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.errors import PeerMisbehaved, UsageError
+from ringgossip.events import (
+    SIGNALS,
+    BulkConnectionFailed,
+    GossipKeysRefused,
+    Signal,
+)
+from ringgossip.identity import Address, PeerId
+from ringgossip.identity.certificate import NodeCertificate
+from ringgossip.protocol.core import (
+    BY_BULK,
+    Choose,
+    Draft,
+    Draw,
+    Effect,
+    LinkId,
+    Out,
+    PersistCertificate,
+    RemoveCopy,
+    Restored,
+    RouteFailed,
+    RouteWorked,
+    Signer,
+    Source,
+    Tell,
+)
+from ringgossip.protocol.membership.node_metadata import (
+    Card,
+    MemberFacts,
+)
+from ringgossip.protocol.peer import dispatch, on_certificates, on_copies, on_links, on_members, on_records
+from ringgossip.protocol.peer.dispatch import finish
+from ringgossip.protocol.peer.machines import Machines
+from ringgossip.protocol.peer.queries import Queries
+from ringgossip.protocol.peer.schedule import ALL, TRANSFERS
+from ringgossip.protocol.policy.eligibility import DiskUse
+from ringgossip.protocol.replicas.verification import Check
+from ringgossip.protocol.requests.answers import SyncRequest
+from ringgossip.protocol.settings import ProtocolSettings, RuleSettings
+from ringgossip.wire.messages import (
+    Message,
+    SignalTold,
+)
+
+
+class PeerCore:
+    """The inputs through which a driver runs the state machines of one peer."""
+
+    def __init__(
+        self,
+        *,
+        cluster: str,
+        signer: Signer,
+        facts: MemberFacts,
+        seeds: tuple[Address, ...],
+        settings: ProtocolSettings,
+        boot: int,
+        nonce: bytes,
+        restored: Restored,
+        rng: Draw,
+        now: float,
+    ) -> None:
+        # Only this package and its tests use `machines`; `tests/test_architecture.py` enforces that.
+        self.machines = Machines(
+            cluster=cluster, signer=signer, facts=facts, seeds=seeds, settings=settings, boot=boot,
+            nonce=nonce, restored=restored, rng=rng, now=now,
+        )  # fmt: skip
+        self.query = Queries(self.machines)
+        self.me, self.name, self.counters = self.machines.me, self.machines.name, self.machines.counters
+        # Only until the API layer has moved to queries.
+        m = self.machines
+        self.catalog, self.membership, self.survivors, self.reports = (
+            m.catalog,
+            m.membership,
+            m.survivors,
+            m.reports,
+        )
+        self.versions, self.requests, self.reachability, self.rules = (
+            m.versions,
+            m.requests,
+            m.reachability,
+            m.rules,
+        )
+        self.serving, self.repair, self.transfer, self.inventory = (
+            m.serving,
+            m.repair,
+            m.transfer,
+            m.inventory,
+        )
+        self.flags, self.forwarding, self.limits_hit = m.flags, m.forwarding, m.limits_hit
+        self.views, self.explainer, self.waiting, self.search = self.query.parts
+
+    # --- time -------------------------------------------------------------------------------------
+
+    def wake(self, now: float) -> list[Effect]:
+        """Run the timers that are due."""
+        m = self.machines
+        if (due := m.membership.next_wakeup()) <= now:
+            m.lag.woken(due, now)
+        out, scope = m.schedule.wake(now)
+        if scope is ALL:
+            dropped, gone = m.versions.drop_unpulled(now)
+            out += dropped
+            for record in gone:
+                out += on_copies.no_longer_held(m, record, now)
+            out = on_records.compared(m, out, now)
+        return finish(m, out, now, scope)
+
+    def next_wakeup(self) -> float:
+        """Return when `wake` must be called at the latest."""
+        return self.machines.schedule.next_wakeup()
+
+    # --- this node --------------------------------------------------------------------------------
+
+    def start(self, now: float) -> list[Effect]:
+        """Join the cluster, and start downloading the wanted versions that we lack."""
+        m = self.machines
+        m.retention_rules.changed(None, now)
+        proof = m.catalog.ended(m.signer.certificate)
+        out: Out = [] if proof is None else on_certificates.ours_ended(m, proof)
+        out += [PersistCertificate(m.signer.certificate.der), *m.membership.start(now)]
+        m.survivors.members_changed(now)
+        for record in m.catalog.records():
+            if not m.inventory.holds(record) and m.rules.wants_now(record, now):
+                out += m.transfer.want(record, now)
+        return finish(m, out, now)
+
+    def leave(self, now: float) -> list[Effect]:
+        """Announce that this node is leaving. The driver stops soon afterwards."""
+        m = self.machines
+        return finish(m, m.membership.leave(now) + m.serving.account.close(), now)
+
+    def change_facts(self, facts: MemberFacts, now: float) -> list[Effect]:
+        """Update this node's metadata, and re-evaluate the policy."""
+        m = self.machines
+        before = m.rules.facts()
+        m.rules.change_facts(facts)
+        return finish(m, on_members.facts_changed(m, before, now), now)
+
+    def change_rules(self, settings: RuleSettings, now: float) -> list[Effect]:
+        """Apply a reloaded configuration."""
+        m = self.machines
+        before, keep = m.rules.facts(), m.rules.settings.keep
+        out = m.rules.change_settings(settings, now)
+        if settings.keep != keep:
+            m.retention.rules_changed(now)
+            m.keep.tick(now)
+        m.retention_rules.changed(None, now)
+        out += m.serving.set_limits(settings.bandwidth.send_bytes_per_second, settings.budget, now)
+        m.forwarding.change(settings.forward, now)
+        out += m.transfer.set_limits(settings.bandwidth.receive_bytes_per_second, now)
+        return finish(m, out + on_members.facts_changed(m, before, now), now)
+
+    def day_changed(self, day: int, now: float) -> list[Effect]:
+        """Set the current day, in days since 1970-01-01, which resets the byte budgets."""
+        m = self.machines
+        m.forwarding.day_changed(day)
+        return finish(m, m.serving.account.day_changed(day), now)
+
+    def clock_read(self, wall: float, now: float) -> list[Effect]:
+        """Take a wall-clock reading in Unix seconds, and check certificates and artifacts for expiry."""
+        m = self.machines
+        m.reports.count_traffic(now)
+        out = m.membership.clock_read(int(wall), now) + m.name_hiding.look(int(wall))
+        out += m.clock.read(wall, now)
+        m.keep.tick(now)
+        return finish(m, out + m.expiry.clock_changed(now), now)
+
+    def disk_changed(self, disk: DiskUse | None, now: float) -> list[Effect]:
+        """Apply a new disk usage reading; None means unknown."""
+        m = self.machines
+        before, was = m.rules.facts(), m.rules.disk
+        out = m.rules.disk_changed(disk, now, m.lag.slack > 0)
+        if disk is not None and was is not None and disk.free > was.free:
+            out += m.transfer.room_made(disk.free - was.free, now)
+        return finish(m, out + on_members.facts_changed(m, before, now), now)
+
+    def choose_partners(self, choose: Choose) -> None:
+        """Install a callback that chooses gossip partners. Anti-entropy still repairs what it misses."""
+        m = self.machines
+        m.rules.choose = choose
+        m.membership.choose_partners(choose)
+
+    def acquaint(self, cards: tuple[Card, ...], now: float) -> None:
+        """Load these members as alive without a join, for simulations that start with a formed cluster."""
+        m = self.machines
+        m.membership.acquaint(cards)
+        m.membership.catalog_changed(lambda: m.catalog.root)
+        m.rules.members_changed(now)
+
+    def preload_certificates(self, source: "PeerCore | Iterable[NodeCertificate]") -> None:
+        """Before `acquaint`, load the members' certificates, or share another core's to save memory."""
+        m = self.machines
+        if isinstance(source, PeerCore):
+            m.catalog.share_certificates(source.machines.catalog)
+        else:
+            for certificate in source:
+                m.catalog.add_certificate(certificate)
+
+    def report_problem(self, text: str) -> None:
+        """Set the warning that our status report shows to operators; empty clears it."""
+        self.machines.reports.report_problem(text)
+
+    def collector_read(self, records: Iterable[Record]) -> None:
+        """Set the versions that the local collector has read; `keep:` evicts no other listed database."""
+        self.machines.retention.collector_read(records)
+
+    # --- user requests ----------------------------------------------------------------------------
+
+    def ask(self, record: Record, priority: str, now: float) -> list[Effect]:
+        """Request this version of an artifact, or a later one. Idempotent."""
+        m = self.machines
+        if m.rules.is_asked(record):
+            return []
+        _, out = m.fetching.fetch(record, PRIORITIES.index(priority), None, now)
+        return finish(m, out, now)
+
+    def find_versions(self, key: ArtifactKey, now: float) -> list[Effect]:
+        """Query peers for the older versions of an artifact; `query.available_versions` has the result."""
+        m = self.machines
+        return finish(m, m.history.request(key, now), now)
+
+    def fetch_version(self, record: Record, now: float) -> list[Effect]:
+        """Download exactly this version, and keep it for a while; repeat the call until it is here."""
+        m = self.machines
+        return finish(m, m.history.fetch(record, now), now)
+
+    def expect(
+        self, kind: str, name: str, origin: str | None, newer_than: int | None, now: float
+    ) -> list[Effect]:
+        """Request a version that is not published yet. It is pulled when it is, even after a restart."""
+        m = self.machines
+        key = ArtifactKey(kind, origin or "", name)
+        return finish(m, m.flags.expect(key, (newer_than or 0) + 1), now)
+
+    def need_copies(self, record: Record, copies: int, tried: dict[PeerId, None], now: float) -> list[Effect]:
+        """Offer our version to more nodes for a caller that awaits `copies`; `tried` tracks those asked."""
+        m = self.machines
+        return finish(m, m.placement.offer_to_spots(record, copies, tried), now)
+
+    def verify_copies(self, check: Check, now: float) -> list[Effect]:
+        """Advance a check in which other members rehash their copies of our version."""
+        m = self.machines
+        return finish(m, m.verification.advance(check, now), now)
+
+    def end_check(self, check: Check) -> None:
+        """Stop listening for the answers to `verify_copies`."""
+        self.machines.verification.end(check)
+
+    def copy_verified(self, record: Record, intact: bool, now: float) -> list[Effect]:
+        """Handle the result of `VerifyCopy`."""
+        m = self.machines
+        return finish(m, m.verification.hashed(record, intact, now), now)
+
+    def release_copy(self, record: Record, reason: str, now: float) -> list[Effect]:
+        """Remove our copy once another node pledges to keep its own."""
+        m = self.machines
+        held = m.inventory.holds(record)
+        return finish(m, m.retention.release(record, reason, now) if held else [], now)
+
+    def remove_copy(self, record: Record, reason: str, now: float, force: bool = False) -> list[Effect]:
+        """Remove our copy now; without `force`, not while another node relies on it."""
+        m = self.machines
+        if not m.inventory.holds(record) or (not force and m.retention.is_relied_on(record, now)):
+            return []
+        return finish(m, [RemoveCopy(record, reason, ())], now)
+
+    def look(self, now: float) -> list[Effect]:
+        """Poll the other members for status reports, for the cluster overview."""
+        m = self.machines
+        return finish(m, m.reports.look(now), now)
+
+    def sync(self, ticket: int, asked: SyncRequest, now: float) -> list[Effect]:
+        """Start copying artifacts to nodes; `SyncAnswered` reports each outcome."""
+        m = self.machines
+        return finish(m, m.requests.sync(ticket, asked, now), now)
+
+    def cancel_sync(self, ticket: int) -> None:
+        """Stop tracking a sync. The transfers and offers that it started continue."""
+        m = self.machines
+        m.requests.cancel(ticket)
+        m.schedule.touch(ALL)
+
+    def drain(self, ticket: int, seconds: float, now: float) -> list[Effect]:
+        """Replicate our data for up to `seconds`; `DrainAnswered` lists what still lacks copies."""
+        m = self.machines
+        return finish(m, m.repair.drain(ticket, seconds, now), now)
+
+    def signal(self, told: Signal, now: float) -> list[Effect]:
+        """Handle an application's signal about a node, and forward it to that node."""
+        m = self.machines
+        out = on_members.signalled(m, told, now)
+        peer = None if told.node_id == self.name else m.membership.peer_named(told.node_id)
+        if peer is not None:
+            word = next(word for word, kind in SIGNALS.items() if type(told) is kind)
+            out += m.unsent.say(peer, SignalTold(word, told.node_id, told.config_key))
+        return finish(m, out, now)
+
+    # --- links ------------------------------------------------------------------------------------
+
+    def link_opened(
+        self,
+        link: LinkId,
+        peer: PeerId,
+        certificate: NodeCertificate,
+        address: Address,
+        dialled: bool,
+        now: float,
+    ) -> list[Effect]:
+        """Handle a newly opened, mutually authenticated link."""
+        m = self.machines
+        return finish(m, on_links.opened(m, link, peer, certificate, address, dialled, now), now)
+
+    def link_broken(self, link: LinkId, reason: str, now: float) -> list[Effect]:
+        """Handle a link that closed or broke."""
+        m = self.machines
+        peer = m.dialing.link_broken(link, now)
+        return finish(m, [] if peer is None else on_members.link_gone(m, peer, now), now)
+
+    def dial_failed(self, address: Address, peer: PeerId | None, reason: str, now: float) -> list[Effect]:
+        """Handle a dial that got no answer or reached the wrong peer."""
+        m = self.machines
+        out = m.dialing.dial_failed(address, peer, reason, now)
+        return finish(m, out + m.membership.dial_failed(address, peer, now), now)
+
+    def ask_reachability(self, again: bool, now: float) -> list[Effect]:
+        """Start a dial-back test or, with `again`, resend its missing echoes; see `reachability.py`."""
+        m = self.machines
+        ask = m.reachability.ask_again if again else m.reachability.ask
+        return finish(m, ask(), now)
+
+    def knocked(self, peer: PeerId, request: int, reason: str, clock: int, now: float) -> list[Effect]:
+        """Handle the result of a dial-back that `peer` requested; `reason` is empty on success."""
+        m = self.machines
+        return finish(m, m.reachability.knocked(peer, request, reason, clock), now)
+
+    def may_open_bulk(self, peer: PeerId, now: float) -> bool:
+        """Return whether to try a bulk connection to this peer. True counts as its breaker's trial."""
+        m = self.machines
+        if now < m.breakers.held_until(peer, BY_BULK, now):
+            return False
+        m.breakers.tried(peer, BY_BULK, now)
+        m.schedule.touch(TRANSFERS)
+        return True
+
+    def link_measured(self, peer: PeerId, rtt: float, now: float) -> None:
+        """Record the round-trip time of a peer's current link, in seconds."""
+        m = self.machines
+        if (source := m.transfer.scheduler.sources.get(peer)) is not None:
+            source.rtt = rtt
+        m.serving.link_measured(peer, rtt)
+
+    def forwarded(self, length: int, now: float) -> list[Effect]:
+        """Charge `length` relayed bytes to both the relay budget and the send budget."""
+        self.machines.forwarding.passed(length, now)
+        return self.sent(length, now)
+
+    def sent(self, length: int, now: float) -> list[Effect]:
+        """Charge `length` bytes of non-chunk traffic to the send budget."""
+        m = self.machines
+        return finish(m, m.serving.sent(length, now), now)
+
+    def bulk_opened(self, peer: PeerId, now: float) -> list[Effect]:
+        """Record that a bulk connection has carried chunks for a while, which closes its breaker."""
+        return finish(self.machines, [RouteWorked(peer, BY_BULK)], now)
+
+    def bulk_failed(self, peer: PeerId, reason: str, in_use: bool, now: float) -> list[Effect]:
+        """Handle a bulk connection that failed to open or broke while `in_use`; chunks use the link."""
+        m = self.machines
+        out: Out = []
+        if not m.breakers.troubled(peer, BY_BULK):
+            out.append(Tell(BulkConnectionFailed(m.membership.name_of(peer), reason)))
+        return finish(m, [*out, RouteFailed(peer, BY_BULK, reason, in_use)], now)
+
+    # --- messages ---------------------------------------------------------------------------------
+
+    def receive(self, message: Message, sender: PeerId, source: Source, now: float) -> list[Effect]:
+        """Handle a message from a verified member."""
+        return dispatch.receive(self.machines, message, sender, source, now)
+
+    # --- refusals and protocol violations ---------------------------------------------------------
+
+    def packet_refused(self, address: str, reason: str, now: float) -> list[Effect]:
+        """Record that a datagram or connection from an unauthenticated peer was refused."""
+        m = self.machines
+        m.count("strangers_refused")
+        return finish(m, m.refusal_summary.refused(address, reason, now), now)
+
+    def outsider_refused(self, address: str, reason: str, now: float) -> list[Effect]:
+        """Record the refusal of a non-member that we dialled, or that was a member until recently."""
+        m = self.machines
+        return finish(m, on_links.outsider_refused(m, address, reason, now), now)
+
+    def keys_refused(self, address: str, name: str, reason: str, now: float) -> list[Effect]:
+        """Report that a member that we dialled accepts none of our gossip keys."""
+        m = self.machines
+        m.count("strangers_refused")
+        event = GossipKeysRefused(name, address, reason)
+        return finish(m, m.event_throttle.tell(name, event, now), now)
+
+    def misbehaved(self, sender: PeerId, reason: str, now: float) -> list[Effect]:
+        """Count a member's protocol violation, and emit a rate-limited event."""
+        m = self.machines
+        return finish(m, on_members.misbehaved(m, sender, reason, now), now)
+
+    # --- records ----------------------------------------------------------------------------------
+
+    def records_verified(self, batch: int, reasons: tuple[str | None, ...], now: float) -> list[Effect]:
+        """Handle the result of `VerifyRecords`."""
+        m = self.machines
+        return finish(m, on_records.verified(m, batch, reasons, now), now)
+
+    def publish(self, draft: Draft, now: float) -> list[Effect]:
+        """Publish content that the store has prepared; `Published` or `PublishRefused` answers."""
+        m = self.machines
+        return finish(m, m.authorship.publish(m.retention_rules.applied(draft), now), now)
+
+    def roll_back(self, ticket: int, target: Record, current: Record, now: float) -> list[Effect]:
+        """Publish the content of `target` in place of the version `current`; answered like `publish`."""
+        m = self.machines
+        return finish(m, on_records.roll_back(m, ticket, target, current, now), now)
+
+    def withdraw(self, ticket: int, key: ArtifactKey, now: float) -> list[Effect]:
+        """Withdraw one of our artifacts; `Published` (with the withdrawal) or `PublishRefused` answers."""
+        m = self.machines
+        return finish(m, m.authorship.withdraw(ticket, key, now), now)
+
+    def pin(self, ticket: int, key: ArtifactKey, pinned: bool, now: float) -> list[Effect]:
+        """Set or clear a pin; `Published` or `PublishRefused` answers. An author signs it for all nodes."""
+        m = self.machines
+        return finish(m, on_records.pin(m, ticket, key, pinned, now), now)
+
+    def order(self, der: bytes, now: float) -> tuple[NodeCertificate, list[Effect]]:
+        """Apply the authority's order to retire a name. The order spreads like a certificate.
+
+        Raise `UsageError` if it is not a retirement order from our cluster's authority.
+        """
+        m = self.machines
+        try:
+            order = m.signer.read_certificate(der)
+        except PeerMisbehaved as error:
+            raise UsageError(f"this is not an order of the cluster's authority: {error}") from None
+        if not order.retires:
+            raise UsageError(f"this is a certificate of {order.name}, not a retirement order")
+        return order, finish(m, on_certificates.arrived(m, order, now), now)
+
+    def new_gossip_key(self, order: bytes, now: float) -> tuple[list[str], list[Effect]]:
+        """Start a gossip key rotation; return the members that are too old to receive it, and effects.
+
+        Raise `UsageError` if the order is not from our cluster's authority.
+        """
+        m = self.machines
+        try:
+            out = m.key_rotation.ordered(order, None, now)
+        except PeerMisbehaved as error:
+            raise UsageError(str(error)) from None
+        return m.too_old_for_keys(), finish(m, out, now)
+
+    def record_persisted(self, record: Record, now: float) -> list[Effect]:
+        """Handle a persisted record. If it is our own, admit and announce it."""
+        m = self.machines
+        return finish(m, on_records.persisted(m, record, now), now)
+
+    def persist_failed(self, record: Record, reason: str, now: float) -> list[Effect]:
+        """Handle a record that could not be written to disk."""
+        m = self.machines
+        return finish(m, m.authorship.persist_failed(record, reason), now)
+
+    # --- disk and chunks --------------------------------------------------------------------------
+
+    def finalised(self, record: Record, path: str, now: float) -> list[Effect]:
+        """Handle a downloaded copy that is now verified and visible."""
+        m = self.machines
+        return finish(m, on_copies.finalised(m, record, path, now), now)
+
+    def rejected(self, record: Record, reason: str, final: bool, now: float) -> list[Effect]:
+        """Handle a download that could not be finalised."""
+        m = self.machines
+        return finish(m, m.transfer.rejected(record, reason, final, now), now)
+
+    def copy_lost(self, record: Record, reason: str, now: float, deleted: bool = False) -> list[Effect]:
+        """Stop serving a damaged or modified copy, and pull it again if we want it.
+
+        With `deleted`, the user removed the source of our own version; it is then pulled only on request.
+        """
+        m = self.machines
+        return finish(m, on_copies.lost(m, record, reason, now, deleted), now)
+
+    def copy_found(self, record: Record, now: float) -> list[Effect]:
+        """Handle an unindexed file that the store verified to be a copy of this version."""
+        m = self.machines
+        return finish(m, on_copies.found(m, record, now), now)
+
+    def source_deleted(self, record: Record, now: float) -> list[Effect]:
+        """The user deleted the source of our version: release our copy once the version is safe."""
+        m = self.machines
+        if not m.placement.is_safe(record) or m.retention.awaits_collector(record):
+            return []
+        return self.release_copy(record, "its source was deleted", now)
+
+    def looked(self, record: Record, path: str | None, reason: str, now: float) -> list[Effect]:
+        """Handle the result of `CheckLocation`, a check of a file on the shared disk."""
+        m = self.machines
+        return finish(m, m.shared_storage.looked(record, path, reason, now), now)
+
+    def reserved(
+        self, root: bytes, manifest: Manifest | None, now: float, base: Manifest | None = None
+    ) -> list[Effect]:
+        """Handle a successful `Reserve`. `base` is the manifest of an older version that we hold."""
+        m = self.machines
+        return finish(m, m.transfer.reserved(root, manifest, now, base), now, TRANSFERS)
+
+    def reserve_refused(self, root: bytes, reason: str, now: float) -> list[Effect]:
+        """Handle a failed `Reserve`."""
+        m = self.machines
+        return finish(m, m.transfer.reserve_refused(root, reason, now), now)
+
+    def pages_found(self, root: bytes, found: dict[bytes, bytes], now: float) -> list[Effect]:
+        """Handle the result of `FindPages`: the manifest pages that we already have."""
+        m = self.machines
+        return finish(m, m.transfer.pages_found(root, found, now), now, TRANSFERS)
+
+    def partial_ready(self, root: bytes, have: int, copying: int, now: float) -> list[Effect]:
+        """Handle the result of `BeginPartial`: the partial file is open."""
+        m = self.machines
+        return finish(m, m.transfer.partial_ready(root, have, copying, now), now)
+
+    def chunks_copied(self, root: bytes, copied: int, failed: int, now: float) -> list[Effect]:
+        """Record which chunks were, or could not be, copied from elsewhere in our store."""
+        m = self.machines
+        return finish(m, m.transfer.chunks_copied(root, copied, failed, now), now, TRANSFERS)
+
+    def body_arrives(self, peer: PeerId, request: int, index: int, length: int, now: float) -> list[Effect]:
+        """Return exactly one `AcceptBody` or `DiscardBody` for an incoming chunk."""
+        m = self.machines
+        return finish(m, m.transfer.body_arrives(peer, request, index, length, now), now, TRANSFERS)
+
+    def chunk_stored(
+        self, peer: PeerId, request: int, root: bytes, index: int, length: int, now: float
+    ) -> list[Effect]:
+        """Handle a chunk that was verified and written."""
+        m = self.machines
+        m.count("chunk_bytes_received", length)
+        before = m.transfer.chunk_bytes_not_received
+        out = m.transfer.chunk_stored(peer, request, root, index, length, now)
+        m.count("chunk_bytes_not_received", m.transfer.chunk_bytes_not_received - before)
+        m.serving.chunk_held(root, index, now)
+        return finish(m, out, now, TRANSFERS)
+
+    def chunk_bad(
+        self, peer: PeerId, request: int, root: bytes, index: int, reason: str, now: float
+    ) -> list[Effect]:
+        """Handle a chunk that failed verification."""
+        m = self.machines
+        m.count("bad_chunks")
+        return finish(m, m.transfer.chunk_bad(peer, request, root, index, reason, now), now)
+
+    def chunk_unstored(
+        self, peer: PeerId, request: int, root: bytes, index: int, reason: str, now: float
+    ) -> list[Effect]:
+        """Handle a chunk that could not be written to our disk."""
+        m = self.machines
+        return finish(m, m.transfer.chunk_unstored(peer, request, root, index, reason, now), now)
+
+    def base_lost(self, peer: PeerId, request: int, root: bytes, index: int, now: float) -> list[Effect]:
+        """Handle a delta chunk whose base is no longer readable here."""
+        m = self.machines
+        return finish(m, m.transfer.base_lost(peer, request, root, index, now), now)
+
+    def chunk_sent(
+        self, peer: PeerId, request: int, index: int, length: int, now: float, seconds: float = 0.0
+    ) -> list[Effect]:
+        """Record that a chunk was sent, and that sending it took `seconds`."""
+        m = self.machines
+        m.count("chunk_bytes_sent", length)
+        before = m.serving.chunk_bytes_not_sent
+        out = m.serving.chunk_sent(peer, request, index, length, now, seconds)
+        m.count("chunk_bytes_not_sent", m.serving.chunk_bytes_not_sent - before)
+        return finish(m, out, now, TRANSFERS)
+
+    def chunk_unreadable(
+        self, peer: PeerId, request: int, root: bytes, index: int, now: float
+    ) -> list[Effect]:
+        """Handle a requested chunk that could not be read from our disk."""
+        m = self.machines
+        out = m.serving.chunk_unreadable(peer, request, root, index, now)
+        return finish(m, out, now)

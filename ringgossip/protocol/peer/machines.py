@@ -1,0 +1,409 @@
+"""The state machines of one peer, and their wiring.
+
+Each state machine handles one subject. It receives the machines that it queries in its constructor, and
+returns effects for the driver and notices for other machines. All of a peer's state is reachable from here.
+"""
+
+from functools import lru_cache
+
+from ringgossip.content.catalog import CERTIFICATES, JOINED, SETS, Catalog, folders_of
+from ringgossip.errors import PeerMisbehaved
+from ringgossip.identity import Address, PeerId
+from ringgossip.identity.certificate import NodeCertificate
+from ringgossip.kinds import FIRST_KINDS
+from ringgossip.protocol.breakers import Breakers
+from ringgossip.protocol.catalog.admission import Admission
+from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
+from ringgossip.protocol.catalog.authorship import Authorship
+from ringgossip.protocol.catalog.retention_rules import RetentionRules
+from ringgossip.protocol.catalog.rumors import Rumors
+from ringgossip.protocol.cluster_clock import ClusterClock
+from ringgossip.protocol.connections import Dialing, Overlay, Unsent
+from ringgossip.protocol.core import (
+    BY_DIALLING,
+    NEVER,
+    Draw,
+    Machine,
+    Restored,
+    Signer,
+)
+from ringgossip.protocol.download.transfer import Transfer
+from ringgossip.protocol.key_rotation import KeyRotation
+from ringgossip.protocol.membership.member_table import Rollout
+from ringgossip.protocol.membership.membership import Membership
+from ringgossip.protocol.membership.node_metadata import (
+    FOLDERS,
+    HEARS_KEYS,
+    SHOWS_ITSELF,
+    TOKENS,
+    MemberFacts,
+    kinds_of,
+)
+from ringgossip.protocol.peer.schedule import Schedule
+from ringgossip.protocol.policy.persisted_flags import TRIES, PersistedFlags
+from ringgossip.protocol.policy.rules import DISK_STOPPED, OUR_DISK, Rules
+from ringgossip.protocol.rate_limits import EventThrottle, LimitsHit, RefusalSummary, TokenAdmission
+from ringgossip.protocol.reachability import Reachability
+from ringgossip.protocol.replicas.expiry import Expiry
+from ringgossip.protocol.replicas.history import History
+from ringgossip.protocol.replicas.inventory import Inventory, Versions
+from ringgossip.protocol.replicas.keep_rules import KeepRules
+from ringgossip.protocol.replicas.placement import Placement
+from ringgossip.protocol.replicas.relaying import Relaying
+from ringgossip.protocol.replicas.repair import Pushes, Repair
+from ringgossip.protocol.replicas.replica_map import ReplicaMap
+from ringgossip.protocol.replicas.retention import Retention
+from ringgossip.protocol.replicas.shared_storage import SharedStorage
+from ringgossip.protocol.replicas.survivors import Survivors
+from ringgossip.protocol.replicas.verification import Verification
+from ringgossip.protocol.reports import Reports
+from ringgossip.protocol.requests.offers import Fetching, Offers, PendingOffers
+from ringgossip.protocol.requests.requests import Requests, Signals
+from ringgossip.protocol.settings import ProtocolSettings
+from ringgossip.protocol.upload.budget import Forwarding
+from ringgossip.protocol.upload.serving import Serving
+
+
+class Machines:
+    """Constructs the state machines, connects them, and loads the restored state."""
+
+    def __init__(
+        self,
+        *,
+        cluster: str,
+        signer: Signer,
+        facts: MemberFacts,
+        seeds: tuple[Address, ...],
+        settings: ProtocolSettings,
+        boot: int,
+        nonce: bytes,
+        restored: Restored,
+        rng: Draw,
+        now: float,
+    ) -> None:
+        self.me = signer.certificate.peer_id
+        self.name = name = signer.certificate.name
+        self.counters: dict[str, int] = {}
+        self.signer = signer
+        self.settings = settings
+        self.boot = boot
+        self.nonce = nonce
+        self.event_throttle = EventThrottle()
+        self.limits_hit = LimitsHit()
+        self.refusal_summary = RefusalSummary()
+        self.asked_certificates: dict[PeerId, float] = {}
+
+        # The catalog, local copies, and per-artifact flags.
+        self.catalog = catalog = Catalog(cluster, kinds=kinds_of(facts.abilities))
+        self.inventory = inventory = Inventory()
+        self.flags = flags = PersistedFlags(restored.flags)
+
+        # Membership and policy. They depend on each other, so some callbacks are late-bound through `self`.
+        self.rules = rules = Rules(
+            settings.rules,
+            settings.replicas,
+            facts,
+            self.me,
+            name,
+            rng,
+            catalog,
+            flags,
+            lambda peer: self.membership.member(peer),
+            lambda: self.membership.alive(),
+            lambda key: self.placement.held_sequence(key),
+            lambda record, asked: self.shared_storage.is_unreadable(record, asked),
+            now,
+            restored.disk,
+            (OUR_DISK, DISK_STOPPED, 1) in restored.flags,
+        )
+        self.membership = membership = Membership(
+            cluster,
+            signer,
+            rules.facts(),
+            seeds,
+            boot,
+            nonce,
+            settings.membership,
+            settings.gossip,
+            rng,
+            catalog.certificate,
+            catalog.ended,
+        )
+        self.lag = membership.lag
+
+        # The state machines that open and maintain links to other peers.
+        self.breakers = breakers = Breakers(settings.breakers, rng, membership.name_of)
+        self.dialing = dialing = Dialing(
+            settings.links,
+            self.me,
+            rng,
+            membership.addresses,
+            self._not_dialled_until,
+            lambda peer, now: breakers.tried(peer, BY_DIALLING, now),
+        )
+        self.overlay = Overlay(settings.links, self.me, rng, membership.alive, dialing.linked, now, boot)
+        unsent = self.unsent = Unsent(dialing.linked)
+        self.reachability = Reachability(self.me, membership, dialing, rng)
+        self.clock = ClusterClock(signer.certificate.grant is None, membership, dialing)
+
+        # Local and remote copies.
+        self.serving = serving = Serving(
+            settings.upload,
+            inventory,
+            rng,
+            now,
+            lambda peer: rules.limit_of(peer).rate,
+            rules.weights.partner,
+            settings.rules.budget,
+            restored.spent,
+            settings.rules.bandwidth.send_bytes_per_second,
+            rules.refers,
+            self.lag,
+        )
+        self.forwarding = Forwarding(settings.rules.forward, now)
+        self.versions = versions = Versions(inventory, serving.is_pulled, restored.store)
+        self.replica_map = replica_map = ReplicaMap(inventory, rng, settings.replicas.compare_interval)
+        self.placement = placement = Placement(
+            name, catalog, membership, dialing, unsent, rules, versions, replica_map, rng
+        )
+        self.transfer = transfer = Transfer(
+            settings.download,
+            self.me,
+            inventory,
+            rules,
+            breakers,
+            rng,
+            placement.sources,
+            lambda record: versions.shrinks(record) is not None,
+            membership.name_of,
+            membership.suspected,
+            now,
+            {key: number for key, flag, number in restored.flags if flag == TRIES},
+            self.lag,
+            lambda peer: peer in membership.alive(),
+            replica_map.has_copy,
+        )
+
+        # Dissemination and publication of records.
+        self.rumors = Rumors(
+            settings.rumors,
+            rng,
+            rules.partners,
+            self._route,
+            lambda: len(membership.alive()),
+            self.knows_set,
+            catalog.set_of,
+        )
+        self.anti_entropy = AntiEntropy(settings.anti_entropy, catalog, rng, now, self._shared_sets)
+        self.history = History(catalog, membership, dialing, unsent, rules, versions, replica_map, transfer)
+        self.admission = Admission(catalog, self.history.awaits)
+        self.authorship = authorship = Authorship(
+            cluster,
+            signer,
+            restored.store,
+            restored.fresh,
+            catalog,
+            inventory,
+            lambda: len(membership.alive()) <= 1,
+            now,
+            self.clock.wall,
+        )
+
+        # Repair, retention and verification of copies.
+        self.shared_storage = shared_storage = SharedStorage(
+            settings.replicas, catalog, membership, dialing, rules, replica_map, placement, rng, now
+        )
+        self.repair = Repair(settings.replicas, placement, rules, versions, serving, rng, now)
+        self.keep = KeepRules(name, catalog, membership, self.clock, rules, flags, versions, placement)
+        rules.would_evict = self.keep.would_evict
+        self.expiry = Expiry(
+            catalog, self.clock, inventory, flags, rules, lambda: self.anti_entropy.exchanges > 0
+        )
+        self.retention_rules = RetentionRules(name, catalog, rules, placement, authorship)
+        self.retention = Retention(
+            settings.replicas,
+            self.keep,
+            catalog,
+            dialing,
+            rules,
+            versions,
+            serving,
+            replica_map,
+            placement,
+            rng,
+            now,
+        )
+        self.verification = Verification(
+            self.membership,
+            self.unsent,
+            rules,
+            versions,
+            replica_map,
+            placement,
+            self.retention,
+            serving.is_pulled,
+        )
+        self.survivors = Survivors(
+            catalog, membership, dialing, rules, flags, inventory, replica_map, placement, self.history,
+            transfer, self.repair,
+        )  # fmt: skip
+        transfer.substitute, rules.is_spared = self.survivors.substitute, placement.is_spared
+        self.relaying = Relaying(
+            cluster,
+            signer,
+            boot,
+            rng,
+            inventory.versions,
+            dialing.peers,
+            dialing.linked,
+            membership.member,
+            membership.peer_named,
+            self.valid_certificate,
+            lambda holder: replica_map.booked(holder, self.catalog.keys_of(self.name)),
+            lambda: replica_map.counted(self.catalog.keys_of(self.name)),
+            now,
+            settings.replicas.compare_interval,
+        )
+
+        # Requests from users and other nodes.
+        self.fetching = fetching = Fetching(membership, rules, flags, placement, transfer, shared_storage)
+        self.pending_offers = pending_offers = PendingOffers(restored.flags)
+        self.offers = Offers(
+            name,
+            catalog,
+            inventory,
+            membership,
+            authorship,
+            rules,
+            flags,
+            placement,
+            transfer,
+            fetching,
+            pending_offers,
+        )
+        self.requests = Requests(name, catalog, membership, dialing, placement, fetching, pending_offers)
+        self.pushes = Pushes(name, settings.replicas.spread_within)
+        self.token_admission = TokenAdmission(
+            catalog, dialing.peers, settings.links.most_links, settings.membership.joined_at_once
+        )
+        self.signals = Signals(name, catalog, membership, rules, self.anti_entropy, transfer, self.requests)
+        self.reports = Reports(
+            self.me,
+            catalog,
+            membership,
+            dialing,
+            versions,
+            transfer,
+            serving,
+            lambda: (
+                self.counters.get("chunk_bytes_received", 0),
+                self.counters.get("chunk_bytes_sent", 0),
+            ),
+            now,
+        )
+
+        self.key_rotation = KeyRotation(
+            signer, restored.keys, dialing.peers, self._hears_keys, self.too_old_for_keys, now
+        )
+
+        self.name_hiding = Rollout(SHOWS_ITSELF, catalog, membership.members, restored.flags)
+
+        # The state machines with timers, in the order in which they are woken. Membership runs first.
+        timed: tuple[Machine, ...] = (
+            breakers, dialing, self.overlay, rules, serving, replica_map, transfer, self.rumors,
+            self.anti_entropy, authorship, self.requests, self.pushes, self.repair, self.retention,
+            self.relaying, shared_storage, self.key_rotation, self.expiry, self.retention_rules,
+            self.refusal_summary, self.history, self.survivors,
+        )  # fmt: skip
+        of_transfers = (breakers, dialing, serving, transfer, self.survivors)
+        self.schedule = Schedule(membership, timed, of_transfers, versions.next_wakeup)
+        self._restore(restored)
+
+    def _restore(self, restored: Restored) -> None:
+        """Load the state that was restored from disk."""
+        self.catalog.add_certificate(self.signer.certificate)
+        for der in restored.certificates:
+            try:
+                self.catalog.add_certificate(self.signer.read_certificate(der))
+            except PeerMisbehaved:
+                self.count("certificates_not_restored")
+        for record in restored.records:
+            self.catalog.admit(record)
+        self.versions.restore(restored.holdings, restored.unpinned)
+        self.replica_map.restore()
+        self.expiry.restore(restored.flags)
+        self.keep.restore(restored.flags, restored.holdings)
+        self.membership.catalog_changed(lambda: self.catalog.root)
+        for key, sequence, priority in self.flags.asked():
+            self.rules.ask(key, sequence, priority)
+
+    def count(self, name: str, amount: int = 1) -> None:
+        """Add to a counter."""
+        self.counters[name] = self.counters.get(name, 0) + amount
+
+    # --- questions that need several state machines -----------------------------------------------
+
+    def _route(self, peer: PeerId) -> Address | bool | None:
+        """Return True if the peer is linked, otherwise its datagram address or None."""
+        if self.dialing.linked(peer):
+            return True
+        return self.membership.datagram_address(peer)
+
+    def valid_certificate(self, peer: PeerId) -> NodeCertificate | None:
+        """Return the certificate of a peer, unless it is unknown or revoked."""
+        certificate = self.catalog.certificate(peer)
+        return None if certificate is None or self.catalog.ended(certificate) else certificate
+
+    def _shared_sets(self, peer: PeerId) -> list[str]:
+        """Return the optional catalog sets that both this node and the member support."""
+        member = self.membership.member(peer)
+        if member is None:
+            return []
+        return _sets_known(member.facts.abilities, tuple(self.catalog.kinds))
+
+    def knows_set(self, peer: PeerId, set_: str) -> bool:
+        """Return whether a member supports this set of the catalog."""
+        return set_ in SETS or set_ in self._shared_sets(peer)
+
+    def _hears_keys(self, peer: PeerId) -> bool:
+        """Return whether a member may be sent a new gossip key. Token nodes use different keys."""
+        member, certificate = self.membership.member(peer), self.valid_certificate(peer)
+        enrolled = certificate is not None and certificate.grant is None
+        return enrolled and member is not None and HEARS_KEYS in member.facts.abilities
+
+    def too_old_for_keys(self) -> list[str]:
+        """Return the names of the live enrolled members that cannot receive a new gossip key."""
+        others = [peer for peer in self.membership.alive() if peer != self.me]
+        enrolled = [peer for peer in others if (one := self.catalog.certificate(peer)) and one.grant is None]
+        return [self.membership.name_of(peer) for peer in enrolled if not self._hears_keys(peer)]
+
+    def is_alive(self, peer: PeerId) -> bool:
+        """Return whether a peer is a member that is neither suspected nor gone."""
+        member = self.membership.member(peer)
+        return member is not None and member.state == "alive"
+
+    def _not_dialled_until(self, peer: PeerId, now: float) -> float:
+        """Return when a peer may next be dialled. Its breaker does not apply if it is suspect or dead."""
+        if self.signer.certificate.grant is not None and not self.knows_set(peer, JOINED[CERTIFICATES]):
+            return NEVER  # We are a token node, and this peer's release would reject our certificate.
+        until = self.breakers.held_until(peer, BY_DIALLING, now)
+        if now < until and self._is_awaited(peer):
+            longest = self.settings.links.longest_retry
+            until = self.breakers.held_until(peer, BY_DIALLING, now, longest)
+        return until if now < until and self.is_alive(peer) else now
+
+    def _is_awaited(self, peer: PeerId) -> bool:
+        """Return whether the peer holds a version that we want and that no linked peer can serve."""
+        return self.transfer.unserved.awaits(self.membership.name_of(peer)) or any(
+            not pull.holders and peer in self.placement.sources(pull.record) for pull in self.transfer.pulls()
+        )
+
+
+@lru_cache(maxsize=64)  # members have few distinct sets of abilities
+def _sets_known(abilities: frozenset[str], ours: tuple[str, ...]) -> list[str]:
+    """Return the optional catalog sets, for our kinds, that a member with these abilities supports."""
+    known = kinds_of(abilities)
+    joined = JOINED.values() if TOKENS in abilities else ()
+    kinds = [kind for kind in ours if kind in known]
+    folders = map(folders_of, kinds) if FOLDERS in abilities else ()
+    return [*joined, *(kind for kind in kinds if kind not in FIRST_KINDS), *folders]

@@ -1,0 +1,229 @@
+"""Reactions to copies: ours appearing and disappearing, and other peers' reports about theirs."""
+
+from ringgossip.config.settings import PRIORITIES
+from ringgossip.content.record import Record
+from ringgossip.events import (
+    ArtifactCompleted,
+    ArtifactEvicted,
+    ArtifactShrank,
+    CopyConfirmed,
+    PublicationWithdrawn,
+    StorageTrouble,
+)
+from ringgossip.identity import PeerId
+from ringgossip.protocol.core import (
+    Evict,
+    Out,
+    RemoveCopy,
+    SendLocation,
+    Source,
+    Tell,
+    UnreadableHere,
+)
+from ringgossip.protocol.peer.machines import Machines
+from ringgossip.protocol.peer.schedule import ALL
+from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, version_of
+from ringgossip.wire.messages import (
+    Holding,
+    Message,
+    OfferAnswered,
+    PlaceWanted,
+    Relayed,
+)
+
+
+def finalised(m: Machines, record: Record, path: str, now: float) -> Out:
+    """Handle a downloaded copy that is now verified and visible."""
+    out = became_visible(m, record, now)
+    m.count("artifacts_completed")
+    if m.versions.visible(record.key) == record:
+        out.append(Tell(ArtifactCompleted(record.key.text, record.sequence, record.size, path)))
+    out += m.transfer.finalised(record, now)
+    return out
+
+
+def found(m: Machines, record: Record, now: float) -> Out:
+    """Handle an unindexed file that the store verified to be a copy of this version."""
+    out = became_visible(m, record, now) + m.transfer.unwant(record.key, now)
+    newest = m.catalog.get(record.key)
+    if newest is not None and newest != record and m.rules.wants_now(newest, now):
+        out += m.transfer.want(newest, now)
+    return out
+
+
+def became_visible(m: Machines, record: Record, now: float) -> Out:
+    """Handle a complete version that became readable here, by download or by publication."""
+    m.history.arrived(record, now)
+    m.shared_storage.forget(record.key)
+    shrank, before = m.versions.shrinks(record), m.versions.visible(record.key)
+    if record.origin != m.name:
+        m.rules.weights.saved(m.placement.sources(record), now)
+    replaced = m.versions.became_visible(record, shrank is not None, now)
+    out = m.replica_map.held(record, m.shared_storage.concerned(record), now)
+    out += m.serving.root_completed(record.root, now)
+    if replaced is not None:
+        out += no_longer_held(m, replaced, now)
+    if shrank is not None and before is not None:
+        kept_as = f"{record.name}@{before.sequence}"
+        out.append(Tell(ArtifactShrank(record.key.text, record.sequence, kept_as, shrank)))
+    m.offers.here(record.key)
+    out += m.requests.held(m.me, record.key.hash, record.sequence, now)
+    m.expiry.check(record.key, now)
+    m.relaying.held(record, now)
+    if record.origin == m.name and m.versions.visible(record.key) == record:
+        out += m.repair.published(record, now)
+    return out
+
+
+def lost(m: Machines, record: Record, reason: str, now: float, deleted: bool) -> Out:
+    """Stop serving a damaged or modified copy, and pull it again if we want it.
+
+    With `deleted`, the user removed the source of our own version; it is then pulled only on request.
+    """
+    if not m.inventory.holds(record):
+        return []
+    m.versions.lost(record)
+    out = no_longer_held(m, record, now)
+    if record.origin == m.name:
+        out.append(Tell(PublicationWithdrawn(record.key.text, record.sequence, reason)))
+    if deleted:
+        m.rules.forget(record.key)
+        out += m.flags.evict(record)
+    elif record.origin == m.name:
+        # An author wants its own version back, whatever its role.
+        m.rules.ask(record.key, record.sequence, "high")
+    newest = m.catalog.get(record.key)
+    if newest is not None and m.placement.current(newest) == record and m.rules.wanting(newest):
+        out += m.transfer.want(record, now)
+    return out
+
+
+def remove(m: Machines, leaving: RemoveCopy, now: float) -> Out:
+    """Remove a copy that expired, or that is beyond this node's `keep`."""
+    record = leaving.record
+    names = tuple(sorted(map(m.membership.name_of, leaving.holders)))
+    newest = m.versions.visible(record.key) == record
+    m.versions.lost(record, let_go=True)
+    out: Out = []
+    if newest:
+        m.rules.forget(record.key)
+        out += [] if m.catalog.is_over(record.key) else m.flags.evict(record)
+    out += no_longer_held(m, record, now)
+    told = ArtifactEvicted(record.key.text, record.sequence, leaving.reason, names)
+    return [*out, Evict(record), Tell(told)]
+
+
+def no_longer_held(m: Machines, record: Record, now: float) -> Out:
+    """Notify the other state machines and peers that we no longer hold this version."""
+    m.retention.gone(record)
+    m.survivors.copy_dropped(entry_of(record), now)
+    if m.versions.visible(record.key) is None:
+        m.repair.gone(record.key)
+    out = m.replica_map.dropped(record, m.shared_storage.concerned(record), now)
+    out += m.serving.root_lost(record.root, now) + m.keep.gone(record)
+    if not m.replica_map.has(entry_of(record)):
+        m.relaying.dropped(record, now)
+    return out
+
+
+def unreadable_here(m: Machines, found: UnreadableHere, now: float) -> Out:
+    """Report an unreadable file on the shared disk, and download it if it was requested."""
+    record, name = found.record, m.membership.name_of(found.holder)
+    trouble = StorageTrouble(
+        f"{name} has {record.key.text} on the disk of storage group "
+        f"{m.rules.storage_group}, but it cannot be read here: {found.reason}; "
+        "see `shared_folder` of node.yaml"
+    )
+    out = m.event_throttle.tell(name, trouble, now)
+    if found.asked:
+        code, more = m.fetching.fetch(record, PRIORITIES.index("low"), None, now)
+        out += more
+        if code:
+            out += m.requests.answered(m.me, entry_of(record), code, now)
+    return out
+
+
+# --- the copies of other peers --------------------------------------------------------------------
+
+
+def holdings_received(m: Machines, message: Message, sender: PeerId, source: Source, now: float) -> Out:
+    """Handle a message about the versions that a linked peer holds."""
+    out, added = m.replica_map.receive(message, sender, source, now)
+    return out + confirmed(m, sender, added, now)
+
+
+def holding_received(m: Machines, message: Holding, sender: PeerId, source: Source, now: float) -> Out:
+    """Handle a peer's update of its holdings, which usually moves only the deadlines of transfers."""
+    out = holdings_received(m, message, sender, source, now)
+    if out or m.placement.leaving or m.shared_storage.shares():
+        m.schedule.touch(ALL)
+    return out
+
+
+def relayed(m: Machines, message: Relayed, sender: PeerId, source: Source, now: float) -> Out:
+    """Handle, or pass on, the holdings of a peer that has no link to their origin."""
+    out, holding = m.relaying.receive(message, sender, now)
+    if holding is None:
+        return out
+    holder = PeerId(message.sender)
+    return out + confirmed(m, holder, m.replica_map.note(holding, holder), now)
+
+
+def confirmed(m: Machines, holder: PeerId, entries: list[bytes], now: float) -> Out:
+    """Handle another peer's confirmation that it has verified copies of these versions."""
+    out: Out = []
+    for entry in m.replica_map.take_dropped():
+        m.survivors.copy_dropped(entry, now)
+    if not entries:
+        return out
+    name = m.membership.name_of(holder)
+    for entry in entries:
+        sequence, root = version_of(entry)
+        out += m.transfer.holder_known(root, holder, now)
+        # Several names, or versions that differ only in metadata, may share the same content.
+        for own in m.inventory.with_content(root):
+            if own.origin == m.name and own.key.hash == entry[:32] and own.sequence == sequence:
+                m.rules.weights.given(holder, now)
+                out.append(Tell(CopyConfirmed(own.key.text, sequence, name)))
+    for entry in entries:
+        out += m.offers.answered(holder, entry)
+        out += m.pushes.confirmed(entry[:32], version_of(entry)[0], name, now)
+        out += m.requests.held(holder, entry[:32], version_of(entry)[0], now)
+    for entry in entries:
+        record = m.catalog.with_key_hash(entry[:32])
+        if record is not None:
+            out += m.survivors.copy_found(record.key, now)
+            if m.placement.is_spared(m.me, record) and not m.rules.is_asked(record):
+                out += m.transfer.unwant(record.key, now)
+            out += m.transfer.copy_confirmed(record.key, holder, now)
+            out += m.repair.copied(record.key, now)
+            m.retention_rules.changed(record, now)
+    return out + m.shared_storage.copied(holder, entries, now)
+
+
+def offer_answered(m: Machines, message: OfferAnswered, sender: PeerId, source: Source, now: float) -> Out:
+    """Handle a peer's answer to our offer."""
+    out: Out = []
+    for entry in entries_of(message.entries):
+        out += m.offers.answered(sender, entry)
+    out += m.requests.answered(sender, message.entries, message.code, now)
+    if message.code in ("", "present"):
+        return out
+    for entry in entries_of(message.entries):
+        record = m.catalog.with_key_hash(entry[:32])
+        if record is None or record.sequence != version_of(entry)[0]:
+            continue
+        out += m.repair.refused(record.key, sender, now)
+        if not message.code.startswith(("failed:", "not_wanted")):
+            for effect in m.rules.refusal_heard(sender, record.kind, message.code):
+                if isinstance(effect, Tell):  # throttled, in case the answer keeps changing
+                    out += m.event_throttle.tell(f"{sender.hex()} {record.kind}", effect.event, now)
+    return out
+
+
+def location_requested(m: Machines, message: PlaceWanted, sender: PeerId, source: Source, now: float) -> Out:
+    """Reveal the location of our copy, but only to a peer that shares our disk."""
+    record = m.placement.held_version(message.entry)
+    exact = record is not None and entry_of(record) == message.entry
+    ours = exact and m.shared_storage.is_in_group(sender)
+    return [SendLocation(sender, message.entry, record if ours else None)]

@@ -1,0 +1,109 @@
+"""Reactions to a new link: admitting or refusing it, and the first messages on it."""
+
+from ringgossip.errors import PeerMisbehaved
+from ringgossip.events import (
+    StrangerRefused,
+)
+from ringgossip.identity import Address, PeerId
+from ringgossip.identity.certificate import NodeCertificate
+from ringgossip.protocol.core import (
+    BY_DIALLING,
+    LINK,
+    CloseLink,
+    LinkId,
+    Out,
+    Send,
+    Source,
+)
+from ringgossip.protocol.peer import on_certificates, on_members
+from ringgossip.protocol.peer.machines import Machines
+from ringgossip.wire.messages import (
+    PROTOCOL_VERSION,
+    Certificates,
+    Hello,
+    WallClock,
+)
+
+
+def opened(
+    m: Machines,
+    link: LinkId,
+    peer: PeerId,
+    certificate: NodeCertificate,
+    address: Address,
+    dialled: bool,
+    now: float,
+) -> Out:
+    """Handle a newly opened, mutually authenticated link."""
+    proof = m.catalog.ended(certificate)
+    if proof is not None:
+        return _turn_away(m, link, peer, proof, address, now)
+    known = m.catalog.certificate(peer) is not None or m.token_admission.may_enter(certificate, now)
+    replaced = m.dialing.linked(peer)
+    if not known or not (replaced or m.token_admission.may_link(certificate)):
+        m.dialing.no_room(peer, now)
+        return [CloseLink(link, "too many links"), *on_certificates.token_full(m, certificate)]
+    out, in_use = m.dialing.link_opened(link, peer, dialled, now)
+    if not in_use:
+        # Do not redial a seed that turned out to be this node or an already linked peer.
+        m.membership.seed_answered(address, peer)
+        return out
+    if replaced:
+        out += on_members.link_gone(m, peer, now, replaced=True)
+    out += m.breakers.worked(peer, BY_DIALLING)
+    out += on_certificates.arrived(m, certificate, now)
+    hello = Hello(PROTOCOL_VERSION, m.boot, m.nonce, m.membership.own_card)
+    out.append(Send(peer, hello, LINK))
+    out += m.membership.link_opened(peer, address, now)
+    out += m.serving.link_opened(peer, now)
+    out += m.replica_map.link_opened(peer, now)
+    m.relaying.link_opened(peer)
+    m.survivors.members_changed(now)
+    out += m.transfer.link_opened(peer, now)
+    out += m.anti_entropy.link_opened(peer, now)
+    m.shared_storage.expedite(now)
+    out += m.unsent.link_opened(peer)
+    out += m.offers.link_opened(peer)
+    out += m.requests.link_opened(peer, now)
+    return out
+
+
+def _turn_away(
+    m: Machines, link: LinkId, peer: PeerId, proof: NodeCertificate, address: Address, now: float
+) -> Out:
+    """Refuse a link from a revoked peer, sending it only the proof of the revocation."""
+    reason = on_certificates.why_ended(proof)
+    out: Out = [Send(peer, Certificates((proof.der,)), LINK), CloseLink(link, reason)]
+    out += m.dialing.dial_failed(address, peer, reason, now)
+    # Keep retrying a seed address, since another node may start there.
+    out += m.membership.dial_failed(address, None, now)
+    m.count("strangers_refused")
+    # Throttle by reason, because the peer reconnects from a different port each time.
+    out += m.event_throttle.tell(reason, StrangerRefused(str(address), reason), now)
+    return out
+
+
+def outsider_refused(m: Machines, address: str, reason: str, now: float) -> Out:
+    """Record the refusal of a non-member that we dialled, or that was a member until recently."""
+    m.count("strangers_refused")
+    # Ignore the port, which changes with every connection.
+    subject = f"{address.rpartition(':')[0]} {reason}"
+    return m.event_throttle.tell(subject, StrangerRefused(address, reason), now)
+
+
+def greeted(m: Machines, hello: Hello, sender: PeerId, source: Source, now: float) -> Out:
+    """Handle the first message on a link, which carries the peer's metadata."""
+    if hello.version < 1:
+        raise PeerMisbehaved(f"speaks protocol version {hello.version}")
+    m.dialing.greeted(sender)
+    out = m.membership.card_heard(hello.card, sender, now) + m.clock.greeted(sender, now)
+    return out + m.anti_entropy.greeted(sender) + m.key_rotation.greeted(sender)
+
+
+def clock_received(m: Machines, message: WallClock, sender: PeerId, source: Source, now: float) -> Out:
+    """Take a member's wall clock into account, unless it is a token node."""
+    certificate = m.valid_certificate(sender)
+    if certificate is None or certificate.grant is not None:
+        return []
+    m.clock.heard(sender, message, now)
+    return m.expiry.clock_changed(now)

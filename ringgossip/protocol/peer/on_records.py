@@ -1,0 +1,261 @@
+"""Reactions to records: from other peers, from our own publications, and when an artifact ends."""
+
+from collections.abc import Iterable
+
+from ringgossip.config.settings import PRIORITIES
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.events import (
+    ArtifactAnnounced,
+    ArtifactConflict,
+    ArtifactExpired,
+    ArtifactNotPermitted,
+    ArtifactWithdrawn,
+    AuthorChanged,
+)
+from ringgossip.identity import PeerId
+from ringgossip.kinds import KINDS
+from ringgossip.protocol.catalog.admission import Offered
+from ringgossip.protocol.catalog.rollback import is_rollback, rollback_draft
+from ringgossip.protocol.core import (
+    LINK,
+    Drop,
+    Expired,
+    HeartbeatReceived,
+    NeedLink,
+    Out,
+    Persist,
+    Published,
+    PublishRefused,
+    Send,
+    Source,
+    Tell,
+    WantChanged,
+)
+from ringgossip.protocol.peer import on_copies, on_members
+from ringgossip.protocol.peer.machines import Machines
+from ringgossip.protocol.peer.schedule import ALL
+from ringgossip.protocol.replicas.replica_map import entry_of
+from ringgossip.wire.messages import (
+    Holding,
+    Message,
+    News,
+    Records,
+)
+
+
+def heartbeat(m: Machines, notice: HeartbeatReceived, now: float) -> Out:
+    """Compare a member's catalog root with ours. In an idle cluster they agree, which moves no deadline."""
+    if m.authorship.ready and m.anti_entropy.agrees(notice.peer, notice.root, now):
+        return []
+    m.schedule.touch(ALL)
+    return compared(m, m.anti_entropy.heard_root(notice.peer, notice.root, now), now)
+
+
+def compared(m: Machines, out: Out, now: float) -> Out:
+    """Release held publications once the first catalog exchange has completed."""
+    if m.anti_entropy.exchanges and not m.authorship.informed:
+        out = out + m.authorship.exchange_completed(now)
+    return out
+
+
+def comparison_received(m: Machines, message: Message, sender: PeerId, source: Source, now: float) -> Out:
+    """Handle a message of anti-entropy."""
+    return compared(m, m.anti_entropy.receive(message, sender, source, now), now)
+
+
+def news_received(m: Machines, news: News, sender: PeerId, source: Source, now: float) -> Out:
+    """Have the records of a rumor verified, and tell the sender which of them we knew."""
+    offered = m.admission.offer(news.records, sender)
+    return _offered(m, offered, sender, now) + m.rumors.heard(offered.known, sender, source)
+
+
+def received(m: Machines, message: Records, sender: PeerId, source: Source, now: float) -> Out:
+    """Have the records verified that a peer sent us outside of a rumor."""
+    return _offered(m, m.admission.offer(message.records, sender), sender, now)
+
+
+def _offered(m: Machines, offered: Offered, sender: PeerId, now: float) -> Out:
+    if offered.skipped:
+        m.count("records_of_unknown_kinds", offered.skipped)
+    broken = [] if offered.problem is None else on_members.misbehaved(m, sender, offered.problem, now)
+    return [*offered.effects, *broken]
+
+
+def verified(m: Machines, batch: int, reasons: tuple[str | None, ...], now: float) -> Out:
+    """Admit the records whose signatures are valid, and blame the senders of the others."""
+    result = m.admission.records_verified(batch, reasons)
+    out = result.effects
+    for record, sender, before in result.records:
+        out.append(Persist(record))
+        out += admitted(m, record, before, sender, now)
+    for record in result.older:
+        out += m.history.verified(record)
+    for sender, reason in result.refused:
+        out += on_members.misbehaved(m, sender, reason, now)
+    return out
+
+
+def admitted(m: Machines, record: Record, before: Record | None, sender: PeerId | None, now: float) -> Out:
+    """Handle a record that entered the catalog. It replaced `before`, and came from `sender`."""
+    was_listed = before is not None and not m.catalog.unlisted(before)
+    out = m.expiry.admitted(record, now)
+    m.retention_rules.changed(record, now)
+    if before is not None:
+        m.history.replaced(before, record)
+    unlisted = m.catalog.unlisted(record)
+    listed = not unlisted
+    if unlisted == "not_permitted":
+        told = ArtifactNotPermitted(record.key.text, record.sequence)
+        out += m.event_throttle.tell(record.origin, told, now)
+    if listed:
+        out.append(Tell(ArtifactAnnounced(record.key.text, record.sequence, record.size)))
+        if record.origin != m.name:
+            m.keep.admitted(record, now)
+    elif unlisted == "expired":
+        out += [Tell(ArtifactExpired(record.key.text, record.sequence))] if was_listed else []
+    elif record.withdrawn:
+        out.append(Tell(ArtifactWithdrawn(record.key.text, record.sequence)))
+    # Spread every record, whether or not it is listed.
+    m.count("records_admitted")
+    m.membership.catalog_changed(lambda: m.catalog.root)
+    out += m.rumors.tell(record, now, but=sender)
+    if record.origin == m.name:
+        out += m.authorship.met(record, before, now)
+    if not listed:
+        out += m.requests.entered(record, now)
+        return out + ended(m, record, now)
+    # An author that sends its own record holds the content, unless the record is a rollback.
+    if sender is not None and sender == record.signer and not is_rollback(record):
+        # Without a link the author will not announce that it dropped the previous version, so assume it.
+        gone = b"" if before is None or m.dialing.linked(sender) else entry_of(before)
+        m.replica_map.note(Holding(entry_of(record), gone), sender)
+    m.survivors.admitted(record, now)
+    conflict = m.catalog.conflict(record.kind, record.name)
+    if conflict is not None and record in conflict:
+        winner, loser = conflict
+        out.append(Tell(ArtifactConflict(record.kind, record.name, winner.origin, loser.origin)))
+    out += _author_changed(m, record, before)
+    if m.rules.wants_now(record, now):
+        out += m.transfer.want(record, now)
+    out += m.offers.entered(record, now)
+    out += m.requests.entered(record, now)
+    return out + m.shared_storage.entered(record, now)
+
+
+def _author_changed(m: Machines, record: Record, before: Record | None) -> Out:
+    """Emit `AuthorChanged` if this record displaces another origin's as the current one."""
+    if KINDS[record.kind].live or m.catalog.newer_author(record):
+        return []
+    others = [
+        one
+        for one in m.catalog.named(record.kind, record.name)
+        if one.origin != record.origin and not m.catalog.unlisted(one)
+    ]
+    if not others:
+        return []
+    latest = others[0]
+    if before is not None and (-before.stamp, before.origin) < (-latest.stamp, latest.origin):
+        return []  # this origin's previous version was already current
+    return [Tell(AuthorChanged(record.kind, record.name, record.origin, latest.origin))]
+
+
+def want_changed(m: Machines, change: WantChanged, now: float) -> Out:
+    """Start or stop downloading a version after the policy re-evaluated it."""
+    record = change.record
+    if m.catalog.get(record.key) != record:
+        return []
+    if change.wanted:
+        return m.transfer.want(record, now)
+    # A full disk stops only downloads that have not begun; running ones already have their space.
+    return m.transfer.unwant(record.key, now, running=change.code != "disk")
+
+
+def ended(m: Machines, record: Record, now: float) -> Out:
+    """Handle an artifact that is no longer listed: cancel its requests, repairs and downloads.
+
+    Unless it expired, its files stay and are still served; only this node's own `keep` removes them.
+    """
+    key = record.key
+    m.expiry.check(key, now)
+    m.shared_storage.forget(key)
+    m.rules.forget(key)
+    m.repair.gone(key)
+    m.survivors.ended(key)
+    out = m.flags.forget(key)
+    out += m.transfer.unwant(key, now)
+    return out + m.requests.ended(key.hash, m.catalog.unlisted(record), now)
+
+
+def expired(m: Machines, notice: Expired, now: float) -> Out:
+    """Handle a record whose lifetime has just ended."""
+    record = notice.record
+    return [Tell(ArtifactExpired(record.key.text, record.sequence)), *ended(m, record, now)]
+
+
+# --- our own records ------------------------------------------------------------------------------
+
+
+def persisted(m: Machines, record: Record, now: float) -> Out:
+    """Handle a persisted record. If it is our own, admit and announce it."""
+    ticket = m.authorship.record_persisted(record)
+    if ticket is None:
+        return []
+    before = m.catalog.get(record.key)
+    m.catalog.admit(record)
+    if m.catalog.get(record.key) != record:
+        return m.authorship.again(ticket, record)
+    out: Out = []
+    amended = before is not None and (before.root, before.stamp) == (record.root, record.stamp)
+    if amended and before is not None:  # Leftovers share a stamp, so compare the times too.
+        amended = before.life.published_at in (0, record.life.published_at)
+    if record.withdrawn or (amended and not m.inventory.holds_content(record)):
+        out += admitted(m, record, before, None, now)
+    else:
+        shown, rollback = m.versions.visible(record.key), is_rollback(record)
+        if not rollback or (shown is not None and shown.root == record.root):
+            out += on_copies.became_visible(m, record, now)
+        out += m.transfer.superseded(record, now)
+        out += admitted(m, record, before, None, now)
+        if rollback:
+            out += m.history.offer_rollback(record)
+            out += m.fetching.pull(record, PRIORITIES.index("high"), None, now)[1]
+        targets, refusals = m.rules.push_targets(record, now)
+        out += _announce(m, record, targets) + refusals
+        names = [m.membership.name_of(peer) for peer in targets]
+        out += m.pushes.began(record, m.rules.plan(record.kind).name, names, now)
+    out.append(Published(ticket, record, unchanged=False))
+    out += m.authorship.next_after(record.key)
+    return out
+
+
+def _announce(m: Machines, record: Record, to: Iterable[PeerId]) -> Out:
+    """Send a record to its push targets, or open links to them, so that they pull immediately."""
+    news, set_ = News((record.packed,)), m.catalog.set_of(record)
+    knowing = [peer for peer in to if m.knows_set(peer, set_)]
+    return [Send(peer, news, LINK) if m.dialing.linked(peer) else NeedLink(peer) for peer in knowing]
+
+
+def roll_back(m: Machines, ticket: int, target: Record, current: Record, now: float) -> Out:
+    """Publish the content of `target` in place of the version `current`; answered like `publish`."""
+    key, out = target.key._replace(origin=m.name), Out()
+    for record in m.versions.drop_overwritten(key, target.root):
+        out += [Drop(record), *on_copies.no_longer_held(m, record, now)]
+    draft = rollback_draft(ticket, target, current, m.catalog.get(key), m.clock.wall(now))
+    return out + m.authorship.publish(draft, now)
+
+
+def pin(m: Machines, ticket: int, key: ArtifactKey, pinned: bool, now: float) -> Out:
+    """Set or clear a pin; `Published` or `PublishRefused` answers. An author signs it for all nodes."""
+    record = m.catalog.get(key)
+    if record is None:
+        return [PublishRefused(ticket, "no node has published it: see `ringgossip artifacts`")]
+    if pinned and m.catalog.unlisted(record) and m.versions.visible(key) is None:
+        return [PublishRefused(ticket, f"it is {m.catalog.unlisted(record)}, and no copy is here")]
+    out = m.flags.pin(key, pinned)
+    m.expiry.check(key, now)
+    m.retention.rules_changed(now)
+    if key.origin == m.name:
+        out += m.authorship.amend(ticket, record, record.life._replace(pinned=pinned), now)
+    else:
+        out.append(Published(ticket, record, unchanged=True))
+    return out

@@ -1,0 +1,214 @@
+"""`core.query`: everything that other packages may read of a peer.
+
+A query moves no deadline and causes no effect, and its caller must not modify the result. Most queries are a
+state machine's own method, which has the signature and the documentation; adding one takes one line.
+"""
+
+from ringgossip.content.record import ArtifactKey
+from ringgossip.identity import PeerId
+from ringgossip.protocol.explaining import Explainer, Waiting
+from ringgossip.protocol.membership.membership import Membership
+from ringgossip.protocol.membership.node_metadata import BRIDGES, LEAF, max_streams
+from ringgossip.protocol.peer.bounds import Bounds
+from ringgossip.protocol.peer.machines import Machines
+from ringgossip.protocol.policy.eligibility import DiskUse
+from ringgossip.protocol.policy.persisted_flags import PINNED
+from ringgossip.protocol.reachability import Heard
+from ringgossip.protocol.reports import Overview, overview
+from ringgossip.protocol.requests.answers import SyncProgress
+from ringgossip.protocol.settings import RuleSettings
+from ringgossip.protocol.views import Search, Views
+
+
+class MemberQueries:
+    """The queries about members, which the simulator's membership-only peers answer too."""
+
+    def __init__(self, membership: Membership) -> None:
+        self._membership = membership
+        self.member = membership.member
+        self.members = membership.members
+        self.alive = membership.alive
+        self.name_of = membership.name_of
+        self.peer_named = membership.peer_named
+        self.seeds = membership.seeds
+
+    def own_card(self) -> bytes:
+        """Return our signed node metadata."""
+        return self._membership.own_card
+
+    def member_digest(self) -> bytes:
+        """Return the digest of the member list, which is equal on peers that agree."""
+        return self._membership.state_digest
+
+
+class Queries(MemberQueries):
+    """The read-only interface of one peer."""
+
+    def __init__(self, m: Machines) -> None:
+        super().__init__(m.membership)
+        self._m = m
+        self._views = views = Views(
+            m.name, m.catalog, m.inventory, m.membership, m.breakers, m.replica_map, m.placement, m.transfer,
+            m.shared_storage, m.serving,
+        )  # fmt: skip
+        explainer = Explainer(
+            m.catalog, m.inventory, m.membership, m.breakers, m.rules, m.serving, m.replica_map, m.placement,
+            m.transfer, m.shared_storage, m.dialing.retry_in,
+        )  # fmt: skip
+        waiting = Waiting(m.transfer, m.placement, m.membership, m.breakers, m.dialing)
+        search = Search(m.catalog, m.membership, m.inventory, m.replica_map, views)
+
+        self.parts = views, explainer, waiting, search
+        self.cluster = m.catalog.cluster
+        self.kinds = m.catalog.kinds
+        self.settings = m.settings  # as at the start; `rule_settings` follows reloads
+        self.lag = m.lag
+        self.bounds = Bounds(m)
+
+        # Members; see also `MemberQueries`.
+        self.certificate = m.catalog.certificate
+        self.revocation = m.catalog.ended  # the order or newer certificate that ends a certificate
+        self.retired = m.catalog.retired
+        self.recent_members = m.survivors.recent_members
+        self.linked_peers = m.dialing.peers
+        self.breakers = views.breaker_views
+        self.limits_hit = m.limits_hit.latest
+
+        # The catalog: the newest record of each artifact.
+        self.record = m.catalog.get
+        self.records = m.catalog.records
+        self.listed = m.catalog.listed
+        self.named = m.catalog.named
+        self.latest = m.catalog.latest
+        self.unlisted = m.catalog.unlisted  # why a record is not listed; empty if it is
+        self.is_over = m.catalog.is_over
+        self.set_root = m.catalog.added_root
+        self.is_caught_up = m.anti_entropy.is_settled
+        self.will_expire = m.retention_rules.will_expire
+
+        # Our own copies.
+        self.holds = m.inventory.holds
+        self.held = m.inventory.versions
+        self.held_of = m.versions.held
+        self.available = m.inventory.available
+        self.visible = m.versions.visible
+        self.all_visible = m.versions.all_visible
+        self.kept = m.versions.kept
+        self.pinned_predecessors = m.versions.pinned
+        self.is_pinned = m.flags.is_pinned
+        self.is_pulled = m.serving.is_pulled
+        self.is_relied_on = m.retention.is_relied_on
+        self.shared_copy = m.shared_storage.shown  # a file that another node put on our shared disk
+        self.has_shared_copy = m.shared_storage.shows
+
+        # Copies in the cluster.
+        self.holders = m.replica_map.holders
+        self.confirmed_holders = m.replica_map.confirmed  # holders of this version or a later one
+        self.other_holders = m.retention.other_holders
+        self.current = m.placement.current  # the newest version that a live member holds
+        self.available_versions = m.history.available
+        self.is_finding_versions = m.history.is_pending
+        self.ended_at = m.history.ended_at
+        self.lost = m.survivors.lost
+        self.only_here = m.repair.only_here
+        self.below_copies = m.repair.below
+        self.verifiers = m.verification.eligible
+        self.verified = m.verification.verified
+        self.artifact = views.artifact_view
+        self.artifacts = views.artifacts
+        self.receipt = views.receipt
+        self.listed_here = views.listed_here
+        self.search = search.find
+
+        # Policy.
+        self.wanting = m.rules.wanting
+        self.wanting_of = m.rules.wanting_of
+        self.fetch_refusal = m.fetching.refusal
+        self.plan = m.rules.plan
+        self.facts = m.rules.facts
+        self.explain = explainer.explain
+        self.why_not_here = explainer.why_not_here
+        self.held_back = explainer.held_back
+        self.blocked = explainer.blocked
+
+        # Transfers.
+        self.pulls = m.transfer.pulls
+        self.transfers = views.transfers
+        self.uploads = views.uploads
+        self.missing = m.transfer.missing
+        self.flowing = m.transfer.flowing
+        self.progress_of = m.transfer.progress_of
+        self.bytes_in_flight = m.transfer.scheduler.outstanding
+        self.waiting = waiting.first
+        self.waiting_count = waiting.count
+        self.backlog = m.serving.backlog
+        self.may_send = m.serving.may_send
+        self.budget_spent_until = m.serving.account.spent_until
+        self.dial_back_reply = m.reachability.answer
+
+        # Status reports.
+        self.reports_awaited = m.reports.awaited
+        self.is_watched = m.reports.is_asked
+        self.listed_amounts = m.reports.listed.at
+        self.last_day = m.reports.last_day.hours
+
+    def catalog_root(self) -> bytes:
+        """Return the digest of the sets that every release knows; `set_root` gives the others."""
+        return self._m.catalog.root
+
+    def rule_settings(self) -> RuleSettings:
+        """Return the rules of node.yaml that are in effect."""
+        return self._m.rules.settings
+
+    def disk(self) -> DiskUse | None:
+        """Return the last disk usage reading; None if there is none."""
+        return self._m.rules.disk
+
+    def pins(self) -> list[ArtifactKey]:
+        """Return the artifacts that are pinned on this node."""
+        return [key for key, _ in self._m.flags.table(PINNED)]
+
+    def pending_offers(self) -> int:
+        """Return how many offers wait for nodes that are offline."""
+        return len(self._m.pending_offers)
+
+    def sync_progress(self, ticket: int) -> SyncProgress | None:
+        """Return the progress of a sync, or None if it has ended."""
+        return self._m.requests.progress(ticket, self._views.arrived)
+
+    def overview(self, now: float) -> Overview:
+        """Return the state of the cluster, from the latest status reports."""
+        return overview(self.recent_members(now), self._m.reports, now)
+
+    # --- links and relays -------------------------------------------------------------------------
+
+    def hides_names(self) -> bool:
+        """Return whether to show our certificate only to peers that prove they know the cluster."""
+        return self._m.name_hiding.complete
+
+    def dial_backs(self) -> list[Heard]:
+        """Return the answers to the current dial-back test so far."""
+        return self._m.reachability.heard
+
+    def max_streams(self, peer: PeerId) -> int:
+        """Return a member's limit of bulk connections; 0 for an older release, or an unknown member."""
+        member = self.member(peer)
+        return 0 if member is None else max_streams(member.facts.abilities)
+
+    def can_use_relay(self, peer: PeerId) -> bool:
+        """Return whether a member is alive and can use relays (see `wire/messages.py`)."""
+        member = self.member(peer)
+        return member is not None and member.state == "alive" and BRIDGES in member.facts.abilities
+
+    def is_relay(self, peer: PeerId) -> bool:
+        """Return whether a member is alive and acts as a relay for others."""
+        member = self.member(peer)
+        return self.can_use_relay(peer) and member is not None and LEAF not in member.facts.abilities
+
+    def may_forward(self, now: float) -> float:
+        """Return the seconds until we may relay more traffic; `NEVER` if the budget is used up."""
+        return max(self._m.forwarding.ready(now), self.may_send(now))
+
+    def forwarded_today(self) -> int:
+        """Return the bytes that we have relayed today."""
+        return self._m.forwarding.today

@@ -1,0 +1,82 @@
+"""The deadlines of one peer: when to wake next, and which state machines are due.
+
+The driver asks for the next wakeup after every input, and asking two dozen state machines each time would
+cost more than most inputs do. The earliest deadline is therefore cached in nested scopes, and each input
+names the widest scope whose deadlines it may have moved. `tests/simulation/test_waking.py` checks the cache.
+"""
+
+from collections.abc import Callable, Sequence
+from enum import IntEnum
+
+from ringgossip.protocol.core import Machine, Out
+
+
+class Scope(IntEnum):
+    """A set of state machines; each scope includes the ones before it."""
+
+    MEMBERSHIP = 0  # never cached, so this is also the scope of inputs that move no deadline
+    TRANSFERS = 1  # the state machines that chunk traffic affects
+    ALL = 2
+
+
+MEMBERSHIP, TRANSFERS, ALL = Scope
+
+
+class Schedule:
+    """Finds the earliest deadline of all state machines, and wakes those that are due."""
+
+    __slots__ = ("_due", "_machines", "_membership", "_other_deadlines", "_others_due", "_transfer_deadlines")
+
+    def __init__(
+        self,
+        membership: Machine,
+        timed: Sequence[Machine],
+        of_transfers: Sequence[Machine],
+        extra: Callable[[], float],
+    ) -> None:
+        """`timed` is in wake order and includes `of_transfers`. `extra` is a deadline of the caller's."""
+        self._membership = membership
+        self._machines = {TRANSFERS: tuple(of_transfers), ALL: (membership, *timed)}
+        self._transfer_deadlines = tuple(machine.next_wakeup for machine in of_transfers)
+        self._other_deadlines = (extra, *(one.next_wakeup for one in timed if one not in of_transfers))
+        self._due: float | None = None  # the earliest deadline outside MEMBERSHIP; None if unknown
+        self._others_due: float | None = None  # the same outside TRANSFERS
+
+    def touch(self, scope: Scope) -> None:
+        """Note that the deadlines in `scope` may have moved."""
+        if scope:
+            self._due = None
+            if scope is ALL:
+                self._others_due = None
+
+    def next_wakeup(self) -> float:
+        """Return the earliest deadline."""
+        due, rest = self._membership.next_wakeup(), self._due
+        if rest is None:
+            rest = self._refresh()
+        return due if due < rest else rest
+
+    def wake(self, now: float) -> tuple[Out, Scope]:
+        """Wake the state machines that are due; return their output, and the scope that was visited."""
+        rest = self._refresh() if self._due is None else self._due
+        if self._membership.next_wakeup() <= now:
+            if now < rest:
+                return self._membership.wake(now), MEMBERSHIP
+            scope = ALL
+        else:
+            scope = TRANSFERS if self._others_due is not None and now < self._others_due else ALL
+        out: Out = []
+        for machine in self._machines[scope]:
+            if machine.next_wakeup() <= now:  # an earlier machine may have moved this deadline
+                out += machine.wake(now)
+        return out, scope
+
+    def _refresh(self) -> float:
+        due = self._others_due
+        if due is None:
+            due = self._others_due = min([deadline() for deadline in self._other_deadlines])
+        for deadline in self._transfer_deadlines:
+            if (when := deadline()) < due:
+                due = when
+        self._due = due
+        return due
