@@ -33,8 +33,8 @@ def flood(core, now):
     if now < again[0]:
         return out
     again[:] = now + 0.02, again[1] + 1
-    records = list(core.catalog.records())[-8:]
-    for peer in core.dialing.peers():
+    records = list(core.machines.catalog.records())[-8:]
+    for peer in core.machines.dialing.peers():
         out += [Send(peer, HoldingsWanted(), LINK), Send(peer, SyncWanted(again[1], ""), LINK)]
         out.append(Send(peer, RecordsWanted("models", os.urandom(32 * 1000)), LINK))
         out.append(Send(peer, CertificatesWanted(bytes(peer) * 200), LINK))

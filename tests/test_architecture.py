@@ -6,6 +6,8 @@ task, thread or global randomness. Every import counts, including those in funct
 """
 
 import ast
+import inspect
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
@@ -14,6 +16,7 @@ from pathlib import Path
 import pytest
 
 import ringgossip
+from ringgossip.simulation.world import World
 
 PACKAGE = Path(ringgossip.__file__).parent
 
@@ -43,6 +46,10 @@ IMPURE = frozenset({"trio", "socket", "time", "os", "pathlib", "threading", "ran
 PURE_ROOMS = ("protocol", "wire", "content")
 # Validators of artifact kinds read the user's files.
 ALLOWED = {"ringgossip.content.kinds": frozenset({"os", "pathlib"})}
+
+# What other packages may import from `protocol/peer/`: the core, and the types that its queries use.
+CORE = "ringgossip.protocol.peer."
+CORE_EXPORTS = frozenset({"PeerCore", "queries.Queries", "queries.MemberQueries", "bounds.Excess"})
 
 STOPWATCHES = frozenset({"time.monotonic", "time.perf_counter", "time.process_time", "time.thread_time"})
 POLLERS = frozenset({"until", "until_async", "wait_until", "eventually"})
@@ -126,6 +133,23 @@ def impure_imports(module: Module) -> list[str]:
     ]
 
 
+def reach_ins(module: Module) -> list[str]:
+    """Return where another package uses more of a `PeerCore` than its inputs and queries."""
+    if module.room == "protocol":
+        return []
+    found = [
+        (line, target)
+        for line, target in imports(module)
+        if target.startswith(CORE) and target.removeprefix(CORE) not in CORE_EXPORTS
+    ]
+    for node in ast.walk(module.tree):
+        if isinstance(node, ast.Attribute) and (node.attr == "machines" or node.attr.startswith("_")):
+            owners = re.findall(r"[a-z]+", ast.unparse(node.value))
+            if "core" in owners or owners[-1:] == ["query"]:
+                found.append((node.lineno, ast.unparse(node)))
+    return [f"{module.name}:{line}: {what}: use an input of PeerCore, or add a query" for line, what in found]
+
+
 def style_violations(module: Module) -> list[str]:
     found = []
     if not (ast.get_docstring(module.tree) or "").strip():
@@ -207,6 +231,21 @@ def test_pure_packages_import_no_io_clock_or_randomness() -> None:
     assert [line for module in MODULES for line in impure_imports(module)] == []
 
 
+def test_other_packages_use_only_inputs_and_queries_of_the_core() -> None:
+    assert [line for module in MODULES for line in reach_ins(module)] == []
+
+
+def test_no_query_is_an_input_in_disguise() -> None:
+    world = World(1, seed=1)
+    world.start()
+    core = world.nodes[0].core
+    assert core is not None
+    queries = inspect.getmembers(core.query, inspect.ismethod)
+    returns = {name: str(method.__annotations__["return"]) for name, method in queries if name[0] != "_"}
+    assert len(returns) > 50
+    assert [name for name, text in returns.items() if text == "None" or "core.Send" in text] == []
+
+
 def test_every_module_has_a_docstring_and_no_print() -> None:
     assert [line for module in MODULES for line in style_violations(module)] == []
 
@@ -280,6 +319,20 @@ def test_relative_imports_are_resolved() -> None:
 def test_impure_import_in_pure_package_is_detected(name: str, way: str) -> None:
     assert impure_imports(module("ringgossip.protocol.rate_limits", way.format(name)))
     assert not impure_imports(module("ringgossip.node.peer", way.format(name)))
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "self._engine.core.machines.catalog.root",
+        "self._core._timers",
+        "core.query._m.rules",
+        "from ringgossip.protocol.peer.dispatch import finish",
+    ],
+)
+def test_reach_into_the_core_is_detected(text: str) -> None:
+    assert reach_ins(module("ringgossip.node.gc", text))
+    assert not reach_ins(module("ringgossip.protocol.peer.inputs", text))
 
 
 def test_kinds_may_open_files_and_nothing_more() -> None:

@@ -94,7 +94,7 @@ def test_a_peer_that_starts_without_the_kind_keeps_its_files_for_the_next_start(
         world.run(10.0)
         core = world.nodes[1].core
         assert core is not None
-        assert len(core.catalog) == known
+        assert len(core.machines.catalog) == known
         assert len(world.nodes[1].disk.holdings) == 1
 
 

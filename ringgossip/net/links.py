@@ -183,7 +183,7 @@ class Links:
         streams: Streams | None = None,
         black_holes: BlackHoles | None = None,
     ) -> None:
-        self._handshaker = Handshaker(credentials, lambda: host.core.hides_names())
+        self._handshaker = Handshaker(credentials, lambda: host.core.query.hides_names())
         self._host = host
         self._black_holes = black_holes or BlackHoles()
         self._direct = DirectRoute(resolver, self._black_holes)
@@ -200,7 +200,7 @@ class Links:
         # Each peer's links in opening order; the last is current.
         self._current: dict[PeerId, list[Link]] = {}
         self._limiter = AcceptLimiter()
-        self._budget = StreamBudget(streams or Streams(), lambda: host.core.lag.slack > 0)
+        self._budget = StreamBudget(streams or Streams(), lambda: host.core.query.lag.slack > 0)
         self._dials = trio.CapacityLimiter(MAX_DIALS)
         self.bridges = Relays(host, self.current, self._accept_relayed, nursery)
         self._starved_told = -math.inf
@@ -402,7 +402,7 @@ class Links:
 
     def _answer_knock(self, sock: socket.socket, token: bytes) -> Refused | None:
         """Answer a dial-back that we requested, proving to the member that it reached us."""
-        answer = self._host.core.dial_back_reply(token)
+        answer = self._host.core.query.dial_back_reply(token)
         if not answer:
             return Refused("it sent a dial-back that we did not request", stranger=True)
         sock.send(answer)

@@ -133,7 +133,7 @@ class LinkStreams:
         return self._packets + sent, self._retransmitted + again
 
     def _pair_limit(self) -> int:
-        return max(1, min(self._budget.settings.per_peer, self._host.core.max_streams(self._link.peer)))
+        return max(1, min(self._budget.settings.per_peer, self._host.core.query.max_streams(self._link.peer)))
 
     def _has_room(self) -> bool:
         count = len(self.connections) + self._opening
@@ -158,7 +158,7 @@ class LinkStreams:
         link, senders = self._link, self._budget.senders
         if self in senders and now < self._backlog_at + _ASK_AGAIN:
             return
-        if self._pair_limit() == 1 or self._host.core.backlog(link.peer) <= BACKLOG:
+        if self._pair_limit() == 1 or self._host.core.query.backlog(link.peer) <= BACKLOG:
             return
         begins, self._backlog_at = self not in senders, now
         senders.add(self)
@@ -205,7 +205,7 @@ class LinkStreams:
                 rtt = self._link.rtt.seconds
                 # Also treat a long delay as a limit: behind a proxy with large buffers, no socket ever fills.
                 limited = now < channel.blocked_at + rtt + _QUEUEING or delay > 2 * rtt + _QUEUEING
-                limited &= not self._host.core.lag.slack  # More connections would only cost more CPU.
+                limited &= not self._host.core.query.lag.slack  # More connections would only cost more CPU.
                 self._count.delivered(length, limited, now, rtt, self._limit())
                 channel.stripes = self._count.wanted
                 self._ask(now)
@@ -230,7 +230,9 @@ class LinkStreams:
     async def _dial(self) -> None:
         link, sock = self._link, None
         token, keys = new_token_and_keys()
-        segmented = self.channel.segmented if self.channel else self._host.core.max_streams(link.peer) > 0
+        segmented = (
+            self.channel.segmented if self.channel else self._host.core.query.max_streams(link.peer) > 0
+        )
         try:
             with trio.fail_after(_OPEN_TIMEOUT):
                 sock = await link.open_parallel()

@@ -190,13 +190,13 @@ class Collector:
                 record
                 for record in records
                 if record.kind == "games"
-                and not core.catalog.is_over(record.key)
-                and not core.catalog.unlisted(record)
+                and not core.query.is_over(record.key)
+                and not core.query.unlisted(record)
             ]
             return sorted(found, key=lambda record: (record.origin, record.name, -record.sequence))
 
-        return [(record.name, record) for record in listed(core.versions.all_visible())] + [
-            (f"{record.name}@{record.sequence}", record) for record in listed(core.versions.kept())
+        return [(record.name, record) for record in listed(core.query.all_visible())] + [
+            (f"{record.name}@{record.sequence}", record) for record in listed(core.query.kept())
         ]
 
     def _sources(self) -> list[Row]:
@@ -226,7 +226,7 @@ class Collector:
                     self._take_report(message)
 
     def _take_read(self, read: set[tuple[str, int]]) -> None:
-        self._engine.core.retention.collector_read(
+        self._engine.core.collector_read(
             record
             for name, record in self._databases()
             if (f"{record.origin}/{name}", record.sequence) in read

@@ -39,16 +39,16 @@ class Contents:
 
     def all(self) -> list[Record]:
         """Return the newest complete local version of every listed artifact."""
-        return [record for record in self._engine.core.versions.all_visible() if self._is_listed(record)]
+        return [record for record in self._engine.core.query.all_visible() if self._is_listed(record)]
 
     def find(self, key: ArtifactKey) -> Record | None:
         """Return the newest complete local version of an artifact; None if it is missing or unlisted."""
-        record = self._engine.core.versions.visible(key)
+        record = self._engine.core.query.visible(key)
         return record if record is not None and self._is_listed(record) else None
 
     def _is_listed(self, record: Record) -> bool:
-        catalog = self._engine.core.catalog
-        return not catalog.unlisted(record) and not catalog.is_over(record.key)
+        query = self._engine.core.query
+        return not query.unlisted(record) and not query.is_over(record.key)
 
     def published_at(self, record: Record) -> int:
         """Return when a version was published, in Unix seconds; for older releases, our copy's mtime."""
@@ -72,14 +72,14 @@ class Contents:
     def holders(self, key: ArtifactKey) -> tuple[str, ...]:
         """Return the other nodes that hold an artifact's newest version; empty if unknown or unlisted."""
         core = self._engine.core
-        record = core.catalog.get(key)
-        if record is None or core.catalog.unlisted(record):
+        record = core.query.record(key)
+        if record is None or core.query.unlisted(record):
             return ()
-        return core.views.artifact_view(record).holders
+        return core.query.artifact(record).holders
 
     def ended(self, certificate: NodeCertificate) -> bool:
         """Return whether the authority has retired this certificate's node, or replaced the certificate."""
-        return self._engine.core.catalog.ended(certificate) is not None
+        return self._engine.core.query.revocation(certificate) is not None
 
     def count_refused(self) -> None:
         """Count a request without the right certificate or token."""
@@ -87,7 +87,7 @@ class Contents:
 
     def is_budget_spent(self) -> bool:
         """Return whether this node's send budget is exhausted."""
-        return self._engine.core.may_send(trio.current_time()) == NEVER
+        return self._engine.core.query.may_send(trio.current_time()) == NEVER
 
     async def files_of(self, record: Record) -> Mapping[str, Spans]:
         """Return the files of a folder artifact, as path -> byte spans in its content."""
@@ -155,7 +155,7 @@ class Contents:
             data = await pending.data()
             pending = begin(number + 1)
             piece = data[max(0, start - first * size) : stop - first * size]
-            wait = engine.core.may_send(trio.current_time())
+            wait = engine.core.query.may_send(trio.current_time())
             if wait == NEVER:
                 raise OperationFailed("the budget of this node is spent")
             await trio.sleep(wait)

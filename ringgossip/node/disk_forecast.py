@@ -90,9 +90,9 @@ class DiskForecast:
 async def sample_disk(forecast: DiskForecast, engine: Engine) -> None:
     """Add a sample to `forecast` every `INTERVAL` seconds, until cancelled."""
     while True:
-        if (disk := engine.core.rules.disk) is not None:
+        if (disk := engine.core.query.disk()) is not None:
             held: Counter[str] = Counter()
-            for record in engine.core.inventory.versions():
+            for record in engine.core.query.held():
                 held[record.kind] += record.size
             forecast.add(trio.current_time(), disk, held)
         await trio.sleep(INTERVAL)

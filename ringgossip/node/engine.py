@@ -203,7 +203,7 @@ class Engine:
                 self._black_holes,
             )
             nursery.start_soon(self._mailbox.run, self._batch)
-            for record in self._core.catalog.records():
+            for record in self._core.query.records():
                 self._disk.adopt(record)
             self.perform(self._core.start(trio.current_time()))
             nursery.start_soon(self._links.listen, self.ports.tcp)
@@ -231,8 +231,8 @@ class Engine:
     def _batch(self, deliver: Call) -> None:
         with self.together():
             deliver()
-        self._mailbox.pause = max(PAUSE, self._core.lag.slack / 4)
-        follow_lag(self._core.lag.seconds)
+        self._mailbox.pause = max(PAUSE, self._core.query.lag.slack / 4)
+        follow_lag(self._core.query.lag.seconds)
 
     @contextmanager
     def together(self) -> Iterator[None]:
@@ -256,7 +256,7 @@ class Engine:
         """Apply a new configuration; return the keys applied, and the changed keys that need a restart."""
         self.config, changed, waiting = apply_reload(self.config, config)
         core, now = self._core, trio.current_time()
-        me = core.membership.member(core.me)
+        me = core.query.member(core.me)
         training = me is not None and me.facts.training
         self.perform(core.change_facts(replace(self._facts(), training=training), now))
         self.perform(core.change_rules(rules_of(self.config), now))

@@ -24,7 +24,7 @@ async def collect_garbage(engine: Engine, *, dry_run: bool, force: bool) -> dict
     removed: list[dict[str, Any]] = []
     kept: list[dict[str, Any]] = []
     # Remove old versions first. Otherwise an outdated version could be left as the only local one.
-    records = sorted(engine.core.inventory.versions(), key=lambda record: record.sequence)
+    records = sorted(engine.core.query.held(), key=lambda record: record.sequence)
     unlisted = [record for record in records if _why_unlisted(engine, record)]
     for start in range(0, len(unlisted), _BATCH):
         batch = {record: _row(engine, record) for record in unlisted[start : start + _BATCH]}
@@ -53,14 +53,14 @@ async def collect_garbage(engine: Engine, *, dry_run: bool, force: bool) -> dict
 
 def _why_unlisted(engine: Engine, record: Record) -> str:
     """Return one word that says why our copy's artifact is unlisted; empty if it is listed."""
-    catalog = engine.core.catalog
-    newest = catalog.get(record.key)
-    return "" if newest is None or engine.store.is_users_file(record) else catalog.unlisted(newest)
+    query = engine.core.query
+    newest = query.record(record.key)
+    return "" if newest is None or engine.store.is_users_file(record) else query.unlisted(newest)
 
 
 def _row(engine: Engine, record: Record) -> dict[str, Any]:
     what = record.key.text
-    if engine.core.versions.visible(record.key) != record:
+    if engine.core.query.visible(record.key) != record:
         what = f"{what.removesuffix('/')}@{record.sequence}"
     return {"what": what, "bytes": record.size, "reason": _why_unlisted(engine, record)}
 
@@ -72,20 +72,20 @@ async def _remove(engine: Engine, batch: list[Record], *, dry_run: bool, force: 
     def obstacle(record: Record) -> str:
         if not _why_unlisted(engine, record):
             return "it is listed again"
-        if core.flags.is_pinned(record.key):
+        if core.query.is_pinned(record.key):
             return "it is pinned here"
         if force:
             return ""
-        if core.retention.is_relied_on(record, trio.current_time()):
+        if core.query.is_relied_on(record, trio.current_time()):
             return f"another node relies on this copy for a few minutes; {_FORCE}"
-        return "" if core.retention.other_holders(record) else f"no other living node holds it; {_FORCE}"
+        return "" if core.query.other_holders(record) else f"no other living node holds it; {_FORCE}"
 
     staying = {record: reason for record in batch if (reason := obstacle(record))}
     # A dry run does not ask other nodes to promise to keep their copies: the promises would be binding.
     pending = [] if dry_run else [record for record in batch if record not in staying]
     for record in pending if force else ():
         engine.perform(core.remove_copy(record, _REASON, trio.current_time(), force=True))
-    while (pending := list(filter(core.inventory.holds, pending))) and trio.current_time() < deadline:
+    while (pending := list(filter(core.query.holds, pending))) and trio.current_time() < deadline:
         for record in pending:
             if not obstacle(record):
                 engine.perform(core.release_copy(record, _REASON, trio.current_time()))

@@ -51,20 +51,20 @@ class HistoryVerbs:
                 record.sequence,
                 record.life.published_at / 1000 or None,
                 record.size,
-                tuple(sorted(map(self._core.membership.name_of, holders))),
+                tuple(sorted(map(self._core.query.name_of, holders))),
             )
             for record, holders in found
         ]
 
     def _newest(self, kind: str, name: str, origin: str | None) -> list[Record]:
         """Return each author's newest record of a name; a folder's name needs no trailing slash."""
-        named = self._core.catalog.named
+        named = self._core.query.named
         records = (*named(kind, name), *named(kind, f"{name}/"))
         return [record for record in records if origin in (None, record.origin)]
 
     def _available(self, kind: str, name: str, origin: str | None) -> _Available:
         keys = (record.key for record in self._newest(kind, name, origin))
-        found = [version for key in keys for version in self._core.history.available(key)]
+        found = [version for key in keys for version in self._core.query.available_versions(key)]
         return sorted(found, key=lambda one: (-one[0].stamp, one[0].origin, -one[0].sequence))
 
     async def _find(
@@ -79,7 +79,10 @@ class HistoryVerbs:
         keys = [record.key for record in self._newest(kind, name, origin)]
         for key in keys:
             self._engine.perform(core.find_versions(key, trio.current_time()))
-        while any(core.history.is_pending(key, sequence) for key in keys) and trio.current_time() < deadline:
+        while (
+            any(core.query.is_finding_versions(key, sequence) for key in keys)
+            and trio.current_time() < deadline
+        ):
             await self._waiter.pause(_QUERY_POLL)
         return self._available(kind, name, origin)
 
@@ -89,7 +92,7 @@ class HistoryVerbs:
         """Return the version with this number; raise `UsageError` if several authors have one."""
         found = await self._find(kind, name, origin, deadline, sequence)
         # Also consider each author's newest listed version, even if we know of no node that holds it yet.
-        newest = [one for one in self._newest(kind, name, origin) if not self._core.catalog.unlisted(one)]
+        newest = [one for one in self._newest(kind, name, origin) if not self._core.query.unlisted(one)]
         matches = {one.key: one for one in (*(one for one, _ in found), *newest) if one.sequence == sequence}
         if len(matches) > 1:
             origins = " and ".join(sorted(key.origin for key in matches))
@@ -100,8 +103,8 @@ class HistoryVerbs:
         newest = self._newest(kind, name, origin)
         if not newest:
             return f"{origin} has not published it" if origin else "no node has published it"
-        if all(map(self._core.catalog.unlisted, newest)):
-            return f"it is {self._core.catalog.unlisted(newest[0])}"
+        if all(map(self._core.query.unlisted, newest)):
+            return f"it is {self._core.query.unlisted(newest[0])}"
         numbers = sorted({record.sequence for record, _ in self._available(kind, name, origin)})
         listing = "..., " * (len(numbers) > _MAX_NAMED) + ", ".join(map(str, numbers[-_MAX_NAMED:]))
         if all(record.sequence < sequence for record in newest):
@@ -138,35 +141,33 @@ class HistoryVerbs:
                 if record is None:
                     why = self._why_unavailable(kind, name, origin, sequence)
                 else:
-                    why = (
-                        refusal or core.transfer.progress_of(record.key, now) or "its download has not begun"
-                    )
+                    why = refusal or core.query.progress_of(record.key, now) or "its download has not begun"
                 raise TimedOut(f"version {sequence} of {kind} {name} is not here after {timeout:g} s: {why}")
             await self._waiter.pause(min(deadline - now, _POLL))
 
     def _fetch(self, record: Record) -> str:
         """Request a version's download; return why this node refuses to receive it, or an empty string."""
         core, now = self._core, trio.current_time()
-        newest = core.catalog.get(record.key)
+        newest = core.query.record(record.key)
         assert newest is not None
-        code = core.fetching.refusal(core.me, newest)
+        code = core.query.fetch_refusal(core.me, newest)
         if record == newest:
             self._engine.perform(core.ask(record, "normal", now))
-        elif code in ("", "storage_group") or record in core.versions.held(record.key):
+        elif code in ("", "storage_group") or record in core.query.held_of(record.key):
             self._engine.perform(core.fetch_version(record, now))
         return "" if code in ("", "storage_group") else f"{core.name}: {CODES.get(code, code)}"
 
     def _if_here(self, record: Record) -> Artifact | None:
         core = self._core
-        shared = core.shared_storage.shown(record.key)
+        shared = core.query.shared_copy(record.key)
         if shared is not None and shared.record == record:
-            return artifact_of(core.views.artifact_view(record), None)
-        if record not in core.versions.held(record.key):
+            return artifact_of(core.query.artifact(record), None)
+        if record not in core.query.held_of(record.key):
             return None
         path = self._engine.store.path_of(record)
-        if path is None and record != core.versions.visible(record.key):
+        if path is None and record != core.query.visible(record.key):
             return None
-        artifact = artifact_of(core.views.artifact_view(record), None)
+        artifact = artifact_of(core.query.artifact(record), None)
         return artifact._replace(path=None if path is None else str(path), via="")
 
     # --- rolling back -----------------------------------------------------------------------------
@@ -187,25 +188,25 @@ class HistoryVerbs:
             )
         core = self._core
         target = await self._resolve(kind, name, origin, sequence, deadline)
-        if target is None or all(one != target for one, _ in core.history.available(target.key)):
+        if target is None or all(one != target for one, _ in core.query.available_versions(target.key)):
             why = self._why_unavailable(kind, name, origin, sequence)
             raise OperationFailed(f"cannot roll {kind} {name} back to version {sequence}: {why}")
-        current = core.catalog.latest(kind, target.name) or target
-        if current.root == target.root and core.history.available(current.key)[0][0] == current:
+        current = core.query.latest(kind, target.name) or target
+        if current.root == target.root and core.query.available_versions(current.key)[0][0] == current:
             return Published(0, current, unchanged=True), ()
         answer = await self._publisher.roll_back(target, current, deadline)
         record = answer.record
-        while not self._if_here(record) and core.catalog.get(record.key) == record:
-            if core.placement.current(record) != record:
+        while not self._if_here(record) and core.query.record(record.key) == record:
+            if core.query.current(record) != record:
                 raise OperationFailed(
                     f"{kind} {name} was not rolled back: the last copy of version {sequence} was lost before "
                     f"version {record.sequence} was made from it; see `ringgossip versions`"
                 )
-            if core.fetching.refusal(core.me, record) and core.replica_map.holders(record):
+            if core.query.fetch_refusal(core.me, record) and core.query.holders(record):
                 break
             now = trio.current_time()
             if now >= deadline:
-                why = core.explainer.why_not_here(record, now)
+                why = core.query.why_not_here(record, now)
                 return answer, (f"it is published, but not on this node yet: {why.rstrip('.')}",)
             await self._waiter.pause(min(deadline - now, _POLL))
         return answer, ()

@@ -144,16 +144,16 @@ class Housekeeping:
 async def watch_sources(engine: Engine) -> None:
     """Report deleted sources to the core, and clear away damaged replicas that no peer will repair."""
     workers = engine.pools.folders  # The user's disk may hang, and must not block the other checks.
-    catalog = engine.core.catalog
+    query = engine.core.query
     while True:
         await trio.sleep(SOURCES_INTERVAL)
         with suppress(StoreError, OperationFailed):
             for record in await workers.call(partial(engine.store.deleted_sources, SOURCE_FILES)):
                 engine.perform(engine.core.source_deleted(record, trio.current_time()))
             for record in engine.store.awaiting_repair():
-                ended = catalog.unlisted(catalog.get(record.key) or record)
+                ended = query.unlisted(query.record(record.key) or record)
                 if ended:
-                    keep = ended != "expired" or engine.core.flags.is_pinned(record.key)
+                    keep = ended != "expired" or engine.core.query.is_pinned(record.key)
                     await workers.call(partial(engine.store.give_up_repair, record, keep))
 
 

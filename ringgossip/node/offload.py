@@ -39,10 +39,10 @@ async def offload(
     if name is None:
         name = next(iter(await workers.call(partial(store.names_of, kind, path))), path.name)
     key = ArtifactKey(kind, core.name, name.removesuffix("/") + "/" * original.is_folder)
-    before = core.catalog.get(key)
+    before = core.query.record(key)
     life = NO_LIFE if before is None or before.withdrawn else before.life
     _require_lasting(engine, key, life, force)
-    eligible = core.verification.eligible(kind, before)
+    eligible = core.query.verifiers(kind, before)
     if (disks := len({each.place for each in eligible})) < copies:
         raise OperationFailed(
             f"{path} is not offloaded: it needs {copies} lasting nodes with separate disks, and {disks} "
@@ -85,10 +85,10 @@ def _original(path: Path, kind: str, data: Path) -> Original:
 def _require_lasting(engine: Engine, key: ArtifactKey, life: Life, force: bool) -> None:
     """Raise `OperationFailed` if other nodes could drop their copies: it is unlisted or will expire."""
     core = engine.core
-    newest = core.catalog.get(key)
-    if newest is not None and (why := core.catalog.unlisted(newest)):
+    newest = core.query.record(key)
+    if newest is not None and (why := core.query.unlisted(newest)):
         raise OperationFailed(f"{key.text} is {why}, so no node would keep it: publish it again first")
-    if not force and core.retention_rules.will_expire(key, life):
+    if not force and core.query.will_expire(key, life):
         raise OperationFailed(
             f"{key.text} will expire, and then no copy would be left: `ringgossip pin` it, or use --force"
         )
@@ -97,8 +97,8 @@ def _require_lasting(engine: Engine, key: ArtifactKey, life: Life, force: bool) 
 async def _verified_holders(engine: Engine, record: Record, copies: int, deadline: float) -> list[str]:
     core, check = engine.core, Check(record, copies)
     try:
-        while len(verified := core.verification.verified(check)) < copies:
-            if core.catalog.get(record.key) != record:
+        while len(verified := core.query.verified(check)) < copies:
+            if core.query.record(record.key) != record:
                 break
             if trio.current_time() >= deadline:
                 raise TimedOut(
@@ -108,7 +108,7 @@ async def _verified_holders(engine: Engine, record: Record, copies: int, deadlin
             engine.perform(core.verify_copies(check, trio.current_time()))
             await trio.sleep(_POLL)
     finally:
-        core.verification.end(check)
-    if core.catalog.get(record.key) != record:
+        core.end_check(check)
+    if core.query.record(record.key) != record:
         raise OperationFailed(f"{record.key.text} changed meanwhile: offload it again")
     return sorted(holder.name for holder in verified)

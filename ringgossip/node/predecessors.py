@@ -46,7 +46,7 @@ class Predecessors:
         self._stays: dict[Record, _Stays] = {}
 
     def _kept(self) -> list[Record]:
-        return [record for record in self._engine.core.versions.pinned() if KINDS[record.kind].live]
+        return [record for record in self._engine.core.query.pinned_predecessors() if KINDS[record.kind].live]
 
     def to_json(self) -> dict[str, Any]:
         """Return the `kept` section of `status`: count, total size, and the largest with why they stay."""
@@ -85,11 +85,11 @@ class Predecessors:
 
     async def _consider(self, record: Record, siblings: list[Record], stop: Event) -> None:
         core = self._engine.core
-        visible, before = core.versions.visible(record.key), self._stays.get(record, _Stays(""))
+        visible, before = core.query.visible(record.key), self._stays.get(record, _Stays(""))
         if visible is None or trio.current_time() < before.retry_at:
             return
-        others = [visible, *(other for other in siblings if other != record and core.inventory.holds(other))]
-        if core.flags.is_pinned(record.key):
+        others = [visible, *(other for other in siblings if other != record and core.query.holds(other))]
+        if core.query.is_pinned(record.key):
             self._stays[record] = _Stays("the artifact is pinned")
         elif sum(other.sequence > record.sequence for other in others) < visible.life.versions:
             self._stays[record] = _Stays(f"its author keeps {visible.life.versions} versions")
@@ -132,7 +132,7 @@ class Predecessors:
         found = await engine.pools.copiers.call(partial(missing_game, paths[0], versions, only, stop.is_set))
         # The result is valid only if the other versions are still here. The first of them may have been
         # superseded meanwhile, because its successor then has its games.
-        visible, held = engine.core.versions.visible(record.key), engine.core.inventory.holds
+        visible, held = engine.core.query.visible(record.key), engine.core.query.holds
         if visible is None or not all(held(other) for other in others[1:]):
             raise _Changed
         return found or ()

@@ -120,7 +120,7 @@ class Publisher:
         with ExitStack() as held:
             for earlier in held.enter_context(self._queue_for([(kind, name)])):
                 await earlier.wait()
-            if core.catalog.get(ArtifactKey(kind, core.name, name)) is None:
+            if core.query.record(ArtifactKey(kind, core.name, name)) is None:
                 held.enter_context(self._names.claim(kind, name))
             question = (lambda ticket, now: core.roll_back(ticket, target, current, now), None)
             [answer] = await self._ask([question], deadline)
@@ -150,7 +150,7 @@ class Publisher:
     @cached_property
     def _names(self) -> "OwnNames":
         core, names = self._engine.core, OwnNames()
-        for record in core.catalog.records():
+        for record in core.query.records():
             if record.origin == core.name:
                 names.add(record.kind, record.name)
         return names
@@ -164,10 +164,10 @@ class Publisher:
                 f"{what.source} is collected from what others publish: "
                 "switch `collect:` on where it is wanted"
             )
-        if core.catalog.get(key) is None:  # Only a new name can introduce a conflict.
+        if core.query.record(key) is None:  # Only a new name can introduce a conflict.
             held.enter_context(self._names.claim(what.kind, what.name))
-        before = core.versions.visible(key)
-        return partial(self._prepare, what, before is not None and not core.serving.is_pulled(before.root))
+        before = core.query.visible(key)
+        return partial(self._prepare, what, before is not None and not core.query.is_pulled(before.root))
 
     def _prepare(self, what: Publication, recycle: bool) -> Prepared:
         store, kind, name = self._engine.store, what.kind, what.name

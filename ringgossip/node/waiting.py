@@ -69,14 +69,14 @@ class Waiter:
         target: Record | None = None
         while True:
             listed = self._listed(query)
-            best = _latest([core.placement.current(record) for record in listed])
+            best = _latest([core.query.current(record) for record in listed])
             if target is None or best is None or _is_older(best, target) or not query.accepts(target):
                 target = best
             local = _latest([self._local(record) for record in listed])
             local = local if local is not None and query.accepts(local) else None
-            if local is not None and local == core.versions.visible(local.key):
+            if local is not None and local == core.query.visible(local.key):
                 intact = await self._contents.verify(local, deadline)
-                if local != core.versions.visible(local.key):
+                if local != core.query.visible(local.key):
                     continue  # It was lost or superseded meanwhile.
                 local = local if intact else None
             now = trio.current_time()
@@ -90,7 +90,7 @@ class Waiter:
             if wanted is not None and query.accepts(wanted):
                 engine.perform(core.ask(wanted, "normal", now))
                 if local is not None and (now >= deadline or self._is_refused(wanted)):
-                    return local, self._warning(local, wanted, core.explainer.why_not_here(wanted, now))
+                    return local, self._warning(local, wanted, core.query.why_not_here(wanted, now))
             else:
                 engine.perform(core.expect(*query, now))
             if now >= deadline:
@@ -107,39 +107,39 @@ class Waiter:
         """After startup, wait until our catalog is synchronised with a member's: it may be stale."""
         core, quiet = self._engine.core, 0
         end = min(deadline, self._engine.started_at + FIRST_EXCHANGE)
-        while not self._caught_up and core.membership.seeds() and trio.current_time() < end:
+        while not self._caught_up and core.query.seeds() and trio.current_time() < end:
             self._still_open()
             # Require two settled polls in a row, because the Merkle roots for folder artifacts and for token
             # nodes' records arrive just after the main root.
-            quiet = quiet + 1 if core.anti_entropy.is_settled() else 0
+            quiet = quiet + 1 if core.query.is_caught_up() else 0
             self._caught_up |= quiet > 1
             if not self._caught_up:
                 await trio.sleep_until(min(end, trio.current_time() + _EXCHANGE_POLL))
 
     def _records(self, query: Query) -> list[Record]:
         """Return each author's newest record, the latest first. A folder's name may lack its `/`."""
-        named = self._engine.core.catalog.named
+        named = self._engine.core.query.named
         found = (*named(query.kind, query.name), *named(query.kind, f"{query.name}/"))
         return [record for record in found if query.origin in (None, record.origin)]
 
     def _listed(self, query: Query) -> list[Record]:
-        listed = [record for record in self._records(query) if not self._engine.core.catalog.unlisted(record)]
+        listed = [record for record in self._records(query) if not self._engine.core.query.unlisted(record)]
         # a file takes precedence over a folder
         return [record for record in listed if record.name == listed[0].name]
 
     def _local(self, newest: Record) -> Record | None:
         """Return the newest version of an artifact that can be read here, also on a shared disk."""
         core = self._engine.core
-        shown = core.shared_storage.shown(newest.key)
-        found = [core.versions.visible(newest.key), None if shown is None else shown.record]
-        since = core.history.ended_at(newest)
+        shown = core.query.shared_copy(newest.key)
+        found = [core.query.visible(newest.key), None if shown is None else shown.record]
+        since = core.query.ended_at(newest)
         return max(
             (one for one in found if one and one.sequence > since), key=lambda one: one.sequence, default=None
         )
 
     def _is_refused(self, record: Record) -> bool:
         """Return whether this node's rules keep a version out, so that waiting is pointless."""
-        verdict = self._engine.core.rules.wanting_of(self._engine.core.me, record, asked=True)
+        verdict = self._engine.core.query.wanting_of(self._engine.core.me, record, asked=True)
         return isinstance(verdict, No) and verdict.code != "storage_group"
 
     def _warning(self, local: Record, newer: Record, why: str) -> str:
@@ -155,7 +155,7 @@ class Waiter:
         core = self._engine.core
         if wanted is None:
             ended = self._records(query) if query.origin is not None else []
-            return f"it is {core.catalog.unlisted(ended[0])}" if ended else "no node has published it"
+            return f"it is {core.query.unlisted(ended[0])}" if ended else "no node has published it"
         if not query.accepts(wanted):
             return f"version {wanted.sequence} is the newest"
-        return core.explainer.why_not_here(wanted, now)
+        return core.query.why_not_here(wanted, now)

@@ -68,11 +68,6 @@ class Explainer:
 
     # --- queries ----------------------------------------------------------------------------------
 
-    def wanting_of(self, key: ArtifactKey, node: str) -> Wanted | Verdict:
-        """Return why a node wants the newest version of an artifact, or why not."""
-        record, peer = self._record_and_peer(key, node)
-        return self._rules.wanting(record) if peer == self._me else self._rules.wanting_of(peer, record)
-
     def explain(self, key: ArtifactKey, node: str, now: float) -> Explanation:
         """Explain an artifact's state at a node; raise `OperationFailed` if either is unknown."""
         record, peer = self._record_and_peer(key, node)
@@ -356,7 +351,7 @@ class Waiting:
         views = self._breakers.views(now)
         reasons = {view.peer: view.reason for view in views if view.route == BY_DIALLING}
         # Use the redial time, not the breaker's: awaited peers are dialled sooner
-        # (`PeerCore._not_dialled_until`).
+        # (`Machines._not_dialled_until`).
         tries = [(self._dialing.retry_in(peer, now), name_of(peer), reasons.get(peer, "")) for peer in here]
         seconds, name, reason = min(tries)
         return f"{name} cannot be reached{f': {reason}' if reason else ''}", seconds

@@ -398,7 +398,7 @@ class Node:
 
     def backlog(self, end: End) -> int:
         """Return how many bytes the remote peer has requested that are not sent yet."""
-        return 0 if self.core is None or end.peer is None else self.core.backlog(end.peer.peer_id)
+        return 0 if self.core is None or end.peer is None else self.core.query.backlog(end.peer.peer_id)
 
     def on_link_message(self, end: End, carried: Any, size: int) -> None:
         if self.core is None or end.peer is None:

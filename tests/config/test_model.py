@@ -40,9 +40,9 @@ print([knob.default for knob in knobs() if knob.key == "burst"])
 
 async def main():
     async with open_runtime_peer(load("", RINGGOSSIP_BURST="3")) as peer:
-        print(repr(peer._engine.core.rules.settings.burst))
+        print(repr(peer._engine.core.machines.rules.settings.burst))
         print(peer.reload(load("burst: '4'")))
-        print(repr(peer._engine.core.rules.settings.burst))
+        print(repr(peer._engine.core.machines.rules.settings.burst))
 
 trio.run(main)
 """

@@ -49,13 +49,22 @@ def rules_of(
 
 
 def linked(world: World) -> bool:
-    return all(len(core(world, i).dialing.peers()) == len(world.nodes) - 1 for i in range(len(world.nodes)))
+    return all(
+        len(core(world, i).machines.dialing.peers()) == len(world.nodes) - 1 for i in range(len(world.nodes))
+    )
 
 
 def core(world: World, index: int) -> PeerCore:
     running = world.nodes[index].core
     assert running is not None
     return running
+
+
+def wanting_of(peer: PeerCore, key: ArtifactKey, node: str) -> Any:
+    """Return why, in the view of `peer`, a node wants the newest version of an artifact, or why not."""
+    record, other = peer.query.record(key), peer.query.peer_named(node)
+    assert record is not None and other is not None
+    return peer.query.wanting(record) if other == peer.me else peer.query.wanting_of(other, record)
 
 
 def quiet(count: int, **rules: Any) -> list[PeerSpec]:

@@ -15,6 +15,7 @@ from ringgossip.config.settings import Forward
 from ringgossip.identity import Address
 from ringgossip.net.routes import relay as bridges
 from ringgossip.node.opening import open_runtime_peer
+from ringgossip.node.routing import routes_of
 from ringgossip.protocol.core import NEVER, Dial
 
 pytestmark = pytest.mark.trio
@@ -71,15 +72,15 @@ async def test_member_with_relaying_disabled_is_not_asked(nodes, tmp_path: Path)
         open_runtime_peer(config("bob", carol.address, advertise=closed["bob"])) as bob,
     ):
         engine = alice._engine
-        relay = engine._routes(None)[-1]  # type: ignore[arg-type]
+        relay = routes_of(engine.config, engine.core.query, lambda: engine.links, None, None, None)[-1]
 
         def rank() -> int | None:
-            member = engine.core.membership.peer_named("bob")
+            member = engine.core.query.peer_named("bob")
             return None if member is None else relay.rank(Dial(bob.address, member, last_resort=True))
 
         with trio.fail_after(TIMEOUT):
             await until_async(
-                lambda: engine.core.membership.peer_named("bob") is not None and alice.status()["links"]
+                lambda: engine.core.query.peer_named("bob") is not None and alice.status()["links"]
             )
             assert rank() is None
             assert carol.status()["forwarding"] == {

@@ -194,7 +194,12 @@ async def test_scan_signs_in_order_of_modification(start: Start, shared: Path) -
         save(shared / name, body, LONG_AGO + number)
     async with start("alice", share={}) as alice:
         await until_async(lambda: len(listed(alice)) == 4)
-        assert [record.name for record in alice._engine.core.catalog.records()] == ["c", "a", "d", "b"]
+        assert [record.name for record in alice._engine.core.machines.catalog.records()] == [
+            "c",
+            "a",
+            "d",
+            "b",
+        ]
 
 
 @pytest.mark.trio
@@ -203,7 +208,9 @@ async def test_scan_does_not_revive_unchanged_expired_content(start: Start, shar
     async with start("alice", share={}) as alice:
         await content(alice, "old.pth")
         engine = alice._engine
-        engine.perform(engine.core.authorship.withdraw(0, ArtifactKey("models", "alice", "old.pth"), 0, True))
+        engine.perform(
+            engine.core.machines.authorship.withdraw(0, ArtifactKey("models", "alice", "old.pth"), 0, True)
+        )
         await until_async(lambda: not listed(alice))
     save(shared / "later.pth", b"signed after the old one was judged")
     async with start("alice", share={}) as alice:

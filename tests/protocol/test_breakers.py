@@ -245,9 +245,9 @@ def test_node_recovered_signal_bypasses_the_breaker(about: str) -> None:
     world.start()
     assert world.run_until(lambda: bool(told(world, 1, BreakerOpened)), 120.0) is not None
     n0 = core(world, 0).me
-    assert core(world, 1).breakers.open_for(n0, world.now) is not None
+    assert core(world, 1).machines.breakers.open_for(n0, world.now) is not None
     out = core(world, 1).signal(signal("NODE_RECOVERED", {"node_id": about}), world.now)
-    assert core(world, 1).breakers.open_for(n0, world.now) is None
+    assert core(world, 1).machines.breakers.open_for(n0, world.now) is None
     out += core(world, 1).wake(world.now)
     assert any(isinstance(effect, Dial) and effect.peer == n0 for effect in out), "it is dialled at once"
 
@@ -262,18 +262,20 @@ def test_one_sided_partition_opens_breaker_and_healing_closes_it() -> None:
     assert world.run_until(lambda: bool(told(world, 1, BreakerOpened)), 95.0) is not None
     key = ArtifactKey("models", "n0", "best.pth")
     assert [event.route for event in told(world, 1, BreakerOpened)] == [BY_DIALLING]
-    assert {member.name: member.state for member in core(world, 1).membership.members()}["n0"] == "alive"
-    answer = core(world, 1).explainer.explain(key, "n1", world.now)
+    assert {member.name: member.state for member in core(world, 1).machines.membership.members()}[
+        "n0"
+    ] == "alive"
+    answer = core(world, 1).query.explain(key, "n1", world.now)
     assert (answer.code, answer.hindrance) == ("role", "breaker")
     assert (
         "n0, the only node that has it, cannot be reached (timed out); it is tried again" in answer.sentence
     )
-    assert core(world, 1).explainer.held_back(world.now) is not None
+    assert core(world, 1).query.held_back(world.now) is not None
     world.run(115.0 - world.now)
     assert "n1" in holders(world, "models", "n0", "best.pth")
     assert len(told(world, 1, BreakerClosed)) == 1
-    assert core(world, 1).explainer.held_back(world.now) is None
-    assert core(world, 1).explainer.explain(key, "n1", world.now).hindrance == ""
+    assert core(world, 1).query.held_back(world.now) is None
+    assert core(world, 1).query.explain(key, "n1", world.now).hindrance == ""
 
 
 @given(

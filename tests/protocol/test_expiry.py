@@ -48,7 +48,7 @@ def held(world, index):
 
 
 def state(world, index, key=KEY):
-    catalog = core(world, index).catalog
+    catalog = core(world, index).machines.catalog
     return catalog.unlisted(catalog.get(key))
 
 
@@ -118,10 +118,10 @@ def test_node_that_was_down_keeps_its_copy_if_a_newer_version_exists():
     world.publish(0, "games", "g.db", size=100 * KB, changed=0.1)
     world.run(100.0)
     world.restart(2)
-    core(world, 2).anti_entropy.receive = lambda *message: []  # The catalog exchange is slow.
+    core(world, 2).machines.anti_entropy.receive = lambda *message: []  # The catalog exchange is slow.
     world.run(10.0)
     assert state(world, 2) == "expired" and held(world, 2) == ["g.db"]
-    del core(world, 2).anti_entropy.receive
+    del core(world, 2).machines.anti_entropy.receive
     assert world.run_until(lambda: not held(world, 2), 120.0, 0.1) is None
     assert world.nodes[2].disk.holds(KEY, 2)
 
@@ -152,7 +152,7 @@ def test_author_with_a_wrong_clock_stamps_its_records_with_the_median():
     set_clock(world, 0, -DAY / 2)
     world.publish(0, "games", "g.db", size=100 * KB)
     world.run(5.0)
-    published_at = core(world, 1).catalog.get(KEY).life.published_at / 1000
+    published_at = core(world, 1).machines.catalog.get(KEY).life.published_at / 1000
     assert published_at == pytest.approx(world.nodes[1].clock.wall() - 5, abs=3)
     assert held(world, 1) == ["g.db"]
 
@@ -202,7 +202,7 @@ def test_count_rule_orders_by_source_mtime():
 
 def test_scan_does_not_revive_expired_content_but_publish_does():
     world = aging()
-    record = core(world, 0).catalog.get(KEY)
+    record = core(world, 0).machines.catalog.get(KEY)
     world.run(310.0)
     same = ("games", "g.db", record.size, record.chunk_size, record.root, record.metadata)
     world.nodes[0].give(3, 0, core(world, 0).publish, Draft(98, *same, revive=False))
@@ -211,18 +211,20 @@ def test_scan_does_not_revive_expired_content_but_publish_does():
     world.publish(0, "games", "g.db", size=100 * KB, same_as="g.db")
     world.run(5.0)
     assert state(world, 1) == "" and held(world, 1) == ["g.db"]
-    assert core(world, 1).catalog.get(KEY).life.since == 1
+    assert core(world, 1).machines.catalog.get(KEY).life.since == 1
 
 
 def test_rule_added_later_reaches_what_was_published_before():
     world = cluster()
     world.publish(0, "games", "g.db", size=100 * KB)
     world.run(100.0)
-    before = core(world, 1).catalog.get(KEY)
-    rules = replace(core(world, 0).rules.settings, retention=(RetentionRule(kind="games", seconds=200),))
+    before = core(world, 1).machines.catalog.get(KEY)
+    rules = replace(
+        core(world, 0).machines.rules.settings, retention=(RetentionRule(kind="games", seconds=200),)
+    )
     world.nodes[0].give(3, 0, core(world, 0).change_rules, rules)
     world.run(90.0)
-    after = core(world, 1).catalog.get(KEY)
+    after = core(world, 1).machines.catalog.get(KEY)
     assert (after.sequence, after.stamp, after.root) == (2, before.stamp, before.root)
     world.run(20.0)
     assert held(world, 1) == []
@@ -269,7 +271,7 @@ def test_pin_does_not_change_which_version_counts_and_is_not_counted():
     world.publish(1, "models", "checkpoint-1", size=100 * KB)
     world.run(4.0)
     pin(world, 0, ArtifactKey("models", "n0", "checkpoint-1"))
-    assert core(world, 2).catalog.latest("models", "checkpoint-1").origin == "n1"
+    assert core(world, 2).machines.catalog.latest("models", "checkpoint-1").origin == "n1"
     checkpoints(world, (2, 3))
     assert held(world, 2) == ["checkpoint-1", "checkpoint-1", "checkpoint-3"]
 
@@ -279,4 +281,6 @@ def test_expired_artifacts_leave_no_deadline():
     world.run(400.0)
     for index in range(3):
         peer = core(world, index)
-        assert peer.expiry.next_wakeup() == peer.retention_rules.next_wakeup() == float("inf")
+        assert (
+            peer.machines.expiry.next_wakeup() == peer.machines.retention_rules.next_wakeup() == float("inf")
+        )

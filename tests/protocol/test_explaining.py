@@ -57,9 +57,9 @@ def answers(world: World) -> list[tuple[str, int, Explanation]]:
     """Return (answering peer, node index, explanation) for every running peer, artifact and node."""
     found = []
     for asked in running(world):
-        for record in core(world, asked).catalog.records():
+        for record in core(world, asked).machines.catalog.records():
             for node in world.nodes:
-                answer = core(world, asked).explainer.explain(record.key, node.name, world.now)
+                answer = core(world, asked).query.explain(record.key, node.name, world.now)
                 found.append((world.nodes[asked].name, node.index, answer))
     return found
 
@@ -70,7 +70,7 @@ def agree(world: World, arrived: bool = True) -> list[Explanation]:
     for requester, index, answer in answers(world):
         node = world.nodes[index]
         key = ArtifactKey.parse(answer.artifact)
-        record = core(world, running(world)[0]).catalog.get(key)
+        record = core(world, running(world)[0]).machines.catalog.get(key)
         assert record is not None
         about = f"{requester} of {answer.artifact}: {answer.sentence}"
         assert answer.held == node.disk.holds(key, record.sequence), about
@@ -143,11 +143,11 @@ def test_departed_holder_is_explained_and_its_sole_copies_are_unavailable() -> N
         assert "play" not in one.holders
         assert one.node == "play" or "play (left)" in one.sentence
     assert all("It is lost until a holder returns." in one.sentence for one in alone)
-    assert core(world, TRAIN).explainer.held_back(world.now) is None, "a loss is no standing alarm"
+    assert core(world, TRAIN).query.held_back(world.now) is None, "a loss is no standing alarm"
     world.restart(PLAY)
     assert world.settle(120.0) is not None
     world.run(3.0)  # holder reports arrive over links shortly afterwards
-    assert core(world, TRAIN).explainer.held_back(world.now) is None
+    assert core(world, TRAIN).query.held_back(world.now) is None
     assert not any(one.hindrance for one in agree(world))
 
 
@@ -156,9 +156,9 @@ def test_unknown_node_or_artifact_is_an_error() -> None:
     publish(world, TRAIN)
     world.run(5.0)
     with pytest.raises(OperationFailed, match="there is no member nobody: see"):
-        core(world, HEAD).explainer.explain(ArtifactKey("games", "train", "a-games"), "nobody", world.now)
+        core(world, HEAD).query.explain(ArtifactKey("games", "train", "a-games"), "nobody", world.now)
     with pytest.raises(OperationFailed, match="nobody has published games/train/b: see"):
-        core(world, HEAD).explainer.explain(ArtifactKey("games", "train", "b"), "train", world.now)
+        core(world, HEAD).query.explain(ArtifactKey("games", "train", "b"), "train", world.now)
     world.withdraw(TRAIN, "games", "a-games")
     world.run(5.0)
     assert about(agree(world), "other", "games") == {"withdrawn"}
@@ -177,7 +177,7 @@ def test_explanation_gives_queue_position_and_eta() -> None:
     world.run(12.0)
     train = core(world, 1)
     said = {
-        name: train.explainer.explain(ArtifactKey("models", "play", name), "train", world.now).sentence
+        name: train.query.explain(ArtifactKey("models", "play", name), "train", world.now).sentence
         for name in "abc"
     }
     coming = [text for text in said.values() if "It is coming from play, in about " in text]
@@ -185,9 +185,9 @@ def test_explanation_gives_queue_position_and_eta() -> None:
     assert len(coming) == 1 and len(waiting) == 2
     assert "It comes after 1 checkpoint, in about " in waiting[0]
     assert "It comes after 2 checkpoints, in about " in waiting[1]
-    [pull] = train.views.transfers()
+    [pull] = train.query.transfers()
     assert pull.seconds_left == pytest.approx((pull.total - pull.done) / 1e6, rel=0.2)
-    [upload] = core(world, 0).views.uploads(world.now)
+    [upload] = core(world, 0).query.uploads(world.now)
     assert (upload.to, upload.artifacts) == ("train", (pull.artifact,))
     assert upload.bytes_per_second == pytest.approx(1e6, rel=0.2)
 
@@ -201,9 +201,9 @@ def test_why_not_here_gives_a_short_reason() -> None:
     world.run(15.0)
 
     def said(peer: int) -> str:
-        record = core(world, peer).catalog.latest("models", "a")
+        record = core(world, peer).machines.catalog.latest("models", "a")
         assert record is not None
-        return core(world, peer).explainer.why_not_here(record, world.now)
+        return core(world, peer).query.why_not_here(record, world.now)
 
     assert said(OTHER).startswith("other does not take it: only ")
     assert said(HEAD).startswith("head does not take it: head is a coordinator and its `receive:` does not")

@@ -47,16 +47,18 @@ def listed(world: World, index: int) -> dict[int, list[str]]:
     peer = core(world, index)
     world.nodes[index].give(3, 0, peer.find_versions, KEY)
     world.run(0.1)
-    assert world.run_until(lambda: not peer.history.is_pending(KEY), 20.0) is not None
+    assert world.run_until(lambda: not peer.machines.history.is_pending(KEY), 20.0) is not None
     return {
-        record.sequence: sorted(map(peer.membership.name_of, holders))
-        for record, holders in peer.history.available(KEY)
+        record.sequence: sorted(map(peer.machines.membership.name_of, holders))
+        for record, holders in peer.machines.history.available(KEY)
     }
 
 
 def version(world: World, index: int, sequence: int) -> Record:
     listed(world, index)
-    return next(one for one, _ in core(world, index).history.available(KEY) if one.sequence == sequence)
+    return next(
+        one for one, _ in core(world, index).machines.history.available(KEY) if one.sequence == sequence
+    )
 
 
 def fetch(world: World, index: int, record: Record) -> None:
@@ -64,7 +66,7 @@ def fetch(world: World, index: int, record: Record) -> None:
     for _ in range(120):
         world.nodes[index].give(3, 0, peer.fetch_version, record)
         world.run(0.5)
-        if record in peer.versions.held(KEY):
+        if record in peer.machines.versions.held(KEY):
             return
     raise AssertionError(f"version {record.sequence} did not arrive")
 
@@ -95,10 +97,10 @@ def test_a_peer_that_missed_versions_finds_them_without_changing_its_catalog() -
     world.run(20.0)
     late = core(world, 2)
     assert on_disk(world, 2) == [4], "older versions are not repaired"
-    assert [record.sequence for record, _ in late.history.available(KEY)] == [4]
-    root = late.catalog.root
+    assert [record.sequence for record, _ in late.machines.history.available(KEY)] == [4]
+    root = late.machines.catalog.root
     assert listed(world, 2) == {4: ["n0", "n1", "n2"], 3: ["n1"], 2: ["n1"]}
-    assert late.catalog.root == root == core(world, 1).catalog.root
+    assert late.machines.catalog.root == root == core(world, 1).machines.catalog.root
 
 
 def test_versions_of_a_dead_holder_are_not_listed() -> None:
@@ -133,7 +135,7 @@ def test_a_fetch_goes_ahead_of_the_newest_version_which_follows() -> None:
     world.restart(2)
     world.run(20.0)
     publish(world, 1, size=40_000 * KB, pause=3.0)
-    assert core(world, 2).transfer.pulls()
+    assert core(world, 2).machines.transfer.pulls()
     fetch(world, 2, version(world, 2, 1))
     assert on_disk(world, 2) == [1, 2]
     world.run(90.0)
@@ -175,7 +177,9 @@ def test_a_record_with_a_false_signature_is_refused() -> None:
     forged = replace(version(world, 1, 1), signature=bytes(64))
     with MonkeyPatch.context() as patch:
         for peer in (holder, core(world, 0)):
-            patch.setattr(peer.history, "answer", lambda _, to: [Send(to, Records((forged.packed,)), LINK)])
+            patch.setattr(
+                peer.machines.history, "answer", lambda _, to: [Send(to, Records((forged.packed,)), LINK)]
+            )
         assert list(listed(world, 2)) == [2]
     assert late.counters["protocol_errors"]
     assert list(listed(world, 2)) == [2, 1]
@@ -186,18 +190,20 @@ def test_a_request_for_unknown_versions_gets_no_reply() -> None:
     publish(world, 1)
     unknown = entry_of(Origin().record(manifest_of(2, "unknown")))
     wrong_root = entry_of(version(world, 1, 1))[:40] + bytes(32)
-    assert core(world, 1).history.answer(VersionsWanted(unknown + wrong_root), core(world, 0).me) == []
+    assert (
+        core(world, 1).machines.history.answer(VersionsWanted(unknown + wrong_root), core(world, 0).me) == []
+    )
 
 
 def test_the_cache_of_records_is_bounded(monkeypatch: MonkeyPatch) -> None:
     world = cluster(True, False)
     publish(world, 30, pause=1.0)
-    assert len(core(world, 2).history._cache[KEY]) <= 5
+    assert len(core(world, 2).machines.history._cache[KEY]) <= 5
     monkeypatch.setattr(history, "MAX_CACHED", 8)
     for number in (*range(20), *range(20)):
         world.publish(0, "models", f"{number}.pth", size=KB)
         world.run(0.2)
-    assert sum(map(len, core(world, 2).history._cache.values())) == 8
+    assert sum(map(len, core(world, 2).machines.history._cache.values())) == 8
 
 
 def test_a_pin_by_the_author_does_not_push_a_version_out_of_the_history() -> None:
@@ -213,7 +219,9 @@ def test_expiry_removes_the_history_too() -> None:
     publish(world, 3)
     author = core(world, 0)
     world.nodes[0].give(
-        3, 0, lambda now: finish(author.machines, author.authorship.withdraw(900, KEY, now, True), now)
+        3,
+        0,
+        lambda now: finish(author.machines, author.machines.authorship.withdraw(900, KEY, now, True), now),
     )
     world.run(120.0)
     assert on_disk(world, 1) == []
@@ -224,9 +232,11 @@ def test_expiry_removes_the_history_too() -> None:
 
 def roll_back(world: World, index: int, sequence: int) -> Record:
     peer, target = core(world, index), version(world, index, sequence)
-    world.nodes[index].give(3, 0, peer.roll_back, 900, target, peer.catalog.latest("models", KEY.name))
+    world.nodes[index].give(
+        3, 0, peer.roll_back, 900, target, peer.machines.catalog.latest("models", KEY.name)
+    )
     world.run(0.1)
-    record = peer.catalog.latest("models", KEY.name)
+    record = peer.machines.catalog.latest("models", KEY.name)
     assert record is not None and record.root == target.root
     return record
 
@@ -235,11 +245,13 @@ def test_a_rollback_is_served_by_a_holder_that_cannot_complete_it() -> None:
     world = cluster(True, False, False)
     publish(world, 2)
     holder = core(world, 1)
-    world.nodes[1].give(3, 0, holder.change_rules, replace(holder.rules.settings, receive=(), want=()))
+    world.nodes[1].give(
+        3, 0, holder.change_rules, replace(holder.machines.rules.settings, receive=(), want=())
+    )
     world.run(5.0)
     record = roll_back(world, 2, 1)
     world.run(30.0)
-    assert core(world, 2).inventory.holds(record) and not holder.inventory.holds(record)
+    assert core(world, 2).machines.inventory.holds(record) and not holder.machines.inventory.holds(record)
 
 
 def test_a_rollback_is_not_lost_while_its_first_copy_is_being_made() -> None:
@@ -250,10 +262,12 @@ def test_a_rollback_is_not_lost_while_its_first_copy_is_being_made() -> None:
     world.restart(2)
     world.run(20.0)
     holder = core(world, 1)
-    world.nodes[1].give(3, 0, holder.change_rules, replace(holder.rules.settings, receive=(), want=()))
+    world.nodes[1].give(
+        3, 0, holder.change_rules, replace(holder.machines.rules.settings, receive=(), want=())
+    )
     record = roll_back(world, 2, 1)
     world.run(60.0)
-    assert core(world, 2).inventory.holds(record)
+    assert core(world, 2).machines.inventory.holds(record)
     assert not any(told(world, index, event) for index in range(3) for event in (ArtifactLost, VersionLost))
 
 
@@ -264,8 +278,8 @@ def test_an_author_on_a_shared_disk_gets_its_own_rollback() -> None:
     publish(world, 2)
     record = roll_back(world, 0, 1)
     world.run(60.0)
-    assert core(world, 0).inventory.holds(record)
-    shown = core(world, 2).shared_storage.shown(KEY)
+    assert core(world, 0).machines.inventory.holds(record)
+    shown = core(world, 2).machines.shared_storage.shown(KEY)
     assert shown is not None and shown.record == record
 
 
@@ -273,6 +287,6 @@ def test_a_node_without_the_right_to_the_name_cannot_roll_it_back() -> None:
     rules = RuleSettings(want=("models",), copies=0)
     world = world_of(PeerSpec("n0", rules=rules), PeerSpec("n1", rules=rules, may=("games",)))
     publish(world, 2)
-    (current, _), (target, _) = core(world, 1).history.available(KEY)
+    (current, _), (target, _) = core(world, 1).machines.history.available(KEY)
     [answer] = core(world, 1).roll_back(900, target, current, world.now)
     assert isinstance(answer, PublishRefused) and "may publish only games" in answer.reason

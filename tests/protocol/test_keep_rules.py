@@ -50,7 +50,7 @@ def as_newcomer(world, kind="models"):
 
 def publish_without_times(world):
     """Make the first peer publish as 0.2.0 does."""
-    core(world, 0).authorship._wall = lambda now: 0.0
+    core(world, 0).machines.authorship._wall = lambda now: 0.0
 
 
 def test_newest_stay_after_a_restart():
@@ -75,7 +75,7 @@ def test_records_without_a_time_age_from_when_they_were_first_seen():
     world = cluster(Keep(kind="models", seconds=500))
     publish_without_times(world)
     publish(world)
-    assert core(world, 2).catalog.get(ArtifactKey("models", "n0", "8")).life == NO_LIFE
+    assert core(world, 2).machines.catalog.get(ArtifactKey("models", "n0", "8")).life == NO_LIFE
     world.run(450.0)
     assert held(world) == NAMES
     restart(world)
@@ -86,7 +86,7 @@ def test_records_without_a_time_age_from_when_they_were_first_seen():
 
 def test_publication_time_in_the_future_does_not_outrank_later_ones():
     world = cluster(Keep(kind="models", newest=1))
-    authorship = core(world, 0).authorship
+    authorship = core(world, 0).machines.authorship
     wall, authorship._wall = authorship._wall, lambda now: wall(now) + 1e6
     publish(world, names=["1"])
     authorship._wall = wall

@@ -14,7 +14,9 @@ def keys(world: World) -> list[tuple[int, bool]]:
 
 
 def everybody_is_there(world: World) -> bool:
-    return all(len(core(world, node.index).membership.alive()) == len(world.nodes) for node in world.nodes)
+    return all(
+        len(core(world, node.index).machines.membership.alive()) == len(world.nodes) for node in world.nodes
+    )
 
 
 def test_all_members_rotate_keys_without_losing_a_peer() -> None:
@@ -47,7 +49,7 @@ def test_crashed_or_partitioned_node_learns_the_key_on_return() -> None:
     world.crash(0)
     world.restart(0)
     world.run(10.0)
-    assert core(world, 0).key_rotation.next_wakeup() == float("inf"), "its disk remembers"
+    assert core(world, 0).machines.key_rotation.next_wakeup() == float("inf"), "its disk remembers"
 
 
 def test_new_key_is_unused_while_an_older_release_is_a_member() -> None:

@@ -33,8 +33,12 @@ def idle_calls(count: int, lifetime: int) -> int:
         node.follow_calendar()
     world.run(120.0)
     peer = core(world, 0)
-    assert len(peer.catalog) == count
-    assert len(list(peer.catalog.listed())) == peer.survivors.lost() == (0 if lifetime else count)
+    assert len(peer.machines.catalog) == count
+    assert (
+        len(list(peer.machines.catalog.listed()))
+        == peer.machines.survivors.lost()
+        == (0 if lifetime else count)
+    )
     calls = 0
 
     def note(*_: object) -> None:

@@ -115,7 +115,7 @@ def look(world: World, requester: int) -> Overview:
     peer = core(world, requester)
     world.nodes[requester].give(3, 0, peer.look)
     world.run(0.5)
-    return overview(peer.membership.members(), peer.reports, world.now)
+    return overview(peer.machines.membership.members(), peer.machines.reports, world.now)
 
 
 def test_any_member_sees_other_nodes_transfers() -> None:

@@ -69,13 +69,13 @@ def core(world: World, index: int) -> PeerCore:
 
 
 def links(world: World, index: int) -> list[LinkId]:
-    return list(core(world, index).dialing._links)
+    return list(core(world, index).machines.dialing._links)
 
 
 def hear(world: World, index: int, message: Message) -> list[Effect]:
     """Deliver `message` to peer `index` on its first link, and return the effects without running them."""
     link = links(world, index)[0]
-    sender = core(world, index).dialing.peer_of(link)
+    sender = core(world, index).machines.dialing.peer_of(link)
     assert sender is not None
     return core(world, index).receive(message, sender, link, world.nodes[index].clock())
 
@@ -95,7 +95,7 @@ def signed_by(world: World, index: int, manifest: Manifest, name: str, **changes
     node = world.nodes[index]
     liar = Origin(node.name)
     liar.signer = node.signer
-    cluster = core(world, index).catalog.cluster
+    cluster = core(world, index).machines.catalog.cluster
     return liar.record(manifest, name, "npz", cluster=cluster, **changes)
 
 
@@ -103,7 +103,7 @@ def bring(world: World, index: int, *messages: Message) -> None:
     """Deliver messages like `hear`, and let the simulator run their effects."""
     for message in messages:
         link = links(world, index)[0]
-        sender = core(world, index).dialing.peer_of(link)
+        sender = core(world, index).machines.dialing.peer_of(link)
         world.nodes[index].give(3, 0, core(world, index).receive, message, sender, link)
         world.run(2.0)
 
@@ -112,29 +112,29 @@ def test_publication_is_replicated_and_every_copy_confirmed() -> None:
     world = together(3)
     key = published(world, 0, size=5 * MB)
     world.run(1.0)
-    record = core(world, 0).catalog.get(key)
+    record = core(world, 0).machines.catalog.get(key)
     assert record is not None
-    holders = core(world, 0).views.receipt(key, record).holders
+    holders = core(world, 0).query.receipt(key, record).holders
     assert sorted(holders) == [world.nodes[1].name, world.nodes[2].name]
     assert len(told(world, 0, CopyConfirmed)) == 2
-    (view,) = core(world, 2).views.artifacts()
+    (view,) = core(world, 2).query.artifacts()
     assert view.complete
     assert len(view.holders) == 3
-    assert core(world, 1).views.transfers() == []
+    assert core(world, 1).query.transfers() == []
 
 
 def test_converged_peers_stop_anti_entropy_walks() -> None:
     world = together(3)
     published(world, 0)
     world.run(5.0)
-    walks = [core(world, index).anti_entropy.walks for index in range(3)]
+    walks = [core(world, index).machines.anti_entropy.walks for index in range(3)]
     world.run(60.0)
-    assert [core(world, index).anti_entropy.walks for index in range(3)] == walks
+    assert [core(world, index).machines.anti_entropy.walks for index in range(3)] == walks
 
 
 def test_changed_metadata_moves_no_chunk() -> None:
     world = together(2)
-    record = core(world, 0).catalog.get(published(world, 0, size=3 * MB))
+    record = core(world, 0).machines.catalog.get(published(world, 0, size=3 * MB))
     assert record is not None
     moved = world.counter("chunk_bytes_received")
     draft = Draft(9, "models", "m", record.size, record.chunk_size, record.root, {"quality": 0.9})
@@ -142,7 +142,7 @@ def test_changed_metadata_moves_no_chunk() -> None:
     world.run(1.0)
     assert world.settle(20.0) is not None, world.problems()
     assert world.counter("chunk_bytes_received") == moved
-    (view,) = core(world, 1).views.artifacts()
+    (view,) = core(world, 1).query.artifacts()
     assert (view.record.sequence, dict(view.metadata), view.complete) == (2, {"quality": 0.9}, True)
 
 
@@ -154,7 +154,7 @@ def test_a_version_with_fewer_games_is_kept_beside_its_predecessor() -> None:
     assert world.settle(20.0) is not None, world.problems()
     world.run(10.0)
     assert told(world, 1, ArtifactShrank)
-    assert [record.sequence for record in core(world, 1).inventory.versions()] == [1, 2]
+    assert [record.sequence for record in core(world, 1).machines.inventory.versions()] == [1, 2]
 
 
 def test_equivocating_records_converge_to_one() -> None:
@@ -163,7 +163,7 @@ def test_equivocating_records_converge_to_one() -> None:
     bring(world, 1, News((one.packed,)))
     bring(world, 2, News((two.packed,)))
     world.run(10.0)
-    kept = {core(world, index).catalog.get(one.key) for index in range(3)}
+    kept = {core(world, index).machines.catalog.get(one.key) for index in range(3)}
     assert kept == {min((one, two), key=lambda record: record.hash)}
     assert told(world, 1, OriginEquivocated) or told(world, 2, OriginEquivocated)
 
@@ -173,7 +173,7 @@ def test_a_record_of_a_huge_file_takes_no_memory() -> None:
     huge = signed_by(world, 0, manifest_of(1), "huge", size=(2**32 - 1) * 65536)
     lies = Have(huge.root, 1, 2**32 - 64, b"\xff" * 8), HaveMore(huge.root, (2**32 - 3,))
     bring(world, 1, News((huge.packed,)), *lies)
-    (pull,) = core(world, 1).transfer.pulls()
+    (pull,) = core(world, 1).machines.transfer.pulls()
     assert pull.record == huge
     assert pull.needed == pull.copying == pull.have.count == 0
 
@@ -192,30 +192,30 @@ def test_malformed_record_is_reported_and_rest_of_message_processed() -> None:
 def test_invalid_certificate_does_not_drop_records_waiting_for_a_valid_one() -> None:
     world = together(2)
     stranger = Origin("carol", world.authority)
-    record = stranger.record(manifest_of(1), cluster=core(world, 1).catalog.cluster)
+    record = stranger.record(manifest_of(1), cluster=core(world, 1).machines.catalog.cluster)
     bring(world, 1, Records((record.packed,)), Certificates((stranger.signer.certificate.der, b"false")))
-    assert core(world, 1).catalog.get(record.key) == record
+    assert core(world, 1).machines.catalog.get(record.key) == record
     assert told(world, 1, PeerProtocolError) != []
 
 
 def test_link_only_messages_are_rejected_by_datagram() -> None:
     world = together(2)
     key = published(world, 0)
-    record = core(world, 0).catalog.get(key)
+    record = core(world, 0).machines.catalog.get(key)
     assert record is not None
-    sender = core(world, 0).dialing.peers()[0]
-    core(world, 0).replica_map._empty(core(world, 0).replica_map._book(sender))
+    sender = core(world, 0).machines.dialing.peers()[0]
+    core(world, 0).machines.replica_map._empty(core(world, 0).machines.replica_map._book(sender))
     entry = record.key.hash + (1).to_bytes(8) + record.root
     for lie in (Holding(entry, b""), HoldingsList(True, True, entry), Interest(record.root, True)):
         core(world, 0).receive(lie, sender, Address("127.0.0.1", 9), world.nodes[0].clock())
-    assert core(world, 0).views.receipt(key, record).holders == ()
+    assert core(world, 0).query.receipt(key, record).holders == ()
     assert core(world, 0).counters["protocol_errors"] == 3
 
 
 def test_requests_for_missing_data_are_refused() -> None:
     world = together(2)
     key = published(world, 0, size=3 * MB)
-    record = core(world, 0).catalog.get(key)
+    record = core(world, 0).machines.catalog.get(key)
     assert record is not None
     nowhere = bytes(32)
     lies: list[Message] = [
@@ -247,12 +247,12 @@ def test_publication_supersedes_lost_disk_record_that_arrives_during_persist() -
     (above,) = [effect.record for effect in out if isinstance(effect, Persist)]
     assert (above.sequence, above.root) == (6, content.root)
     assert Published(7, above, unchanged=False) in ours.record_persisted(above, now)
-    assert ours.catalog.get(above.key) == above
+    assert ours.machines.catalog.get(above.key) == above
 
 
 def test_varying_refusal_codes_do_not_flood_the_log() -> None:
     world = together(2)
-    record = core(world, 1).catalog.get(published(world, 0))
+    record = core(world, 1).machines.catalog.get(published(world, 0))
     assert record is not None
     out: list[Effect] = []
     for number in range(9):
@@ -263,7 +263,7 @@ def test_varying_refusal_codes_do_not_flood_the_log() -> None:
 def test_damaged_publication_is_withdrawn_reported_and_refetched() -> None:
     world = together(2)
     key = published(world, 0)
-    record = core(world, 0).catalog.get(key)
+    record = core(world, 0).machines.catalog.get(key)
     assert record is not None
     out = core(world, 0).copy_lost(record, "the file was changed", world.nodes[0].clock())
     assert Tell(PublicationWithdrawn(key.text, 1, "the file was changed")) in out
@@ -276,11 +276,11 @@ def test_fresh_store_becomes_ready_on_walk_credit_timer() -> None:
     world.start()
     world.run(1.0)
     peer, now = core(world, 0), world.nodes[0].clock()
-    assert not peer.authorship.ready
-    peer.anti_entropy._credit_at = now + 2.0
+    assert not peer.machines.authorship.ready
+    peer.machines.anti_entropy._credit_at = now + 2.0
     assert peer.next_wakeup() <= now + 2.0
     peer.wake(now + 2.0)
-    assert peer.authorship.ready
+    assert peer.machines.authorship.ready
 
 
 def test_refusals_from_many_ports_of_one_host_are_reported_once():

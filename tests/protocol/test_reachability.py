@@ -29,7 +29,7 @@ def heard_by(world: World, index: int) -> list[Heard]:
     for again in (False, *[True] * 9):
         world.nodes[index].give(3, 0, asking.ask_reachability, again)
         world.run(1.0)
-    return asking.reachability.heard
+    return asking.machines.reachability.heard
 
 
 def test_open_peer_is_reachable_by_connection_and_datagram() -> None:
@@ -38,7 +38,7 @@ def test_open_peer_is_reachable_by_connection_and_datagram() -> None:
         assert list(heard.addresses.values()) == [""]
         assert datagram_size(heard) == 1232
         assert heard.clock is not None and heard.complete
-    assert len(core(world, 0).reachability.heard) == 2
+    assert len(core(world, 0).machines.reachability.heard) == 2
 
 
 def test_peer_behind_nat_is_reported_unreachable() -> None:
@@ -68,7 +68,7 @@ def test_the_largest_echo_fills_a_datagram() -> None:
 def test_echo_reply_is_not_echoed() -> None:
     world = world_of(*quiet(2))
     one, other = core(world, 0), core(world, 1)
-    [address] = one.membership.addresses(other.me)[:1]
+    [address] = one.machines.membership.addresses(other.me)[:1]
     assert one.receive(Echo(7, True, b"abc"), other.me, address, 1e3) == []
     effects = one.receive(Echo(7, False, b"abc"), other.me, address, 1e3)
     [back] = [effect for effect in effects if type(effect) is Send]
@@ -78,8 +78,8 @@ def test_echo_reply_is_not_echoed() -> None:
 def test_dial_back_is_rate_limited_and_only_to_the_requester() -> None:
     world = world_of(*quiet(3))
     one, other, third = (core(world, index) for index in range(3))
-    reach, [own] = one.reachability, one.membership.addresses(other.me)[:1]
-    [elsewhere] = one.membership.addresses(third.me)[:1]
+    reach, [own] = one.machines.reachability, one.machines.membership.addresses(other.me)[:1]
+    [elsewhere] = one.machines.membership.addresses(third.me)[:1]
 
     [refused] = reach.receive(KnockWanted(1, str(elsewhere), TOKEN), other.me, own, 0.0)
     assert isinstance(refused, Send) and refused.lane is LINK
@@ -97,10 +97,10 @@ def test_dial_back_is_rate_limited_and_only_to_the_requester() -> None:
 def test_only_an_issued_dial_back_token_is_answered() -> None:
     world = world_of(*quiet(2))
     one = core(world, 0)
-    assert one.dial_back_reply(TOKEN) == b""
+    assert one.query.dial_back_reply(TOKEN) == b""
     asked = [
         effect.message
         for effect in one.ask_reachability(False, 1e3)
         if type(effect) is Send and isinstance(effect.message, KnockWanted)
     ]
-    assert [one.dial_back_reply(message.token) for message in asked] == [answer_to(asked[0].token)]
+    assert [one.query.dial_back_reply(message.token) for message in asked] == [answer_to(asked[0].token)]

@@ -12,7 +12,7 @@ from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import Effect, LimitHit, Notice, Send
 from ringgossip.protocol.membership.node_metadata import MemberFacts
-from ringgossip.protocol.replicas import replica_map
+from ringgossip.protocol.replicas import relaying
 from ringgossip.protocol.replicas.relaying import PASS_BURST, PASS_RATE, Relaying
 from ringgossip.protocol.replicas.replica_map import entry_of
 from ringgossip.results import Member
@@ -226,8 +226,8 @@ def test_stale_entry_from_closed_link_is_eventually_removed() -> None:
 def test_excess_silent_holders_are_queried_a_few_per_round(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(replica_map, "MAX_HOLDERS", 1)
-    monkeypatch.setattr(replica_map, "_FEW", 1)
+    monkeypatch.setattr(relaying, "MAX_HOLDERS", 1)
+    monkeypatch.setattr(relaying, "_FEW", 1)
     alice = Someone("alice", MIA)
     alice.counted = [BOB, MALLORY]
     asked = [[word.to for word in words(alice.machine.wake(alice.machine.next_wakeup()))] for _ in range(40)]

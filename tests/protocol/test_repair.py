@@ -48,7 +48,7 @@ def test_write_through_uses_one_node_per_storage_group() -> None:
     world.publish(0, "games", "games.db", size=300 * KB)
     world.run(2.0)
     assert len(holders(world, "games", "vast-1", "games.db") & {"nfs-1", "nfs-2"}) == 1
-    assert core(world, 0).repair.below(world.nodes[0].clock()) == []
+    assert core(world, 0).machines.repair.below(world.nodes[0].clock()) == []
 
 
 def test_missing_copies_are_reported_with_their_age() -> None:
@@ -59,7 +59,7 @@ def test_missing_copies_are_reported_with_their_age() -> None:
     (alarm,) = told(world, 0, CopiesMissing)
     assert (alarm.kind, alarm.artifacts) == ("games", 1)
     assert alarm.oldest >= 100.0
-    (short,) = core(world, 0).repair.below(world.nodes[0].clock())
+    (short,) = core(world, 0).machines.repair.below(world.nodes[0].clock())
     assert (short.copies, short.wanted) == (1, 2)
     assert short.age > 190.0
     assert not told(world, 0, CopiesComplete)
@@ -71,7 +71,7 @@ def test_no_alarm_when_cluster_is_too_small_for_the_copy_target() -> None:
     world.run(200.0)
     assert holders(world, "games", "n0", "games.db") == {"n0", "n1"}
     assert not told(world, 0, CopiesMissing)
-    (short,) = core(world, 0).repair.below(world.nodes[0].clock())
+    (short,) = core(world, 0).machines.repair.below(world.nodes[0].clock())
     assert (short.copies, short.wanted) == (1, 3)
 
 
@@ -79,9 +79,9 @@ def test_repair_intervals_are_jittered() -> None:
     world = world_of(*quiet(2))
     lengths = []
     for _ in range(4):
-        begins = core(world, 0).repair.next_wakeup()
+        begins = core(world, 0).machines.repair.next_wakeup()
         world.run(begins - world.nodes[0].clock() + 1.0)
-        lengths.append(core(world, 0).repair.next_wakeup() - begins)
+        lengths.append(core(world, 0).machines.repair.next_wakeup() - begins)
     assert len({round(length, 3) for length in lengths}) == 4
     assert all(53.9 < length <= 60.0 for length in lengths)
 
@@ -96,7 +96,7 @@ def test_the_alarm_ends_when_the_copies_are_there() -> None:
     world.restart(2)
     world.run(30.0)
     assert [event.kind for event in told(world, 0, CopiesComplete)] == ["games"]
-    assert core(world, 0).repair.below(world.nodes[0].clock()) == []
+    assert core(world, 0).machines.repair.below(world.nodes[0].clock()) == []
 
 
 def test_drain_sends_most_endangered_first_over_slow_uplink() -> None:
@@ -118,7 +118,7 @@ def test_drain_completes_when_all_attainable_copies_exist() -> None:
     for number in range(20):
         world.publish(0, "npz", f"{number}.npz", size=100 * KB)
     world.run(1.0)
-    core(world, 0).rules.settings = RuleSettings(copies=1)
+    core(world, 0).machines.rules.settings = RuleSettings(copies=1)
     report = drain(world, 0, 30.0)
     assert report.below == () and report.copied == 20
     assert report.duration < 5.0
@@ -182,7 +182,7 @@ def test_undialable_holders_get_copies_via_a_reachable_peer() -> None:
     for number in range(8):
         world.publish(1, "games", f"{number}.db", size=100 * KB)
     world.run(20.0)
-    short = core(world, 1).repair.below(world.nodes[1].clock())
+    short = core(world, 1).machines.repair.below(world.nodes[1].clock())
     # For some artifacts, neither chosen holder can be dialled from n1. Only n0 accepts connections.
     assert [each.copies for each in short].count(0) > 1
     world.run(180.0)
@@ -195,7 +195,7 @@ def test_no_extra_holders_are_asked_while_chosen_ones_download() -> None:
     world.limit(0, up=20.0 * KB, down=None)
     world.publish(0, "games", "games.db", size=2500 * KB)
     world.run(110.0)  # the first copy takes 125 seconds
-    asked = sum(len(other.rules.asked()) for other in (core(world, index) for index in range(6)))
+    asked = sum(len(other.machines.rules.asked()) for other in (core(world, index) for index in range(6)))
     assert asked == 0 and holders(world, "games", "n0", "games.db") == {"n0"}
     world.run(100.0)
     assert len(holders(world, "games", "n0", "games.db")) == 3
@@ -204,12 +204,12 @@ def test_no_extra_holders_are_asked_while_chosen_ones_download() -> None:
 def test_refusal_not_visible_in_metadata_is_reported_once() -> None:
     world = ephemeral(PeerSpec("n1", rules=NONE), PeerSpec("n2", rules=NONE))
     refuser = core(world, 1)
-    assert refuser.rules.settings is not None
-    out = core(world, 0).rules.refusal_heard(refuser.me, "games", "disk")
+    assert refuser.machines.rules.settings is not None
+    out = core(world, 0).machines.rules.refusal_heard(refuser.me, "games", "disk")
     assert [effect.event for effect in out if hasattr(effect, "event")] == [
         PushRefused("n1", "games", "disk", "n1: its disk is too full")
     ]
-    assert core(world, 0).rules.refusal_heard(refuser.me, "games", "disk") == []
+    assert core(world, 0).machines.rules.refusal_heard(refuser.me, "games", "disk") == []
 
 
 def test_copy_is_confirmed_even_if_content_exists_under_another_name() -> None:

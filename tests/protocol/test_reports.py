@@ -18,8 +18,10 @@ def look(world: World, requester: int = 0) -> dict[str, Report]:
     node = world.nodes[requester]
     node.give(3, 0, core(world, requester).look)
     world.run(0.5)
-    known = core(world, requester).reports.known(world.now)
-    return {core(world, requester).membership.name_of(peer): report for peer, report in known.items()}
+    known = core(world, requester).machines.reports.known(world.now)
+    return {
+        core(world, requester).machines.membership.name_of(peer): report for peer, report in known.items()
+    }
 
 
 def test_reports_list_holdings_and_transfers() -> None:
@@ -41,14 +43,14 @@ def test_reports_list_holdings_and_transfers() -> None:
 
 def test_reports_are_sent_only_on_request() -> None:
     world = world_of(*[PeerSpec(f"p{n}") for n in range(3)])
-    assert not any(core(world, n).reports.is_asked(world.now) for n in range(3))
+    assert not any(core(world, n).machines.reports.is_asked(world.now) for n in range(3))
     look(world, 1)
-    assert [core(world, n).reports.is_asked(world.now) for n in range(3)] == [True, False, True]
+    assert [core(world, n).machines.reports.is_asked(world.now) for n in range(3)] == [True, False, True]
 
 
 def test_replies_are_awaited_except_from_silent_members() -> None:
     world = world_of(*[PeerSpec(f"p{n}") for n in range(3)])
-    reports, node = core(world, 0).reports, world.nodes[0]
+    reports, node = core(world, 0).machines.reports, world.nodes[0]
 
     def ask(seconds: float = 1.5) -> bool:
         node.give(3, 0, core(world, 0).look)
@@ -64,16 +66,16 @@ def test_replies_are_awaited_except_from_silent_members() -> None:
 
 def test_crashed_member_is_not_awaited() -> None:
     world = world_of(*[PeerSpec(f"p{n}") for n in range(3)])
-    assert core(world, 0).reports.look(world.now), "and nobody sends it"
+    assert core(world, 0).machines.reports.look(world.now), "and nobody sends it"
     world.crash(2)
     world.run(1.1)
     look(world)
-    assert not core(world, 0).reports.awaited()
+    assert not core(world, 0).machines.reports.awaited()
 
 
 def test_lost_request_is_repeated() -> None:
     world = world_of(*[PeerSpec(f"p{n}") for n in range(2)])
-    reports = core(world, 0).reports
+    reports = core(world, 0).machines.reports
     assert reports.look(world.now), "and nobody sends it"
     world.run(1.1)
     look(world)
@@ -86,7 +88,7 @@ def test_reports_between_nat_peers_are_relayed() -> None:
     world.start()
     world.run(15.0)
     left, right = core(world, 2), core(world, 3)
-    assert not left.dialing.linked(right.me)
+    assert not left.machines.dialing.linked(right.me)
     world.publish(0, "models", "a.pth", size=100_000)
     world.run(10.0)
     for requester in (2, 3):
@@ -95,16 +97,16 @@ def test_reports_between_nat_peers_are_relayed() -> None:
         assert all(report.held == (("models", 1, 100_000),) for report in found.values())
         assert not any(report.of for report in found.values())
     # The working relay is remembered for later requests, and no reply is still awaited.
-    assert set(left.reports._helper) == {right.me} and not left.reports.awaited()
+    assert set(left.machines.reports._helper) == {right.me} and not left.machines.reports.awaited()
 
 
 def test_problem_text_is_reported_and_truncated() -> None:
     world = world_of(*[PeerSpec(f"p{n}") for n in range(3)])
-    core(world, 1).reports.report_problem("the disk: full")
-    core(world, 2).reports.report_problem("\u00fc" * 1000)
+    core(world, 1).machines.reports.report_problem("the disk: full")
+    core(world, 2).machines.reports.report_problem("\u00fc" * 1000)
     found = look(world)
     assert found["p1"].trouble == "the disk: full" and found["p2"].trouble == "\u00fc" * 250
-    core(world, 1).reports.report_problem("")
+    core(world, 1).machines.reports.report_problem("")
     world.run(2.0)
     assert look(world)["p1"].trouble == ""
 

@@ -75,7 +75,7 @@ def test_no_reachable_holder_is_reported_immediately() -> None:
     assert world.run_until(
         lambda: all(
             member.state != "suspect" and (member.state != "alive" or member.name != "n0")
-            for member in core(world, 1).membership.members()
+            for member in core(world, 1).machines.membership.members()
         ), 60.0
     ) is not None  # fmt: skip
     report = sync(world, 1, data_type="games", targets=("n1", "n2"), timeout=100.0)
@@ -97,7 +97,7 @@ def test_progress_is_reported_on_target_and_sender(asked: int) -> None:
     done = []
     for _ in range(3):
         world.run(6.0)
-        so_far = core(world, asked).requests.progress(7, core(world, asked).views.arrived)
+        so_far = core(world, asked).query.sync_progress(7)
         assert so_far is not None and so_far.bytes_total == 3000 * KB
         done.append(so_far.bytes_done)
     assert 300 * KB < done[0] < done[1] < done[2] < 2200 * KB
@@ -183,14 +183,14 @@ def test_orphan_recovery_filters_by_config_key(config_key: str, pulled: set[str]
 def test_training_signal_is_forwarded_and_raises_weight_until_completed() -> None:
     world = world_of(*quiet(3))
     trainer = core(world, 2).me
-    before = core(world, 1).rules.weights.partner(trainer)
+    before = core(world, 1).machines.rules.weights.partner(trainer)
     world.nodes[0].give(3, 0, core(world, 0).signal, signal("TRAINING_STARTED", {"node_id": "n2"}))
     world.run(5.0)
-    during = core(world, 1).rules.weights.partner(trainer)
+    during = core(world, 1).machines.rules.weights.partner(trainer)
     assert during == before + 50
     world.nodes[0].give(3, 0, core(world, 0).signal, signal("TRAINING_COMPLETED", {"host": "n2"}))
     world.run(5.0)
-    assert core(world, 1).rules.weights.partner(trainer) == before
+    assert core(world, 1).machines.rules.weights.partner(trainer) == before
 
 
 @pytest.mark.parametrize("told_of", [True, False])
@@ -225,12 +225,12 @@ def test_tiny_offered_limit_is_clamped_and_lifted_by_next_request() -> None:
     world = world_of(*quiet(2), carrier="pieces")
     world.publish(0, "games", "games.db", size=1000 * KB)
     world.run(3.0)
-    record = next(core(world, 1).catalog.records())
-    link = next(iter(core(world, 1).dialing._links))
-    liar = core(world, 1).dialing.peer_of(link)
+    record = next(core(world, 1).machines.catalog.records())
+    link = next(iter(core(world, 1).machines.dialing._links))
+    liar = core(world, 1).machines.dialing.peer_of(link)
     world.nodes[1].give(3, 0, core(world, 1).receive, Offer(entry_of(record), 2, True, 1), liar, link)
     world.run(8.0)
-    (pull,) = core(world, 1).transfer.pulls()
+    (pull,) = core(world, 1).machines.transfer.pulls()
     assert pull.bytes_done() > 400 * KB
     sync(world, 1, within=3.0, data_type="games", targets=("n1",), priority="critical")
 
@@ -238,14 +238,14 @@ def test_tiny_offered_limit_is_clamped_and_lifted_by_next_request() -> None:
 def test_bogus_offers_do_not_crowd_out_new_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ringgossip.protocol.requests.offers._MAX_EARLY", 3)
     world = world_of(*quiet(2))
-    link = next(iter(core(world, 1).dialing._links))
-    liar = core(world, 1).dialing.peer_of(link)
+    link = next(iter(core(world, 1).machines.dialing._links))
+    liar = core(world, 1).machines.dialing.peer_of(link)
     invented = b"".join(bytes([number]) * 72 for number in range(9))
     world.nodes[1].give(3, 0, core(world, 1).receive, Offer(invented, 2, True, 0), liar, link)
     later = bytes([77]) * 72
     world.nodes[1].give(3, 0, core(world, 1).receive, Offer(later, 2, True, 0), liar, link)
-    assert list(core(world, 1).offers._early)[-1] == later[:32]
-    assert len(core(world, 1).offers._early) == 3
+    assert list(core(world, 1).machines.offers._early)[-1] == later[:32]
+    assert len(core(world, 1).machines.offers._early) == 3
 
 
 def test_offer_to_absent_target_survives_our_restart() -> None:
@@ -265,7 +265,7 @@ def test_offer_to_absent_target_survives_our_restart() -> None:
     assert world.nodes[1].disk.holds(key, 1)
     assert not artifact_flags(world, 2), "the target answered, and remembers it itself"
     assert world.nodes[1].disk.flags[key, "asked"] == 1
-    assert core(world, 1).rules.asked()[key] == (1, "high")
+    assert core(world, 1).machines.rules.asked()[key] == (1, "high")
 
 
 def test_unanswered_offer_survives_restart_of_both_ends() -> None:
@@ -276,7 +276,9 @@ def test_unanswered_offer_survives_restart_of_both_ends() -> None:
     asked = SyncRequest(data_type="games", targets=("n1",))
     world.nodes[0].give(3, 0, core(world, 0).sync, 7, asked)
     world.run(0.5)
-    assert len(core(world, 0).pending_offers) == 1, "it is on disk although the sync has not timed out"
+    assert len(core(world, 0).machines.pending_offers) == 1, (
+        "it is on disk although the sync has not timed out"
+    )
     for index in (1, 0):
         world.crash(index)
     world.run(1.0)
@@ -284,7 +286,7 @@ def test_unanswered_offer_survives_restart_of_both_ends() -> None:
         world.restart(index)
     world.run(10.0)
     assert world.nodes[1].disk.holds(ArtifactKey("games", "n0", "games.db"), 1)
-    assert not len(core(world, 0).pending_offers), "and over when it was answered"
+    assert not len(core(world, 0).machines.pending_offers), "and over when it was answered"
 
 
 @pytest.mark.parametrize("origin", ["n0", None])
@@ -303,7 +305,7 @@ def test_expectation_of_unpublished_artifact_survives_restart(origin: str | None
     world.publish(0, "games", "next.db", size=100 * KB, changed=1.0)
     world.run(5.0)
     assert {key.name for key, _ in world.nodes[1].disk.holdings} == {"games.db", "next.db"}
-    assert not core(world, 1).flags.table("expected")
+    assert not core(world, 1).machines.flags.table("expected")
 
 
 def test_full_request_table_evicts_the_oldest(
@@ -316,8 +318,8 @@ def test_full_request_table_evicts_the_oldest(
         world.publish(0, "games", name)
         world.run(3.0)
         sync(world, 1, data_type="games", targets=("n1",))
-    assert [key.name for key in core(world, 1).rules.asked()] == ["b", "c"]
-    assert [key.name for key, _, _ in core(world, 1).flags.asked()] == ["b", "c"]
+    assert [key.name for key in core(world, 1).machines.rules.asked()] == ["b", "c"]
+    assert [key.name for key, _, _ in core(world, 1).machines.flags.asked()] == ["b", "c"]
 
 
 def test_request_priority_survives_restart() -> None:
@@ -335,7 +337,7 @@ def test_request_priority_survives_restart() -> None:
     world.restart(1)
     world.run(0.1)
     key = ArtifactKey("games", "n0", "games.db")
-    assert core(world, 1).rules.asked()[key] == (1, "critical")
+    assert core(world, 1).machines.rules.asked()[key] == (1, "critical")
 
 
 def test_disk_error_backoff_survives_restart() -> None:
@@ -346,7 +348,7 @@ def test_disk_error_backoff_survives_restart() -> None:
     world.nodes[1].give(3, 0, core(world, 1).sync, 7, SyncRequest(data_type="games", targets=("n1",)))
     world.run(70.0)
     key = ArtifactKey("games", "n0", "games.db")
-    tries = core(world, 1).transfer._backoff.tries(key)
+    tries = core(world, 1).machines.transfer._backoff.tries(key)
     assert tries >= 4
     world.nodes[1].disk.trouble = None
     world.crash(1)

@@ -57,7 +57,7 @@ def test_changed_keep_rule_applies_within_seconds() -> None:
     fill(world)
     world.run(20.0)
     assert len(held(world, 1)) == 5
-    settings = replace(core(world, 1).rules.settings, keep=(Keep(kind="models", newest=2),))
+    settings = replace(core(world, 1).machines.rules.settings, keep=(Keep(kind="models", newest=2),))
     world.nodes[1].give(3, 0, core(world, 1).change_rules, settings)
     world.run(4.0)
     assert len(held(world, 1)) == 2
@@ -72,7 +72,7 @@ def test_evicted_artifact_is_not_downloaded_again_unless_requested() -> None:
     world.restart(1)
     world.run(100.0)
     assert held(world, 1) == ["1.pth"]
-    answer = core(world, 1).explainer.explain(ArtifactKey("models", "n0", "0.pth"), "n1", world.now)
+    answer = core(world, 1).query.explain(ArtifactKey("models", "n0", "0.pth"), "n1", world.now)
     assert (answer.code, answer.wanted, answer.held) == ("evicted", False, False)
     assert "n1 does not get it: its `keep:` rules let it go" in answer.sentence
     report = sync(world, 1, data_type="models", targets=("n1",))
@@ -127,31 +127,31 @@ def test_a_copy_that_was_deleted_unnoticed_is_not_pledged() -> None:
     world.crash(0)
     world.nodes[2].disk.trouble = "the disk is full"
     world.nodes[2].disk.lose(
-        next(one for one in core(world, 2).versions.all_visible() if one.name == "0.pth")
+        next(one for one in core(world, 2).machines.versions.all_visible() if one.name == "0.pth")
     )
     world.run(200.0)
     assert held(world, 1) == ["0.pth", "1.pth"]
-    assert [record.name for record in core(world, 2).versions.all_visible()] == ["1.pth"]
+    assert [record.name for record in core(world, 2).machines.versions.all_visible()] == ["1.pth"]
 
 
 def test_pledging_and_evicting_are_mutually_exclusive() -> None:
     world = keepers(None, Keep(kind="models", newest=1), None)
     fill(world, 2)
     peer, now = core(world, 1), world.nodes[1].clock()
-    record = next(record for record in peer.versions.all_visible() if record.name == "0.pth")
+    record = next(record for record in peer.machines.versions.all_visible() if record.name == "0.pth")
     entry = entry_of(record)
 
     def answer() -> list[bool]:
-        out = peer.retention.receive(PledgeWanted(entry), core(world, 2).me, now)
+        out = peer.machines.retention.receive(PledgeWanted(entry), core(world, 2).me, now)
         return [isinstance(effect, SendPledges) for effect in out]
 
     assert answer() == [True]
-    peer.retention._look_at = now
-    peer.retention.wake(now)
-    assert entry[:32] not in peer.retention._leaving, "it pledged to keep it"
-    peer.retention._pledges.clear()
-    peer.retention._look_at = now
-    peer.retention.wake(now)
+    peer.machines.retention._look_at = now
+    peer.machines.retention.wake(now)
+    assert entry[:32] not in peer.machines.retention._leaving, "it pledged to keep it"
+    peer.machines.retention._pledges.clear()
+    peer.machines.retention._look_at = now
+    peer.machines.retention.wake(now)
     assert answer() == [False]
 
 
@@ -183,7 +183,7 @@ def test_kept_older_versions_count_against_the_limit() -> None:
     assert versions(world, 1) == versions(world, 2) == [1, 2, 3, 4, 5, 6]
     world.run(200.0)
     assert versions(world, 1) == [5, 6] and versions(world, 2) == [1, 2, 3, 4, 5, 6]
-    answer = core(world, 1).explainer.explain(ArtifactKey("games", "n0", "games.db"), "n1", world.now)
+    answer = core(world, 1).query.explain(ArtifactKey("games", "n0", "games.db"), "n1", world.now)
     assert answer.held and answer.wanted, "the newest is as it was"
 
 
@@ -202,21 +202,23 @@ def test_later_version_does_not_satisfy_an_exact_pledge() -> None:
     world = keepers(None, None, None)
     lose_games(world, 2)
     peer, now = core(world, 1), world.nodes[1].clock()
-    [kept] = peer.versions.kept()
+    [kept] = peer.machines.versions.kept()
 
     def pledges(exact: bool) -> bool:
-        [answer] = peer.retention.receive(PledgeWanted(entry_of(kept), exact), core(world, 2).me, now)
+        [answer] = peer.machines.retention.receive(
+            PledgeWanted(entry_of(kept), exact), core(world, 2).me, now
+        )
         return isinstance(answer, SendPledges)
 
     assert pledges(exact=True)
-    peer.versions.lost(kept)
+    peer.machines.versions.lost(kept)
     assert not pledges(exact=True) and pledges(exact=False)
 
 
 def test_unsolicited_pledge_is_ignored() -> None:
     world = keepers(None, Keep(kind="models", newest=2), None, None)
     fill(world)
-    machine, node = core(world, 1).retention, world.nodes[1]
+    machine, node = core(world, 1).machines.retention, world.nodes[1]
     machine.rules_changed(node.clock())
     out = machine.wake(node.clock() + 4.0)
     asked = [effect.to for effect in out if isinstance(effect, Send)]

@@ -11,7 +11,7 @@ def strict(world: World) -> list[bool | None]:
     for node in world.nodes:
         node.follow_calendar()
     world.run(0.1)
-    return [None if node.core is None else node.core.hides_names() for node in world.nodes]
+    return [None if node.core is None else node.core.query.hides_names() for node in world.nodes]
 
 
 def world_with(version: str) -> World:
@@ -47,7 +47,9 @@ def test_absent_older_member_keeps_hiding_off() -> None:
     for index in range(2):
         world.restart(index)
     world.run(10)
-    assert [core and core.membership.peer_named("peer-2") for core in [world.nodes[0].core]] == [None]
+    assert [core and core.machines.membership.peer_named("peer-2") for core in [world.nodes[0].core]] == [
+        None
+    ]
     assert strict(world) == [False, False, None]
     # Once the member is upgraded, hiding starts.
     world.nodes[2].dialect = DIALECTS["current"]
@@ -71,12 +73,12 @@ def test_members_are_persisted_once_and_removed_once_when_retired() -> None:
     assert strict(world) == [True] * 3
     node = world.nodes[0]
     assert node.core is not None
-    assert node.core._showing.look(node.clock.wall()) == []
+    assert node.core.machines.name_hiding.look(node.clock.wall()) == []
     world.retire("peer-2", by=0)
     world.run(5)
-    peer = node.core.membership.peer_named("peer-2")
+    peer = node.core.machines.membership.peer_named("peer-2")
     assert peer is not None  # still in the member list
-    [forgotten] = node.core._showing.look(node.clock.wall())
+    [forgotten] = node.core.machines.name_hiding.look(node.clock.wall())
     assert isinstance(forgotten, Remember) and forgotten.sequence == 0
-    assert node.core._showing.look(node.clock.wall()) == []
-    assert node.core.hides_names()
+    assert node.core.machines.name_hiding.look(node.clock.wall()) == []
+    assert node.core.query.hides_names()

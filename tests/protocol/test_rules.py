@@ -4,7 +4,7 @@ from dataclasses import replace
 from random import Random
 
 from artifacts import CLUSTER, Origin, manifest_of, peer
-from cores import rules_of
+from cores import rules_of, wanting_of
 
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey
@@ -52,9 +52,9 @@ def published(world: World, index: int, kind: str, name: str = "a", size: int = 
 def chosen(world: World, key: ArtifactKey) -> list[str]:
     """Return the holders that the first peer's rules choose, including the origin."""
     peer = core(world, world.nodes[0].name)
-    record = peer.catalog.get(key)
+    record = peer.machines.catalog.get(key)
     assert record is not None
-    holders = peer.rules.census(key.kind).holders(key.hash, key.origin)
+    holders = peer.machines.rules.census(key.kind).holders(key.hash, key.origin)
     return sorted({key.origin, *(candidate.name for candidate in holders)})
 
 
@@ -65,7 +65,9 @@ def test_want_and_receive_give_a_coordinator_the_same_plan() -> None:
         PeerSpec("says-nothing", role="coordinator"),
     )
     names = ("says-want", "says-receive", "says-nothing")
-    plans = [[core(world, name).rules.plan(kind).name for kind in ("games", "npz")] for name in names]
+    plans = [
+        [core(world, name).machines.rules.plan(kind).name for kind in ("games", "npz")] for name in names
+    ]
     assert plans == [["hybrid", "skip"], ["hybrid", "skip"], ["skip", "skip"]]
 
 
@@ -78,7 +80,7 @@ def test_models_go_to_selfplay_and_training_nodes_not_coordinators() -> None:
     )
     key = published(world, 1, "models")
     assert placed(world, key) == ["train", "play-1", "play-2"]
-    verdict = core(world, "head").explainer.wanting_of(key, "head")
+    verdict = wanting_of(core(world, "head"), key, "head")
     assert (bool(verdict), getattr(verdict, "code", "")) == (False, "coordinator")
 
 
@@ -96,7 +98,7 @@ def test_every_peer_names_the_same_holders() -> None:
     views = set()
     for node in world.nodes:
         assert node.core is not None
-        holders = node.core.rules.census("games").holders(key.hash, key.origin)
+        holders = node.core.machines.rules.census("games").holders(key.hash, key.origin)
         views.add(tuple(sorted(candidate.name for candidate in holders)))
     assert len(views) == 1
 
@@ -137,7 +139,7 @@ def test_full_disk_stops_games_but_not_models_until_space_is_free() -> None:
     ]
     games, model = published(world, 0, "games"), published(world, 0, "models")
     assert (placed(world, games), placed(world, model)) == (["train-1"], ["train-1", "train-2"])
-    verdict = core(world, "train-1").explainer.wanting_of(games, "train-2")
+    verdict = wanting_of(core(world, "train-1"), games, "train-2")
     assert getattr(verdict, "code", "") == "disk", "the others know it from its card"
     # Between the resume and stop thresholds the disk stays stopped, even across a restart.
     between = DiskUse(110 * GB, 60 * GB)
@@ -160,14 +162,17 @@ def test_role_change_at_run_time_changes_what_is_wanted() -> None:
     key = published(world, 2, "models", size=MB)
     world.run(10.0)
     peer = core(world, "play-0")
-    facts = peer.membership.member(peer.me)
+    facts = peer.machines.membership.member(peer.me)
     assert facts is not None
-    assert peer.rules.plan("games").name == "hybrid"
+    assert peer.machines.rules.plan("games").name == "hybrid"
     world.nodes[0].give(3, 0, peer.change_facts, replace(facts.facts, role="selfplay", ephemeral=True))
     world.run(5.0)
-    assert (peer.rules.plan("games").name, peer.rules.plan("games").persistent_first) == ("ephemeral", True)
+    assert (peer.machines.rules.plan("games").name, peer.machines.rules.plan("games").persistent_first) == (
+        "ephemeral",
+        True,
+    )
     assert "play-0" in placed(world, key)
-    wanted = core(world, "train").membership.member(peer.me)
+    wanted = core(world, "train").machines.membership.member(peer.me)
     assert wanted is not None
     assert wanted.facts.wants == ("models",)
 
@@ -176,7 +181,7 @@ def test_request_overrides_role_for_one_version_only() -> None:
     world = together(*(PeerSpec(f"play-{i}") for i in range(6)))
     key = published(world, 0, "games")
     outside = next(node for node in world.nodes if node.name not in placed(world, key))
-    record = core(world, outside.name).catalog.get(key)
+    record = core(world, outside.name).machines.catalog.get(key)
     world.nodes[outside.index].give(3, 0, core(world, outside.name).ask, record, "high")
     world.run(5.0)
     assert outside.name in placed(world, key)
@@ -189,9 +194,9 @@ def test_explanation_prefers_role_over_request() -> None:
     world = together(PeerSpec("train", role="training"), PeerSpec("play", role="selfplay"))
     key = published(world, 1, "models")
     peer = core(world, "train")
-    peer.rules.ask(key, 1)
-    assert getattr(peer.explainer.wanting_of(key, "train"), "why", "") == "asked"
-    assert peer.explainer.explain(key, "train", world.now).code == "role"
+    peer.machines.rules.ask(key, 1)
+    assert getattr(wanting_of(peer, key, "train"), "why", "") == "asked"
+    assert peer.query.explain(key, "train", world.now).code == "role"
 
 
 def test_in_a_storage_group_one_member_pulls() -> None:
@@ -203,7 +208,7 @@ def test_in_a_storage_group_one_member_pulls() -> None:
     key = published(world, 0, "npz")
     assert len(placed(world, key)) == 2
     other = next(name for name in ("nfs-1", "nfs-2") if name not in placed(world, key))
-    assert getattr(core(world, "train").explainer.wanting_of(key, other), "code", "") == "storage_group"
+    assert getattr(wanting_of(core(world, "train"), key, other), "code", "") == "storage_group"
 
 
 def test_peer_starting_alone_does_not_choose_itself_as_holder() -> None:
@@ -262,9 +267,9 @@ def test_lagging_peer_defers_small_disk_updates_but_not_refusals() -> None:
     one = core(world, "train-2")
 
     def said(used: int, slack: float) -> float | None:
-        one.lag.slack = slack
+        one.machines.lag.slack = slack
         one.disk_changed(DiskUse(used * GB, (100 - used) * GB), world.now)
-        return one.rules.facts().disk_used
+        return one.machines.rules.facts().disk_used
 
     assert [said(20, 0), said(30, 1), said(30, 0), said(60, 1), said(75, 1)] == [0.2, 0.2, 0.3, 0.6, 0.75]
-    assert one.rules.facts().refuses
+    assert one.machines.rules.facts().refuses

@@ -36,7 +36,7 @@ def publish(world: World, by: int = 0, kind: str = "models", name: str = "best.p
 
 
 def shown(world: World, index: int, key: ArtifactKey = KEY) -> Shown | None:
-    return core(world, index).shared_storage.shown(key)
+    return core(world, index).machines.shared_storage.shown(key)
 
 
 def pair(world: World, key: ArtifactKey = KEY) -> tuple[int, int]:
@@ -54,11 +54,11 @@ def test_one_member_downloads_and_the_other_shows_its_file() -> None:
     assert world.nodes[other].core.counters.get("chunk_bytes_received", 0) == 0  # type: ignore[union-attr]
     [event] = told(world, other, ArtifactShown)
     assert (event.artifact, event.sequence, event.via) == (KEY.text, 1, f"n{puller}")
-    view = core(world, other).views.artifact_view(found.record)
+    view = core(world, other).query.artifact(found.record)
     assert (view.complete, view.path, view.via) == (True, found.path, f"n{puller}")
     assert view.holders == tuple(sorted(["n0", "n3", f"n{puller}"])), "what is shown is no copy"
-    assert core(world, 0).placement.copies(found.record) == 2
-    sentence = core(world, other).explainer.explain(KEY, f"n{other}", 0.0).sentence
+    assert core(world, 0).machines.placement.copies(found.record) == 2
+    sentence = core(world, other).query.explain(KEY, f"n{other}", 0.0).sentence
     assert f"at {found.path}, on the disk that it shares with n{puller}" in sentence
 
 
@@ -67,25 +67,24 @@ def test_explain_counts_copies_per_disk() -> None:
     publish(world)
     assert (
         "Beside the one on n0 there are 2 copies; 2 are enough."
-        in core(world, 0).explainer.explain(KEY, "n1", world.now).sentence
+        in core(world, 0).query.explain(KEY, "n1", world.now).sentence
     )
     for index in (1, 2):  # the operator declares that both folders are on one disk
         peer = core(world, index)
-        shared = replace(peer.rules.facts(), storage_group="a")
+        shared = replace(peer.machines.rules.facts(), storage_group="a")
         world.nodes[index].give(3, 0, peer.change_facts, shared)
     world.run(5.0)
-    record = core(world, 0).catalog.get(KEY)
-    assert record is not None and core(world, 0).placement.copies(record) == 1
+    record = core(world, 0).machines.catalog.get(KEY)
+    assert record is not None and core(world, 0).machines.placement.copies(record) == 1
     assert (
-        "Beside the one on n0 there is 1 copy;"
-        in core(world, 0).explainer.explain(KEY, "n1", world.now).sentence
+        "Beside the one on n0 there is 1 copy;" in core(world, 0).query.explain(KEY, "n1", world.now).sentence
     )
 
 
 def test_explain_does_not_count_a_copy_on_the_origins_disk() -> None:
     world = cluster("aa-")
     publish(world)
-    answer = core(world, 0).explainer.explain(KEY, "n1", world.now)
+    answer = core(world, 0).query.explain(KEY, "n1", world.now)
     assert answer.code == "storage_group"
     assert "Beside the one on n0 there is 1 copy;" in answer.sentence
 
@@ -134,7 +133,9 @@ def test_damaged_file_is_downloaded_instead_of_shown() -> None:
 def claim(world: World, index: int, group: str = "a") -> None:
     """Configure a node with a storage group whose disk it cannot read."""
     peer = core(world, index)
-    world.nodes[index].give(3, 0, peer.change_facts, replace(peer.rules.facts(), storage_group=group))
+    world.nodes[index].give(
+        3, 0, peer.change_facts, replace(peer.machines.rules.facts(), storage_group=group)
+    )
     world.run(3.0)
 
 
@@ -163,7 +164,7 @@ def test_stalled_group_downloader_is_bypassed() -> None:
     """A member joins the group and is chosen to download for it, but never does."""
     world = cluster("-a-")
     world.run(3.0)
-    core(world, 2).transfer.want = lambda *_, **__: []  # type: ignore[method-assign]
+    core(world, 2).machines.transfer.want = lambda *_, **__: []  # type: ignore[method-assign]
     claim(world, 2)
     names = [f"{number}.pth" for number in range(6)]
     for name in names:
@@ -221,7 +222,7 @@ def test_file_is_shown_again_after_restart() -> None:
 def test_file_locations_are_sent_only_within_the_group() -> None:
     world = cluster(rules=NONE)
     publish(world, by=1)
-    record = core(world, 1).catalog.get(KEY._replace(origin="n1"))
+    record = core(world, 1).machines.catalog.get(KEY._replace(origin="n1"))
     assert record is not None
     node, question = world.nodes[1], PlaceWanted(entry_of(record))
     for index, told_where in ((2, record), (3, None)):

@@ -18,7 +18,7 @@ WORKER, KEEPER, LATE = range(3)
 
 
 def view(world: World, index: int) -> ArtifactView:
-    [found] = core(world, index).views.artifacts("games")
+    [found] = core(world, index).query.artifacts("games")
     return found
 
 
@@ -49,12 +49,12 @@ def died_in_transfer(
 def test_late_node_gets_the_surviving_version_and_the_newer_one_takes_over_later() -> None:
     world = died_in_transfer()
     world.restart(LATE)
-    assert world.run_until(lambda: core(world, LATE).transfer.missing() == 1, 5.0) is not None
+    assert world.run_until(lambda: core(world, LATE).machines.transfer.missing() == 1, 5.0) is not None
     assert world.run_until(lambda: "worker" in [one.name for one in told(world, KEEPER, PeerLost)], 60.0)
     assert world.run_until(lambda: "late" in holders(world, *KEY), 20.0) is not None
     world.run(300.0)
     for index in (KEEPER, LATE):
-        assert core(world, index).transfer.missing() == 0
+        assert core(world, index).machines.transfer.missing() == 0
         assert (view(world, index).fallback, view(world, index).lost) == (1, False)
     assert told(world, KEEPER, VersionLost) == [VersionLost(KEY.text, 2, 1)]
     world.restart(WORKER)
@@ -92,7 +92,7 @@ def test_lost_artifact_is_reported_once_stays_listed_and_returns_with_its_holder
     world.run(60.0)
     spec = core(world, KEEPER)
     assert view(world, KEEPER).holders == ()  # of version 2, which only the dead worker has
-    held = spec.versions.visible(KEY)
+    held = spec.machines.versions.visible(KEY)
     world.nodes[KEEPER].disk.holdings.clear()
     world.nodes[KEEPER].give(3, 0, spec.copy_lost, held, "deleted")
     world.run(20.0)
@@ -102,8 +102,8 @@ def test_lost_artifact_is_reported_once_stays_listed_and_returns_with_its_holder
     assert told(world, KEEPER, ArtifactLost) == [ArtifactLost(KEY.text, 2)]
     assert view(world, LATE).lost and not told(world, LATE, ArtifactLost), "it did not witness the loss"
     for index in (KEEPER, LATE):
-        assert core(world, index).transfer.missing() == 0
-        assert core(world, index).survivors.next_wakeup() == NEVER
+        assert core(world, index).machines.transfer.missing() == 0
+        assert core(world, index).machines.survivors.next_wakeup() == NEVER
     world.restart(WORKER)
     assert world.run_until(lambda: len(holders(world, *KEY, 2)) == 3, 120.0) is not None
     assert not view(world, KEEPER).lost
@@ -122,7 +122,7 @@ def test_gone_ephemeral_node_is_no_holder_and_leaves_the_verdicts_after_an_hour(
 
     def recent() -> list[str]:
         return sorted(
-            one.name for one in core(world, KEEPER).survivors.recent_members(world.nodes[1].clock())
+            one.name for one in core(world, KEEPER).machines.survivors.recent_members(world.nodes[1].clock())
         )
 
     world.run(3500.0)
@@ -177,6 +177,6 @@ def test_explicit_copies_still_reach_as_many_spots_as_are_needed() -> None:
     assert holders(world, *KEY) == {"worker", "keeper"}
     author, tried = core(world, WORKER), {}
     for _ in range(3):
-        world.nodes[WORKER].give(3, 0, author.need_copies, author.catalog.get(KEY), 2, tried)
+        world.nodes[WORKER].give(3, 0, author.need_copies, author.machines.catalog.get(KEY), 2, tried)
         world.run(2.0)
     assert len(holders(world, *KEY)) == 3

@@ -20,13 +20,13 @@ def test_token_admits_a_burst_of_nodes_then_one_per_minute() -> None:
     enrolled = [node.core for node in world.nodes[:2]]
 
     def known() -> list[int]:
-        return [core.catalog.joined_by("token-simulated") for core in enrolled if core is not None]
+        return [core.machines.catalog.joined_by("token-simulated") for core in enrolled if core is not None]
 
     world.run(20.0)
     assert known() == [3, 3]
     for core in enrolled:
         assert core is not None
-        assert {(who, limit) for who, limit, _, _ in core.limits_hit.latest()} == {
+        assert {(who, limit) for who, limit, _, _ in core.machines.limits_hit.latest()} == {
             ("token-simulated", "nodes that join by it")
         }
     assert world.run_until(lambda: known() == [6, 6], 300.0) is not None
@@ -41,10 +41,10 @@ def test_token_nodes_cannot_crowd_out_enrolled_nodes() -> None:
     for node in world.nodes[:2]:
         core = node.core
         assert core is not None
-        linked = [core.membership.name_of(peer) for peer in core.dialing.peers()]
+        linked = [core.machines.membership.name_of(peer) for peer in core.machines.dialing.peers()]
         assert set(ENROLLED) - {core.name} <= set(linked)
         assert sum(name.startswith("spot-") for name in linked) == 4
-        members = [member.name for member in core.membership.members()]
+        members = [member.name for member in core.machines.membership.members()]
         assert set(ENROLLED) <= set(members)
         assert sum(name.startswith("spot-") for name in members) in (7, 8)
     world.start(len(world.nodes) - 1)
@@ -54,4 +54,7 @@ def test_token_nodes_cannot_crowd_out_enrolled_nodes() -> None:
 def is_linked(world: World, name: str) -> bool:
     """Return whether both enrolled nodes have a link to `name`."""
     cores = [node.core for node in world.nodes[:2]]
-    return all(core and name in map(core.membership.name_of, core.dialing.peers()) for core in cores)
+    return all(
+        core and name in map(core.machines.membership.name_of, core.machines.dialing.peers())
+        for core in cores
+    )

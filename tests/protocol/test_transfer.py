@@ -303,12 +303,12 @@ def test_scheduler_sees_membership_suspicion() -> None:
     core, other = world.nodes[0].core, world.nodes[3]
     assert core is not None
     peer = other.certificate.peer_id
-    assert not core.transfer.scheduler._suspected(peer)
+    assert not core.machines.transfer.scheduler._suspected(peer)
     other.pause()
-    assert world.run_until(lambda: core.membership.suspected(peer), 10.0) is not None
-    assert core.transfer.scheduler._suspected(peer)
+    assert world.run_until(lambda: core.machines.membership.suspected(peer), 10.0) is not None
+    assert core.machines.transfer.scheduler._suspected(peer)
     other.resume()
-    assert world.run_until(lambda: not core.transfer.scheduler._suspected(peer), 10.0) is not None
+    assert world.run_until(lambda: not core.machines.transfer.scheduler._suspected(peer), 10.0) is not None
 
 
 def test_silent_holders_requests_are_reassigned_and_late_reply_accepted() -> None:

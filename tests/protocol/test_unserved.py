@@ -28,13 +28,13 @@ def orphans(count: int) -> World:
     world.crash(0)
     world.run(40.0)
     world.restart(2)
-    assert world.run_until(lambda: core(world, 2).transfer.missing() == count, 10.0) is not None
+    assert world.run_until(lambda: core(world, 2).machines.transfer.missing() == count, 10.0) is not None
     return world
 
 
 def test_artifacts_of_a_dead_node_take_no_slot_and_cause_no_wakeup() -> None:
     world = orphans(80)
-    transfer = core(world, 2).transfer
+    transfer = core(world, 2).machines.transfer
     assert transfer.pulls() == []
     assert transfer.next_wakeup() == NEVER and len(transfer.unserved) == 80
     world.publish(1, "models", "new.pth", size=300 * KB)
@@ -58,7 +58,7 @@ def test_download_whose_holder_dies_is_parked_and_keeps_its_chunks() -> None:
     world.run(5.0)
     world.crash(0)
     world.run(60.0)
-    transfer = core(world, 1).transfer
+    transfer = core(world, 1).machines.transfer
     assert transfer.pulls() == []
     world.restart(0)
     assert world.run_until(lambda: world.nodes[1].disk.holdings, 30.0) is not None
@@ -107,7 +107,7 @@ def test_own_artifact_without_a_copy_is_reported_after_ten_minutes_if_a_member_c
     world.publish(0, "models", "a.pth", size=50_000 * KB)
 
     def alone() -> list[str]:
-        return [record.name for record, _ in core(world, 0).repair.only_here(world.nodes[0].clock())]
+        return [record.name for record, _ in core(world, 0).machines.repair.only_here(world.nodes[0].clock())]
 
     world.run(590.0)
     assert alone() == []

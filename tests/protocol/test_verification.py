@@ -18,14 +18,14 @@ KEY = ArtifactKey("games", "n0", "a.db")
 def publish(world):
     world.publish(0, "games", "a.db", size=300 * KB)
     world.run(5.0)
-    return core(world, 0).catalog.get(KEY)
+    return core(world, 0).machines.catalog.get(KEY)
 
 
 def verified(world, check, seconds=30):
     for _ in range(seconds):
         world.nodes[0].give(3, 0, core(world, 0).verify_copies, check)
         world.run(1.0)
-    return sorted(each.name for each in core(world, 0).verification.verified(check))
+    return sorted(each.name for each in core(world, 0).machines.verification.verified(check))
 
 
 def test_copies_go_to_as_many_persistent_nodes_as_needed():
@@ -73,6 +73,6 @@ def test_keep_evicts_a_database_only_after_the_collector_has_read_it():
     record = publish(world)
     world.run(300.0)
     assert "n2" in holders(world, "games", "n0", "a.db")
-    core(world, 2).retention.collector_read([record])
+    core(world, 2).machines.retention.collector_read([record])
     world.run(300.0)
     assert "n2" not in holders(world, "games", "n0", "a.db")

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from cores import KB, core, holders, sync, told, world_of
+from cores import KB, core, holders, sync, told, wanting_of, world_of
 
 from ringgossip.config.settings import Keep
 from ringgossip.content.record import ArtifactKey
@@ -30,7 +30,7 @@ def takers(count: int = 3, **rules: Any) -> World:
 
 
 def listed(world: World, index: int) -> list[str]:
-    return [view.record.key.text for view in core(world, index).views.artifacts()]
+    return [view.record.key.text for view in core(world, index).query.artifacts()]
 
 
 def files(world: World) -> list[dict[str, tuple[str, bool]]]:
@@ -59,11 +59,11 @@ def test_withdrawal_unlists_everywhere_and_keeps_files() -> None:
     for index in range(3):
         assert listed(world, index) == []
         assert [event.sequence for event in told(world, index, ArtifactWithdrawn)] == [2]
-        [shown] = core(world, index).views.artifacts(unlisted=True)
+        [shown] = core(world, index).query.artifacts(unlisted=True)
         assert (shown.unlisted, shown.record.sequence) == ("withdrawn", 2)
-        verdict = core(world, index).explainer.wanting_of(KEY, f"n{index}")
+        verdict = wanting_of(core(world, index), KEY, f"n{index}")
         assert isinstance(verdict, No) and verdict.code == "withdrawn"
-        assert "its origin withdrew it" in core(world, index).explainer.explain(KEY, "n0", 0.0).sentence
+        assert "its origin withdrew it" in core(world, index).query.explain(KEY, "n0", 0.0).sentence
     assert files(world) == before
     world.crash(1)
     world.restart(1)
@@ -87,7 +87,7 @@ def test_republishing_same_bytes_after_withdrawal_gets_new_sequence() -> None:
     world = takers()
     publish(world)
     withdraw(world)
-    record = core(world, 0).catalog.get(KEY)
+    record = core(world, 0).machines.catalog.get(KEY)
     assert record is not None
     same = (KEY.kind, KEY.name, record.size, record.chunk_size, record.root, record.metadata)
     world.nodes[0].give(3, 0, core(world, 0).publish, Draft(98, *same, revive=False))
@@ -106,9 +106,9 @@ def test_withdrawal_cancels_running_transfer() -> None:
     world = world_of(*specs, carrier="pieces")
     world.limit(0, up=100.0 * KB, down=None)
     publish(world, size=5000 * KB)
-    assert core(world, 1).views.transfers()
+    assert core(world, 1).query.transfers()
     withdraw(world)
-    assert not core(world, 1).views.transfers()
+    assert not core(world, 1).query.transfers()
     world.run(60.0)
     assert world.counter("chunk_bytes_received") <= 2 * 2**20, "what was on its way, and nothing more"
     assert holders(world, *KEY) == {"n0"}
@@ -129,7 +129,7 @@ def test_withdrawal_is_idempotent() -> None:
     publish(world)
     withdraw(world)
     withdraw(world)
-    record = core(world, 1).catalog.get(KEY)
+    record = core(world, 1).machines.catalog.get(KEY)
     assert record is not None and record.sequence == 2
 
 
@@ -138,9 +138,9 @@ def test_withdrawal_clears_the_missing_copies_alarm() -> None:
     world.crash(2)
     publish(world)
     world.run(200.0)
-    assert core(world, 0).repair.below(world.nodes[0].clock()) and told(world, 0, CopiesMissing)
+    assert core(world, 0).machines.repair.below(world.nodes[0].clock()) and told(world, 0, CopiesMissing)
     withdraw(world)
-    assert core(world, 0).repair.below(world.nodes[0].clock()) == []
+    assert core(world, 0).machines.repair.below(world.nodes[0].clock()) == []
     world.run(100.0)
     assert told(world, 0, CopiesComplete)
 
@@ -182,15 +182,17 @@ def test_retirement_unlists_the_nodes_artifacts_and_keeps_files() -> None:
     world.crash(0, machine=True)
     world.run(60.0)
     before = files(world)
-    assert core(world, 1).repair.below(world.nodes[1].clock()) or core(world, 2).repair.below(0.0)
+    assert core(world, 1).machines.repair.below(world.nodes[1].clock()) or core(
+        world, 2
+    ).machines.repair.below(0.0)
     world.retire("n0", by=1)
     world.run(40.0)
     for index in (1, 2):
         assert listed(world, index) == ["models/n1/other.pth"]
         assert [event.name for event in told(world, index, NodeRetired)] == ["n0"]
-        verdict = core(world, index).explainer.wanting_of(KEY, f"n{index}")
+        verdict = wanting_of(core(world, index), KEY, f"n{index}")
         assert isinstance(verdict, No) and verdict.code == "retired"
-        assert all("n0" not in short.artifact for short in core(world, index).repair.below(0.0))
+        assert all("n0" not in short.artifact for short in core(world, index).machines.repair.below(0.0))
     assert files(world) == before
     world.crash(2)
     world.restart(2)

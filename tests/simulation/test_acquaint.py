@@ -10,6 +10,6 @@ def test_acquainted_peers_share_a_catalog_and_start_no_walks() -> None:
     acquaint(world.nodes)
     world.run(5.0)
     cores = [node.core for node in world.nodes if node.core is not None]
-    assert len({core.catalog.root for core in cores}) == 1
-    assert [len(core.membership.alive()) for core in cores] == [6] * 6
-    assert [core.anti_entropy.walks for core in cores] == [0] * 6
+    assert len({core.machines.catalog.root for core in cores}) == 1
+    assert [len(core.machines.membership.alive()) for core in cores] == [6] * 6
+    assert [core.machines.anti_entropy.walks for core in cores] == [0] * 6

@@ -114,7 +114,7 @@ def test_s5_detects_excess_bytes_in_flight_and_datagrams(world: World) -> None:
 def test_s5_detects_table_over_its_limit(world: World) -> None:
     checks, core = BoundChecks(world, world.checks), world.nodes[0].core
     assert core is not None
-    table: dict[Any, Any] = core._event_throttle._told
+    table: dict[Any, Any] = core.machines.event_throttle._told
     table.update({(str(number), "x"): 0.0 for number in range(300)})
     broken("S5", checks.look)
 
@@ -136,10 +136,10 @@ def test_s5_detects_growth_of_unlisted_table(world: World) -> None:
     assert core is not None
     world.publish(0, "models", "best.pth", size=1_000_000)
     world.run(5.0)
-    core.repair.strangers_seen = dict.fromkeys(range(64))  # type: ignore[attr-defined]
+    core.machines.repair.strangers_seen = dict.fromkeys(range(64))  # type: ignore[attr-defined]
     world.crash(1)  # tables of a crashed core are no longer checked
     checks.check_all_tables()
-    core.repair.strangers_seen |= dict.fromkeys(range(1000))  # type: ignore[attr-defined]
+    core.machines.repair.strangers_seen |= dict.fromkeys(range(1000))  # type: ignore[attr-defined]
     broken("S5", checks.check_all_tables)
 
 
@@ -154,18 +154,18 @@ def test_every_table_with_an_explicit_limit_is_found(world: World) -> None:
 def test_table_disappears_with_its_owner(world: World) -> None:
     core, path = world.nodes[0].core, "anti_entropy._walking.open_steps"
     assert core is not None
-    core.anti_entropy._walking = _Walking(core.me, 1, [], 9.0)
+    core.machines.anti_entropy._walking = _Walking(core.me, 1, [], 9.0)
     assert path in core.query.bounds.sizes()
-    core.anti_entropy._walking = None
+    core.machines.anti_entropy._walking = None
     assert path not in core.query.bounds.sizes()
 
 
 def test_s5_detects_growth_of_nested_table(world: World) -> None:
     checks, node = BoundChecks(world, world.checks), world.nodes[0]
     assert node.core is not None
-    [one, *_] = node.core.serving._requesters.values()
+    [one, *_] = node.core.machines.serving._requesters.values()
     one.interests |= dict.fromkeys((bytes([number]) for number in range(100)), None)
     broken("S5", lambda: checks.check_nested_tables(node, 64))
     checks.check_nested_tables(node, 128)
-    node.core.flags._tables["asked"] |= dict.fromkeys(range(1000), 1)  # type: ignore[arg-type]
+    node.core.machines.flags._tables["asked"] |= dict.fromkeys(range(1000), 1)  # type: ignore[arg-type]
     broken("S5", lambda: checks.check_nested_tables(node, 128))

@@ -64,7 +64,7 @@ def test_l3_detects_missing_copies_and_open_breakers(world: World) -> None:
     core, other = world.nodes[2].core, world.nodes[0].certificate.peer_id
     assert core is not None
     for _ in range(5):
-        core.breakers.failed(other, "link", "timed out", world.now)
+        core.machines.breakers.failed(other, "link", "timed out", world.now)
     assert copy_problems(world)[1:] == ["L3: peer-2 has an open breaker for peer-0 by link: timed out"]
 
 
@@ -75,7 +75,7 @@ def test_quiet_detects_traffic_on_links(world: World) -> None:
     assert quiet.problems() == []
     [end, *_] = world.links.ends[0].values()
     assert node.core is not None
-    said, _ = node.shared.wire.frame(CatalogRoot(node.core.catalog.root))
+    said, _ = node.shared.wire.frame(CatalogRoot(node.core.machines.catalog.root))
     for _ in range(100):
         node.shared.links.send(end, said, 50)
     world.run(3.0)

@@ -25,9 +25,9 @@ def cut(world: World, word: str, **keys: object) -> None:
 
 def arrives(world: World, name: str, within: float) -> float | None:
     """Publish on the giver; return the seconds until the taker has it, or None on timeout."""
-    if name not in [record.name for record in world.nodes[0].core.inventory.versions()]:
+    if name not in [record.name for record in world.nodes[0].core.machines.inventory.versions()]:
         world.publish(0, "models", name, size=2_000_000)
-    held = world.nodes[1].core.inventory.versions
+    held = world.nodes[1].core.machines.inventory.versions
     return world.run_until(lambda: name in [record.name for record in held()], within)
 
 
@@ -48,7 +48,7 @@ def test_transfer_resumes_within_a_minute_after_any_outage(outage: float) -> Non
     cut(world, "partition", seconds=2000.0)
     world.run(30.0)
     assert arrives(world, "waits", outage) is None
-    [waiting] = world.nodes[1].core.waiting.first(10, world.now)
+    [waiting] = world.nodes[1].core.query.waiting(10, world.now)
     assert waiting.artifact == "models/giver/waits" and "giver cannot be reached" in waiting.reason
     assert waiting.seconds is not None and waiting.seconds <= 60.0
     cut(world, "detour", delay=0.01, seconds=900.0)

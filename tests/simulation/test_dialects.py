@@ -71,7 +71,7 @@ def test_folders_are_hidden_from_older_release_only() -> None:
     assert held[1] == ["best.pth"]
     assert all(names == ["best.pth", "checkpoint-1/", "checkpoint-1/"] for names in held[:1] + held[2:])
     core = world.nodes[1].core
-    assert core is not None and [record.name for record in core.catalog.records()] == ["best.pth"]
+    assert core is not None and [record.name for record in core.machines.catalog.records()] == ["best.pth"]
     assert "protocol_errors" not in core.counters
 
 

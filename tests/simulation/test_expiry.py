@@ -24,7 +24,7 @@ def states(world: World, name: str = "peer-4") -> list[str]:
     found = []
     for node in world.nodes[:4]:
         assert node.core is not None
-        found += [member.state for member in node.core.membership.members() if member.name == name]
+        found += [member.state for member in node.core.machines.membership.members() if member.name == name]
     return found
 
 
@@ -84,8 +84,8 @@ def test_expiry_by_all_clocks_excludes_everywhere_and_keeps_records() -> None:
     assert record is not None
     for node in world.nodes[:4]:
         assert node.core is not None
-        assert node.core.catalog.get(record.key) == record
-        assert node.core.catalog.certificate(world.nodes[4].certificate.peer_id) is not None
+        assert node.core.machines.catalog.get(record.key) == record
+        assert node.core.machines.catalog.certificate(world.nodes[4].certificate.peer_id) is not None
 
 
 def test_corrected_clock_readmits_the_member() -> None:

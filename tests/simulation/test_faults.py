@@ -293,7 +293,7 @@ def test_moved_peer_is_found_at_its_new_address() -> None:
     assert world.run_until(lambda: not world.problems(), 10.0) is not None
     core = world.nodes[0].core
     assert core is not None
-    [member] = [member for member in core.membership.members() if member.name == "peer-3"]
+    [member] = [member for member in core.machines.membership.members() if member.name == "peer-3"]
     assert member.facts.addresses[0] == world.network.addresses[3]
 
 
@@ -422,7 +422,7 @@ def test_clocks_jump_drift_and_step() -> None:
     core = world.nodes[3].core
     assert core is not None
     # The boot number increases although the wall clock is 1000 seconds behind.
-    assert core._boot == EPOCH + 1
+    assert core.machines.boot == EPOCH + 1
     assert world.run_until(lambda: not world.problems(), 10.0) is not None
 
 
@@ -534,7 +534,7 @@ def test_liar_is_detected_and_honest_peers_converge(way: str) -> None:
     world.publish(0, "models", "best.pth", size=12 * MB)
     core = world.nodes[1].core
     assert core is not None
-    records = core.catalog.records
+    records = core.machines.catalog.records
     before = list(world.network.packets_sent)
     begin(world, "liar", peer=2, ways=[way], rate=20.0, seconds=12.0)
     world.run(13.0)
@@ -558,7 +558,7 @@ def test_false_accusation_is_refuted() -> None:
     assert core is not None
 
     def incarnations() -> int:
-        return sum(member.incarnation for member in core.membership.members())
+        return sum(member.incarnation for member in core.machines.membership.members())
 
     before = incarnations()
     begin(world, "liar", peer=2, ways=["slander"], rate=10.0, seconds=10.0)
@@ -577,7 +577,7 @@ def test_false_authors_records_are_unlisted_without_its_rights(stolen: bool) -> 
     world.run(5.0)
     core = world.nodes[1].core
     assert core is not None
-    catalog = core.catalog
+    catalog = core.machines.catalog
     [false] = [record for record in catalog.records() if record.sequence == MAX_SEQUENCE]
     expected = ("peer-0", "") if stolen else ("peer-2", "not_permitted")
     assert (false.origin, catalog.unlisted(false)) == expected

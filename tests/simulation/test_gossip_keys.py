@@ -13,14 +13,16 @@ def test_valid_certificate_without_gossip_key_is_refused() -> None:
     world.run(60)
     keyless = world.nodes[4].core
     assert keyless is not None
-    assert [member.name for member in keyless.membership.members()] == ["keyless"]
-    assert len(keyless.catalog) == 0
+    assert [member.name for member in keyless.machines.membership.members()] == ["keyless"]
+    assert len(keyless.machines.catalog) == 0
     told = [event for _, event in world.nodes[4].told if isinstance(event, GossipKeysRefused)]
     assert {event.name for event in told} == {"peer-0", "peer-1"}
     assert "accepts none of our gossip keys" in told[0].reason
     for node in world.nodes[:4]:
         assert node.core is not None
-        assert [member.name for member in node.core.membership.members() if member.name == "keyless"] == []
+        assert [
+            member.name for member in node.core.machines.membership.members() if member.name == "keyless"
+        ] == []
     refusals = [event for _, event in world.nodes[0].told if isinstance(event, StrangerRefused)]
     assert any("'keyless' has none of our gossip keys" in event.reason for event in refusals)
     # At most one event per reason every 30 seconds, however often the peer connects.

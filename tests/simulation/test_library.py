@@ -34,7 +34,7 @@ def test_unbounded_table_is_detected_during_run() -> None:
     world = running()
     core = world.nodes[1].core
     assert core is not None
-    core._event_throttle._told.update({(str(number), "x"): 0.0 for number in range(300)})  # type: ignore[misc]
+    core.machines.event_throttle._told.update({(str(number), "x"): 0.0 for number in range(300)})  # type: ignore[misc]
     with pytest.raises(PromiseBroken, match=r"S5 is broken at .* peer-1: has 300 reported errors"):
         world.run(1.0)
 

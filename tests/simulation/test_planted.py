@@ -259,9 +259,9 @@ def receipt_before_the_rename(patch: pytest.MonkeyPatch) -> None:
         effects = chunk_stored(core, *arguments)
         for effect in list(effects):
             if isinstance(effect, Finalise):
-                core.inventory.add(effect.record)
-                concerned = core.shared_storage.concerned(effect.record)
-                held = core.replica_map.held(effect.record, concerned, arguments[-1])
+                core.machines.inventory.add(effect.record)
+                concerned = core.machines.shared_storage.concerned(effect.record)
+                held = core.machines.replica_map.held(effect.record, concerned, arguments[-1])
                 effects += finish(core.machines, held, arguments[-1])
         return effects
 
@@ -344,7 +344,7 @@ def a_table_that_grows(patch: pytest.MonkeyPatch) -> None:
     receive = PeerCore.receive
 
     def remembered(core: PeerCore, *heard: Any) -> list[Any]:
-        table: list[Any] = vars(core.repair).setdefault("heard", [])
+        table: list[Any] = vars(core.machines.repair).setdefault("heard", [])
         table += heard
         return receive(core, *heard)
 

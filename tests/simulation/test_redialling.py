@@ -1,9 +1,11 @@
 """Redial delay after a link closes depends on whether the link was ever used."""
 
+from functools import partial
 from typing import Any
 
 import pytest
 
+from ringgossip.protocol.peer.dispatch import finish
 from ringgossip.protocol.settings import LinkSettings, ProtocolSettings
 from ringgossip.simulation.kernel import OTHER
 from ringgossip.simulation.members import MembersWorld
@@ -20,12 +22,14 @@ def test_needed_link_is_redialled_immediately_after_each_break(kind: type[World]
     [node, other] = world.nodes
     core = node.core
     assert core is not None
+    dialing = (core if kind is MembersWorld else core.machines).dialing
+    finish_input = core._settle if kind is MembersWorld else partial(finish, core.machines)
     for number in range(6):
         for end in ends_of(world.links, 0, 1):
             world.links.reset(end)
-        node.give(OTHER, 0, lambda now: core._settle(core.dialing.need(other.certificate.peer_id, now), now))
+        node.give(OTHER, 0, lambda now: finish_input(dialing.need(other.certificate.peer_id, now), now))
         world.run(0.9)
-        assert core.dialing.peers() == [other.certificate.peer_id], f"not after break {number + 1}"
+        assert dialing.peers() == [other.certificate.peer_id], f"not after break {number + 1}"
 
 
 def test_peer_at_its_link_limit_is_redialled_with_backoff(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -26,7 +26,7 @@ def holders(world: World, origin: int, ticket: int) -> list[str]:
     core, record = world.nodes[origin].core, world.publications[ticket].record
     if core is None or record is None:
         return []
-    return list(core.views.receipt(record.key, record).holders)
+    return list(core.query.receipt(record.key, record).holders)
 
 
 def record_of(world: World, ticket: int) -> Record:
@@ -42,7 +42,11 @@ def test_receipt_counts_unlinkable_holders_promptly() -> None:
     assert world.run_until(lambda: holders(world, 1, ticket) == others, within=15) is not None
     core = world.nodes[1].core
     assert core is not None
-    assert [peer for peer in core.dialing.peers() if core.membership.name_of(peer).startswith("closed")] == []
+    assert [
+        peer
+        for peer in core.machines.dialing.peers()
+        if core.machines.membership.name_of(peer).startswith("closed")
+    ] == []
     assert world.settle(within=60) is not None
 
 
@@ -51,11 +55,11 @@ def test_dropped_report_is_repaired_by_digest_comparison() -> None:
     # The relay drops every report for now; later digests and lists get through.
     relay = world.nodes[0].core
     assert relay is not None
-    passing, relay.relaying._may_pass = relay.relaying._may_pass, lambda *word: False  # type: ignore[method-assign]
+    passing, relay.machines.relaying._may_pass = relay.machines.relaying._may_pass, lambda *word: False  # type: ignore[method-assign]
     ticket = world.publish(1, "models", "best.pth", size=3_000_000)
     world.run(20)
     assert holders(world, 1, ticket) == ["open-0"]
-    relay.relaying._may_pass = passing  # type: ignore[method-assign]
+    relay.machines.relaying._may_pass = passing  # type: ignore[method-assign]
     assert world.run_until(lambda: len(holders(world, 1, ticket)) == 4, within=90) is not None
 
 
@@ -94,11 +98,11 @@ def test_idle_relay_traffic_is_low(opened: int) -> None:
 def test_unlinked_author_is_counted_as_holder_of_newest_version_only() -> None:
     world = a_world(closed=2)
     author, reader = world.nodes[1].core, world.nodes[2].core
-    assert author is not None and reader is not None and not reader.dialing.linked(author.me)
+    assert author is not None and reader is not None and not reader.machines.dialing.linked(author.me)
     held = []
     for _ in range(3):
         ticket = world.publish(1, "games", "games.db", size=100_000)
         world.run(3)
         records = [record_of(world, one) for one in range(1, ticket + 1)]
-        held.append([author.me in reader.replica_map.holders(record) for record in records])
+        held.append([author.me in reader.machines.replica_map.holders(record) for record in records])
     assert held == [[True], [False, True], [False, False, True]], "no book may grow with every publication"

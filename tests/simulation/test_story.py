@@ -263,7 +263,7 @@ safety: 3
     story = read_story(story_of(tmp_path, text))
     world = World(story.specs, settings=story.settings)
     world.start()
-    settings = [node.core.rules.settings for node in world.nodes if node.core is not None]
+    settings = [node.core.machines.rules.settings for node in world.nodes if node.core is not None]
     # A group's own setting takes precedence.
     assert [each.want for each in settings] == [("models",), ("models",), ("npz",)]
     assert {(each.copies, each.bandwidth.peer_bytes_per_second) for each in settings} == {(1, 1000)}

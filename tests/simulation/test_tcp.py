@@ -177,7 +177,9 @@ def test_the_core_learns_the_round_trip_time() -> None:
     transfer(world, 1)
     core = world.nodes[1].core
     assert core is not None
-    assert [source.rtt for source in core.transfer.scheduler.sources.values()] == [pytest.approx(0.1)]
+    assert [source.rtt for source in core.machines.transfer.scheduler.sources.values()] == [
+        pytest.approx(0.1)
+    ]
 
 
 def test_messages_do_not_wait_for_retransmissions_of_striped_bodies() -> None:

@@ -49,8 +49,10 @@ def urgencies(world: World, quality: float | None = None) -> dict[str, float]:
     core = world.nodes[0].core
     assert core is not None
     found = {}
-    for record in core.catalog.records():
-        chosen = core.rules.weights.urgency(record, core.placement.sources(record), world.now)
+    for record in core.machines.catalog.records():
+        chosen = core.machines.rules.weights.urgency(
+            record, core.machines.placement.sources(record), world.now
+        )
         assert chosen is not None
         found[chosen[0].name] = chosen[1].value
     return found
@@ -113,7 +115,7 @@ def test_ephemeral_sources_files_arrive_first_in_proportion_to_weight() -> None:
     # before anything was downloaded from either source.
     reader = world.nodes[0].core
     assert reader is not None
-    sources = [reader.rules.candidate(node.certificate.peer_id) for node in world.nodes[1:3]]
+    sources = [reader.machines.rules.candidate(node.certificate.peer_id) for node in world.nodes[1:3]]
     weight = {source.name: drain_urgency(source).value for source in sources if source is not None}
     ratio = weight["spot"] / weight["stays"]
     drawn = next(share / 1000 for share in range(500, 1000) if 1 - share / 1000 < (share / 1000) ** ratio)

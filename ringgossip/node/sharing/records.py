@@ -30,13 +30,13 @@ class ShareRecords:
     def __init__(self, share: ShareFolder, engine: Engine, publisher: Publisher) -> None:
         self._share = share
         self._engine = engine
-        self._catalog = engine.core.catalog
+        self._query = engine.core.query
         self._publisher = publisher
         # Outdated files found at startup: artifact name -> (file name, our record at that time).
         self._leftovers: dict[str, tuple[str, Record]] = {}
 
     def _record(self, name: str) -> Record | None:
-        return self._catalog.get(ArtifactKey(self._share.kind, self._engine.core.name, name))
+        return self._query.record(ArtifactKey(self._share.kind, self._engine.core.name, name))
 
     async def first_scan(
         self, found: Mapping[str, Look], modified: Mapping[str, int], renames: Renames
@@ -55,7 +55,7 @@ class ShareRecords:
             if number % _BATCH == _BATCH - 1:
                 await trio.lowlevel.checkpoint()
             record = self._record(name)
-            if record is None or self._catalog.unlisted(record):
+            if record is None or self._query.unlisted(record):
                 continue
             if name not in found:
                 # If a scanned file still has this ctime, only a symlink to it was deleted. A rename would
@@ -94,8 +94,8 @@ class ShareRecords:
         """Return a warning for each outdated file from startup that differs from the current version."""
         lines = []
         for name, (file, record) in list(self._leftovers.items()):
-            current = self._catalog.latest(record.kind, name)
-            if self._record(name) != record or self._catalog.unlisted(record):
+            current = self._query.latest(record.kind, name)
+            if self._record(name) != record or self._query.unlisted(record):
                 del self._leftovers[name]
             elif current is not None and (current.root != record.root or record.stamp != LEFTOVER_STAMP):
                 lines.append(
@@ -111,11 +111,11 @@ class ShareRecords:
         core = self._engine.core
         for old, new in renames.pending.items():
             before, after = self._record(old), self._record(new)
-            if before is None or self._catalog.unlisted(before):
+            if before is None or self._query.unlisted(before):
                 renames.forget(old)
-            elif after is not None and after.root == before.root and not self._catalog.unlisted(after):
-                alive = core.membership.alive()
-                if any(peer in alive for peer in core.replica_map.confirmed(after) if peer != core.me):
+            elif after is not None and after.root == before.root and not self._query.unlisted(after):
+                alive = core.query.alive()
+                if any(peer in alive for peer in core.query.confirmed_holders(after) if peer != core.me):
                     renames.forget(old)
                     nursery.start_soon(self._withdraw, before.key, new)
 

@@ -152,7 +152,7 @@ class Checks:
         core = node.core
         if core is None:
             return
-        settings, role = core.rules.settings, core.rules.facts().role
+        settings, role = core.query.rule_settings(), core.query.facts().role
         takes = settings.receive
         if takes is None and role == "coordinator":
             takes = settings.want or ()
@@ -244,7 +244,7 @@ class Checks:
             self.fail("S2", node, f"evicts {holding.path}, which it published or its user owns")
         others = [other for other in self._nodes if other is not node]
         # No copies are needed of withdrawn artifacts, or of those from a retired node.
-        if node.core is not None and node.core.catalog.is_over(record.key):
+        if node.core is not None and node.core.query.is_over(record.key):
             return
         # For a pinned version, another peer must hold exactly that version; a later one is no substitute.
         if not any(
@@ -384,8 +384,8 @@ def _missing(alike: list[list[Node]]) -> str:
     few, many = min(alike, key=len)[0], max(reversed(alike), key=len)[0]
     for one, other in ((few, many), (many, few)):
         assert one.core is not None and other.core is not None
-        known = {record.key: record.sequence for record in one.core.catalog.records()}
-        for record in other.core.catalog.records():
+        known = {record.key: record.sequence for record in one.core.query.records()}
+        for record in other.core.query.records():
             if known.get(record.key, 0) < record.sequence:
                 return f"{one.name} does not know {record.key.text} {record.sequence}"
     return " | ".join(",".join(node.name for node in group[:5]) for group in alike)
@@ -398,13 +398,13 @@ def _copies(nodes: list[Node]) -> list[str]:
     for node in nodes:
         core = node.core
         assert core is not None
-        for record in core.catalog.records():
+        for record in core.query.records():
             version = (record.key, record.sequence)
             if node.disk.holds(*version):
                 continue
             if version not in held:
                 held[version] = any(other.disk.holds(*version) for other in nodes)
-            if held[version] and core.rules.wanting(record):
+            if held[version] and core.query.wanting(record):
                 found.append(f"L1: {node.name} lacks {record.key.text} {record.sequence}")
     return found
 
@@ -422,12 +422,14 @@ def _shown(world: Cluster, nodes: list[Node]) -> list[str]:
             if group is not None and other is not node and world.specs[other.index].storage_group == group
             if accepts[node.index] or accepts[other.index]
         ]
-        for record in core.catalog.listed() if mates else ():
+        for record in core.query.listed() if mates else ():
             version = (record.key, record.sequence)
-            code = getattr(core.rules.wanting(record), "code", "")
+            code = getattr(core.query.wanting(record), "code", "")
             if node.disk.holds(*version) or code != "storage_group":
                 continue
-            if any(version in mate.disk.holdings for mate in mates) and not core.shared_storage.shows(record):
+            if any(version in mate.disk.holdings for mate in mates) and not core.query.has_shared_copy(
+                record
+            ):
                 found.append(f"L1: {node.name} does not show {record.key.text} {record.sequence}")
     return found
 
@@ -439,9 +441,9 @@ def place_problems(world: Cluster) -> list[str]:
     for node in nodes:
         core = node.core
         assert core is not None
-        for record in core.catalog.listed():
+        for record in core.query.listed():
             held = node.disk.holds(record.key, record.sequence)
-            if held and record.origin != node.name and not core.rules.wanting(record):
+            if held and record.origin != node.name and not core.query.wanting(record):
                 found.append(f"placed: {node.name} holds {record.key.text}, which it does not want")
     return found
 
@@ -456,11 +458,11 @@ def view_problems(world: Cluster) -> list[str]:
     for node in nodes:
         assert node.core is not None
         # Equal digests mean equal views, apart from suspicions, so check each digest only once.
-        digest = node.core.membership.state_digest
+        digest = node.core.query.member_digest()
         if judged.get(digest):
             continue
         names = everybody if node.signer.knows_tokens else enrolled
-        seen = sorted(member.name for member in node.core.membership.members() if member.state == "alive")
+        seen = sorted(member.name for member in node.core.query.members() if member.state == "alive")
         judged[digest] = seen == names
         if seen != names:
             more = sorted(set(seen) - set(names))
@@ -476,17 +478,17 @@ def copy_problems(world: Cluster) -> list[str]:
     for node in nodes:
         core = node.core
         assert core is not None
-        for record in core.catalog.records():
+        for record in core.query.records():
             if record.origin != node.name or not node.disk.holds(record.key, record.sequence):
                 continue
             others = [other for other in nodes if other is not node]
             cores = [other.core for other in others if other.core is not None]
             wanting = sum(bool(each.query.wanting(record)) for each in cores)
             holders = {other.name for other in others if other.disk.holds(record.key, record.sequence)}
-            wanted = min(core.rules.settings.copies_of(record.kind), wanting)
+            wanted = min(core.query.rule_settings().copies_of(record.kind), wanting)
             if len(holders) < wanted:
                 found.append(f"L3: {record.key.text} has {len(holders)} of {wanted} copies")
-            unknown = holders - set(core.views.receipt(record.key, record).holders)
+            unknown = holders - set(core.query.receipt(record.key, record).holders)
             # The origin need not know every holder, only as many as the target number of copies.
             if unknown and len(holders) - len(unknown) < wanted:
                 names = ", ".join(sorted(unknown)[:3])

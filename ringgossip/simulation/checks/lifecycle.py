@@ -10,7 +10,7 @@ from statistics import fmean
 from ringgossip.content.record import ArtifactKey
 from ringgossip.events import ArtifactCompleted
 from ringgossip.protocol.core import Published
-from ringgossip.protocol.reports import overview, troubles
+from ringgossip.protocol.reports import troubles
 from ringgossip.simulation.checks.invariants import running
 from ringgossip.simulation.checks.periodic import refusal_of
 from ringgossip.simulation.node import Node
@@ -155,17 +155,14 @@ def health_problems(world: World) -> list[str]:
     for node in running(world):
         core, now = node.core, node.clock()
         assert core is not None
-        missing, held_back = core.transfer.missing(), core.explainer.held_back(now)
+        missing, held_back = core.query.missing(), core.query.held_back(now)
         reasons = [
             *([f"{missing} wanted artifacts are missing"] if missing else []),
             *([": ".join(held_back)] if held_back else []),
-            *([blocked] if (blocked := core.explainer.blocked()) else []),
-            *(f"{record.key.text} has no other copy" for record, _ in core.repair.only_here(now)),
-            *(f"{short.artifact} has too few copies" for short in core.repair.below(now)),
-            *(
-                ": ".join(one)
-                for one in troubles(overview(core.survivors.recent_members(now), core.reports, now).nodes)
-            ),
+            *([blocked] if (blocked := core.query.blocked()) else []),
+            *(f"{record.key.text} has no other copy" for record, _ in core.query.only_here(now)),
+            *(f"{short.artifact} has too few copies" for short in core.query.below_copies(now)),
+            *(": ".join(one) for one in troubles(core.query.overview(now).nodes)),
         ]
         found += [f"healthy: {node.name}: {reason}" for reason in reasons]
     return found

@@ -67,7 +67,7 @@ class BoundChecks:
 
     def _asked(self, node: Node, effect: Send) -> None:
         if node.core is not None:
-            self.in_flight(node, node.core.transfer.scheduler.outstanding())
+            self.in_flight(node, node.core.query.bytes_in_flight())
 
     def in_flight(self, node: Node, outstanding: int) -> None:
         """Check that the bytes requested but not yet stored stay within the in-flight budget."""
@@ -157,8 +157,8 @@ class MemberChecks:
 
     def _belief(self, node: Node, name: str) -> tuple[int, int] | None:
         core = node.core
-        peer = core.membership.peer_named(name) if core is not None else None
-        member = core.membership.member(peer) if core is not None and peer is not None else None
+        peer = core.query.peer_named(name) if core is not None else None
+        member = core.query.member(peer) if core is not None and peer is not None else None
         return None if member is None else (member.boot, member.incarnation)
 
     def _key(self, node: Node, name: str) -> tuple[int, int, str]:
@@ -234,7 +234,7 @@ class MemberChecks:
         for node in self._world.nodes:
             if node.core is None:
                 continue
-            boot, members = node.kernel.boot(node.index), node.core.membership.members()
+            boot, members = node.kernel.boot(node.index), node.core.query.members()
             if self._looked_at.get(node.index) is members:
                 continue  # This peer's member list has not changed since the last check.
             self._looked_at[node.index] = members
@@ -294,7 +294,7 @@ def target_problems(world: World) -> list[str]:
     for node in there:
         core = node.core
         assert core is not None
-        for record in core.catalog.listed():
+        for record in core.query.listed():
             if record.origin != node.name or not node.disk.holds(record.key, record.sequence):
                 continue
             elsewhere = [other for other in there if place(other.index) != place(node.index)]

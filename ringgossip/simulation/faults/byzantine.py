@@ -137,7 +137,7 @@ def _records(world: World, node: Node, generator: Random) -> None:
     """Send another origin's record with a forged higher sequence, and claim nonexistent holdings."""
     core = node.core
     assert core is not None
-    known = [record for record in core.catalog.records() if record.origin != node.name]
+    known = [record for record in core.query.records() if record.origin != node.name]
     if not known:
         return
     true = known[below(generator, len(known))]
@@ -164,7 +164,7 @@ def _slander(world: World, node: Node, generator: Random) -> None:
     core = node.core
     assert core is not None
     victim, other = _victim(world, node, generator), _victim(world, node, generator)
-    member = core.membership.member(victim.certificate.peer_id)
+    member = core.query.member(victim.certificate.peer_id)
     if member is None:
         return
     state = SUSPECT if generator.random() < 0.5 else DEAD
@@ -206,7 +206,7 @@ class FalseAuthor(Fault):
         def publish() -> None:
             if over:
                 return
-            for record in () if node.core is None else tuple(node.core.catalog.listed(self.kind)):
+            for record in () if node.core is None else tuple(node.core.query.listed(self.kind)):
                 true = record.origin != node.name if self.other is None else record.origin == certificate.name
                 if true and record.name not in forged_records:
                     forged_records[record.name] = _usurped(record, signer, generator).packed

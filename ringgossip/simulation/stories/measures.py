@@ -98,7 +98,7 @@ class Recorder:
             self._received[part] = came | bit
             self.history.parts[part] = self.history.parts.get(part, 0) + effect.length
         core = node.core
-        pulled = core.inventory.available(effect.root) if core is not None else None
+        pulled = core.query.available(effect.root) if core is not None else None
         if pulled is not None and pulled[0].origin != self._world.nodes[source].name:
             self._count("copied_from_third")
 
@@ -251,8 +251,8 @@ def _still_wanted(world: World, times: Mapping[int, Sequence[tuple[int, float]]]
             node.index
             for node in there
             if node.core is not None
-            if not node.core.catalog.is_over(key) and node.name != record.origin
-            if not node.disk.holds(key, record.sequence) and node.core.rules.wanting(record)
+            if not node.core.query.is_over(key) and node.name != record.origin
+            if not node.disk.holds(key, record.sequence) and node.core.query.wanting(record)
         ]
     return sum(
         len(set(lacking[publication.key]) - {peer for peer, _ in times.get(ticket, ())})
@@ -290,7 +290,7 @@ def _lost_with_machines(world: World) -> int:
         not any(node.disk.holds(publication.key, newest[publication.key.text]) for node in there)
         for publication in world.publications.values()
         if publication.record is not None and publication.record.sequence == newest[publication.key.text]
-        if not any(node.core is not None and node.core.catalog.is_over(publication.key) for node in there)
+        if not any(node.core is not None and node.core.query.is_over(publication.key) for node in there)
     )
 
 
@@ -333,8 +333,8 @@ def outcome(world: World, history: History) -> Outcome:
         record.key.text
         for node in there
         if node.core is not None
-        for record in node.core.catalog.records()
-        if record.withdrawn or node.core.catalog.unlisted(record) == "expired"
+        for record in node.core.query.records()
+        if record.withdrawn or node.core.query.unlisted(record) == "expired"
     }
     for name, record in newest.items():
         if name in ended:
@@ -356,7 +356,7 @@ def outcome(world: World, history: History) -> Outcome:
 def _is_full(node: Node, records: list[Record]) -> bool:
     core = node.core
     return core is not None and any(
-        getattr(core.rules.wanting(record), "code", "") == "disk" for record in records
+        getattr(core.query.wanting(record), "code", "") == "disk" for record in records
     )
 
 

@@ -48,7 +48,7 @@ class Requests:
 
     def _begins(self, node: Node, effect: Reserve) -> None:
         if node.core is not None:
-            moving = sum(not pull.stall_told for pull in node.core.transfer.pulls())
+            moving = sum(not pull.stall_told for pull in node.core.query.pulls())
             self.peak_pulls = max(self.peak_pulls, moving)
 
     def schedule(self, story: Story, task: Sync | Signal) -> None:
@@ -87,7 +87,7 @@ class Requests:
         world = self._world
         found: dict[str, float] = {"pulls_at_a_time": self.peak_pulls}
         found["errands_left"] = sum(
-            len(node.core.pending_offers) for node in world.nodes if node.core is not None
+            node.core.query.pending_offers() for node in world.nodes if node.core is not None
         )
         reports = [(asked, world.nodes[index].answers.get(ticket)) for index, ticket, asked, _ in self.syncs]
         if reports:
@@ -229,7 +229,7 @@ def _publish(world: World, task: Publish, index: int, when: float) -> None:
 def _withdraw(world: World, task: Withdraw, index: int) -> None:
     core = world.nodes[index].core
     key = ArtifactKey(task.kind, world.nodes[index].name, task.name)
-    if core is not None and core.catalog.get(key) is not None:
+    if core is not None and core.query.record(key) is not None:
         world.withdraw(index, task.kind, task.name)
 
 
