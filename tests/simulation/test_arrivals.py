@@ -10,8 +10,10 @@ from ringgossip.cli import main
 from ringgossip.errors import ConfigError
 from ringgossip.events import PeerLeft, PeerSuspected
 from ringgossip.simulation.kernel import VERB, TraceLine
+from ringgossip.simulation.net.network import read_matrix
+from ringgossip.simulation.stories.arrivals import read_arrivals
 from ringgossip.simulation.stories.running import run_story
-from ringgossip.simulation.stories.schema import read_arrivals, read_story
+from ringgossip.simulation.stories.schema import read_story
 
 STORY = """
 peers: [{count: 3, role: training}, {arrivals: spot.csv, ephemeral: true}]
@@ -42,8 +44,19 @@ def test_seconds_and_dates_give_the_same_intervals(tmp_path: Path) -> None:
     )
     assert stays(dated, 60.0) == expected
     assert stays("x,start,end\na,1700000000,1700000010\nb,1700000005,\na,1700000020,\n") == expected
-    # Jobs that overlapped on one machine.
-    assert stays("x,start,end\na,0,4\na,3,10\nb,5,\na,20,\na,30,40\n") == expected
+    assert stays("x,start,end\na,4,10\na,0,4\nb,5,\na,20,\n") == expected
+    for head in ("type,Instance ID", "JobID,NodeList", "gpu_name,contract_id"):
+        assert stays(f"{head},start,end\nA100,a,0,10\nA100,b,5,\nA100,a,20,\n") == expected
+    rows = "name;start;end\na;0;10\nb;5;\na;20;\n"
+    for above in ("sep=;\n", "Spot machines, March;;\n;;\n", 'sep=;\n"24 hours\nExported today\n'):
+        assert stays(above + rows) == expected
+    assert stays("sep=|\n" + rows.replace(";", "|")) == expected
+
+
+def test_latency_matrix_may_have_title_rows(tmp_path: Path) -> None:
+    (tmp_path / "rtt.csv").write_text("sep=;\nRound trips, in ms;;\n;eu;us\neu;1;\nus;90,5;1\n")
+    matrix = read_matrix(tmp_path / "rtt.csv")
+    assert matrix.places == {"eu": 0, "us": 1} and matrix.delays[0][1] == 0.04525
 
 
 def test_event_log_gives_the_same_intervals(tmp_path: Path) -> None:
@@ -108,6 +121,11 @@ def test_all_machines_may_terminate(tmp_path: Path) -> None:
         ),
         ("name,start,end\na,-1,\n", "2:3: '-1' is not a time"),
         ("name,start,end\na b,1,\n", "2:1: 'a b' is not a node name"),
+        (
+            "type,start,end\nA100,0,9\nA100,5,\n",
+            "3:1: A100 already runs in line 2: give each machine",
+        ),
+        ("sep=|\nTitle\nname|start|end\na|5|5\n", "4:5: a ends before it starts"),
         ("name,start,end\na,5,5\n", "2:5: a ends before it starts"),
         ("name,start,end\na,5,2026-03-01\n", "2:5: the file mixes seconds and dates: use one of them"),
         ("name,start,end\na,50,\n", " no machine is running in the first 20 seconds"),

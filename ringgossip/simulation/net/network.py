@@ -82,7 +82,7 @@ def read_matrix(path: Path, jitter: float = 0.0) -> Matrix:
     The first row and the first column hold the same names. One direction per pair is enough; if both are
     given, their mean is used.
     """
-    head, *lines = read_table(path)
+    head, *lines = read_table(path, lambda row, below: below.cell(0) in filter(None, row.cells[1:]))
     names = head.cells[1:]
     while names and not names[-1]:
         names.pop()
