@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 
 import trio
 
+from ringgossip._base.rate_meter import RateMeter
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import Address
 from ringgossip.identity.certificate import NodeCertificate
@@ -91,8 +92,8 @@ class Link:
         self.way = way  # The route that we dialled; None if the peer dialled us.
         self.dialled = way is not None
         self.bridged = way is not None and way.route.name == "relay"  # relayed by a third member
-        self.sending = Meter()
-        self.receiving = Meter()
+        self.sending = Pace()
+        self.receiving = Pace()
         self.outbox = make_outbox(self.wake_sender)
         self.socket = stream.socket
         self.rtt = RoundTripTime(stream.socket)
@@ -559,35 +560,36 @@ _LARGE_PIECE = 256 * 1024  # Larger pieces save little more CPU.
 _FIRST_PIECE = 64 * 1024  # Piece size in bytes until a rate is measured: 50 ms of data at 10 Mbit/s.
 
 
-class Meter:
-    """Measures one direction of a link; idle time does not count."""
+class Pace:
+    """The speed of one direction of a link; idle time does not count."""
 
-    __slots__ = ("_amount", "_last", "_start", "line", "rate")
+    __slots__ = ("_last", "_meter", "line")
 
     def __init__(self) -> None:
-        self.rate = 0.0  # bytes per second; 0 while unknown
+        self._meter = RateMeter(_SAMPLE)
+        self._last: float | None = None  # when bytes last moved; None while idle
         self.line = 0.0  # The kernel's estimate of the delivery rate, in bytes per second.
-        self._start = self._last = -1.0
-        self._amount = 0
+
+    @property
+    def rate(self) -> float:
+        """Bytes per second; 0 while unknown."""
+        return self._meter.rate
 
     def begin(self, now: float) -> None:
         """Mark the start of a transfer; after a pause, this starts a new sample."""
-        if self._start < 0 or now - self._last > _PAUSE:
-            self._start, self._last, self._amount = now, now, 0
+        if self._last is None or now - self._last > _PAUSE:
+            self._meter.restart(now)
+            self._last = now
 
     def pause(self) -> None:
         """Discard the current sample when idle, so that waiting does not count as slowness."""
-        self._start = -1.0
+        self._last = None
 
     def moved(self, amount: int, now: float) -> None:
         """Count bytes that have passed since `begin`."""
-        self._amount += amount
-        self._last = now
-        seconds = now - self._start
-        if self._start >= 0 and seconds >= _SAMPLE:
-            sample = self._amount / seconds
-            self.rate = sample if not self.rate else 0.5 * (self.rate + sample)
-            self._start, self._amount = now, 0
+        if self._last is not None:
+            self._last = now
+            self._meter.add(amount, now)
 
     def piece(self) -> int:
         """Return how many bytes of a body to send at once: about 10 ms worth.

@@ -270,7 +270,7 @@ class Reports:
         """Summarize one download. A stalled one shows no sources and a rate of 0."""
         givers = [] if pull.stall_told else [peer for peer, chunks in pull.holders.items() if chunks]
         names = sorted(map(self._membership.name_of, givers))
-        rate = 0 if pull.stall_told else round(pull.rate)
+        rate = 0 if pull.stall_told else round(pull.meter.rate)
         return pull.record.key.text, pull.bytes_done(), pull.record.size, rate, tuple(names[:_MAX_GIVERS])
 
 

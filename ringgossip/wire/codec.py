@@ -255,7 +255,8 @@ def _values_of(message: type[Message]) -> _Values:
 
 def _plain(value: object) -> object:
     """Convert a subclass that came from user code, such as `numpy.str_`, which msgspec does not encode."""
-    for kind in (str, bytes, int, float):
+    kinds: tuple[Any, ...] = (str, bytes, int, float)
+    for kind in kinds:
         if isinstance(value, kind):
             return kind(value)
     raise NotImplementedError(f"no wire encoding for {type(value).__name__}")

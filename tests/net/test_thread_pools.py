@@ -13,7 +13,7 @@ from waiting import TIMEOUT, until_async
 from ringgossip.errors import OperationFailed
 from ringgossip.identity import Address
 from ringgossip.net.chunk_bodies import SPARE_BYTES, BufferPool
-from ringgossip.net.link import MAX_PIECE, MIN_PIECE, Meter
+from ringgossip.net.link import MAX_PIECE, MIN_PIECE, Pace
 from ringgossip.net.links import FAILURES, MAX_HANDSHAKES, AcceptLimiter
 from ringgossip.net.ports import open_ports
 from ringgossip.net.sockets import FAILURE_FACTOR, KEPT_FAILURE, MAX_WAITING, Resolver
@@ -206,17 +206,17 @@ def test_members_behind_one_address_all_get_in() -> None:
 
 
 def test_pieces_are_ten_milliseconds_within_their_limits() -> None:
-    slow, fast = Meter(), Meter()
+    slow, fast = Pace(), Pace()
     for meter, rate in ((slow, 1e6), (fast, 1e9)):
         meter.begin(0.0)
         meter.moved(int(rate), 1.0)
     assert slow.piece() == MIN_PIECE
     assert fast.piece() == MAX_PIECE
-    assert Meter().piece() == 64 * 1024
+    assert Pace().piece() == 64 * 1024
 
 
 def test_pieces_are_large_on_a_fast_link_when_cpu_bound() -> None:
-    meter = Meter()
+    meter = Pace()
     meter.begin(0.0)
     meter.moved(10_000, 1.0)
     meter.line = 1e5  # the kernel reports a slow link too
@@ -240,7 +240,7 @@ def test_tcp_info_reports_the_delivery_rate() -> None:
 
 
 def test_idle_time_is_not_slowness() -> None:
-    meter = Meter()
+    meter = Pace()
     meter.begin(0.0)
     meter.moved(1000, 1.0)
     meter.pause()

@@ -153,7 +153,7 @@ def test_slow_link_is_detected_within_a_second_unless_cpu_bound() -> None:
 def test_fast_link_measurement_counts_even_when_cpu_bound() -> None:
     line = Line()
     line.moved(2**24, 2**24 / (4 * SLOW_LINE), 0.1, lagging=True)
-    assert line.rate == approx(4 * SLOW_LINE)
+    assert line.meter.rate == approx(4 * SLOW_LINE)
 
 
 def test_deltas_resume_soon_after_a_fully_changed_layer() -> None:

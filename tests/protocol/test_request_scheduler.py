@@ -38,14 +38,14 @@ def test_a_seed_is_asked_only_for_what_no_puller_has(swarm) -> None:
 
 
 def test_much_faster_seed_is_asked_for_everything(swarm) -> None:
-    swarm[1][SEED].rate = 1.6e6
+    swarm[1][SEED].meter.rate = 1.6e6
     assert left(swarm) == full_set(COUNT)
 
 
 def test_seed_with_unknown_rate_is_probed(swarm) -> None:
     pull, sources = swarm
     pull.set_holder(BOB, full_set(COUNT))
-    sources[BOB].rate, sources[SEED].rate, sources[SEED].outstanding = 1e4, 0.0, 0
+    sources[BOB].meter.rate, sources[SEED].meter.rate, sources[SEED].outstanding = 1e4, 0.0, 0
     assert left(swarm) == full_set(COUNT), "else one slow puller that has it all would keep us from it"
     sources[SEED].outstanding = 65536
     assert left(swarm) == 0

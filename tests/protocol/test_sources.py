@@ -11,9 +11,9 @@ MIB = 2**20
 def test_window_follows_rate_with_a_minimum_of_two_chunks() -> None:
     source = Source(peer(1))
     assert source.window(65536, 0.25, 16 * MIB, 0.0) == 2 * MIB, "nothing is known yet"
-    source.rate = 100_000.0
+    source.meter.rate = 100_000.0
     assert source.window(65536, 0.25, 16 * MIB, 0.0) == 2 * 65536
-    source.rate = 1e9
+    source.meter.rate = 1e9
     assert source.window(65536, 0.25, 16 * MIB, 0.0) == 16 * MIB
     assert source.window(16 * MIB, 0.25, 16 * MIB, 0.0) == 32 * MIB
 
@@ -23,7 +23,7 @@ def test_rate_is_smoothed_over_a_tenth_of_a_second() -> None:
     source.asked(Ask(1, b"", dict.fromkeys(range(100), MIB), 0.0), 0.0)
     for step in range(1, 21):
         source.received(MIB, step * 0.01)
-    assert 90 * MIB < source.rate < 110 * MIB
+    assert 90 * MIB < source.meter.rate < 110 * MIB
 
 
 def test_released_chunks_are_not_outstanding_but_still_accepted() -> None:
@@ -52,7 +52,7 @@ def test_a_long_link_gets_a_window_of_several_bandwidth_delay_products() -> None
     source = Source(bytes(16), rtt=0.1)
     assert source.window(MIB, 0.25, 16 * MIB, 0.0) == 8 * MIB, "slow start must not wait for requests"
     source.asked(Ask(1, bytes(32), {0: MIB}, 0.0), 0.0)
-    source.rate = 100 * MIB
+    source.meter.rate = 100 * MIB
     assert source.window(MIB, 0.25, 16 * MIB, 5.0) == 56 * MIB
-    source.rate = MIB
+    source.meter.rate = MIB
     assert source.window(MIB, 0.25, 16 * MIB, 5.0) == 2 * MIB

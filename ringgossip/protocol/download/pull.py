@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 from ringgossip._base.bit_set import BitSet, full_set, set_of, without
+from ringgossip._base.rate_meter import RateMeter
 from ringgossip.content.chunks import HASH_BYTES, chunk_count, chunk_length
 from ringgossip.content.manifest import Manifest, ManifestBuilder
 from ringgossip.content.record import Record
@@ -149,7 +150,7 @@ class Pull:
     bytes_spared: int = 0  # the part of `bytes_received` that compression and deltas saved
     bytes_wasted: int = 0  # bytes that arrived although their request was cancelled
     bytes_twice: int = 0  # bytes that arrived for chunks already stored
-    rate: float = 0.0
+    meter: RateMeter = field(default_factory=lambda: RateMeter(0.5))
     usual: float = 0.0  # seconds from a chunk's first byte to its end, smoothed; 0 while unknown
     delay: float = 0.0  # seconds from a chunk's request to its first byte, smoothed; 0 while unknown
     at_once: SourceLimit = field(default_factory=SourceLimit)  # limits partial holders only
@@ -157,8 +158,6 @@ class Pull:
     count: int = field(init=False)  # number of chunks
     partial_holders: int = 0
     _neighbours: tuple[int, dict[PeerId, None]] | None = None  # cache: (limit, neighbours)
-    _rate_since: float = 0.0
-    _rate_bytes: int = 0
 
     def __post_init__(self) -> None:
         self.count = chunk_count(self.record.size, self.record.chunk_size)
@@ -199,7 +198,8 @@ class Pull:
         self.copying = without(copying & everything, have)
         self.needed = everything ^ have ^ self.copying
         self.phase = Phase.PULLING
-        self.last_progress = self._rate_since = now
+        self.last_progress = now
+        self.meter.restart(now)
 
     @property
     def complete(self) -> bool:
@@ -238,12 +238,7 @@ class Pull:
         self.stall_told = False
         self.bytes_received += amount
         self.at_once.stored(amount, now)
-        self._rate_bytes += amount
-        seconds = now - self._rate_since
-        if seconds >= 0.5:
-            sample = self._rate_bytes / seconds
-            self.rate = sample if not self.rate else 0.5 * (self.rate + sample)
-            self._rate_since, self._rate_bytes = now, 0
+        self.meter.add(amount, now)
         return True
 
     def took(self, seconds: float) -> None:

@@ -655,7 +655,7 @@ def leave_to_pullers(
 
     It gets one request to measure its rate; otherwise one slow peer with many chunks could keep it unused.
     """
-    if not source.rate and not source.outstanding:
+    if not source.meter.rate and not source.outstanding:
         return candidates
     theirs, rate, count = 0, 0.0, 0
     for peer, holding in pull.holders.items():
@@ -663,8 +663,8 @@ def leave_to_pullers(
         at_work = other.outstanding and now < other.last_progress + _LATELY
         if holding > 0 and at_work and other.may_be_asked(now):
             theirs |= holding
-            rate, count = rate + other.rate, count + 1
-    return candidates if source.rate * count > _MIN_SPEEDUP * rate else without(candidates, theirs)
+            rate, count = rate + other.meter.rate, count + 1
+    return candidates if source.meter.rate * count > _MIN_SPEEDUP * rate else without(candidates, theirs)
 
 
 # --- hedged requests --------------------------------------------------------------

@@ -10,6 +10,7 @@ unlinked holders are opened a few at a time.
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
+from ringgossip._base.rate_meter import RateMeter
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.connections import nearest
@@ -60,7 +61,7 @@ class Source:
     asks: dict[int, Ask] = field(default_factory=dict)
     outstanding: int = 0  # bytes requested and not yet stored, excluding late ones
     chunks: int = 0  # number of chunks and manifest pages that are outstanding
-    rate: float = 0.0  # bytes per second, smoothed; 0 while unknown
+    meter: RateMeter = field(default_factory=lambda: RateMeter(RATE_SAMPLE, -NEVER))
     rtt: float = 0.0  # round-trip time without queueing, in seconds; 0 while unknown
     busy_until: float = -NEVER
     # The reason that the peer gave for a lasting refusal; empty if its queue was merely full.
@@ -82,24 +83,23 @@ class Source:
     taken: float = 0.0  # virtual time for fair queueing: bytes requested, divided by weight
     _good: int = 0
     _busy_from: float = -NEVER  # when it last went from idle to having requests
-    _sample_start: float = -NEVER
-    _sample_bytes: int = 0
 
     def window(self, chunk_size: int, seconds: float, largest: int, now: float) -> int:
         """Return how many bytes may be outstanding: at least two chunks.
 
         That is what arrives in `seconds`, up to `largest`, plus a multiple of the bandwidth-delay product.
         """
-        least = 2 * chunk_size if self.rate else max(2 * chunk_size, 2**21)
+        rate = self.meter.rate
+        least = 2 * chunk_size if rate else max(2 * chunk_size, 2**21)
         if not self.chunks or now < self._busy_from + _SLOW_START_ROUNDS * self.rtt:
             least += int(_ASSUMED_RATE * self.rtt) // chunk_size * chunk_size
-        return max(least, min(largest, int(self.rate * seconds)) + int(self.rate * _WINDOW_ROUNDS * self.rtt))
+        return max(least, min(largest, int(rate * seconds)) + int(rate * _WINDOW_ROUNDS * self.rtt))
 
     def asked(self, ask: Ask, now: float) -> None:
         """Note a request that was sent."""
         if not self.chunks:
             self.last_progress = self._busy_from = now
-            self._sample_start, self._sample_bytes = now, 0
+            self.meter.restart(now)
         self.asks[ask.request] = ask
         self.outstanding += sum(ask.waiting.values())
         self.chunks += len(ask.waiting)
@@ -123,12 +123,7 @@ class Source:
             self._good += 1
             if self._good >= FORGIVEN_AFTER:
                 self._good, self.strikes = 0, self.strikes - 1
-        self._sample_bytes += amount
-        seconds = now - self._sample_start
-        if seconds >= RATE_SAMPLE:
-            sample = self._sample_bytes / seconds
-            self.rate = sample if not self.rate else 0.5 * (self.rate + sample)
-            self._sample_start, self._sample_bytes = now, 0
+        self.meter.add(amount, now)
 
     def lied(self, now: float) -> None:
         """Record wrong data. The distrust expires with exponential backoff, as its disk may be repaired."""

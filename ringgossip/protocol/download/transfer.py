@@ -1000,7 +1000,7 @@ class Transfer:
             refused = f" But {self.refusals(pull)}." if self.refusals(pull) else ""
             if not names:
                 return f"{done}, but no peer that has the rest is reachable."
-            left = _time_left(pull.record.size - pull.bytes_done(), pull.rate)
+            left = _time_left(pull.record.size - pull.bytes_done(), pull.meter.rate)
             return f"It is coming from {names}{left}: {done}.{refused}"
         parked = self.unserved.get(key)
         if parked is not None:
@@ -1016,7 +1016,7 @@ class Transfer:
         before = [*(pull.record for pull in pulls), *self._queued.before(key)]
         size = record.size + sum(each.size for each in before) - sum(pull.bytes_done() for pull in pulls)
         turn = f"after {files_text(each.kind for each in before)}" if before else "next"
-        return f"It comes {turn}{_time_left(size, sum(pull.rate for pull in pulls))}."
+        return f"It comes {turn}{_time_left(size, sum(pull.meter.rate for pull in pulls))}."
 
     def refusals(self, pull: Pull) -> str:
         """Describe which holders are refusing to serve, and their reasons."""

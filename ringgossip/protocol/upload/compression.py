@@ -11,9 +11,10 @@ model. Small gains are therefore taken only on a slow link, or under a byte budg
 
 from collections import OrderedDict
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from ringgossip._base.frozen import frozen
+from ringgossip._base.rate_meter import RateMeter
 from ringgossip.content.manifest import page_changes
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import SendPages
@@ -58,24 +59,22 @@ class _Gain:
 class Line:
     """Measures the send rate of the link to one peer."""
 
-    rate: float = 0.0  # bytes per second; 0 while unknown
-    _bytes: int = 0
-    _seconds: float = 0.0
+    meter: RateMeter = field(default_factory=lambda: RateMeter(_SAMPLE_SECONDS, sample_amount=_SAMPLE))
+    _busy: float = 0.0  # The meter's clock: seconds spent sending in the current sample.
     _last: float = 0.0
 
     def moved(self, length: int, seconds: float, now: float, lagging: bool = False) -> None:
         """Record that `length` bytes took `seconds`; when `lagging`, the CPU may have been the limit."""
-        if now - seconds > self._last + _PAUSE:
-            # After a pause the socket buffer is empty, so the first bytes are accepted instantly.
-            self._bytes, self._seconds = 0, 0.0
+        meter = self.meter
+        # After a pause the socket buffer is empty, so the first bytes are accepted instantly.
+        if not meter.amount or now - seconds > self._last + _PAUSE:
+            self._busy = 0.0
+            meter.restart(0.0)
         self._last = now
-        self._bytes += length
-        self._seconds += seconds
-        if (self._bytes >= _SAMPLE and self._seconds) or self._seconds >= _SAMPLE_SECONDS:
-            sample = self._bytes / self._seconds
-            if not lagging or sample > max(self.rate, SLOW_LINE):
-                self.rate = sample if not self.rate else 0.5 * (self.rate + sample)
-            self._bytes, self._seconds = 0, 0.0
+        self._busy += seconds
+        before, amount = meter.rate, meter.amount + length
+        if meter.add(length, self._busy) and lagging and amount / self._busy <= max(before, SLOW_LINE):
+            meter.rate = before
 
 
 def least_gain(rate: float, metered: bool) -> float:

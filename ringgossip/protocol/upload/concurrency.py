@@ -1,5 +1,6 @@
 """The upload limit: how many chunks are in flight to all peers at once."""
 
+from ringgossip._base.rate_meter import RateMeter
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import NEVER
 
@@ -36,7 +37,7 @@ class ConcurrencyLimit:
 
     def __init__(self) -> None:
         self.places = 1
-        self.rate = 0.0  # total bytes per second
+        self._meter = RateMeter(_SAMPLE, weight=1.0)
         self._best_rate = 0.0  # highest recent rate; decays
         self._latest_rate = 0.0  # rate of the current sample
         # Chunks in flight, each with its (start time, length in bytes, urgency level).
@@ -45,11 +46,15 @@ class ConcurrencyLimit:
         self._before = 0.0  # throughput before the limit was doubled on trial; 0 outside a trial
         self._rest = _COOLDOWN
         self._try_at = NEVER
-        self._start = 0.0
         self._left_at = -NEVER  # when the last chunk was sent
-        self._count = self._amount = 0
+        self._count = 0  # chunks in the current sample
         self._was_held = False  # The limit blocked a grant during this sample.
         self.again_at = NEVER  # after `allows` refused: when a chunk in flight becomes stale
+
+    @property
+    def rate(self) -> float:
+        """Total bytes per second in the last sample."""
+        return self._meter.rate
 
     def allows(self, level: int, now: float, slack: float = 0.0, rtt: float = 0.0) -> bool:
         """Return whether another chunk of this level may go; not while a more urgent one is in flight."""
@@ -78,7 +83,8 @@ class ConcurrencyLimit:
     def granted(self, key: _Key, length: int, level: int, now: float) -> None:
         """Add a chunk to those in flight."""
         if not self._under_way and now > self._left_at:
-            self._start, self._count, self._amount = now, 0, 0  # Exclude idle time.
+            self._meter.restart(now)  # Exclude idle time.
+            self._count = 0
             if self._try_at == NEVER:
                 self._try_at = now + _FIRST
         before = self._under_way.get(key, (0.0, 0, 0))[1]
@@ -100,16 +106,16 @@ class ConcurrencyLimit:
         """Record `length` bytes sent, and adjust the limit when a sample is complete."""
         self._left_at = now
         self._count += 1
-        self._amount += length
-        seconds = now - self._start
+        meter = self._meter
+        seconds = now - meter.since
         if seconds >= _SAMPLE:
-            self._latest_rate = self._amount / seconds
+            self._latest_rate = (meter.amount + length) / seconds
         enough = self.places * (4 if seconds < _LONG_SAMPLE else 1)
-        if seconds < _SAMPLE or (self.rate and self._count < enough):
+        meter.sample_seconds = NEVER if meter.rate and self._count < enough else _SAMPLE
+        if not meter.add(length, now):
             return
-        self.rate = self._amount / seconds
         self._best_rate = max(self.rate, _FADES * self._best_rate)
-        self._start, self._count, self._amount = now, 0, 0
+        self._count = 0
         held, self._was_held = self._was_held, False
         if self._before and self.rate < _MIN_GAIN * self._before:
             self.places, self._before = max(1, self.places // 2), 0.0

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TypeVar
 
 from ringgossip._base.bit_set import set_of
+from ringgossip._base.rate_meter import RateMeter
 from ringgossip.config.settings import Budget
 from ringgossip.content.chunks import HASH_BYTES, chunk_count, chunk_length
 from ringgossip.content.manifest import PAGE_BYTES
@@ -177,7 +178,7 @@ class Serving:
         """Register a newly linked peer as a requester."""
         pages = TokenBucket(self._settings.page_bytes_per_second, now, burst_seconds=1.0)
         bucket = TokenBucket(self._limit_of(peer), now)
-        self._requesters[peer] = Requester(peer, pages, bucket, sample_start=now)
+        self._requesters[peer] = Requester(peer, pages, bucket)
         return []
 
     def link_measured(self, peer: PeerId, rtt: float) -> None:
@@ -285,7 +286,7 @@ class Serving:
             self._queue.join(requester)
             self._waiting[requester.peer] = requester
             if not requester.granted and now > requester.left_at + _PAUSE:
-                requester.throughput.begin(now)
+                requester.throughput = RateMeter(requester.throughput.sample_seconds, now)
         absent = []
         bases = _bases(message.indices, message.bases)
         for index in indices:
@@ -355,7 +356,7 @@ class Serving:
                 continue
             self._referrals.given(requester.peer, wanted, known[0], known[1] is None, now)
             if not requester.granted and now > requester.left_at:
-                requester.sample_start, requester.sample_bytes = now, 0
+                requester.meter.restart(now)
             place = wanted.request, wanted.index
             before, _ = requester.granted.get(place, (0, b""))
             requester.granted[place] = before + wanted.length, wanted.root
@@ -396,7 +397,7 @@ class Serving:
 
     def _rate_to(self, requester: Requester) -> float:
         """Return the achievable send rate to this peer in bytes per second; 0 while unknown."""
-        rates = (requester.line.rate, requester.bucket.rate, self._bucket.rate)
+        rates = (requester.line.meter.rate, requester.bucket.rate, self._bucket.rate)
         return min((rate for rate in rates if rate), default=0.0)
 
     def give_first(self, roots: Sequence[bytes], now: float) -> Out:
@@ -431,7 +432,7 @@ class Serving:
         settings = self._settings
         if len(requester.granted) < settings.ahead_least:
             return True
-        ahead = requester.rate * (settings.ahead_seconds + self._lag.slack)
+        ahead = requester.meter.rate * (settings.ahead_seconds + self._lag.slack)
         return requester.granted_bytes < min(settings.ahead_most, ahead)
 
     def chunk_sent(
@@ -453,13 +454,8 @@ class Serving:
         # In-flight bytes and rates are counted uncompressed.
         self._queue.sent(peer, length + saved, now)
         requester.left_at = now
-        requester.throughput.moved(length + saved, now)
-        requester.sample_bytes += length + saved
-        seconds = now - requester.sample_start
-        if seconds >= 0.05:
-            sample = requester.sample_bytes / seconds
-            requester.rate = sample if not requester.rate else 0.5 * (requester.rate + sample)
-            requester.sample_start, requester.sample_bytes = now, 0
+        requester.throughput.add(length + saved, now)
+        requester.meter.add(length + saved, now)
         return out + self._grant(now)
 
     def chunk_unreadable(self, peer: PeerId, request: int, root: bytes, index: int, now: float) -> Out:
@@ -510,7 +506,7 @@ class Serving:
     def uploads(self, now: float) -> list[tuple[PeerId, list[bytes], float]]:
         """Return (peer, roots, bytes per second) for each peer being served."""
         return [
-            (requester.peer, roots, requester.throughput.rate(requester.granted_bytes, now))
+            (requester.peer, roots, requester.throughput.recent(now, requester.granted_bytes))
             for requester in self._requesters.values()
             if (roots := requester.pulled())
         ]

@@ -14,6 +14,7 @@ on the delivery rate:
 
 from collections.abc import Callable
 
+from ringgossip._base.rate_meter import RateMeter
 from ringgossip.protocol.core import NEVER
 
 LOCAL_RTT = 0.001  # seconds; below it one connection fills any link
@@ -45,9 +46,9 @@ class StreamCount:
 
     def _restart(self) -> None:
         self.wanted = 1
-        self.rate = 0.0  # bytes a second in the last sample
+        self._meter = RateMeter(_MIN_STARTUP_SAMPLE, since=NEVER, weight=1.0)
         self._started = self._startup = False
-        self._sample_start, self._bytes, self._limited_bytes = NEVER, 0, 0
+        self._limited_bytes = 0  # in the current sample
         self._settling = False  # the sample under way follows a change, and is discarded
         # The connection count and delivery rate before the current probe; None outside a probe.
         self._before: tuple[int, float] | None = None
@@ -56,6 +57,11 @@ class StreamCount:
         # From this time on, congestion immediately starts a probe with fewer connections.
         self._back_off_at = -NEVER
         self._probe_at, self._cooldown = NEVER, _FIRST_COOLDOWN
+
+    @property
+    def rate(self) -> float:
+        """Bytes per second in the last sample."""
+        return self._meter.rate
 
     def backlog(self, now: float, rtt: float, limit: int, bbr: bool, senders: int = 1) -> None:
         """Handle a send backlog above `BACKLOG` bytes. `limit` is the maximum number of connections.
@@ -73,17 +79,17 @@ class StreamCount:
         """Record `length` more bytes delivered; `limited` means that they had to wait for the network."""
         self._touch(now)
         self.wanted = min(self.wanted, limit)
-        if self._sample_start == NEVER:
-            self._sample_start = now
+        meter = self._meter
+        if meter.since == NEVER:
+            meter.restart(now)
             return
-        self._bytes += length
         self._limited_bytes += length * limited
-        seconds = now - self._sample_start
-        if seconds < self._sample_length(rtt):
+        previous, amount = meter.rate, meter.amount + length
+        meter.sample_seconds = self._sample_length(rtt)
+        if not meter.add(length, now):
             return
-        previous, self.rate = self.rate, self._bytes / seconds
-        limited = 2 * self._limited_bytes >= self._bytes
-        self._sample_start, self._bytes, self._limited_bytes = now, 0, 0
+        limited = 2 * self._limited_bytes >= amount
+        self._limited_bytes = 0
         congested = self._loss() > _CONGESTED
         if not self._started:
             return

@@ -20,6 +20,7 @@ of the lower bound of Mundinger, Weber, Weiss 2008, and random choice does not.
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
+from ringgossip._base.rate_meter import RateMeter
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import NEVER, Draw
@@ -27,42 +28,6 @@ from ringgossip.protocol.policy.weights import share_of
 from ringgossip.protocol.rate_limits import TokenBucket
 from ringgossip.protocol.upload.compression import Line
 from ringgossip.protocol.upload.concurrency import ConcurrencyLimit
-
-# --- throughput -------------------------------------------------------------------------------
-# Measure the upload rate to a peer, including pauses, for status displays.
-
-_THROUGHPUT_SAMPLE = 0.5  # minimum sample length in seconds
-_SLOW = 1.0  # seconds after which an unfinished sample lowers the reported rate
-
-
-@dataclass(slots=True)
-class Throughput:
-    """A throughput estimate, smoothed over the last samples."""
-
-    _rate: float = 0.0
-    _since: float = 0.0
-    _bytes: int = 0
-
-    def begin(self, now: float) -> None:
-        """Reset the estimate, because a transfer starts after an idle period."""
-        self._rate, self._since, self._bytes = 0.0, now, 0
-
-    def moved(self, length: int, now: float) -> None:
-        """Record `length` bytes sent."""
-        self._bytes += length
-        seconds = now - self._since
-        if seconds >= _THROUGHPUT_SAMPLE:
-            sample = self._bytes / seconds
-            self._rate = 0.5 * (self._rate + sample) if self._rate else sample
-            self._since, self._bytes = now, 0
-
-    def rate(self, under_way: int, now: float) -> float:
-        """Return bytes per second; the value decays while the `under_way` bytes are stuck."""
-        seconds = now - self._since
-        return min(self._rate, (self._bytes + under_way) / seconds) if seconds > _SLOW else self._rate
-
-
-# --- the queue --------------------------------------------------------------------------------
 
 NORMAL = PRIORITIES.index("normal")
 CRITICAL = PRIORITIES.index("critical")
@@ -126,14 +91,14 @@ class Requester:
     granted_bytes: int = 0
     given: float = 0.0  # virtual time: bytes sent divided by share; the lowest goes next
     served_at: float = 0.0  # when it last got a non-urgent chunk in its regular turn
-    rate: float = 0.0
+    # Its rate while chunks are in flight, which sizes the grants.
+    meter: RateMeter = field(default_factory=lambda: RateMeter(0.05))
     rtt: float = 0.0  # round-trip time without queueing, in seconds
-    sample_start: float = 0.0
-    sample_bytes: int = 0
     left_at: float = -NEVER  # when its last chunk was sent
     interests: dict[bytes, None] = field(default_factory=dict)
     line: Line = field(default_factory=Line)
-    throughput: Throughput = field(default_factory=Throughput)
+    # Its rate including pauses, for status displays.
+    throughput: RateMeter = field(default_factory=lambda: RateMeter(0.5))
     sent: dict[bytes, int] = field(default_factory=dict)  # root -> bytes sent, for the latest roots
 
     def pulled(self) -> list[bytes]:
