@@ -21,6 +21,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
+from ringgossip._base.backoff import Backoff
 from ringgossip._base.text import bytes_text
 from ringgossip.collecting.faults import describe
 from ringgossip.collecting.games import MAX_GAME_BYTES, Rules
@@ -209,7 +210,7 @@ class Collecting:
         count = 1 if before is None else before.count + 1
         # Expected: a new version can replace the file before the peer reports it.
         tolerated = 3 if isinstance(error, SourceReplaced | FileNotFoundError) else 1
-        retry_at = time.monotonic() + min(2.0 ** min(count - 1, 10), _MAX_BACKOFF)
+        retry_at = time.monotonic() + Backoff(1.0, _MAX_BACKOFF).delay(count)
         reason = describe(error) if count > tolerated else ""
         self._failures[merger, source.key] = _Failure(reason, count, source, retry_at)
 

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import trio
 
+from ringgossip._base.backoff import Backoff
 from ringgossip._base.log import log
 from ringgossip._base.processes import command
 from ringgossip.collecting.reading import FOLDER
@@ -111,7 +112,7 @@ class Collector:
             ended.set()
 
     async def _keep_process_running(self) -> None:
-        pause, suspect = _MIN_BACKOFF, ""
+        backoff, suspect = Backoff(_MIN_BACKOFF, _MAX_BACKOFF), ""
         while True:
             started = trio.current_time()
             self._reading = self._fatal = ""
@@ -124,17 +125,17 @@ class Collector:
             if self._reading and self._reading == suspect:
                 why = f"the collecting process ended twice while reading it ({cause})"
                 self._quarantined[suspect] = (trio.current_time() + _QUARANTINE_SECONDS, why)
-                pause = _MIN_BACKOFF
+                backoff.reset()
             suspect = self._reading
             if trio.current_time() > started + _MAX_BACKOFF:
-                pause = _MIN_BACKOFF
+                backoff.reset()
+            pause = backoff.failed()
             log.warning(
                 "the process that collects games ended (%s); it restarts in %g s, and nothing is lost",
                 cause,
                 pause,
             )
             await trio.sleep(pause)
-            pause = min(2 * pause, _MAX_BACKOFF)
 
     async def _run_process(self) -> int:
         """Run the process until it exits; return its exit code."""

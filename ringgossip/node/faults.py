@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
+from ringgossip._base.backoff import Backoff
 from ringgossip._base.log import log
 
 _PROTOCOL = "ringgossip.protocol."
@@ -37,7 +38,7 @@ class Faults:
 
     async def keep_running(self, what: str, work: Callable[[], Awaitable[None]]) -> None:
         """Run a long-lived background task, and restart it with backoff when it fails."""
-        pause = _MIN_BACKOFF
+        backoff = Backoff(_MIN_BACKOFF, _MAX_BACKOFF)
         while True:
             started = trio.current_time()
             try:
@@ -46,9 +47,8 @@ class Faults:
             except Exception as error:
                 self.contain(what, error)
             if trio.current_time() > started + _MAX_BACKOFF:
-                pause = _MIN_BACKOFF
-            await trio.sleep(pause)
-            pause = min(2 * pause, _MAX_BACKOFF)
+                backoff.reset()
+            await trio.sleep(backoff.failed())
 
 
 def first_of(error: BaseException) -> BaseException:

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial
 
+from ringgossip._base.backoff import Backoff
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.core import (
@@ -55,7 +56,7 @@ def nearest(me: PeerId, others: Iterable[PeerId], count: int) -> list[PeerId]:
 
 # --- links ------------------------------------------------------------------------------------
 
-_MAX_HUNG_UP = 6  # max doublings of the redial delay, to about 13 seconds
+_REDIAL = Backoff(0.2, 12.8, jitter=0.5)  # seconds until a closed link is dialled again
 
 _MAX_UNSENT = 64  # queued messages per peer
 
@@ -165,9 +166,9 @@ class Dialing:
             return [Dial(address, peer, last_resort=state.failures > 0 and not state.trying)]
         self._next = None
         state.trying = None
-        delay = min(self._settings.longest_retry, self._settings.first_retry * 2**state.failures)
-        state.failures = min(state.failures + 1, 16)
-        state.retry_at = now + delay * (0.75 + 0.5 * self._rng.random())
+        state.failures += 1
+        backoff = Backoff(self._settings.first_retry, self._settings.longest_retry)
+        state.retry_at = now + backoff.delay(state.failures, self._rng)
         out: Out = [Send(address, DialMe(), DATAGRAM) for address in self._addresses(peer)[:2]]
         return [*out, RouteFailed(peer, BY_DIALLING, reason)] if reason else out
 
@@ -228,8 +229,8 @@ class Dialing:
         state = self._lines[peer]
         state.link = None
         # Back off if the peer hung up without a hello: that means it has no room for our link.
-        state.hung_up = 0 if state.greeted else min(state.hung_up + 1, _MAX_HUNG_UP)
-        state.retry_at = now + (0.1 + 0.2 * self._rng.random()) * 2**state.hung_up
+        state.hung_up = 0 if state.greeted else state.hung_up + 1
+        state.retry_at = now + _REDIAL.delay(1 + state.hung_up, self._rng)
         return peer
 
     def hang_up(self, peer: PeerId, reason: str) -> Out:

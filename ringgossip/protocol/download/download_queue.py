@@ -19,6 +19,7 @@ from collections.abc import Iterable, Mapping
 from heapq import heapify, heappop, heappush
 from math import log
 
+from ringgossip._base.backoff import Backoff
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.protocol.core import NEVER, Draw, Effect, Notice, Remember
 from ringgossip.protocol.policy.persisted_flags import TRIES
@@ -122,8 +123,7 @@ class RetryBackoff:
     """Versions that failed on the local disk, each waiting for its retry with exponential backoff."""
 
     def __init__(self, first: float, longest: float, rng: Draw, tries: Mapping[ArtifactKey, int]) -> None:
-        self._first = first
-        self._longest = longest
+        self._backoff = Backoff(first, longest)
         self._rng = rng
         self.waiting: dict[ArtifactKey, tuple[float, Record, str]] = {}
         self._tries: dict[ArtifactKey, int] = {}
@@ -157,14 +157,11 @@ class RetryBackoff:
         """Return how many attempts at an artifact have failed."""
         return self._tries.get(key, 0)
 
-    def _pause(self, tries: int) -> float:
-        return float(min(self._longest, self._first * 2 ** min(tries - 1, 16)))
-
     def park(self, record: Record, now: float, reason: str = "") -> Out:
         """Record a failed attempt and schedule a retry with a longer delay."""
         key = record.key
         tries = self._tries[key] = self._tries.get(key, 0) + 1
-        self.waiting[key] = (now + self._pause(tries) * (0.75 + 0.5 * self._rng.random()), record, reason)
+        self.waiting[key] = (now + self._backoff.delay(tries, self._rng), record, reason)
         return [Remember(key, TRIES, tries)]
 
     def park_again(self, record: Record, now: float) -> bool:
@@ -172,7 +169,7 @@ class RetryBackoff:
         tries = self._before.pop(record.key, 0)
         if tries:
             self._tries[record.key] = tries
-            due = now + self._pause(tries) * (0.5 + 0.5 * self._rng.random())
+            due = now + self._backoff.delay(tries) * (0.5 + 0.5 * self._rng.random())
             self.waiting[record.key] = (due, record, "a local disk error before the last restart")
         return tries > 0
 

@@ -10,6 +10,7 @@ unlinked holders are opened a few at a time.
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
+from ringgossip._base.backoff import Backoff
 from ringgossip._base.rate_meter import RateMeter
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
@@ -128,7 +129,7 @@ class Source:
     def lied(self, now: float) -> None:
         """Record wrong data. The distrust expires with exponential backoff, as its disk may be repaired."""
         self.strikes += 1
-        self.doubted_until = now + min(MAX_DOUBT, FIRST_DOUBT * 2 ** min(self.strikes - 1, 16))
+        self.doubted_until = now + Backoff(FIRST_DOUBT, MAX_DOUBT).delay(self.strikes)
 
     def answered(self, ask: Ask, item: int) -> bool:
         """Remove one item from a request; return whether it was outstanding (not late or unknown)."""

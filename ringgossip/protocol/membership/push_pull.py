@@ -15,6 +15,7 @@ gossip, so "dead" in a list is always downgraded.
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
+from ringgossip._base.backoff import Backoff
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.core import DATAGRAM, LINK, NEVER, Dial, Draw, LinkId, NeedLink, Out, Send
@@ -513,9 +514,9 @@ class Seeds:
         for address, due in self._due.items():
             if due <= now:
                 # A dial whose link is not kept may report no result, so retry after a growing timeout.
-                failures = self._failures.get(address, 0)
-                self._failures[address] = min(failures + 1, 16)
-                self._due[address] = now + self._settings.seed_answer_within * 2 ** min(failures, 3)
+                failures = self._failures[address] = min(self._failures.get(address, 0) + 1, 16)
+                timeout = self._settings.seed_answer_within
+                self._due[address] = now + Backoff(timeout, 8 * timeout).delay(failures)
                 out.append(Dial(address, None))
         return out
 
@@ -526,11 +527,9 @@ class Seeds:
     def failed(self, address: Address, now: float) -> None:
         """Schedule a retry with exponential backoff and jitter."""
         if address in self._due:
-            failures = max(1, self._failures.get(address, 0))
-            delay = min(
-                self._settings.seed_longest_retry, self._settings.seed_first_retry * 1.6 ** (failures - 1)
-            )
-            self._due[address] = now + delay * (0.7 + 0.6 * self._rng.random())
+            settings = self._settings
+            backoff = Backoff(settings.seed_first_retry, settings.seed_longest_retry, jitter=0.3, factor=1.6)
+            self._due[address] = now + backoff.delay(self._failures.get(address, 0), self._rng)
 
     def answered(self, address: Address, key: bytes) -> bool:
         """Record that a member answered at `address`; return whether the address is a seed."""

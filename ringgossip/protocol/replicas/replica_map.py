@@ -18,6 +18,7 @@ from collections.abc import Container, Iterable, Set
 from dataclasses import dataclass
 from functools import lru_cache
 
+from ringgossip._base.backoff import Backoff
 from ringgossip._base.bit_set import bits_of
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.record import Record
@@ -85,7 +86,8 @@ class ReplicaMap:
         self._news: dict[bytes, list[PeerId]] = {}  # changed entry -> peers already notified
         self._news_at = NEVER
         self._dropped: list[bytes] = []  # entries that lost a holder since `take_dropped`
-        self._backoff = 1  # multiplier of the digest interval; grows while our holdings are unchanged
+        # The time between digests, which grows while our holdings are unchanged.
+        self._backoff = Backoff(2 * self._interval, _MAX_BACKOFF * self._interval)
 
     # --- what we hold -------------------------------------------------------------------
 
@@ -128,7 +130,7 @@ class ReplicaMap:
         return [Send(peer, Holding(b"", entry), LINK) for peer in first]
 
     def _queue_update(self, entry: bytes, told: list[PeerId], now: float) -> None:
-        self._backoff = 1
+        self._backoff.reset()
         if self._linked:
             self._news[entry] = told
             self._news_at = min(self._news_at, now + GATHER)
@@ -184,10 +186,10 @@ class ReplicaMap:
         if now < self._nearest():
             return out
         out += self._send_updates(now)
-        self._backoff = min(_MAX_BACKOFF, 2 * self._backoff)
+        self._backoff.failed()
         for peer, due in self._linked.items():
             if now + _TOGETHER >= due:
-                self._linked[peer] = now + self._backoff * self._interval * (0.75 + 0.5 * self._rng.random())
+                self._linked[peer] = now + self._backoff.delay(self._backoff.failures, self._rng)
                 out.append(self._digest_for(peer))
         self._due = None
         return out

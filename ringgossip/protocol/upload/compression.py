@@ -13,6 +13,7 @@ from collections import OrderedDict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
+from ringgossip._base.backoff import Backoff
 from ringgossip._base.frozen import frozen
 from ringgossip._base.rate_meter import RateMeter
 from ringgossip.content.manifest import page_changes
@@ -48,10 +49,9 @@ _WORTH_IT = 0.9  # average compressed/original size below which compression coun
 class _Gain:
     """Compression statistics for one content."""
 
-    first_rest: int
+    cooldown: Backoff  # in chunks; grows while nothing shrinks
     share: float = 1.0  # compressed size / original size
     resting: int = 0  # chunks left in the current cooldown
-    rest: int = 0  # length of the last cooldown; doubles while nothing shrinks
     trial: _Key | None = None  # the single chunk being tried after a cooldown
 
 
@@ -131,11 +131,12 @@ class Compression:
         content = (root, has_base, least)
         gain = self._gains.get(content)
         if gain is None:
-            gain = self._gains[content] = _Gain(_DELTA_COOLDOWN if has_base else _FIRST_COOLDOWN)
+            first = _DELTA_COOLDOWN if has_base else _FIRST_COOLDOWN
+            gain = self._gains[content] = _Gain(Backoff(first, _MAX_COOLDOWN))
             if len(self._gains) > _MAX_CONTENTS:
                 self._gains.popitem(last=False)
         tried = gain.resting == 0 and gain.trial not in self._granted and rate < FASTER_THAN_US
-        if tried and gain.rest:
+        if tried and gain.cooldown.failures:
             gain.trial = key
         gain.resting = max(0, gain.resting - 1)
         expected = max(1, int(length * gain.share)) if tried else length
@@ -151,15 +152,15 @@ class Compression:
         if gain is not None and granted.tried:
             share = length / granted.length
             if share < 1.0:
-                gain.share, gain.rest = 0.75 * gain.share + 0.25 * share, 0
+                gain.share = 0.75 * gain.share + 0.25 * share
+                gain.cooldown.reset()
                 if gain.share > 0.99:
                     gain.share = share
             elif gain.share < _WORTH_IT:
                 # Other chunks shrank; this one may be entirely new, like the end of a growing file.
                 gain.share = 0.75 * gain.share + 0.25
             elif not gain.resting:  # Several chunks that failed to shrink together start only one cooldown.
-                gain.rest = min(_MAX_COOLDOWN, 2 * gain.rest or gain.first_rest)
-                gain.share, gain.resting = 1.0, gain.rest
+                gain.share, gain.resting = 1.0, int(gain.cooldown.failed())
         return length - granted.expected, granted.length - length
 
     def forget(self, key: _Key) -> None:

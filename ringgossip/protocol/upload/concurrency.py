@@ -1,5 +1,6 @@
 """The upload limit: how many chunks are in flight to all peers at once."""
 
+from ringgossip._base.backoff import Backoff
 from ringgossip._base.rate_meter import RateMeter
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import NEVER
@@ -44,7 +45,7 @@ class ConcurrencyLimit:
         self._under_way: dict[_Key, tuple[float, int, int]] = {}
         self._bytes = 0
         self._before = 0.0  # throughput before the limit was doubled on trial; 0 outside a trial
-        self._rest = _COOLDOWN
+        self._cooldown = Backoff(_COOLDOWN, _MAX_COOLDOWN)
         self._try_at = NEVER
         self._left_at = -NEVER  # when the last chunk was sent
         self._count = 0  # chunks in the current sample
@@ -119,8 +120,12 @@ class ConcurrencyLimit:
         held, self._was_held = self._was_held, False
         if self._before and self.rate < _MIN_GAIN * self._before:
             self.places, self._before = max(1, self.places // 2), 0.0
-            rest = max(self._rest, _SELDOM * seconds)
-            self._try_at, self._rest = now + rest, min(_MAX_COOLDOWN, 2 * rest)
+            rest = self._cooldown.failed()
+            if rest < _SELDOM * seconds:
+                rest = _SELDOM * seconds
+                self._cooldown = Backoff(2 * rest, _MAX_COOLDOWN)
+            self._try_at = now + rest
         elif self._before or (held and now >= self._try_at):
-            self._rest = _COOLDOWN if self._before else self._rest
+            if self._before:
+                self._cooldown = Backoff(_COOLDOWN, _MAX_COOLDOWN)
             self.places, self._before = 2 * self.places, self.rate

@@ -14,6 +14,7 @@ on the delivery rate:
 
 from collections.abc import Callable
 
+from ringgossip._base.backoff import Backoff
 from ringgossip._base.rate_meter import RateMeter
 from ringgossip.protocol.core import NEVER
 
@@ -56,7 +57,7 @@ class StreamCount:
         self._congested = False  # whether the link was congested when the current probe began
         # From this time on, congestion immediately starts a probe with fewer connections.
         self._back_off_at = -NEVER
-        self._probe_at, self._cooldown = NEVER, _FIRST_COOLDOWN
+        self._probe_at, self._cooldown = NEVER, Backoff(_FIRST_COOLDOWN, _MAX_COOLDOWN)
 
     @property
     def rate(self) -> float:
@@ -138,13 +139,12 @@ class StreamCount:
         else:
             better = self.rate >= (_HOLDS_WHEN_CONGESTED if self._congested else _HOLDS) * rate or not limited
         if better:
-            self._cooldown = _FIRST_COOLDOWN
+            self._cooldown.reset()
         else:
             self.wanted = count
             self._turn_back(now)
 
     def _turn_back(self, now: float) -> None:
         self._upward = not self._upward
-        self._probe_at = now + self._cooldown
+        self._probe_at = now + self._cooldown.failed()
         self._back_off_at = self._probe_at if self._congested else self._back_off_at
-        self._cooldown = min(_MAX_COOLDOWN, 2 * self._cooldown)

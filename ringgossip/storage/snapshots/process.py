@@ -26,6 +26,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, BinaryIO
 
+from ringgossip._base.backoff import Backoff
 from ringgossip.content.chunks import HASH_BYTES, hash_stream
 from ringgossip.content.kinds.games import GameCounts, count_games, schema_too_new, size_with_wal, uri_of
 from ringgossip.content.manifest import changed_chunks
@@ -114,9 +115,9 @@ class WalPoller:
         self._wanted.set()
 
     def _run(self) -> None:
-        pause = POLL_SECONDS[0]
+        backoff, idle_polls = Backoff(*POLL_SECONDS), 0
         while self._wanted.wait():
-            time.sleep(pause)
+            time.sleep(backoff.delay(1 + idle_polls))
             self._wanted.clear()
             if (now := time.monotonic()) > self._until:
                 continue
@@ -126,7 +127,7 @@ class WalPoller:
                 if known.large and not known.tracker.missed and now < known.read_all + READ_ALL_SECONDS
             ]
             written = sum(_poll(path, known) for path, known in followed)
-            pause = POLL_SECONDS[0] if written else min(2 * pause, POLL_SECONDS[1])
+            idle_polls = 0 if written else idle_polls + 1
             if followed or self._until < math.inf:
                 self._wanted.set()
 
