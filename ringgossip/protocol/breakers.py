@@ -8,13 +8,13 @@ and failure reopens it for longer, so a breaker never needs a manual reset.
   which retries them on its own schedule.
 - A breaker never affects membership, and other peers' reports never open one.
 - A peer without failures has no state here.
-
-Source: Nygard, Release It! (2007).
 """
 
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from ringgossip._base.backoff import Backoff
+from ringgossip._base.breaker import Breaker, breaker_for
 from ringgossip.events import BreakerClosed, BreakerOpened
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import BY_BULK, BY_DIALLING, NEVER, Draw, NeedLink, Out, Tell
@@ -36,20 +36,6 @@ class BreakerView:
     reason: str
 
 
-@dataclass(slots=True)
-class _Breaker:
-    failures: int = 0
-    times: int = 0  # how often the breaker has opened since it was last closed
-    until: float = -NEVER  # The breaker stays open until this time.
-    tried_at: float = -NEVER  # when the current trial began
-    failed_at: float = -NEVER
-    reason: str = ""
-
-    @property
-    def tripped(self) -> bool:
-        return self.times > 0
-
-
 class Breakers:
     """The state machine that holds all circuit breakers."""
 
@@ -57,7 +43,7 @@ class Breakers:
         self._settings = settings
         self._rng = rng
         self._name_of = name_of
-        self._breakers: dict[tuple[PeerId, str], _Breaker] = {}
+        self._breakers: dict[tuple[PeerId, str], Breaker] = {}
         self._wake_at = NEVER
         self.opened = 0  # total number of times a breaker opened
 
@@ -116,31 +102,16 @@ class Breakers:
 
     def failed(self, peer: PeerId, route: str, reason: str, now: float, at_once: bool = False) -> Out:
         """Record a failure on a route to a live member. `at_once` opens the breaker immediately."""
-        key = (peer, route)
-        breaker = self._breakers.get(key)
-        if breaker is None:
-            if len(self._breakers) >= _MAX_BREAKERS:
-                del self._breakers[next(iter(self._breakers))]
-            breaker = self._breakers[key] = _Breaker()
-        breaker.failures += 1
-        breaker.reason, breaker.failed_at = reason, now
-        if breaker.tripped and now < breaker.until:
-            return []  # The breaker is already open; this attempt began before it opened.
-        if not (breaker.tripped or at_once) and breaker.failures < self._settings.failures:
-            return []
-        return self._open(key, breaker, now)
-
-    def _open(self, key: tuple[PeerId, str], breaker: _Breaker, now: float) -> Out:
         settings = self._settings
-        length = min(settings.longest_open, settings.first_open * 2 ** min(breaker.times, 16))
-        length *= 1 - settings.jitter + 2 * settings.jitter * self._rng.random()
-        breaker.times += 1
-        breaker.until, breaker.tried_at = now + length, -NEVER
+        backoff = Backoff(settings.first_open, settings.longest_open, settings.jitter)
+        breaker = breaker_for(self._breakers, (peer, route), _MAX_BREAKERS)
+        length = breaker.failed(reason, now, backoff, 1 if at_once else settings.failures, self._rng)
+        if length is None:
+            return []
         self.opened += 1
         self._wake_at = min(self._wake_at, breaker.until)
         if breaker.times > 1:
             return []  # Emit an event only when the breaker first opens, not when it reopens.
-        peer, route = key
         return [Tell(BreakerOpened(self._name_of(peer), route, length, breaker.reason))]
 
     def undecided(self, peer: PeerId, route: str) -> None:

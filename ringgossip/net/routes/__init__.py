@@ -2,11 +2,11 @@
 
 import math
 import socket
-from collections import OrderedDict
 from collections.abc import Hashable, Sequence
-from dataclasses import dataclass
 from typing import Protocol
 
+from ringgossip._base.backoff import Backoff
+from ringgossip._base.breaker import Breaker, breaker_for
 from ringgossip.protocol.core import Dial
 
 # --- the interface ----------------------------------------------------------------------------
@@ -71,20 +71,13 @@ FIRST_PAUSE = 60.0  # seconds; doubles with each failure in a row
 _MAX_BREAKERS = 4096  # The oldest breaker is evicted beyond this.
 
 
-@dataclass(slots=True)
-class _Breaker:
-    until: float
-    pause: float
-    reason: str
-
-
 class Ranking:
     """This node's routes and their circuit breakers."""
 
     def __init__(self, routes: Sequence[Route]) -> None:
         self._routes = tuple(routes)
         # Keyed by (route, destination); a destination of None stands for the route itself.
-        self._breakers: OrderedDict[tuple[str, Hashable | None], _Breaker] = OrderedDict()
+        self._breakers: dict[tuple[str, Hashable | None], Breaker] = {}
 
     def order(self, dial: Dial, now: float) -> list[Route]:
         """Return the routes that may reach this peer, in the order to try them."""
@@ -118,7 +111,7 @@ class Ranking:
         itself, there = (self._open_breaker(route, place, now) is not None for place in places)
         return itself, there
 
-    def _open_breaker(self, route: Route, place: Hashable | None, now: float) -> _Breaker | None:
+    def _open_breaker(self, route: Route, place: Hashable | None, now: float) -> Breaker | None:
         breaker = self._breakers.get((route.name, place)) if self._breakers else None
         return breaker if breaker is not None and now < breaker.until else None
 
@@ -145,13 +138,6 @@ class Ranking:
         if len(self._routes) == 1:
             return False
         key = (route.name, None if itself else route.place(dial))
-        breaker = self._breakers.pop(key, None)
-        longest = route.max_cooldown
-        pause = min(FIRST_PAUSE, longest) if breaker is None else breaker.pause
-        if breaker is None or now >= breaker.until:
-            self._breakers[key] = _Breaker(now + pause, min(2 * pause, longest), reason)
-        else:
-            self._breakers[key] = breaker
-        if len(self._breakers) > _MAX_BREAKERS:
-            self._breakers.popitem(last=False)
-        return breaker is None
+        breaker = breaker_for(self._breakers, key, _MAX_BREAKERS)
+        breaker.failed(reason, now, Backoff(FIRST_PAUSE, route.max_cooldown))
+        return breaker.failures == 1
