@@ -19,10 +19,9 @@ BOBS, CAROLS = 0b1111, 0b110000
 def swarm() -> tuple[Pull, dict[PeerId, Source]]:
     pull = Pull(Origin().record(manifest_of(COUNT)), 1, started_at=0.0, phase=Phase.PREPARING)
     pull.begin(0, 0, 0.0)
-    sources = {
-        one: Source(one, outstanding=65536, chunks=1, rate=1e6, last_progress=0.0)
-        for one in (SEED, BOB, CAROL)
-    }
+    sources = {one: Source(one, outstanding=65536, chunks=1, last_progress=0.0) for one in (SEED, BOB, CAROL)}
+    for source in sources.values():
+        source.meter.rate = 1e6
     for one, chunks in ((SEED, ALL), (BOB, BOBS), (CAROL, CAROLS)):
         pull.set_holder(one, chunks)
     return pull, sources
