@@ -4,16 +4,18 @@ A notice is a file that appears, a URL that returns 200, or an entry in the clou
 metadata service. Notices come 30 seconds to an hour ahead, and one may follow
 another: for example, maintenance in an hour, then a preemption in 30 seconds.
 
-Sources: Amazon EC2 User Guide, Spot Instance interruption notices; Google Compute
-Engine, Create and use Spot VMs, and Query metadata server for maintenance event
-notices; Microsoft Azure, Scheduled Events for Linux VMs.
+Sources: Amazon EC2 User Guide, Spot Instance interruption notices, and instance rebalance
+recommendations; Google Compute Engine, Create and use Spot VMs, and Query metadata server for
+maintenance event notices; Microsoft Azure, Scheduled Events for Linux VMs.
 """
 
 import json
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import trio
 
@@ -34,31 +36,32 @@ async def watch_termination(
     tell: Callable[[Event], None],
     silence: float = _SILENCE,
 ) -> None:
-    """Await `noticed` for every new notice; return at once if no source of notices is configured.
+    """Run `noticed` for every new notice; return at once if no source of notices is configured.
 
     If the provider gives no valid answer for `silence` seconds, emit one event through `tell`.
     """
     async with trio.open_nursery() as nursery:
+        start = partial(nursery.start_soon, noticed)  # Polling goes on during a drain.
         for poll in _pollers(termination):
-            nursery.start_soon(_watch, poll, termination.every_seconds, noticed, tell, silence)
+            nursery.start_soon(_watch, poll, termination.every_seconds, start, tell, silence)
 
 
-def _pollers(termination: Termination) -> list[Callable[[], Notice | None]]:
+def _pollers(termination: Termination) -> list[Callable[[], list[Notice]]]:
     """Return a blocking poll function for each configured source of notices."""
-    pollers: list[Callable[[], Notice | None]] = []
+    pollers: list[Callable[[], list[Notice]]] = []
     if termination.file is not None:
-        pollers.append(partial(_file_notice, termination.file))
+        pollers.append(partial(_file_notices, termination.file))
     if termination.url is not None:
-        pollers.append(partial(url_notice, termination.url))
+        pollers.append(partial(url_notices, termination.url))
     if termination.provider is not None:
-        pollers.append(partial(provider_notice, termination.provider, termination.endpoint))
+        pollers.append(partial(provider_notices, termination.provider, termination.endpoint))
     return pollers
 
 
 async def _watch(
-    poll: Callable[[], Notice | None],
+    poll: Callable[[], list[Notice]],
     interval: float,
-    noticed: Callable[[str, float | None], Awaitable[None]],
+    noticed: Callable[[str, float | None], None],
     tell: Callable[[Event], None],
     silence: float,
 ) -> None:
@@ -66,24 +69,25 @@ async def _watch(
     answered: float | None = trio.current_time()  # None once the outage has been reported
     while True:
         try:
-            notice = await trio.to_thread.run_sync(poll, abandon_on_cancel=True)
+            notices = await trio.to_thread.run_sync(poll, abandon_on_cancel=True)
         except OperationFailed as error:
             if answered is not None and trio.current_time() - answered >= silence:
                 answered = None
                 tell(TerminationNoticesUnavailable(str(error)))
         else:
             answered = trio.current_time()
-            if notice is not None and notice[0] not in seen:
-                seen.add(notice[0])
-                await noticed(*notice)
+            for text, seconds in notices:
+                if text not in seen:
+                    seen.add(text)
+                    noticed(text, seconds)
         await trio.sleep(interval)
 
 
-def _file_notice(path: Path) -> Notice | None:
+def _file_notices(path: Path) -> list[Notice]:
     try:
-        return (str(path), None) if path.exists() else None
+        return [(str(path), None)] if path.exists() else []
     except OSError:
-        return None
+        return []
 
 
 # --- over HTTP -----------------------------------------------------------------------------
@@ -92,29 +96,29 @@ _TIMEOUT = 2.0  # seconds; the service runs on the VM's own host
 _MAX_BODY = 1024 * 1024  # bytes read from a response
 
 
-def url_notice(url: str) -> tuple[str, None] | None:
+def url_notices(url: str) -> list[Notice]:
     """Return a notice if `url` responds with status 200."""
     try:
         _call(url)
     except (OSError, ValueError):
-        return None
-    return url, None
+        return []
+    return [(url, None)]
 
 
-def provider_notice(provider: str, endpoint: str | None) -> tuple[str, float] | None:
-    """Return the provider's notice and the seconds available for draining; None if there is no notice.
+def provider_notices(provider: str, endpoint: str | None) -> list[Notice]:
+    """Return the provider's current notices.
 
     Raises `OperationFailed` if the metadata service does not answer as documented.
     """
     service = _SERVICES[provider]
     base = (endpoint or service.endpoint).rstrip("/")
     try:
-        notice_text = service.look(base)
+        texts = service.look(base)
     except OSError as error:
         raise OperationFailed(f"no answer from {base}: {error.strerror or error}") from None
     except (ValueError, LookupError, TypeError):
         raise OperationFailed(f"{base} does not answer as {provider} documents it") from None
-    return None if notice_text is None else (f"{provider}: {notice_text}", service.seconds)
+    return [(f"{provider}: {text}", service.seconds) for text in texts]
 
 
 class _Status(OSError):
@@ -154,48 +158,64 @@ def _call(url: str, headers: Mapping[str, str] | None = None, method: str = "GET
 # --- the providers' metadata services -------------------------------------------------------------
 
 
-def _aws(endpoint: str) -> str | None:
-    """Poll EC2's IMDSv2 with a fresh session token. A 404 means that no interruption is planned."""
-    latest = f"{endpoint}/latest"
-    token = _call(f"{latest}/api/token", {"X-aws-ec2-metadata-token-ttl-seconds": "60"}, "PUT")
+def _aws(endpoint: str) -> list[str]:
+    """Poll EC2 for an interruption, or else for a rebalance recommendation, which often precedes one."""
+    latest, headers = f"{endpoint}/latest", {}
+    # With a hop limit of 1, the token never reaches a container. Requests without one (IMDSv1) may work.
+    with suppress(OSError):
+        token = _call(f"{latest}/api/token", {"X-aws-ec2-metadata-token-ttl-seconds": "60"}, "PUT")
+        headers["X-aws-ec2-metadata-token"] = token
+    if action := _aws_item(f"{latest}/meta-data/spot/instance-action", headers):
+        return [f"{action['action']} at {action['time']}"]
+    if advice := _aws_item(f"{latest}/meta-data/events/recommendations/rebalance", headers):
+        return [f"rebalance recommended at {advice['noticeTime']}"]
+    return []
+
+
+def _aws_item(url: str, headers: Mapping[str, str]) -> Any:
+    """Return a JSON item of EC2's metadata, or None if it is absent."""
     try:
-        answer = _call(f"{latest}/meta-data/spot/instance-action", {"X-aws-ec2-metadata-token": token})
+        return json.loads(_call(url, headers))
     except _Status as error:
         if error.code == 404:
             return None
+        if error.code == 401 and not headers:
+            raise OSError(
+                "it requires a token (IMDSv2), but none arrives; for a container, run `aws ec2 "
+                "modify-instance-metadata-options --instance-id ID --http-put-response-hop-limit 2`"
+            ) from None
         raise
-    action = json.loads(answer)
-    return f"{action['action']} at {action['time']}"
 
 
-def _gcp(endpoint: str) -> str | None:
+def _gcp(endpoint: str) -> list[str]:
     """Poll GCP's metadata server. A live migration is not a notice, because the VM keeps running."""
     instance, headers = f"{endpoint}/computeMetadata/v1/instance", {"Metadata-Flavor": "Google"}
     preempted = _call(f"{instance}/preempted", headers).strip()
     if preempted == "TRUE":
-        return "preempted"
+        return ["preempted"]
     if preempted != "FALSE":
         raise ValueError(f"instance/preempted is {preempted[:40]!r}, neither TRUE nor FALSE")
     event = _call(f"{instance}/maintenance-event", headers).strip()
-    return event if event == "TERMINATE_ON_HOST_MAINTENANCE" else None
+    return [event] if event == "TERMINATE_ON_HOST_MAINTENANCE" else []
 
 
 # Azure event types that count as termination. `Redeploy` is one, because the VM loses its local disk.
 _AZURE_LEAVES = ("Preempt", "Terminate", "Redeploy")
 
 
-def _azure(endpoint: str) -> str | None:
+def _azure(endpoint: str) -> list[str]:
     """Poll Azure's Scheduled Events. They cover the placement group, so filter them by `Resources`."""
     headers = {"Metadata": "true"}
     answer = json.loads(_call(f"{endpoint}/metadata/scheduledevents?api-version=2020-07-01", headers))
     leaving = [event for event in answer["Events"] if event["EventType"] in _AZURE_LEAVES]
     if not leaving:
-        return None
+        return []
     name = _azure_name(endpoint, headers)
-    for event in leaving:
-        if name is None or name in (str(resource).casefold() for resource in event["Resources"]):
-            return f"{event['EventType']}, event {event['EventId']}"
-    return None
+    return [
+        f"{event['EventType']}, event {event['EventId']}"
+        for event in leaving
+        if name is None or name in (str(resource).casefold() for resource in event["Resources"])
+    ]
 
 
 def _azure_name(endpoint: str, headers: Mapping[str, str]) -> str | None:
@@ -212,7 +232,7 @@ class _Service:
     """A provider's metadata service: its URL, its poll function, and the time available for draining."""
 
     endpoint: str
-    look: Callable[[str], str | None]
+    look: Callable[[str], list[str]]
     seconds: float  # the shortest documented notice, minus one poll interval and time to shut down
 
 

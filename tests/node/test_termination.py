@@ -13,7 +13,8 @@ from waiting import TIMEOUT, until_async
 from ringgossip.config.settings import Termination
 from ringgossip.errors import OperationFailed
 from ringgossip.events import Event, TerminationNoticesUnavailable
-from ringgossip.node.termination import provider_notice, url_notice, watch_termination
+from ringgossip.node import termination
+from ringgossip.node.termination import provider_notices, url_notices, watch_termination
 
 
 class Metadata(ThreadingHTTPServer):
@@ -23,6 +24,8 @@ class Metadata(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.said: dict[str, object] = {}
         self.asked: list[str] = []
+        self.tokens: set[str | None] = {"TOKEN"}  # what EC2 accepts; None stands for IMDSv1
+        self.token_arrives = True
 
     @property
     def url(self) -> str:
@@ -33,6 +36,9 @@ class _Handler(BaseHTTPRequestHandler):
     server: Metadata
 
     def do_PUT(self) -> None:
+        if not self.server.token_arrives:
+            self.rfile.read(1)  # until the client gives up
+            return
         seconds = int(self.headers.get("X-aws-ec2-metadata-token-ttl-seconds", 0))
         known = self.path == "/latest/api/token" and 1 <= seconds <= 21600
         self._answer(200 if known else 400, "TOKEN")
@@ -40,7 +46,10 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         path = self.path.partition("?")[0]
         self.server.asked.append(path)
-        if path.startswith("/latest/") and self.headers.get("X-aws-ec2-metadata-token") != "TOKEN":
+        if (
+            path.startswith("/latest/")
+            and self.headers.get("X-aws-ec2-metadata-token") not in self.server.tokens
+        ):
             self._answer(401)
         elif path.startswith("/computeMetadata/") and self.headers.get("Metadata-Flavor") != "Google":
             self._answer(403)
@@ -76,23 +85,48 @@ def metadata() -> Iterator[Metadata]:
 
 
 def test_aws_interruption_is_read_with_a_session_token(metadata: Metadata) -> None:
-    assert provider_notice("aws", metadata.url) is None
+    assert provider_notices("aws", metadata.url) == []
     metadata.said["/latest/meta-data/spot/instance-action"] = {
         "action": "terminate", "time": "2026-09-18T08:22:00Z"
     }  # fmt: skip
-    assert provider_notice("aws", metadata.url + "/") == ("aws: terminate at 2026-09-18T08:22:00Z", 110)
+    assert provider_notices("aws", metadata.url + "/") == [("aws: terminate at 2026-09-18T08:22:00Z", 110)]
+
+
+def test_aws_rebalance_recommendation_is_an_early_notice(metadata: Metadata) -> None:
+    metadata.said["/latest/meta-data/events/recommendations/rebalance"] = {"noticeTime": "08:10"}
+    assert provider_notices("aws", metadata.url) == [("aws: rebalance recommended at 08:10", 110)]
+    metadata.said["/latest/meta-data/spot/instance-action"] = {"action": "stop", "time": "08:22"}
+    assert provider_notices("aws", metadata.url) == [("aws: stop at 08:22", 110)]
+
+
+def test_aws_falls_back_to_imdsv1_or_names_the_hop_limit(
+    metadata: Metadata, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    call = termination._call
+
+    def impatient_for_tokens(url: str, headers: dict[str, str], method: str = "GET") -> str:
+        monkeypatch.setattr(termination, "_TIMEOUT", 0.05 if method == "PUT" else TIMEOUT)
+        return call(url, headers, method)
+
+    monkeypatch.setattr(termination, "_call", impatient_for_tokens)
+    metadata.token_arrives = False
+    metadata.said["/latest/meta-data/spot/instance-action"] = {"action": "stop", "time": "08:22"}
+    with pytest.raises(OperationFailed, match="--http-put-response-hop-limit 2"):
+        provider_notices("aws", metadata.url)
+    metadata.tokens.add(None)
+    assert provider_notices("aws", metadata.url) == [("aws: stop at 08:22", 110)]
 
 
 def test_google_answers_in_the_body_and_a_migration_is_no_notice(metadata: Metadata) -> None:
     instance = "/computeMetadata/v1/instance"
     metadata.said = {f"{instance}/preempted": "FALSE", f"{instance}/maintenance-event": "NONE"}
-    assert provider_notice("gcp", metadata.url) is None
+    assert provider_notices("gcp", metadata.url) == []
     metadata.said[f"{instance}/maintenance-event"] = "MIGRATE_ON_HOST_MAINTENANCE"
-    assert provider_notice("gcp", metadata.url) is None
+    assert provider_notices("gcp", metadata.url) == []
     metadata.said[f"{instance}/maintenance-event"] = "TERMINATE_ON_HOST_MAINTENANCE"
-    assert provider_notice("gcp", metadata.url) == ("gcp: TERMINATE_ON_HOST_MAINTENANCE", 22)
+    assert provider_notices("gcp", metadata.url) == [("gcp: TERMINATE_ON_HOST_MAINTENANCE", 22)]
     metadata.said[f"{instance}/preempted"] = "TRUE\n"
-    assert provider_notice("gcp", metadata.url) == ("gcp: preempted", 22)
+    assert provider_notices("gcp", metadata.url) == [("gcp: preempted", 22)]
 
 
 def azure_event(kind: str, *machines: str) -> dict[str, object]:
@@ -108,13 +142,16 @@ def test_azure_counts_only_events_that_terminate_this_machine(
     events: list[dict[str, object]] = []
     metadata.said["/metadata/scheduledevents"] = {"DocumentIncarnation": 1, "Events": events}
     metadata.said["/metadata/instance/compute/name"] = "gpu_7"
-    assert provider_notice("azure", metadata.url) is None
+    assert provider_notices("azure", metadata.url) == []
     events += [azure_event("Freeze", "gpu_7"), azure_event("Preempt", "gpu_8")]
-    assert provider_notice("azure", metadata.url) is None
+    assert provider_notices("azure", metadata.url) == []
     events.append(azure_event("Terminate", "gpu_8", "GPU_7"))
-    assert provider_notice("azure", metadata.url) == ("azure: Terminate, event Terminate-1", 22)
+    assert provider_notices("azure", metadata.url) == [("azure: Terminate, event Terminate-1", 22)]
     del metadata.said["/metadata/instance/compute/name"]
-    assert provider_notice("azure", metadata.url) == ("azure: Preempt, event Preempt-1", 22), "it may be ours"
+    assert provider_notices("azure", metadata.url) == [
+        ("azure: Preempt, event Preempt-1", 22),  # Without our name, any event may be ours.
+        ("azure: Terminate, event Terminate-1", 22),
+    ]
 
 
 @pytest.mark.parametrize(
@@ -132,13 +169,13 @@ def test_undocumented_response_is_an_error_not_a_notice(
 ) -> None:
     metadata.said = said
     with pytest.raises(OperationFailed, match=reason):
-        provider_notice(provider, metadata.url)
+        provider_notices(provider, metadata.url)
 
 
 def test_custom_url_gives_notice_with_status_200(metadata: Metadata) -> None:
-    assert url_notice(f"{metadata.url}/notice") is None
+    assert url_notices(f"{metadata.url}/notice") == []
     metadata.said["/notice"] = ""
-    assert url_notice(f"{metadata.url}/notice") == (f"{metadata.url}/notice", None)
+    assert url_notices(f"{metadata.url}/notice") == [(f"{metadata.url}/notice", None)]
 
 
 @pytest.mark.trio
@@ -151,11 +188,11 @@ async def test_an_address_that_answers_rubbish_or_not_at_all_gives_no_notice() -
     async with trio.open_nursery() as nursery:
         (listener,) = await nursery.start(partial(trio.serve_tcp, host="127.0.0.1"), serve, 0)
         url = f"http://127.0.0.1:{listener.socket.getsockname()[1]}"
-        assert await trio.to_thread.run_sync(url_notice, url) is None
+        assert await trio.to_thread.run_sync(url_notices, url) == []
         nursery.cancel_scope.cancel()
-    assert url_notice(url) is None
+    assert url_notices(url) == []
     with pytest.raises(OperationFailed, match=r"^no answer from http://127.0.0.1:\d+: Connection refused$"):
-        provider_notice("aws", url)
+        provider_notices("aws", url)
 
 
 @pytest.mark.trio
@@ -165,6 +202,7 @@ async def test_each_notice_and_an_unavailable_provider_are_reported_once(metadat
 
     async def noticed(source: str, seconds: float | None) -> None:
         told.append(source)
+        await trio.sleep_forever()  # A long drain must not hide the next notice.
 
     async def expect(count: int) -> None:
         asked = len(metadata.asked)

@@ -62,6 +62,7 @@ def test_missing_copies_are_reported_with_their_age() -> None:
     (short,) = core(world, 0).machines.repair.below(world.nodes[0].clock())
     assert (short.copies, short.wanted) == (1, 2)
     assert short.age > 190.0
+    assert core(world, 0).repair.missing_copies(world.nodes[0].clock()) == [short.age]
     assert not told(world, 0, CopiesComplete)
 
 
@@ -73,6 +74,16 @@ def test_no_alarm_when_cluster_is_too_small_for_the_copy_target() -> None:
     assert not told(world, 0, CopiesMissing)
     (short,) = core(world, 0).machines.repair.below(world.nodes[0].clock())
     assert (short.copies, short.wanted) == (1, 3)
+    assert core(world, 0).repair.missing_copies(world.nodes[0].clock()) == []
+
+
+def test_departed_ephemeral_node_is_not_expected_to_hold_a_copy() -> None:
+    world = world_of(*quiet(2, copies=2), PeerSpec("spot", ephemeral=True))
+    world.crash(2)
+    world.publish(0, "models", "best.pth", size=300 * KB)
+    world.run(200.0)
+    assert core(world, 0).repair.below(world.nodes[0].clock())
+    assert core(world, 0).repair.missing_copies(world.nodes[0].clock()) == []
 
 
 def test_repair_intervals_are_jittered() -> None:
@@ -133,6 +144,19 @@ def test_drain_without_peers_reports_missing_copies_immediately() -> None:
     report = drain(world, 0, 30.0)
     assert report.duration < 0.1
     assert [short.artifact for short in report.below] == ["games/n0/games.db"]
+
+
+def test_overlapping_drains_each_run_until_their_own_deadline() -> None:
+    """A termination notice often arrives during the drain that SIGTERM began."""
+    world = ephemeral(PeerSpec("n1", rules=NONE), carrier="pieces")
+    world.limit(0, up=100.0 * KB, down=None)
+    world.publish(0, "games", "own.db", size=1000 * KB)
+    world.run(0.5)
+    world.nodes[0].give(3, 0, core(world, 0).drain, 1000, 60.0)
+    assert [short.copies for short in drain(world, 0, 2.0).below] == [0]
+    assert core(world, 0).repair.draining and not told(world, 0, DrainCompleted)
+    world.run(20.0)
+    assert [event.copied for event in told(world, 0, DrainCompleted)] == [1]
 
 
 def test_draining_node_refuses_new_artifacts() -> None:

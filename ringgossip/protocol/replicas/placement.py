@@ -172,12 +172,12 @@ class Placement:
         return min(self.wanted(record), len(places))
 
     def max_copies(self, kind: str) -> int:
-        """Return how many other failure domains could hold a copy if all known members were alive."""
+        """Return how many other failure domains could hold a copy if all lasting members were alive."""
         me, places = self._rules.myself(), dict[object, None]()
         for member in self._membership.members():
             candidate = None if member.peer == self._me else self._rules.candidate(member.peer)
-            ended = member.state in ("dead", "left") and self._catalog.retired(member.name)
-            if candidate is None or ended:
+            gone = member.state in ("dead", "left")
+            if candidate is None or (gone and (candidate.ephemeral or self._catalog.retired(member.name))):
                 continue
             verdict = may_push(me, candidate, kind)
             # A peer with a full disk counts, so that it raises the alarm; one excluded by a rule does not.

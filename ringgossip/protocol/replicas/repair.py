@@ -69,9 +69,10 @@ class _Item:
 
 @dataclass(slots=True)
 class _Drain:
-    ticket: int
+    """A running drain. Requests that overlap share it, and each is answered by its own deadline."""
+
     began: float
-    deadline: float
+    deadlines: dict[int, float] = field(default_factory=dict)  # by ticket
     copied: int = 0
     window: dict[ArtifactKey, _Item] = field(default_factory=dict)
     bare_left: bool = False  # whether an artifact with no other copy is still waiting for a drain slot
@@ -235,8 +236,7 @@ class Repair:
         out: Out = []
         patience = self._settings.alarm_after * self._interval()
         for kind in KINDS:
-            # Expect no more copies than the cluster can hold, but always at least one other copy.
-            most = max(1, self._placement.max_copies(kind)) if self._items else 0
+            most = self._expected(kind)
             ages = [now - item.since for item in self._short(kind, most)]
             if ages and max(ages) >= patience and kind not in self._alarmed:
                 out.append(Tell(CopiesMissing(kind, len(ages), max(ages))))
@@ -245,6 +245,14 @@ class Repair:
                 self._alarmed[kind] = most
                 out += self._clear_alarm(kind)
         return out
+
+    def missing_copies(self, now: float) -> list[float]:
+        """Return the age of each shortage of copies, except where the cluster is too small for more."""
+        return [now - item.since for kind in KINDS for item in self._short(kind, self._expected(kind))]
+
+    def _expected(self, kind: str) -> int:
+        """Return the most copies to expect: as many as the cluster can hold, but always at least one."""
+        return max(1, self._placement.max_copies(kind)) if self._items else 0
 
     def _short(self, kind: str, most: int) -> list[_Item]:
         """Return the under-replicated items of a kind that have fewer than `most` copies."""
@@ -294,18 +302,16 @@ class Repair:
 
     def drain(self, ticket: int, seconds: float, now: float) -> Out:
         """Start copying our holdings to other peers; `DrainAnswered` follows when done or after `seconds`."""
-        out: Out = []
-        if self._drain is not None:
-            out += self._end_drain(now)
         self._placement.spares_spots = False
         for record in self._versions.all_visible():
             self._recount(record, now)
         for item in self._items.values():
             item.begin_round()
             item.offered_at = -NEVER
-        self._drain = _Drain(ticket, now, now + seconds)
+        self._drain = self._drain or _Drain(now)
+        self._drain.deadlines[ticket] = now + seconds
         self._placement.leaving = True
-        return out + self._continue_drain(now)
+        return self._continue_drain(now)
 
     @property
     def draining(self) -> bool:
@@ -321,7 +327,7 @@ class Repair:
             if item is None or item.copies >= self._placement.attainable(item.record):
                 del drain.window[key]
                 drain.copied += 1
-        if now >= drain.deadline:
+        if now >= max(drain.deadlines.values()):
             return self._end_drain(now)
         # Refill only a half-empty window: sorting is costly, and exact order gains little.
         bare = sum(not item.copies for item in drain.window.values()) if drain.bare_left else _DRAIN_ITEMS
@@ -337,7 +343,14 @@ class Repair:
                 out += self._offer_to_next(item)
                 item.offered_at = now
             drain.look_at = min(drain.look_at, item.offered_at + self._settings.drain_patience)
+        for ticket, deadline in list(drain.deadlines.items()):
+            if now >= deadline:
+                del drain.deadlines[ticket]
+                out.append(DrainAnswered(ticket, self._report(drain, now)))
         return out
+
+    def _report(self, drain: _Drain, now: float) -> DrainReport:
+        return DrainReport(drain.copied, tuple(self.below(now)), now - drain.began)
 
     def _refill(self, drain: _Drain) -> None:
         # An artifact with one copy can spread from there, so it yields its slot to those with none.
@@ -367,17 +380,17 @@ class Repair:
         self._drain = None
         self._placement.leaving = False
         over = self._serving.give_first([], now)
-        below = tuple(self.below(now))
+        report = self._report(drain, now)
         self._placement.spares_spots = True
-        report = DrainReport(drain.copied, below, now - drain.began)
-        names = tuple(short.artifact for short in below)
-        return [*over, DrainAnswered(drain.ticket, report), Tell(DrainCompleted(drain.copied, names))]
+        names = tuple(short.artifact for short in report.below)
+        answers = (DrainAnswered(ticket, report) for ticket in drain.deadlines)
+        return [*over, *answers, Tell(DrainCompleted(drain.copied, names))]
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
         if self._drain is None:
             return self._scan_at
-        return min(self._scan_at, self._drain.deadline, self._drain.look_at)
+        return min(self._scan_at, self._drain.look_at, *self._drain.deadlines.values())
 
 
 # --- pushes -----------------------------------------------------------------------------------
