@@ -32,7 +32,7 @@ def decoders(folder: Path) -> dict[str, Decoder]:
     from member_network import card_of
 
     from ringgossip.client import unpack_event
-    from ringgossip.content import chunks
+    from ringgossip.content import chunks, sidecars
     from ringgossip.content.folders import Entry, Listing, read_listing
     from ringgossip.content.manifest import changed_page, page_changes
     from ringgossip.content.record import ArtifactKey, unpack_record
@@ -116,6 +116,7 @@ def decoders(folder: Path) -> dict[str, Decoder]:
         "folder": Decoder(
             lambda data: read_listing(data, listing.size, 4096), ArtifactRefused, (listing.packed,)
         ),
+        "sidecars": Decoder(sidecars.unpack, ArtifactRefused, (sidecars.pack({".a": b"1", ".b.json": b""}),)),
         "control line": Decoder(
             lambda data: (unpack_error(unpack(data)), unpack_event(unpack(data))),
             PeerMisbehaved,

@@ -7,7 +7,7 @@ sequence turns up later, this store republishes its version above it.
 
 A withdrawal is numbered and signed like a publication, and a later publication takes the next sequence. So
 does an amendment, which changes a version's retention terms but keeps its stamp, so that it never changes
-which author's version is current. A retired node cannot publish.
+which author's version is current. Both also reach the artifact's sidecars. A retired node cannot publish.
 
 A leftover is a file that the first scan of a shared folder found, and that is older than another author's
 current version. It gets stamp 0, so it displaces nothing, even on older peers. Detecting one needs an
@@ -20,6 +20,7 @@ from dataclasses import dataclass, field, replace
 
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Life, Record, make_record
+from ringgossip.content.sidecars import bundle_key, bundle_life, is_bundle
 from ringgossip.errors import UsageError
 from ringgossip.identity.certificate import allows
 from ringgossip.kinds import KINDS
@@ -101,7 +102,14 @@ class Authorship:
 
     def amend(self, ticket: int, record: Record, life: Life, now: float) -> Out:
         """Give our newest version of an artifact the `versions`, `lifetime` and `pinned` of `life`."""
-        return self.publish(replace(_draft_of(ticket, record), life=life, amends=True), now)
+        out = self.publish(replace(_draft_of(ticket, record), life=life, amends=True), now)
+        if (bundle := self._bundle_of(record.key)) is not None:
+            out += self.amend(REPUBLICATION, bundle, bundle_life(bundle.life, life), now)
+        return out
+
+    def _bundle_of(self, key: ArtifactKey) -> Record | None:
+        bundle = self._catalog.get(bundle_key(key))
+        return bundle if bundle is not None and is_bundle(bundle) else None
 
     def is_busy(self, key: ArtifactKey) -> bool:
         """Return whether a record of this artifact is being written."""
@@ -122,7 +130,10 @@ class Authorship:
             ticket, key.kind, key.name, known.size, known.chunk_size, known.root, known.metadata,
             withdrawn=True, life=Life(expired=expired),
         )  # fmt: skip
-        return self.publish(draft, now)
+        # The sidecars go first: after a crash in between, the caller withdraws the artifact again.
+        bundle = self._bundle_of(key)
+        out = [] if bundle is None else self.withdraw(REPUBLICATION, bundle.key, now, expired)
+        return out + self.publish(draft, now)
 
     def _write_next(self, key: ArtifactKey, queue: _PublishQueue) -> Out:
         out: Out = []

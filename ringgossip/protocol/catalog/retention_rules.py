@@ -12,6 +12,7 @@ from typing import Final
 from ringgossip.config.settings import RetentionRule
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Life, Record
+from ringgossip.content.sidecars import subject_of
 from ringgossip.protocol.catalog.authorship import REPUBLICATION, Authorship
 from ringgossip.protocol.core import NEVER, Draft, Out
 from ringgossip.protocol.policy.rules import Rules
@@ -38,6 +39,8 @@ class RetentionRules:
         self._due = NEVER
 
     def _matching(self, kind: str, name: str) -> list[RetentionRule]:
+        if subject_of(name) != name:
+            return []  # Sidecars get their terms from their file, and expire with it.
         name = name.removesuffix("/")
         return [
             rule

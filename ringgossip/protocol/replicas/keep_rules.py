@@ -15,6 +15,7 @@ from ringgossip._base.text import bytes_text, seconds_text
 from ringgossip.config.settings import Keep
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.sidecars import is_bundle
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.cluster_clock import ClusterClock
 from ringgossip.protocol.core import Out, Remember
@@ -135,8 +136,10 @@ class KeepRules:
         counted.sort(key=lambda each: each[0])
         total = sum(record.size for _, record in counted)
         found = []
-        for index, (order, record) in enumerate(counted):
-            if rule.newest is not None and index < len(counted) - rule.newest:
+        later = sum(not is_bundle(record) for _, record in counted)  # Sidecars do not count toward `newest`.
+        for order, record in counted:
+            later -= not is_bundle(record)
+            if rule.newest is not None and later >= rule.newest:
                 reason = f"this node keeps only the newest {rule.newest} {rule.kind}"
             elif rule.seconds is not None and self._time - order[0] >= 1000 * rule.seconds:
                 reason = f"this node keeps {rule.kind} for {seconds_text(rule.seconds)}"

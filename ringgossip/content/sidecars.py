@@ -1,0 +1,84 @@
+"""The sidecars of a file, such as `best.pth.sha256`, as one small artifact: a bundle.
+
+The bundle of `NAME` is the artifact `NAME.sidecars` of the same kind and author. It has the file's metadata,
+and under `sidecars_of` the start of the file's root, so it applies to exactly one content. Its content is an
+uncompressed zip archive with one member per suffix, which passes the checks of `models` and `npz` in every
+release: older peers replicate it like any other artifact.
+
+A sidecar never appears under its own name in `replicas/`, where nothing could keep it in step with its file.
+"""
+
+import io
+import re
+import zipfile
+from collections.abc import Mapping
+from typing import Final
+
+from ringgossip.config.settings import MAX_VERSIONS
+from ringgossip.content.record import ArtifactKey, Life, Record, Scalar
+from ringgossip.errors import ArtifactRefused
+
+MAX_SIDECARS: Final = 16
+MAX_BUNDLE_BYTES: Final = 16 * 2**20  # A bundle is packed and unpacked in memory.
+
+_BUNDLE: Final = ".sidecars"
+_OF: Final = "sidecars_of"
+_SUFFIX: Final = re.compile(r"\.[A-Za-z0-9._-]{0,30}[A-Za-z0-9]")
+
+
+def subject_of(name: str) -> str:
+    """Return the name that rules match against: for a bundle its file's name, otherwise `name`."""
+    return name.removesuffix(_BUNDLE)
+
+
+def is_bundle(record: Record) -> bool:
+    """Return whether this artifact holds the sidecars of another."""
+    return record.name.endswith(_BUNDLE) and _OF in record.metadata
+
+
+def bundle_key(key: ArtifactKey) -> ArtifactKey:
+    """Return the key of an artifact's bundle."""
+    return key._replace(name=key.name + _BUNDLE)
+
+
+def belongs_to(bundle: Record, record: Record) -> bool:
+    """Return whether this version of a bundle was made for the content of `record`."""
+    return bundle.metadata.get(_OF) == record.root[:12].hex()
+
+
+def bundle_metadata(record: Record) -> dict[str, Scalar]:
+    """Return the metadata of a bundle for this version."""
+    return {**record.metadata, _OF: record.root[:12].hex()}
+
+
+def bundle_life(bundle: Life, subject: Life) -> Life:
+    """Return `bundle` with the retention terms of its file.
+
+    Holders keep twice as many versions, because sidecars that are written one after the other make two.
+    """
+    versions = min(2 * subject.versions, MAX_VERSIONS) if subject.versions > 1 else 1
+    return bundle._replace(versions=versions, lifetime=subject.lifetime, pinned=subject.pinned)
+
+
+def pack(sidecars: Mapping[str, bytes]) -> bytes:
+    """Return the bundle of suffix -> content. Equal sidecars give equal bytes."""
+    packed = io.BytesIO()
+    with zipfile.ZipFile(packed, "w") as archive:
+        for suffix, content in sorted(sidecars.items()):
+            archive.writestr(zipfile.ZipInfo(suffix), content)
+    return packed.getvalue()
+
+
+def unpack(packed: bytes) -> dict[str, bytes]:
+    """Return suffix -> content from an untrusted bundle. Raises `ArtifactRefused`."""
+    try:
+        with zipfile.ZipFile(io.BytesIO(packed)) as archive:
+            members = archive.infolist()
+            if len(members) > MAX_SIDECARS or sum(one.file_size for one in members) > len(packed):
+                raise ArtifactRefused("its bundle of sidecars is too large")
+            for member in members:
+                if member.compress_type != zipfile.ZIP_STORED or not _SUFFIX.fullmatch(member.filename):
+                    raise ArtifactRefused(f"{member.filename[:40]!r} in its bundle is not a sidecar")
+            return {member.filename: archive.read(member) for member in members}
+    except (zipfile.BadZipFile, EOFError, OverflowError, RuntimeError, ValueError) as error:
+        raise ArtifactRefused(f"its bundle of sidecars cannot be read: {error}") from None
