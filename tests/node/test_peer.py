@@ -365,7 +365,7 @@ async def test_member_with_an_expired_certificate_leaves_and_its_files_stay(
 
 
 async def test_refusals_of_many_unauthenticated_peers_are_aggregated(config, monkeypatch, clock) -> None:
-    monkeypatch.setattr("ringgossip.protocol.rate_limits.STRANGERS_INTERVAL", 3600.0)
+    monkeypatch.setattr("ringgossip.protocol.event_throttle.STRANGERS_INTERVAL", 3600.0)
     async with open_runtime_peer(config("alice"), embedded=False) as alice, alice.listen() as events:
         for number in range(300):
             with socket.socket(type=socket.SOCK_DGRAM) as stranger:

@@ -284,7 +284,7 @@ def key_not_asked_on_links(patch: pytest.MonkeyPatch) -> None:
 
 def every_knock_is_told(patch: pytest.MonkeyPatch) -> None:
     """Events about unauthenticated peers are not rate limited."""
-    patch.setattr("ringgossip.protocol.rate_limits.STRANGERS_INTERVAL", 0.0)
+    patch.setattr("ringgossip.protocol.event_throttle.STRANGERS_INTERVAL", 0.0)
 
 
 def nothing_compared_nothing_told(patch: pytest.MonkeyPatch) -> None:

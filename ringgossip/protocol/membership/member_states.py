@@ -51,7 +51,7 @@ from ringgossip.protocol.membership.member_table import (
 )
 from ringgossip.protocol.membership.node_metadata import Card, fault_of
 from ringgossip.protocol.membership.routes import Routes
-from ringgossip.protocol.rate_limits import TOO_MANY
+from ringgossip.protocol.membership.token_admission import TOO_MANY
 from ringgossip.protocol.settings import MembershipSettings
 from ringgossip.protocol.timers import Deadlines
 

@@ -28,6 +28,7 @@ from ringgossip.protocol.core import (
     Signer,
 )
 from ringgossip.protocol.download.transfer import Transfer
+from ringgossip.protocol.event_throttle import EventThrottle, LimitsHit, RefusalSummary
 from ringgossip.protocol.key_rotation import KeyRotation
 from ringgossip.protocol.membership.member_table import Rollout
 from ringgossip.protocol.membership.membership import Membership
@@ -39,10 +40,10 @@ from ringgossip.protocol.membership.node_metadata import (
     MemberFacts,
     kinds_of,
 )
+from ringgossip.protocol.membership.token_admission import TokenAdmission
 from ringgossip.protocol.peer.schedule import Schedule
 from ringgossip.protocol.policy.persisted_flags import TRIES, PersistedFlags
 from ringgossip.protocol.policy.rules import DISK_STOPPED, OUR_DISK, Rules
-from ringgossip.protocol.rate_limits import EventThrottle, LimitsHit, RefusalSummary, TokenAdmission
 from ringgossip.protocol.reachability import Reachability
 from ringgossip.protocol.replicas.expiry import Expiry
 from ringgossip.protocol.replicas.history import History

@@ -20,9 +20,9 @@ from ringgossip.protocol.core import (
     Stop,
     Tell,
 )
+from ringgossip.protocol.membership.token_admission import TOO_MANY
 from ringgossip.protocol.peer import on_members, on_records
 from ringgossip.protocol.peer.machines import Machines
-from ringgossip.protocol.rate_limits import TOO_MANY
 from ringgossip.wire.messages import (
     Certificates,
     CertificatesWanted,
