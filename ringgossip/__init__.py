@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from ringgossip import errors, events
-    from ringgossip.client import connect
+    from ringgossip.api.client import connect
     from ringgossip.config import PeerConfig
-    from ringgossip.embedded.peer import open_peer, run_in_thread
+    from ringgossip.embedded.peer import open_peer, run_in_thread, run_peer
     from ringgossip.errors import RinggossipError
 
 __version__ = "0.3.0"
@@ -20,11 +20,12 @@ __version__ = "0.3.0"
 _HOMES = {
     "PeerConfig": "ringgossip.config",
     "RinggossipError": "ringgossip.errors",
-    "connect": "ringgossip.client",
+    "connect": "ringgossip.api.client",
     "errors": "ringgossip.errors",
     "events": "ringgossip.events",
     "open_peer": "ringgossip.embedded.peer",
     "run_in_thread": "ringgossip.embedded.peer",
+    "run_peer": "ringgossip.embedded.peer",
 }
 
 __all__ = [
@@ -35,6 +36,7 @@ __all__ = [
     "events",
     "open_peer",
     "run_in_thread",
+    "run_peer",
 ]
 
 
@@ -42,10 +44,7 @@ def __getattr__(name: str) -> Any:
     home = _HOMES.get(name)
     if home is None:
         raise AttributeError(f"module 'ringgossip' has no name {name!r}")
-    from ringgossip._base.scheduling import short_switch_interval
-
-    with short_switch_interval():
-        module = import_module(home)
+    module = import_module(home)
     value = module if home == f"ringgossip.{name}" else getattr(module, name)
     # Cache the value, so that this function runs once per name.
     globals()[name] = value

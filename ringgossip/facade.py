@@ -155,7 +155,7 @@ class _LocalPeer:
             settings = replace(settings, strategy=self._strategy)
         try:
             # If this peer is already running in this process, it stays open until we close it too.
-            peer = self._ours.enter_context(ringgossip.run_in_thread(settings))
+            peer = self._ours.enter_context(ringgossip.run_peer(settings))
         except StoreError:
             # The store is locked, perhaps by another object in this program: connect to that peer.
             with contextlib.suppress(PeerGone):
@@ -260,7 +260,7 @@ class SyncFacade:
     def health_check(self) -> HealthCheckResult:
         """Return the health of the local peer."""
         try:
-            result = _plain(self._local.get().health_check())
+            result = self._local.get().health_check()
         except RinggossipError as error:
             return HealthCheckResult(False, DaemonStatus.ERROR, str(error))
         status = DaemonStatus.RUNNING if result["status"] == "healthy" else DaemonStatus.DEGRADED
@@ -272,7 +272,7 @@ class SyncFacade:
 
     async def _ask(self, verb: str, *arguments: Any, **options: Any) -> Any:
         def ask() -> Any:
-            return _plain(getattr(self._local.get(), verb)(*arguments, **options))
+            return getattr(self._local.get(), verb)(*arguments, **options)
 
         return await in_thread(ask)
 
@@ -352,7 +352,7 @@ def should_sync_to_node(node_id: str, data_type: str) -> bool:
     """
     kind = normalise_kind(data_type)
     peer = SyncFacade.get_instance()._local.get()
-    members = [_member(member) for member in peer.members()]
+    members = peer.members()
     node = next((member for member in members if member["name"] == node_id), None)
     if node is None:
         raise UsageError(f"no node {node_id} is known: `ringgossip members` names them")
@@ -364,19 +364,6 @@ def should_sync_to_node(node_id: str, data_type: str) -> bool:
 async def sync(data_type: str = "all", targets: Iterable[str] | None = None, **options: Any) -> SyncResponse:
     """Call `SyncFacade.sync` on the process-wide facade."""
     return await SyncFacade.get_instance().sync(data_type, targets, **options)
-
-
-def _plain(answer: Any) -> Any:
-    """Return an answer as a dict. A client returns dicts, but an in-process peer returns objects."""
-    return answer if isinstance(answer, dict) else answer.as_dict()
-
-
-def _member(member: Any) -> Mapping[str, Any]:
-    """Return a member as a dict. A client returns dicts, but an in-process peer returns objects."""
-    if isinstance(member, dict):
-        return member
-    facts = member.facts
-    return {"name": member.name, "storage_group": facts.storage_group, "refuses": dict(facts.refuses)}
 
 
 def _response(result: Mapping[str, Any]) -> SyncResponse:

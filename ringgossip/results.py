@@ -1,43 +1,188 @@
-"""The result types that a peer returns to programs. They are immutable copies, never live state.
+"""The result types of the API. Every entry point returns these; they are copies, never live state.
 
-Client programs import this module too, so keep its imports cheap.
+Programs and scripts rely on their JSON, so keys may be added but never renamed. The client imports this
+module, so keep its imports cheap.
 """
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, make_dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
-from ringgossip import artifacts
+from ringgossip._base.result_types import LikeDataclass, Result
 from ringgossip.identity import Address, PeerId
 
 if TYPE_CHECKING:
-    from ringgossip.artifacts import Artifact as Artifact
-    from ringgossip.artifacts import Receipt as Receipt
-    from ringgossip.artifacts import Version as Version
-else:
+    from ringgossip.identity.member import MemberFacts
 
-    def _dataclass_of(named_tuple):
-        """Make a named tuple a dataclass too, because programs call `asdict` and `replace` on results."""
-        declared = next(base for base in named_tuple.__mro__ if "_fields" in vars(base))
-        fields = declared.__annotations__.items()
-        namespace = {"__slots__": (), "__module__": __name__, "__doc__": named_tuple.__doc__}
-        return make_dataclass(
-            named_tuple.__name__,
-            fields,
-            bases=(named_tuple,),
-            namespace=namespace,
-            init=False,
-            repr=False,
-            eq=False,
+# --- named tuples ---------------------------------------------------------------------------------
+
+_ATTRIBUTES = ("lost", "fallback", "warning")
+
+
+class _ArtifactFields(NamedTuple):
+    kind: str
+    origin: str
+    name: str
+    sequence: int
+    size: int
+    root: str
+    metadata: Mapping[str, Any]
+    path: str | None
+    complete: bool
+    holders: tuple[str, ...]
+    unlisted: str = ""  # why it is hidden from default listings, such as withdrawn, retired or not_permitted
+    via: str = ""  # the member whose copy we read from a shared disk; we then hold no copy ourselves
+    newer_by: str = ""  # the node that published this name later; `wait_for` returns that node's version
+
+
+class Artifact(_ArtifactFields, LikeDataclass):
+    """An artifact as this peer knows it. `root` is in hex; `path` is None unless it is readable locally."""
+
+    # Programs unpack the tuple, so its length is fixed: later additions are attributes only.
+    lost = False  # True if no live member holds any version of this artifact.
+    fallback = 0  # The number of the older version that is used while no live member holds this one.
+    warning = ""  # from `wait_for`: why this is not the newest version
+
+    def noted(self, **attributes: object) -> Self:
+        """Set attributes that are not part of the tuple, and return the artifact."""
+        vars(self).update(attributes)
+        return self
+
+    @classmethod
+    def read(cls, data: Mapping[str, Any]) -> "Artifact":
+        """Build an artifact from the output of `as_dict`, ignoring keys that a newer peer adds."""
+        known = {**data, "holders": tuple(data["holders"])}
+        artifact = cls(**{field: known[field] for field in cls._fields if field in known})
+        return artifact.noted(**{name: data[name] for name in _ATTRIBUTES if name in data})
+
+    @property
+    def text(self) -> str:
+        """The artifact's key as text: `kind/origin/name`."""
+        return f"{self.kind}/{self.origin}/{self.name}"
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the artifact as JSON-compatible data."""
+        plain = {**self._asdict(), "metadata": dict(self.metadata), "holders": list(self.holders)}
+        return plain | {name: getattr(self, name) for name in _ATTRIBUTES}
+
+    def matches(self, filters: Mapping[str, object]) -> bool:
+        """Return whether the fields or metadata equal all values in `filters`. None matches anything.
+
+        A folder's name may be given without its trailing `/`.
+        """
+        return all(
+            value is None or self._value(key) == value or (key == "name" and self.name == f"{value}/")
+            for key, value in filters.items()
         )
 
-    Artifact = _dataclass_of(artifacts.Artifact)
-    Receipt = _dataclass_of(artifacts.Receipt)
-    Version = _dataclass_of(artifacts.Version)
+    def _value(self, key: str) -> object:
+        if key == "config_key":
+            from ringgossip.content.metadata import config_key_of
+
+            return config_key_of(self.metadata)
+        if key in ("origin", "name", "sequence", "complete"):
+            return getattr(self, key)
+        return self.metadata.get(key)
 
 
-@dataclass(frozen=True, slots=True)
-class TransferView:
+class _VersionFields(NamedTuple):
+    origin: str
+    sequence: int
+    published_at: float | None  # Unix seconds
+    size: int
+    holders: tuple[str, ...]
+
+
+class Version(_VersionFields, LikeDataclass):
+    """One version of a name that living members hold; `published_at` is None for authors before 0.3.0."""
+
+    __slots__ = ()
+
+    @classmethod
+    def read(cls, data: Mapping[str, Any]) -> "Version":
+        """Return a version from its `as_dict`; keys that a newer peer adds are ignored."""
+        known = {**data, "holders": tuple(data["holders"])}
+        return cls(*(known[field] for field in cls._fields))
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the version as JSON-compatible data."""
+        return {**self._asdict(), "holders": list(self.holders)}
+
+
+class _ReceiptFields(NamedTuple):
+    artifact: Artifact
+    copies: int
+    wanted: int
+    holders: tuple[str, ...]
+    missing: tuple[str, ...]
+    unchanged: bool = False
+    warnings: tuple[str, ...] = ()
+    snapshot_seconds: float = 0.0  # time spent reading a live database; not sent to other processes
+
+
+class Receipt(_ReceiptFields, LikeDataclass):
+    """The replication status of a published version.
+
+    `holders` have confirmed a verified, fsynced copy; `missing` have not. `copies` counts the holders,
+    excluding this peer, and `wanted` is the requested count. `unchanged` means that this exact version was
+    already published.
+    """
+
+    __slots__ = ()
+
+    @classmethod
+    def read(cls, data: Mapping[str, Any]) -> "Receipt":
+        """Build a receipt from the output of `as_dict`."""
+        artifact, data = Artifact.read(data["artifact"]), data["receipt"]
+        holders, missing, warnings = (tuple(data[key]) for key in ("holders", "missing", "warnings"))
+        return cls(artifact, data["copies"], data["wanted"], holders, missing, data["unchanged"], warnings)
+
+    @property
+    def fulfilled(self) -> bool:
+        """Whether the requested number of copies exists."""
+        return self.copies >= self.wanted
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the receipt as `ringgossip publish --json` prints it."""
+        return {
+            "artifact": self.artifact.as_dict(),
+            "receipt": {
+                "copies": self.copies,
+                "wanted": self.wanted,
+                "holders": list(self.holders),
+                "missing": list(self.missing),
+                "unchanged": self.unchanged,
+                "warnings": list(self.warnings),
+            },
+        }
+
+
+class Retired(NamedTuple):
+    """The result of `retire` on an opened peer: a node, and the generation up to which it is retired."""
+
+    node: str
+    generation: int
+
+    @classmethod
+    def read(cls, data: Mapping[str, Any]) -> "Retired":
+        """Build the result from the output of `as_dict`."""
+        return cls(data["node"], data["generation"])
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the result as JSON-compatible data."""
+        return self._asdict()
+
+
+# --- dicts with attributes ------------------------------------------------------------------------
+
+
+class RetiredDict(Result):
+    """The result of `retire` on a client. One type cannot unpack both as a dict and as `Retired` does."""
+
+    node: str
+    generation: int
+
+
+class TransferView(Result, keys={"sources": "from"}):
     """A transfer in progress. Sizes are in bytes; `seconds` runs from its start to its last progress.
 
     `received` counts the bytes sent over the network, and `spared` the bytes saved by compression.
@@ -57,8 +202,7 @@ class TransferView:
     seconds_left: float | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class WaitingView:
+class WaitingView(Result):
     """A wanted artifact that is not downloading, and why. `seconds` until the next retry, if one is set."""
 
     artifact: str
@@ -68,8 +212,7 @@ class WaitingView:
     seconds: float | None
 
 
-@dataclass(frozen=True, slots=True)
-class UploadView:
+class UploadView(Result):
     """The artifacts being uploaded to one node, and their combined rate."""
 
     to: str
@@ -77,8 +220,7 @@ class UploadView:
     bytes_per_second: float
 
 
-@dataclass(frozen=True, slots=True)
-class Explanation:
+class Explanation(Result):
     """Why a node does or does not get an artifact: `code` for scripts, `sentence` for people.
 
     Codes if it is wanted: `role`, `holder`, `asked`, `origin`. Codes if it is not: `coordinator`, `excluded`,
@@ -103,42 +245,68 @@ class Explanation:
     sentence: str
 
 
-@dataclass(frozen=True, slots=True)
-class MemberFacts:
-    """A member's node metadata. Any field may change while the member runs."""
+class Member(Result):
+    """A snapshot of one member. `boot` rises with each restart, and `incarnation` with each refutation.
 
-    addresses: tuple[Address, ...]  # where to reach it, advertised first; may be empty behind NAT
-    role: str = "selfplay"
-    ephemeral: bool = False
-    provider: str | None = None
-    storage_group: str | None = None
-    disk_used: float | None = None  # The used fraction of the member's disk, from 0 to 1.
-    training: bool = False
-    patience: float = 0.0  # seconds that the member may stall before peers may declare it dead
-    software: str = ""
-    state: str = "ready"
-    refuses: tuple[tuple[str, str], ...] = ()  # (kind, reason code) for each kind that it does not receive
-    wants: tuple[str, ...] | None = None  # kinds that it pulls automatically; None: its role's default
-    disk_free: int | None = None  # Free bytes on the member's disk.
-    # Flags for the optional protocol features that the member supports.
-    abilities: frozenset[str] = frozenset()
-    host: str = ""  # a token node's host name
+    In the JSON, `peer` is `id` and the fields of `facts` are at the top level. Its key `breakers` maps each
+    failing route to that member to the state of its circuit breaker.
+    """
 
-
-@dataclass(frozen=True, slots=True)
-class Member:
-    """A snapshot of one member's state."""
-
-    peer: PeerId
+    _fields = ("peer", "name", "state", "boot", "incarnation", "facts")
     name: str
     state: str  # alive, suspect, dead, left
     boot: int
     incarnation: int
-    facts: MemberFacts
+
+    def __init__(
+        self, peer: PeerId, name: str, state: str, boot: int, incarnation: int, facts: "MemberFacts"
+    ) -> None:
+        self.update(
+            name=name,
+            state=state,
+            role=facts.role,
+            addresses=[str(address) for address in facts.addresses],
+            ephemeral=facts.ephemeral,
+            provider=facts.provider,
+            storage_group=facts.storage_group,
+            disk_used=facts.disk_used,
+            disk_free=facts.disk_free,
+            refuses=dict(facts.refuses),
+            wants=None if facts.wants is None else list(facts.wants),
+            status=facts.state,
+            training=facts.training,
+            software=facts.software,
+            id=peer.hex(),
+            boot=boot,
+            incarnation=incarnation,
+            patience=facts.patience,
+            abilities=sorted(facts.abilities),
+            host=facts.host,
+            breakers={},
+        )
+
+    @property
+    def peer(self) -> PeerId:
+        """The member's id."""
+        return PeerId(bytes.fromhex(self["id"]))
+
+    @property
+    def facts(self) -> "MemberFacts":
+        """The member's node metadata. What an older peer does not report has its default."""
+        from ringgossip.identity.member import MemberFacts
+
+        plain = {name: self[name] for name in MemberFacts.__match_args__ if name in self}
+        converted: dict[str, Any] = {
+            "addresses": tuple(map(Address.parse, self["addresses"])),
+            "state": self["status"],
+            "refuses": tuple(self["refuses"].items()),
+            "wants": None if self["wants"] is None else tuple(self["wants"]),
+            "abilities": frozenset(self.get("abilities", ())),
+        }
+        return MemberFacts(**plain | converted)
 
 
-@dataclass(frozen=True, slots=True)
-class BreakerShape:
+class BreakerShape(Result):
     """A route's circuit breaker: closed (with failures), open or half_open. `seconds` until the retry."""
 
     peer: str
@@ -149,29 +317,17 @@ class BreakerShape:
     reason: str
 
 
-@dataclass(frozen=True, slots=True)
-class Health:
+class Health(Result):
     """The result of a health check. A degraded peer is still healthy. `timestamp` is in Unix seconds."""
 
     healthy: bool
     status: str
     message: str
     timestamp: float
-    details: Mapping[str, Any]
-
-    def as_dict(self) -> dict[str, Any]:
-        """Return the result as JSON-compatible data."""
-        return {
-            "healthy": self.healthy,
-            "status": self.status,
-            "message": self.message,
-            "timestamp": self.timestamp,
-            "details": dict(self.details),
-        }
+    details: dict[str, Any]
 
 
-@dataclass(frozen=True, slots=True)
-class SyncResult:
+class SyncResult(Result):
     """The result of a sync. `details` has `items`, one per (artifact, target), and a summary `message`."""
 
     success: bool
@@ -182,20 +338,11 @@ class SyncResult:
     errors: tuple[str, ...]
     details: dict[str, Any]
 
-    def as_dict(self) -> dict[str, Any]:
-        """Return the result as JSON-compatible data."""
-        return {**asdict(self), "nodes_synced": list(self.nodes_synced), "errors": list(self.errors)}
 
-
-@dataclass(frozen=True, slots=True)
-class DrainResult:
+class DrainResult(Result):
     """The result of a drain. `below` lists under-replicated artifacts, those most at risk first."""
 
     complete: bool
     copied: int
     below: tuple[dict[str, Any], ...]
     duration_seconds: float
-
-    def as_dict(self) -> dict[str, Any]:
-        """Return the result as JSON-compatible data."""
-        return {**asdict(self), "below": list(self.below)}

@@ -31,7 +31,6 @@ from pathlib import Path
 from typing import Any, Final
 
 from ringgossip._base.log import log
-from ringgossip.artifacts import Artifact, Receipt
 from ringgossip.client import Client
 from ringgossip.content.chunks import Readable, hash_stream
 from ringgossip.content.manifest import Manifest
@@ -40,6 +39,7 @@ from ringgossip.embedded.loops import in_thread
 from ringgossip.embedded.peer import BackgroundPeer, Peer
 from ringgossip.errors import OperationFailed, TimedOut, UsageError
 from ringgossip.kinds import KINDS
+from ringgossip.results import Artifact, Receipt
 
 __all__ = ["Latest", "Saving", "Version", "latest", "save"]
 

@@ -571,7 +571,7 @@ def _data(said: str | None, needed: bool = True) -> Path | None:
         return None
 
 
-_Rows = list[dict[str, Any]]
+_Rows = Sequence[dict[str, Any]]
 
 
 @dataclass(frozen=True, slots=True)

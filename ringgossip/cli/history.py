@@ -12,7 +12,7 @@ from ringgossip.cli.options import KINDS_HELP, data_option, json_option, local_c
 from ringgossip.cli.output import count_only, emit, table
 
 if TYPE_CHECKING:
-    from ringgossip.artifacts import Version
+    from ringgossip.results import Version
 
 
 @click.command("versions", epilog=KINDS_HELP)

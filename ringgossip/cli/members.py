@@ -1,5 +1,6 @@
 """The `members` command."""
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -22,7 +23,7 @@ def members_command(data: Path | None, as_json: bool) -> None:
     emit({"members": members}, as_json, lambda: _table(members))
 
 
-def _table(members: list[dict[str, Any]]) -> str:
+def _table(members: Sequence[dict[str, Any]]) -> str:
     return table(
         ("name", "state", "role", "addresses"),
         [

@@ -1,6 +1,6 @@
 """The `transfers` command: downloads, uploads and the download queue."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -55,7 +55,7 @@ def transfers_command(data: Path | None, as_json: bool) -> None:
     emit(shown, as_json, text)
 
 
-def _received(transfers: list[dict[str, Any]]) -> str:
+def _received(transfers: Sequence[dict[str, Any]]) -> str:
     if not transfers:
         return "Nothing is being received."
     return table(
@@ -76,7 +76,7 @@ def _received(transfers: list[dict[str, Any]]) -> str:
     )
 
 
-def _sources(transfers: list[dict[str, Any]]) -> str:
+def _sources(transfers: Sequence[dict[str, Any]]) -> str:
     sources = {each["name"]: each for entry in transfers for each in entry["sources"] if each["connections"]}
     rows = [
         (
@@ -108,7 +108,7 @@ def waiting_table(waiting: Mapping[str, Any], max_rows: int | None = _MAX_WAITIN
     return table(columns, rows, right=("size",), shorten={"waiting": cut}) if rows else ""
 
 
-def _sent(uploads: list[dict[str, Any]]) -> str:
+def _sent(uploads: Sequence[dict[str, Any]]) -> str:
     return table(
         ("sending", "rate", "to"),
         [

@@ -1,4 +1,4 @@
-"""The entry script of an embedded peer's process; `attachment.py` runs it.
+"""The entry script of an embedded peer's process; `launching.py` runs it.
 
 Standard input is a socket to the parent program. Its first line is a JSON start request
 (`order`) that includes the parent's module path, so only the standard library may be

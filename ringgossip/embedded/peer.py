@@ -1,68 +1,37 @@
-"""The public API of an embedded peer: `open_peer`, `run_in_thread`, and the objects that they yield.
+"""The public API of an embedded peer: `open_peer`, `run_peer`, and the objects that they yield.
 
 The peer runs in its own process. Programs on one machine that open the same data
 folder share one peer, which stops when the last of them detaches.
 
-The methods of `Peer` (trio and asyncio) and `BackgroundPeer` (blocking) are generated from the
-functions in `requests.py`. Queries that the peer can answer immediately are synchronous in both,
-and take a fraction of a millisecond. Their answers reflect every call that has completed.
+`Peer` (trio and asyncio) and `BackgroundPeer` (blocking) inherit their methods from `api/verbs.py`.
+Queries that the peer can answer immediately are synchronous in both, and take a fraction of a
+millisecond. Their answers reflect every call that has completed.
 """
 
-import inspect
 import os
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import Future
 from contextlib import asynccontextmanager, contextmanager
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, Concatenate, ParamSpec, TypeVar, cast, get_args
+from typing import Any, TypeVar, cast
 
-from ringgossip.client import Listener as ClientListener
-from ringgossip.client.connection import Broken, PeerNotRunning
+from ringgossip.api.client import Listener as ClientListener
+from ringgossip.api.connection import Broken, PeerNotRunning
+from ringgossip.api.declaring import Awaiting, Call
+from ringgossip.api.verbs import Verbs
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.config.environment import token_in_environment
-from ringgossip.embedded import requests
 from ringgossip.embedded.attachment import Attachment
 from ringgossip.embedded.loops import cancellable, in_thread, readable
-from ringgossip.embedded.requests import Request
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.events import Event
 from ringgossip.identity import Address
 
-P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def _like(make: Callable[..., Any], method: Any) -> Any:
-    """Give `method` the name, docstring and signature of the request function `make`."""
-    method.__name__, method.__doc__, method.__annotations__ = make.__name__, make.__doc__, {}
-    itself = inspect.Parameter("self", inspect.Parameter.POSITIONAL_ONLY)
-    signature = inspect.signature(make)
-    [answer] = get_args(signature.return_annotation)
-    parameters = [itself, *signature.parameters.values()]
-    method.__signature__ = signature.replace(parameters=parameters, return_annotation=answer)
-    return method
-
-
-def _plain(make: Callable[P, Request[T]]) -> Callable[Concatenate[Any, P], T]:
-    """Return a method that makes a call and waits for its answer."""
-
-    def ask(self: "_Embedded", /, *arguments: P.args, **options: P.kwargs) -> T:
-        return self._ask(make(*arguments, **options))
-
-    return _like(make, ask)  # type: ignore[no-any-return]
-
-
-def _awaited(make: Callable[P, Request[T]]) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
-    """Return an asynchronous method that makes a call."""
-
-    async def ask(self: "Peer", /, *arguments: P.args, **options: P.kwargs) -> T:
-        return await self._await(make(*arguments, **options))
-
-    return _like(make, ask)  # type: ignore[no-any-return]
-
-
-class _Embedded:
+class _Embedded(Verbs):
     """Base class of `Peer` and `BackgroundPeer`."""
 
     def __init__(self, attachment: Attachment) -> None:
@@ -98,8 +67,8 @@ class _Embedded:
         attachment = self._attachment
         return attachment.closed or attachment.peer_closed or bool(attachment.stop_reason)
 
-    def _ask(self, request: Request[T]) -> T:
-        return self._alive(lambda: self._attachment.ask(request))
+    def _call(self, call: Call) -> Any:
+        return self._alive(lambda: self._attachment.client._call(call))
 
     def _alive(self, work: Callable[[], T]) -> T:
         """Run `work`. If the peer has died, restart it and retry once."""
@@ -113,98 +82,46 @@ class _Embedded:
         except Broken as error:
             raise self._attachment.explain(error) from None
 
-    notify = _plain(requests.notify)
-    retire = _plain(requests.retire)
-    new_gossip_key = _plain(requests.new_gossip_key)
-    artifacts = _plain(requests.artifacts)
-    artifact = _plain(requests.artifact)
-    collected = _plain(requests.collected)
-    members = _plain(requests.members)
-    transfers = _plain(requests.transfers)
-    uploads = _plain(requests.uploads)
-    explain = _plain(requests.explain)
-    breakers = _plain(requests.breakers)
-    status = _plain(requests.status)
-    health_check = _plain(requests.health_check)
-
 
 class BackgroundPeer(_Embedded):
     """An embedded peer with blocking methods that any thread may call."""
 
-    publish = _plain(requests.publish)
-    wait_for = _plain(requests.wait_for)
-    versions = _plain(requests.versions)
-    rollback = _plain(requests.rollback)
-    withdraw = _plain(requests.withdraw)
-    offload = _plain(requests.offload)
-    gc = _plain(requests.gc)
-    pin = _plain(requests.pin)
-    unpin = _plain(requests.unpin)
-    sync = _plain(requests.sync)
-    trigger_priority_sync = _plain(requests.trigger_priority_sync)
-    drain = _plain(requests.drain)
-    cluster = _plain(requests.cluster)
-    reachability = _plain(requests.reachability)
-
-    @contextmanager
-    def listen(self) -> Iterator[Iterator[Event]]:
-        """Yield a blocking iterator over future events."""
-        with self._alive(self._attachment.listen) as listener:
-
-            def events() -> Iterator[Event]:
-                try:
-                    yield from listener
-                except Broken as error:
-                    raise self._attachment.explain(error) from None
-
-            yield events()
+    def listen(self, timeout: float | None = None, *, opening: bool = False) -> ClientListener:
+        """Return an iterator over future events; see `Client.listen`."""
+        listener = self._alive(lambda: self._attachment.client.listen(timeout, opening=opening))
+        listener.explain = self._attachment.explain
+        return listener
 
     def close(self) -> None:
         """Leave the cluster and stop."""
         self._attachment.close_peer()
 
 
-class Peer(_Embedded):
+class Peer(_Embedded, Awaiting):
     """An embedded peer, for trio and asyncio."""
-
-    publish = _awaited(requests.publish)
-    wait_for = _awaited(requests.wait_for)
-    versions = _awaited(requests.versions)
-    rollback = _awaited(requests.rollback)
-    withdraw = _awaited(requests.withdraw)
-    offload = _awaited(requests.offload)
-    gc = _awaited(requests.gc)
-    pin = _awaited(requests.pin)
-    unpin = _awaited(requests.unpin)
-    sync = _awaited(requests.sync)
-    trigger_priority_sync = _awaited(requests.trigger_priority_sync)
-    drain = _awaited(requests.drain)
-    cluster = _awaited(requests.cluster)
-    reachability = _awaited(requests.reachability)
 
     def blocking(self) -> BackgroundPeer:
         """Return a view of this peer with blocking methods, for use in other threads."""
         return BackgroundPeer(self._attachment)
 
-    async def _await(self, request: Request[T]) -> T:
+    async def _await(self, call: Call) -> Any:
         generation = self._attachment.generation
         try:
             try:
-                return await self._converse(request)
+                return await self._converse(call)
             except PeerNotRunning:
                 await in_thread(partial(self._attachment.restart, generation), shielded=True)
-                return await self._converse(request)
+                return await self._converse(call)
         except Broken as error:
             raise await in_thread(partial(self._attachment.explain, error)) from None
 
-    async def _converse(self, request: Request[T]) -> T:
-        conversation = self._attachment.converse(request)
+    async def _converse(self, call: Call) -> Any:
+        conversation = self._attachment.client.converse(call)
         try:
             while True:
                 await readable(next(conversation))
         except StopIteration as done:
-            answer: T = done.value
-            return answer
+            return done.value
         finally:
             conversation.close()
 
@@ -214,9 +131,14 @@ class Peer(_Embedded):
 
         With `opening`, also yield the events emitted during startup, if the peer has only just started.
         """
-        listen = partial(self._alive, lambda: self._attachment.listen(opening))
-        with await in_thread(listen, shielded=True) as listener:
+        with await in_thread(partial(self.blocking().listen, opening=opening), shielded=True) as listener:
             yield Listener(listener, self._attachment)
+
+    async def share_folders(self) -> None:
+        """Wait until the peer stops. It publishes its `share:` folders by itself; 0.1.0 had this method."""
+        async with self.listen() as events:
+            async for _ in events:
+                pass
 
     async def close(self, graceful: bool = True) -> None:
         """Leave the cluster and stop: within 2 seconds if `graceful`, otherwise immediately."""
@@ -254,7 +176,7 @@ class Listener:
 
 # --- opening a peer -------------------------------------------------------------------------------
 
-__all__ = ["BackgroundPeer", "Peer", "open_peer", "run_in_thread"]
+__all__ = ["BackgroundPeer", "Peer", "open_peer", "run_in_thread", "run_peer"]
 
 
 @asynccontextmanager
@@ -277,7 +199,7 @@ async def open_peer(
 
         settings = where if isinstance(where, PeerConfig) else Joining(token, where).load(load_config)
         async with host.open_peer(settings, embedded=False) as peer:
-            yield cast(Peer, peer)  # It has the same methods.
+            yield cast(Peer, peer)  # It implements every verb; `tests/api/` checks the signatures.
         return
     async with cancellable() as cancel:
         attachment = Attachment(where, token, cancel)
@@ -290,7 +212,7 @@ async def open_peer(
 
 
 @contextmanager
-def run_in_thread(
+def run_peer(
     config: PeerConfig | str | Path | None = None, *, join: str | None = None
 ) -> Iterator[BackgroundPeer]:
     """Run a peer for the duration of the block, with blocking methods that any thread may call.
@@ -305,6 +227,9 @@ def run_in_thread(
     finally:
         attachment.close()
     _raise_stop_reason(attachment)
+
+
+run_in_thread = run_peer  # the name in 0.1.0, when the peer did run in a thread
 
 
 def _locate(config: PeerConfig | str | Path | None, join: str | None) -> tuple[PeerConfig | Path | None, str]:

@@ -1,6 +1,6 @@
 """Run an embedded peer until the last program detaches from it.
 
-This code runs in the process that `attachment.py` starts. It sends one result on the
+This code runs in the process that `launching.py` starts. It sends one result on the
 socket to its parent: the data folder, or the startup error. All later traffic uses
 the control socket, as with a standalone peer.
 """
@@ -23,13 +23,14 @@ import trio
 
 from ringgossip._base.log import log
 from ringgossip._base.scheduling import tune_for_peer
-from ringgossip.client.connection import Connection, lock_holder
+from ringgossip.api.connection import Connection, lock_holder
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.config.loading import load_config_apart
 from ringgossip.errors import ConfigError, OperationFailed, PeerGone, RinggossipError
 from ringgossip.node.joining import Joining
-from ringgossip.service.control_socket import Attachments, LogRecords
+from ringgossip.service.attachments import Attachments
 from ringgossip.service.host import open_peer
+from ringgossip.service.log_records import LogRecords
 from ringgossip.wire.control import pack, pack_error
 
 if TYPE_CHECKING:

@@ -1,14 +1,15 @@
-"""The API of a peer that runs in this process. `opening.open_runtime_peer` creates it.
+"""A peer that runs in this process. `opening.open_runtime_peer` creates it.
 
-Call it only from the trio thread. Results are frozen copies of the peer's state.
-A method that waits rechecks its condition whenever the core emits an event.
+It implements the verbs that `api/verbs.py` declares and documents. Call it only from the trio thread.
+Results are copies of the peer's state. A method that waits rechecks its condition whenever the core
+emits an event.
 """
 
 import os
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -17,6 +18,7 @@ from typing import Any
 import trio
 
 from ringgossip._base.log import log
+from ringgossip.api.client import Client
 from ringgossip.collecting.reading import Collected, pick
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import PRIORITIES, check_terms
@@ -41,6 +43,7 @@ from ringgossip.events import (
     signal,
 )
 from ringgossip.identity import Address, PeerId
+from ringgossip.identity.member import Member as MemberState
 from ringgossip.kinds import KINDS, normalise_kind
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.collecting import Collector
@@ -54,12 +57,6 @@ from ringgossip.node.offload import offload
 from ringgossip.node.predecessors import Predecessors
 from ringgossip.node.publisher import Outcome, Publication, Publisher
 from ringgossip.node.results import (
-    Artifact,
-    BreakerShape,
-    DrainResult,
-    Health,
-    Receipt,
-    SyncResult,
     artifact_of,
     breaker_to_json,
     copies_to_json,
@@ -84,14 +81,23 @@ from ringgossip.node.sharing.watcher import SharedFolder
 from ringgossip.node.waiting import Query, Waiter
 from ringgossip.protocol.core import BY_BULK, Published, Tell
 from ringgossip.protocol.explaining import Explanation
-from ringgossip.protocol.membership.membership import Member
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.policy.persisted_flags import PINNED
 from ringgossip.protocol.reports import REPORT_TIMEOUT
 from ringgossip.protocol.requests.answers import DrainReport, SyncReport, SyncRequest
 from ringgossip.protocol.requests.requests import ORPHANS
 from ringgossip.protocol.views import TransferView, UploadView, Wanted
-from ringgossip.results import Version
+from ringgossip.results import (
+    Artifact,
+    BreakerShape,
+    DrainResult,
+    Health,
+    Member,
+    Receipt,
+    Retired,
+    SyncResult,
+    Version,
+)
 from ringgossip.storage.disk import only
 from ringgossip.storage.publishing import Progress
 
@@ -175,6 +181,15 @@ class Peer:
         return self._engine.ports.address
 
     @property
+    def data(self) -> Path:
+        """The data folder."""
+        return self.config.data.absolute()
+
+    def blocking(self) -> Client:
+        """Return a client for this peer, for other threads. A call from the trio thread would time out."""
+        return Client(self.data)
+
+    @property
     def closed(self) -> bool:
         """Whether the peer was closed or has stopped."""
         return self._closed
@@ -209,21 +224,27 @@ class Peer:
         """The number of listed artifacts that no live member holds."""
         return self._engine.core.survivors.lost()
 
-    def recent_members(self) -> list[Member]:
+    def recent_members(self) -> list[MemberState]:
         """Return `members`, without ephemeral ones that have been gone for an hour."""
         return self._engine.core.survivors.recent_members(trio.current_time())
 
-    def members(self) -> tuple[Member, ...]:
+    def members(self) -> list[Member]:
         """Return all known members, including this node."""
-        return self._engine.core.membership.members()
+        breakers: dict[str, dict[str, str]] = {}
+        for breaker in self.breakers():
+            breakers.setdefault(breaker.peer, {})[breaker.route] = breaker.state
+        members = [
+            Member(each.peer, each.name, each.state, each.boot, each.incarnation, each.facts)
+            for each in self._engine.core.membership.members()
+        ]
+        for member in members:
+            member["breakers"] = breakers.get(member.name, {})
+        return members
 
     def artifacts(
         self, kind: str | None = None, *, unlisted: bool = False, **filters: object
     ) -> list[Artifact]:
-        """Return the listed artifacts. `filters` match `origin`, `name`, `complete` or metadata fields.
-
-        With `unlisted`, also return artifacts that were withdrawn or whose origin is retired.
-        """
+        """Return the listed artifacts. `filters` match `origin`, `name`, `complete` or metadata fields."""
         kind = None if kind is None else normalise_kind(kind)
         catalog = self._engine.core.catalog
         records = catalog.records(kind) if unlisted else catalog.listed(kind)
@@ -248,11 +269,7 @@ class Peer:
         table: str = "games",
         by: Iterable[Any] = (),
     ) -> Collected:
-        """Return the merged database of all games for this board type and number of players.
-
-        For another collected `table`, pass the values of its partition columns as `by`.
-        Raises `OperationFailed` if `collect:` is off.
-        """
+        """Return the merged database of all games for this board type and number of players."""
         return pick(self._collector.shape(), board_type, num_players, table, by)
 
     def transfers(self) -> list[TransferView]:
@@ -264,10 +281,7 @@ class Peer:
         return self._engine.core.views.uploads(trio.current_time())
 
     async def cluster(self) -> dict[str, Any]:
-        """Return the status of the whole cluster: a summary, nodes, transfers, and problems with fixes.
-
-        Queries the other members. An unresponsive member delays only the first call, by up to five seconds.
-        """
+        """Return the status of the whole cluster: a summary, nodes, transfers, and problems with fixes."""
         core = self._engine.core
         self.report_problem()
         if not self._closed:
@@ -309,10 +323,7 @@ class Peer:
             await trio.lowlevel.checkpoint()
 
     def explain(self, artifact: str, node: str) -> Explanation:
-        """Explain why a node has, lacks or will get an artifact (`kind/origin/name`).
-
-        Raises `UsageError` for a malformed artifact name, and `OperationFailed` for an unknown artifact.
-        """
+        """Explain why a node has, lacks or will get an artifact (`kind/origin/name`)."""
         core, links = self._engine.core, self._engine.links
         key = ArtifactKey.parse(artifact)
         record = self._record(key)
@@ -349,20 +360,7 @@ class Peer:
         keep_versions: int | None = None,
         expires: float | None = None,
     ) -> Receipt:
-        """Publish a file, or a folder as one version, and wait until `copies` other peers hold it.
-
-        Waits up to `timeout` seconds. Too few copies is not an error: the receipt lists which peers hold it
-        and which do not. A database snapshot that is postponed is retried until the timeout. The name of a
-        folder ends in `/`.
-
-        `progress` is called with (phase, done, total): `snapshot` and `hash` count bytes and are reported
-        from a worker thread, then `copies` counts nodes. `keep_versions` and `expires` (in seconds) take
-        precedence over `retention:` for this version.
-
-        Raises `UsageError` for bad arguments, `ArtifactRefused` or `SnapshotPostponed` for a problem with the
-        file, `OperationFailed` if the name is taken, and `TimedOut` if the record is not even on the local
-        disk within `timeout`.
-        """
+        """Publish a file, or a folder as one version, and wait until `copies` other peers hold it."""
         self._still_open()
         source = Path(os.path.abspath(path))  # noqa: PTH100  Symlinks keep their own name.
         metadata = describe(board_type, num_players, quality)
@@ -434,11 +432,7 @@ class Peer:
         copies: int = 0,
         timeout: float = 60.0,
     ) -> Receipt:
-        """Republish the content of version `to` as the next version; wait for `copies` as `publish` does.
-
-        Raises `UsageError` if several authors have a version `to` and `origin` is not given.
-        Raises `OperationFailed` if no live member holds that version, or this node may not publish the name.
-        """
+        """Republish the content of version `to` as the next version; wait for `copies` as `publish` does."""
         self._still_open()
         deadline = trio.current_time() + timeout
         answer, warnings = await self._history.rollback(kind, name, origin, to, deadline)
@@ -494,12 +488,7 @@ class Peer:
         version: int | None = None,
         timeout: float = 60.0,
     ) -> Artifact:
-        """Wait for a verified local copy of the newest obtainable version, and return the artifact.
-
-        Without `origin`, use the latest version from any author. With `version`, use exactly that one. If
-        only an older copy is here after `timeout` seconds, return it with a `warning`. If there is no copy,
-        raise `TimedOut` with the artifact's current status.
-        """
+        """Wait for a verified local copy of the newest obtainable version, and return the artifact."""
         self._still_open()
         if version is not None:
             return await self._history.wait_for(kind, name, origin, newer_than, version, timeout)
@@ -509,11 +498,7 @@ class Peer:
         return self._artifact(record).noted(warning=warning)
 
     async def withdraw(self, artifact: str, *, timeout: float = 60.0) -> Artifact:
-        """Unlist one of this node's artifacts (`kind/origin/name`) and stop replicating it.
-
-        No file is deleted, and the call is idempotent. Publishing the artifact again lists it again. Raises
-        `UsageError` for a malformed artifact name, and `OperationFailed` for another node's artifact.
-        """
+        """Unlist one of this node's artifacts (`kind/origin/name`) and stop replicating it."""
         self._still_open()
         key = ArtifactKey.parse(artifact)
         record = self._record(key)
@@ -521,10 +506,7 @@ class Peer:
         return self._artifact(await self._publisher.withdraw(key, trio.current_time() + timeout))
 
     async def pin(self, artifact: str, *, timeout: float = 60.0) -> Artifact:
-        """Exempt an artifact from expiry and `keep:` on this node.
-
-        Pinning it on its author's node exempts it from expiry on all nodes.
-        """
+        """Exempt an artifact from expiry and `keep:` on this node."""
         return await self._pin(artifact, True, timeout)
 
     async def unpin(self, artifact: str, *, timeout: float = 60.0) -> Artifact:
@@ -560,23 +542,15 @@ class Peer:
         self._still_open()
         return await collect_garbage(self._engine, dry_run=dry_run, force=force)
 
-    def retire(self, order: bytes) -> tuple[str, int]:
-        """Submit the cluster authority's signed order to retire a node. It is gossiped to every peer.
-
-        Returns the node's name and the generation up to which it is retired. Raises `UsageError` for an
-        invalid order.
-        """
+    def retire(self, order: bytes) -> Retired:
+        """Submit the cluster authority's signed order to retire a node. It is gossiped to every peer."""
         self._still_open()
         taken, effects = self._engine.core.order(order, trio.current_time())
         self._engine.perform(effects)
-        return taken.name, taken.generation
+        return Retired(taken.name, taken.generation)
 
     def new_gossip_key(self, order: bytes) -> list[str]:
-        """Submit the cluster authority's signed order to rotate the gossip key. It is gossiped to every peer.
-
-        Returns the members whose software is too old to support rotation. While they remain in the cluster,
-        no peer encrypts with the new key. Raises `UsageError` for an invalid order.
-        """
+        """Submit the cluster authority's signed order to rotate the gossip key."""
         self._still_open()
         too_old, effects = self._engine.core.new_gossip_key(order, trio.current_time())
         self._engine.perform(effects)
@@ -601,14 +575,7 @@ class Peer:
         reason: str = "",
         progress: Progress | None = None,
     ) -> SyncResult:
-        """Replicate artifacts to `targets`, and return the outcome for each (artifact, target) pair.
-
-        `targets` None or ["all"] means every node that may receive the kind. With `source_node`, download
-        that node's artifacts to this node instead. `bandwidth_limit` caps each target's download, in bytes
-        per second. `progress` is called with ("sync", bytes done, total bytes).
-
-        Raises `UsageError` for bad arguments only; failed transfers are reported in the result.
-        """
+        """Replicate artifacts to `targets`, and return the outcome for each (artifact, target) pair."""
         if timeout is None:
             timeout = self._engine.config.sync_timeout_seconds
         asked = SyncRequest(
@@ -681,12 +648,7 @@ class Peer:
         return answers[0]
 
     async def reachability(self, timeout: float = 8.0) -> list[dict[str, Any]]:
-        """Ask up to three members to connect back to this node, and return one report per member.
-
-        - `addresses`: our addresses, each with the connection error (empty: success; None: no answer).
-        - `datagram`: size of the largest datagram echoed (None: the member accepts none; 0: none came back).
-        - `clock`: the seconds by which the member's clock is ahead of ours.
-        """
+        """Ask up to three members to connect back to this node, and return one report per member."""
         self._still_open()
         engine, core = self._engine, self._engine.core
         engine.perform(core.ask_reachability(False, trio.current_time()))
@@ -748,11 +710,7 @@ class Peer:
         return len(below), max((short.age for short in below), default=0.0)
 
     async def drain(self, deadline: float | None = None) -> DrainResult:
-        """Copy the artifacts that only this node holds to others, most at risk first.
-
-        The result lists those still at risk. `deadline` is the time limit in seconds, and defaults to the
-        configured `drain_seconds`.
-        """
+        """Copy the artifacts that only this node holds to others, most at risk first."""
         self._still_open()
         seconds = self._engine.config.drain_seconds if deadline is None else deadline
         seconds = _positive(seconds, "deadline")
@@ -783,11 +741,7 @@ class Peer:
         await self.drain(deadline)
 
     def notify(self, name: str, /, **fields: Any) -> None:
-        """Report an application event from `events.SIGNALS`: `notify("TRAINING_STARTED", node_id="gpu-3")`.
-
-        The event is also sent to the named node. Raises `UsageError` for an unknown event name, and
-        `OperationFailed` for an unknown node.
-        """
+        """Report an application event from `events.SIGNALS`."""
         self._still_open()
         try:
             event_signal = signal(name, fields)
@@ -877,7 +831,7 @@ class Peer:
             },
             "kinds": kinds_to_json(members),
             "links": [link_to_json(link) for link in engine.links.all()],
-            "breakers": [asdict(breaker) for breaker in self.breakers()],
+            "breakers": [dict(breaker) for breaker in self.breakers()],
             "queue": queue_to_json(core, now),
             "forwarding": forwarding_to_json(core, 0 if self._closed else engine.links.bridges.built),
             "limits": limits_to_json(core, now),
@@ -912,10 +866,7 @@ class Peer:
         return Health(not self._closed, status, message, time.time(), {})
 
     def reload(self, config: PeerConfig) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Apply the rules and limits of `config`.
-
-        Returns the keys that were applied, and the changed keys that take effect only after a restart.
-        """
+        """Apply the rules and limits of `config`."""
         self._still_open()
         return self._engine.reload(config)
 

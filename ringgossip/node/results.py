@@ -5,27 +5,21 @@ them, so keys may be added but never renamed.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict
 from itertools import starmap
 from typing import TYPE_CHECKING, Any
 
+from ringgossip.identity.member import Member
 from ringgossip.kinds import KINDS
 from ringgossip.net.tcp import congestion_control
 from ringgossip.protocol.breakers import BreakerView
-from ringgossip.protocol.explaining import Explanation
 from ringgossip.protocol.membership.node_metadata import kinds_of, unknown_kinds
 from ringgossip.protocol.reachability import Heard, datagram_size
 from ringgossip.protocol.reports import Amount, Arrival, NodeView, overview, troubles
 from ringgossip.protocol.requests.answers import DrainReport, Short, SyncReport, SyncRequest
-from ringgossip.protocol.views import ArtifactView, Found, TransferView, UploadView
-from ringgossip.results import Artifact as Artifact
-from ringgossip.results import BreakerShape as BreakerShape
-from ringgossip.results import DrainResult as DrainResult
-from ringgossip.results import Health as Health
-from ringgossip.results import Member
-from ringgossip.results import Receipt as Receipt
-from ringgossip.results import SyncResult as SyncResult
+from ringgossip.protocol.views import ArtifactView, Found
+from ringgossip.results import Artifact, BreakerShape, DrainResult, SyncResult
 from ringgossip.strategies import NEVER, Plan
 
 if TYPE_CHECKING:
@@ -242,37 +236,6 @@ def copies_to_json(below: Sequence[Short]) -> dict[str, Any]:
     }
 
 
-def member_to_json(member: Member, breakers: Mapping[str, str] | None = None) -> dict[str, Any]:
-    """Return a member as JSON. `boot` rises with each restart, and `incarnation` with each refutation.
-
-    `breakers` maps each currently failing route to that member to its circuit breaker's state.
-    """
-    facts = member.facts
-    return {
-        "name": member.name,
-        "state": member.state,
-        "role": facts.role,
-        "addresses": [str(address) for address in facts.addresses],
-        "ephemeral": facts.ephemeral,
-        "provider": facts.provider,
-        "storage_group": facts.storage_group,
-        "disk_used": facts.disk_used,
-        "disk_free": facts.disk_free,
-        "refuses": dict(facts.refuses),
-        "wants": None if facts.wants is None else list(facts.wants),
-        "status": facts.state,
-        "training": facts.training,
-        "software": facts.software,
-        "id": member.peer.hex(),
-        "boot": member.boot,
-        "incarnation": member.incarnation,
-        "patience": facts.patience,
-        "abilities": sorted(facts.abilities),
-        "host": facts.host,
-        "breakers": dict(breakers or {}),
-    }
-
-
 def reach_to_json(heard: Heard, wall_offset: float) -> dict[str, Any]:
     """Return a member's dial-back report as JSON. `wall_offset` converts core time to Unix time."""
     clock = None if heard.clock is None else round(heard.clock[0] - heard.clock[1] - wall_offset, 1)
@@ -282,33 +245,6 @@ def reach_to_json(heard: Heard, wall_offset: float) -> dict[str, Any]:
         "datagram": datagram_size(heard),
         "clock": clock,
     }
-
-
-def explanation_to_json(answer: Explanation) -> dict[str, Any]:
-    """Return an `Explanation` as JSON. `limit` is in bytes per second."""
-    return {**asdict(answer), "holders": list(answer.holders)}
-
-
-def transfer_to_json(transfer: TransferView) -> dict[str, Any]:
-    """Return a download as JSON. `from` lists its sources; `done` and `total` are in bytes."""
-    return {
-        "artifact": transfer.artifact,
-        "sequence": transfer.sequence,
-        "phase": transfer.phase,
-        "from": list(transfer.sources),
-        "done": transfer.done,
-        "total": transfer.total,
-        "bytes_per_second": transfer.bytes_per_second,
-        "seconds": transfer.seconds,
-        "received": transfer.received,
-        "spared": transfer.spared,
-        "seconds_left": transfer.seconds_left,
-    }
-
-
-def upload_to_json(upload: UploadView) -> dict[str, Any]:
-    """Return the uploads to one node as JSON."""
-    return {**asdict(upload), "artifacts": list(upload.artifacts)}
 
 
 # --- results of `sync` and `drain` ----------------------------------------------------------------

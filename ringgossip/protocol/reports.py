@@ -10,6 +10,7 @@ from ringgossip._base.text import bytes_text, estimate_text, names_text
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
+from ringgossip.identity.member import MemberFacts
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.connections import Dialing
 from ringgossip.protocol.core import LINK, NEVER, Out, Send
@@ -19,7 +20,6 @@ from ringgossip.protocol.membership.membership import Member, Membership
 from ringgossip.protocol.membership.node_metadata import REPORTS
 from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.upload.serving import Serving
-from ringgossip.results import MemberFacts
 from ringgossip.wire.messages import Arriving, Message, Report, ReportWanted
 
 # --- reports ----------------------------------------------------------------------------------

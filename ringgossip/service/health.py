@@ -30,11 +30,11 @@ from ringgossip.events import (
     VersionLost,
 )
 from ringgossip.node.peer import Peer
-from ringgossip.node.results import Health
 from ringgossip.protocol.download.transfer import NO_HOLDER
 from ringgossip.protocol.membership.membership import Member
 from ringgossip.protocol.replicas.survivors import FORGET_EPHEMERAL
 from ringgossip.protocol.upload.budget import SPENT
+from ringgossip.results import Health
 
 # --- the verdict ------------------------------------------------------------------------------
 # Decide from a few facts whether a peer is healthy, and if not, what the operator should do.

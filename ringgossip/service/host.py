@@ -13,8 +13,9 @@ import trio
 from ringgossip.config import PeerConfig
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
+from ringgossip.service.attachments import Attachments, standalone
 from ringgossip.service.calls import CALLS
-from ringgossip.service.control_socket import Attachments, control_socket, standalone
+from ringgossip.service.control_socket import control_socket
 from ringgossip.service.health import Watch
 
 

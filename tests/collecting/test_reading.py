@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 from selfplay import Selfplay
 
+from ringgossip.client import Client
 from ringgossip.collecting.merging import Merger
 from ringgossip.collecting.reading import Collected, pick
 from ringgossip.collecting.target import Source
-from ringgossip.embedded import requests
 from ringgossip.errors import OperationFailed, UsageError
 
 
@@ -51,9 +51,11 @@ def test_errors_say_what_to_do(tmp_path: Path) -> None:
         Collected(tmp_path / "hex8_2p.db").games  # noqa: B018
 
 
-def test_embedded_peer_returns_the_same_paths(tmp_path: Path) -> None:
+def test_the_api_picks_the_database_from_the_status(tmp_path: Path) -> None:
     status = {"collected": {"enabled": True, "folder": str(tmp_path)}}
-    found = requests.collected("hex8", num_players=3).read(status, [])
+    client = Client(tmp_path)
+    client.status = lambda: status
+    found = client.collected("hex8", num_players=3)
     assert found.path == tmp_path / "hex8_3p.db"
-    table = requests.collected(table="episodes", by=["cart"]).read(status, [])
+    table = client.collected(table="episodes", by=["cart"])
     assert table.path == tmp_path / "episodes_cart.db"

@@ -13,7 +13,7 @@ from peers import PeerProcess, write_config
 from waiting import TIMEOUT, until
 
 import ringgossip
-from ringgossip.client.connection import lock_holder
+from ringgossip.api.connection import lock_holder
 
 BUSY = """
 import sys, threading, ringgossip

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 import ringgossip
-from ringgossip.client.connection import lock_holder
-from ringgossip.embedded.attachment import find_python, module_path
+from ringgossip.api.connection import lock_holder
+from ringgossip.embedded.launching import find_python, module_path
 
 # No `__main__` guard, as is common: a child that imported the script would start another peer.
 SCRIPT = """

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from ringgossip.embedded.attachment import file_version, guess_data
+from ringgossip.embedded.launching import file_version, guess_data
 
 
 @pytest.mark.parametrize(

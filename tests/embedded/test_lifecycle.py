@@ -11,7 +11,7 @@ import pytest
 from waiting import until
 
 import ringgossip
-from ringgossip.client.connection import lock_holder
+from ringgossip.api.connection import lock_holder
 from ringgossip.embedded import attachment
 from ringgossip.errors import ConfigError, OperationFailed, PeerGone, StoreError
 

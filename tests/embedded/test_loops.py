@@ -12,7 +12,7 @@ import trio
 from waiting import TIMEOUT
 
 import ringgossip
-from ringgossip.client.connection import lock_holder
+from ringgossip.api.connection import lock_holder
 from ringgossip.errors import ArtifactRefused, OperationFailed, PeerGone, TimedOut
 from ringgossip.events import ArtifactAnnounced
 from ringgossip.results import Artifact, Health, Member, Receipt

@@ -11,10 +11,10 @@ from peers import PeerProcess
 from waiting import until
 
 import ringgossip
-from ringgossip.client.connection import lock_holder
+from ringgossip.api.connection import lock_holder
 from ringgossip.embedded import attachment
 from ringgossip.errors import PeerGone, StoreError
-from ringgossip.service.control_socket import Attachments
+from ringgossip.service.attachments import Attachments
 from ringgossip.service.host import open_peer
 
 WORKER = """

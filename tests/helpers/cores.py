@@ -7,6 +7,7 @@ from typing import Any
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey
 from ringgossip.identity import PeerId
+from ringgossip.identity.member import Member
 from ringgossip.protocol.core import Draw
 from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.peer import PeerCore
@@ -14,7 +15,6 @@ from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.requests.answers import DrainReport, SyncReport, SyncRequest
 from ringgossip.protocol.settings import ReplicaSettings, RuleSettings
-from ringgossip.results import Member
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 

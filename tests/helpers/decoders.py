@@ -31,7 +31,7 @@ def decoders(folder: Path) -> dict[str, Decoder]:
     from artifacts import Origin, manifest_of
     from member_network import card_of
 
-    from ringgossip.client import unpack_event
+    from ringgossip.api.client import unpack_event
     from ringgossip.content import chunks, sidecars
     from ringgossip.content.folders import Entry, Listing, read_listing
     from ringgossip.content.manifest import changed_page, page_changes

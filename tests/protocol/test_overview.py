@@ -3,6 +3,7 @@
 import pytest
 from cores import core, world_of
 
+from ringgossip.identity.member import MemberFacts
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.reports import (
     Amount,
@@ -15,7 +16,6 @@ from ringgossip.protocol.reports import (
     verdict,
 )
 from ringgossip.protocol.settings import RuleSettings
-from ringgossip.results import MemberFacts
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 

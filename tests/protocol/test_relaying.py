@@ -10,12 +10,12 @@ from artifacts import CLUSTER, Origin, manifest_of
 
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
+from ringgossip.identity.member import Member
 from ringgossip.protocol.core import Effect, LimitHit, Notice, Send
 from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.replicas import relaying
 from ringgossip.protocol.replicas.relaying import PASS_BURST, PASS_RATE, Relaying
 from ringgossip.protocol.replicas.replica_map import entry_of
-from ringgossip.results import Member
 from ringgossip.simulation.signer import Authority
 from ringgossip.wire.codec import encode
 from ringgossip.wire.messages import Holding, HoldingsList, Interest, Relayed

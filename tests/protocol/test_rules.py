@@ -9,6 +9,7 @@ from cores import rules_of, wanting_of
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey
 from ringgossip.events import ReceivingChanged
+from ringgossip.identity.member import Member
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import NEVER, WantChanged
 from ringgossip.protocol.membership.node_metadata import MemberFacts
@@ -16,7 +17,6 @@ from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.policy.weights import rank_of
 from ringgossip.protocol.settings import ReplicaSettings, RuleSettings
-from ringgossip.results import Member
 from ringgossip.simulation.world import PeerSpec, World
 
 MB = 1_000_000

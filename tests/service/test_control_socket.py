@@ -16,16 +16,15 @@ from waiting import TIMEOUT
 
 from ringgossip.config import PeerConfig
 from ringgossip.node.peer import Peer
-from ringgossip.service.calls import CALLS, _ProgressReporter
+from ringgossip.service.calls import CALLS, HangUp, _ProgressReporter
 from ringgossip.service.control_socket import (
     MAX_CONNECTIONS,
-    HangUp,
     _Connection,
     _Talk,
-    bound_socket,
     control_socket,
 )
 from ringgossip.service.host import open_peer
+from ringgossip.service.socket_path import bound_socket
 from ringgossip.wire.control import MAX_REQUEST, Lines
 
 Make = Callable[..., PeerConfig]
@@ -93,6 +92,11 @@ async def test_one_connection_serves_many_calls(config: Make) -> None:
         ("publish", {"kind": "models", "path": "/a", "timeout": -1}, "timeout must be from 0 to"),
         ("wait_for", {"kind": "models", "name": "a", "timeout": 1e400}, "timeout must be from 0 to"),
         ("artifacts", {"filters": []}, "filters must be of type dict"),
+        ("artifacts", {"filters": {"kind": "npz"}}, "filters must not contain 'kind'"),
+        ("sync", {"targets": [7]}, "targets must be names, not [7]"),
+        ("retire", {"order": "xyz"}, "order must be hex-encoded"),
+        ("reload", {"config": "abcd"}, "config must be a PeerConfig"),
+        ("listen", {"opening": 1}, "opening must be of type bool"),
         ("artifacts", {"kind": "modles"}, "did you mean 'models'"),
     ],
 )
@@ -279,7 +283,7 @@ async def test_disconnect_during_progress_logs_no_error(caplog) -> None:
     # Disable the disconnect watcher, so that the progress reporter hits the closed socket first.
     talk._watch = lambda scope: trio.sleep_forever()  # type: ignore[method-assign]
     with pytest.raises(HangUp), trio.fail_after(TIMEOUT):
-        await talk.during(publish, cast(Peer, None), {})
+        await talk.during("publish", publish, cast(Peer, None), {})
     assert not caplog.records
 
 

@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 from stores import MIB, content, fill, flip, manifest_of, publish, read_all, receive, record_of
 
-from ringgossip.client.connection import Connection
+from ringgossip.api.connection import Connection
 from ringgossip.errors import StoreError
-from ringgossip.service.control_socket import bound_socket
+from ringgossip.service.socket_path import bound_socket
 from ringgossip.storage.disk import set_room_aside
 from ringgossip.storage.store import NoRoom, Store
 

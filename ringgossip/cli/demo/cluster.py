@@ -136,7 +136,7 @@ class Node:
     def pulled(self, name: str) -> tuple[int, int] | None:
         """Return (done, total) bytes of the transfer of an artifact, or None when there is none."""
         try:
-            transfers: list[dict[str, Any]] = self.client.transfers()
+            transfers: list[dict[str, Any]] = [*self.client.transfers()]
         except PeerGone:
             return None
         for entry in transfers:

@@ -22,9 +22,9 @@ from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey
 from ringgossip.identity import PeerId
 from ringgossip.identity.certificate import expired
+from ringgossip.identity.member import Member
 from ringgossip.protocol.core import Draw, Out, Remember
 from ringgossip.protocol.membership.node_metadata import Card
-from ringgossip.results import Member
 
 # --- the table --------------------------------------------------------------------------------
 

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.events import DatagramsBlocked
 from ringgossip.identity import Address, PeerId
+from ringgossip.identity.member import Member
 from ringgossip.protocol.core import (
     DATAGRAM,
     LINK,
@@ -53,7 +54,6 @@ from ringgossip.protocol.membership.push_pull import PushPull, Reconnecting, See
 from ringgossip.protocol.membership.routes import Routes
 from ringgossip.protocol.settings import GossipSettings, MembershipSettings
 from ringgossip.protocol.timers import Deadlines, Lag
-from ringgossip.results import Member
 from ringgossip.wire.messages import (
     Ack,
     Cards,

@@ -30,9 +30,9 @@ from ringgossip.content.chunks import can_compress, hash_tagged
 from ringgossip.errors import PeerMisbehaved, UsageError
 from ringgossip.identity import PEER_ID_BYTES, Address, PeerId
 from ringgossip.identity.certificate import SIGNATURE_BYTES, NodeCertificate
+from ringgossip.identity.member import MemberFacts as MemberFacts
 from ringgossip.kinds import FIRST_KINDS, KINDS, added_kinds
 from ringgossip.protocol.core import Signer
-from ringgossip.results import MemberFacts as MemberFacts
 
 # --- abilities --------------------------------------------------------------------------------
 #

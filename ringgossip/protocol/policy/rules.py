@@ -20,6 +20,7 @@ from ringgossip.content.catalog import OF_JOINED, Catalog, has_folders, kind_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import PushRefused, ReceivingChanged
 from ringgossip.identity import PeerId
+from ringgossip.identity.member import Member
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import NEVER, Choose, Draw, Out, Remember, Tell, WantChanged
 from ringgossip.protocol.membership.node_metadata import (
@@ -47,7 +48,6 @@ from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.wanting import Census, Wanted, wanted_kinds
 from ringgossip.protocol.policy.weights import Turns, Weighing, is_pushed, plan_for, push_targets, rank_of
 from ringgossip.protocol.settings import ReplicaSettings, RuleSettings
-from ringgossip.results import Member
 from ringgossip.strategies import Plan
 
 # The key of the persisted disk flag; no real artifact can have it.

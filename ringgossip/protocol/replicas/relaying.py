@@ -19,9 +19,9 @@ from ringgossip.content.record import Record
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import PeerId
 from ringgossip.identity.certificate import NodeCertificate
+from ringgossip.identity.member import Member
 from ringgossip.protocol.core import LINK, NEVER, Draw, LimitHit, Out, Send, Signer
 from ringgossip.protocol.replicas.replica_map import LIST_PAUSE, PART, entries_of, entry_of, fingerprint
-from ringgossip.results import Member
 from ringgossip.wire.codec import decode, encode
 from ringgossip.wire.messages import Holding, HoldingsDigest, HoldingsList, HoldingsWanted, Message, Relayed
 

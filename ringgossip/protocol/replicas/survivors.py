@@ -17,6 +17,7 @@ from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import ArtifactLost, VersionLost
 from ringgossip.identity import PeerId
+from ringgossip.identity.member import Member
 from ringgossip.protocol.connections import Dialing
 from ringgossip.protocol.core import NEVER, Out, Tell, WantChanged
 from ringgossip.protocol.download.transfer import Transfer
@@ -28,7 +29,6 @@ from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.replicas.repair import Repair
 from ringgossip.protocol.replicas.replica_map import ReplicaMap, entry_of
-from ringgossip.results import Member
 
 GRACE = 6.0  # seconds for links to open and holdings to arrive before a version counts as gone
 FORGET_EPHEMERAL = 3600.0  # seconds until a departed ephemeral node is left out of health and metrics

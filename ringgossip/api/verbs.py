@@ -1,0 +1,371 @@
+"""Every verb of the API, declared once.
+
+A declaration is a signature with types and a docstring; it has no body. The method of the same name in
+`node/peer.py` implements it. `arguments.py` lists the types that parameters may have. A result is JSON data,
+a type from `results.py`, or a list or tuple of those.
+"""
+# mypy: disable-error-code="empty-body"
+
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any
+
+from ringgossip.api.arguments import FilePath, Progress, Seconds
+from ringgossip.api.declaring import VERBS as VERBS
+from ringgossip.api.declaring import Call, attribute, immediate, waiting
+from ringgossip.results import (
+    Artifact,
+    BreakerShape,
+    DrainResult,
+    Explanation,
+    Health,
+    Member,
+    Receipt,
+    Retired,
+    SyncResult,
+    TransferView,
+    UploadView,
+    Version,
+)
+
+if TYPE_CHECKING:
+    from ringgossip.collecting.reading import Collected
+    from ringgossip.config import PeerConfig
+
+
+class Verbs:
+    """The methods that `connect`, `open_peer` and `run_peer` have in common."""
+
+    def _call(self, call: Call) -> Any:
+        """Send a call to the peer, and wait for its result."""
+        raise NotImplementedError
+
+    # --- publishing and fetching ------------------------------------------------------------------
+
+    @waiting()
+    def publish(
+        self,
+        kind: str,
+        path: FilePath,
+        *,
+        board_type: str | None = None,
+        num_players: int | None = None,
+        quality: float | None = None,
+        name: str | None = None,
+        replace: bool = False,
+        copies: int = 0,
+        timeout: Seconds = 60.0,
+        progress: Progress | None = None,
+        keep_versions: int | None = None,
+        expires: float | None = None,
+    ) -> Receipt:
+        """Publish a file or folder, then wait up to `timeout` seconds until `copies` other nodes hold it.
+
+        Too few copies is not an error: the receipt lists which nodes hold it and which do not. A database
+        snapshot that is postponed is retried until the timeout. The name of a folder ends in `/`.
+
+        `progress` is called with (phase, done, total): `snapshot` and `hash` count bytes, `copies` counts
+        nodes. `keep_versions` and `expires` (in seconds) take precedence over `retention:` for this version.
+
+        Raises `UsageError` for bad arguments, `ArtifactRefused` or `SnapshotPostponed` for a problem with the
+        file, `OperationFailed` if the name is taken, and `TimedOut` if the record is not even on the local
+        disk within `timeout`.
+        """
+
+    @waiting()
+    def wait_for(
+        self,
+        kind: str,
+        name: str,
+        *,
+        origin: str | None = None,
+        newer_than: int | None = None,
+        version: int | None = None,
+        timeout: Seconds = 60.0,
+    ) -> Artifact:
+        """Wait for a verified local copy of the newest obtainable version, and return the artifact.
+
+        Without `origin`, use the latest version from any author. With `version`, use exactly that one. If
+        only an older copy is here after `timeout` seconds, return it with a `warning`. If there is no copy,
+        raise `TimedOut` with the artifact's current status.
+        """
+
+    @immediate()
+    def artifacts(self, kind: str | None = None, *, unlisted: bool = False, **filters: Any) -> list[Artifact]:
+        """Return the listed artifacts, including those with no local copy.
+
+        `filters` match `origin`, `name`, `complete` or metadata fields. With `unlisted`, also return
+        artifacts that were withdrawn or whose origin is retired.
+        """
+
+    def artifact(self, kind: str, origin: str, name: str) -> Artifact | None:
+        """Return the newest version of one artifact, or None if it is unknown."""
+        return next(iter(self.artifacts(kind, unlisted=True, origin=origin, name=name)), None)
+
+    def collected(
+        self,
+        board_type: str | None = None,
+        num_players: int | None = None,
+        *,
+        table: str = "games",
+        by: Iterable[Any] = (),
+    ) -> "Collected":
+        """Return the merged database of all games for this board type and number of players.
+
+        For another collected `table`, pass the values of its partition columns as `by`.
+        Raises `OperationFailed` if `collect:` is off.
+        """
+        from ringgossip.collecting.reading import pick
+
+        return pick(self.status().get("collected"), board_type, num_players, table, by)
+
+    # --- lifecycle --------------------------------------------------------------------------------
+
+    @waiting()
+    def versions(self, kind: str, name: str, *, origin: str | None = None) -> list[Version]:
+        """Return the versions of `name` that live members hold, from all authors, newest first."""
+
+    @waiting()
+    def rollback(
+        self,
+        kind: str,
+        name: str,
+        to: int,
+        *,
+        origin: str | None = None,
+        copies: int = 0,
+        timeout: Seconds = 60.0,
+    ) -> Receipt:
+        """Republish the content of version `to` as the next version; wait for `copies` as `publish` does.
+
+        Raises `UsageError` if several authors have a version `to` and `origin` is not given.
+        Raises `OperationFailed` if no live member holds that version, or this node may not publish the name.
+        """
+
+    @waiting()
+    def withdraw(self, artifact: str, *, timeout: Seconds = 60.0) -> Artifact:
+        """Unlist one of this node's artifacts (`kind/origin/name`) and stop replicating it.
+
+        No file is deleted, and the call is idempotent. Publishing the artifact again lists it again. Raises
+        `UsageError` for a malformed artifact name, and `OperationFailed` for another node's artifact.
+        """
+
+    @waiting()
+    def pin(self, artifact: str, *, timeout: Seconds = 60.0) -> Artifact:
+        """Exempt an artifact from expiry and `keep:` on this node.
+
+        Pinning it on its author's node exempts it from expiry on all nodes.
+        """
+
+    @waiting()
+    def unpin(self, artifact: str, *, timeout: Seconds = 60.0) -> Artifact:
+        """Undo `pin`. An artifact whose lifetime has ended meanwhile expires at once."""
+
+    @waiting()
+    def offload(
+        self,
+        kind: str,
+        path: FilePath,
+        *,
+        copies: int = 2,
+        name: str | None = None,
+        force: bool = False,
+        dry_run: bool = False,
+        timeout: Seconds = 3600.0,
+    ) -> dict[str, Any]:
+        """Publish a file or folder, wait until `copies` non-ephemeral nodes verify it, then delete it.
+
+        Raises `OperationFailed` or `TimedOut`, and keeps the file, if it changes, has a writer, will expire
+        (unless `force`), or too few nodes verify it. Returns `artifact`, `sequence`, `holders` and `deleted`.
+        """
+
+    @waiting(streamed=("removed", "kept"))
+    def gc(self, *, dry_run: bool = False, force: bool = False) -> dict[str, Any]:
+        """Delete local copies of unlisted artifacts and empty `damaged/`; return `usage`, `removed`, `kept`.
+
+        A copy that no other node promises to keep is deleted only with `force`.
+        """
+
+    # --- moving data now --------------------------------------------------------------------------
+
+    @waiting(streamed=("details.items",))
+    def sync(
+        self,
+        data_type: str = "all",
+        targets: Iterable[str] | None = None,
+        *,
+        board_type: str | None = None,
+        num_players: int | None = None,
+        priority: str = "normal",
+        timeout: float | None = None,
+        bandwidth_limit: float | None = None,
+        exclude_nodes: Iterable[str] = (),
+        prefer_ephemeral: bool = False,
+        require_confirmation: bool = False,
+        source_node: str | None = None,
+        reason: str = "",
+        progress: Progress | None = None,
+    ) -> SyncResult:
+        """Replicate artifacts to `targets`, and return the outcome for each (artifact, target) pair.
+
+        `targets` None or ["all"] means every node that may receive the kind. With `source_node`, download
+        that node's artifacts to this node instead. `bandwidth_limit` caps each target's download, in bytes
+        per second. `progress` is called with ("sync", bytes done, total bytes).
+
+        Raises `UsageError` for bad arguments only; failed transfers are reported in the result.
+        """
+
+    @waiting(streamed=("details.items",))
+    def trigger_priority_sync(
+        self,
+        reason: str = "orphan_games_recovery",
+        source_node: str | None = None,
+        config_key: str | None = None,
+        data_type: str = "games",
+        *,
+        timeout: float | None = None,
+    ) -> SyncResult:
+        """Download the artifacts of `source_node` (None: any node) at critical priority, confirmed."""
+
+    @waiting(streamed=("below",))
+    def drain(self, deadline: float | None = None) -> DrainResult:
+        """Copy the artifacts that only this node holds to others, most at risk first.
+
+        The result lists those still at risk. `deadline` is the time limit in seconds, and defaults to the
+        configured `drain_seconds`.
+        """
+
+    @immediate()
+    def notify(self, name: str, /, **fields: Any) -> None:
+        """Report an application event from `events.SIGNALS`: `notify("TRAINING_STARTED", node_id="gpu-3")`.
+
+        The event is also sent to the named node. Raises `UsageError` for an unknown event name, and
+        `OperationFailed` for an unknown node.
+        """
+
+    # --- orders of the cluster authority ----------------------------------------------------------
+
+    @immediate()
+    def retire(self, order: bytes) -> Retired:
+        """Submit the authority's signed order to retire a node. It is gossiped to every peer.
+
+        Raises `UsageError` for an invalid order.
+        """
+
+    @immediate(key="waits_for")
+    def new_gossip_key(self, order: bytes) -> list[str]:
+        """Submit the authority's signed order to rotate the gossip key. It is gossiped to every peer.
+
+        Returns the members whose software is too old to support rotation. While they remain in the cluster,
+        no peer encrypts with the new key. Raises `UsageError` for an invalid order.
+        """
+
+    # --- the state of the peer and the cluster ----------------------------------------------------
+
+    @immediate()
+    def members(self) -> list[Member]:
+        """Return all known members, including this node."""
+
+    @immediate()
+    def transfers(self) -> list[TransferView]:
+        """Return the downloads in progress."""
+
+    @immediate()
+    def uploads(self) -> list[UploadView]:
+        """Return the uploads in progress."""
+
+    @immediate()
+    def explain(self, artifact: str, node: str) -> Explanation:
+        """Explain why a node has, lacks or will get an artifact (`kind/origin/name`).
+
+        Raises `UsageError` for a malformed artifact name, and `OperationFailed` for an unknown artifact.
+        """
+
+    @waiting(streamed=("nodes",))
+    def cluster(self) -> dict[str, Any]:
+        """Return the status of the whole cluster: `verdict`, `nodes`, `transfers`, `trouble` and more.
+
+        Queries the other members. An unresponsive member delays only the first call, by up to five seconds.
+        """
+
+    @waiting(key="members")
+    def reachability(self, timeout: float = 8.0) -> list[dict[str, Any]]:
+        """Ask up to three members to connect back to this node, and return one report per member.
+
+        - `addresses`: our addresses, each with the connection error (empty: success; None: no answer).
+        - `datagram`: size of the largest datagram echoed (None: the member accepts none; 0: none came back).
+        - `clock`: the seconds by which the member's clock is ahead of ours.
+        """
+
+    @immediate()
+    def status(self) -> dict[str, Any]:
+        """Return what `ringgossip status --json` prints."""
+
+    @immediate()
+    def health_check(self) -> Health:
+        """Return whether the peer is healthy, with details."""
+
+    def breakers(self) -> tuple[BreakerShape, ...]:
+        """Return every route to a peer that failed and has not worked since."""
+        return tuple(map(BreakerShape.read, self.status()["breakers"]))
+
+    @attribute
+    def counters(self) -> dict[str, int]:
+        """All counters, since the peer started."""
+
+    @attribute
+    def missing(self) -> int:
+        """The number of wanted artifacts with no complete local copy."""
+
+    @attribute
+    def listed_here(self) -> tuple[int, int]:
+        """The number of listed artifacts, and of those whose newest version is readable locally."""
+
+    @immediate()
+    def reload(self, config: "PeerConfig") -> tuple[tuple[str, ...], tuple[str, ...]]:
+        """Apply the rules and limits of `config`, until the peer's process ends or reloads its file.
+
+        Returns the keys that were applied, and the changed keys that take effect only after a restart.
+        """
+
+    # --- lower-level methods that programs written for 0.1.0 may use ------------------------------
+
+    @waiting()
+    def publish_source(
+        self,
+        kind: str,
+        source: FilePath,
+        name: str,
+        metadata: Mapping[str, Any],
+        *,
+        replace: bool = False,
+        copies: int = 0,
+        timeout: Seconds = 60.0,
+        progress: Progress | None = None,
+        revive: bool = True,
+        inside: FilePath | None = None,
+    ) -> Receipt:
+        """Publish `source` with exactly this name and metadata; see `publish`.
+
+        With `revive=False`, a withdrawn artifact stays withdrawn until its content or metadata change. With
+        `inside`, `source` must resolve to a path under that folder.
+        """
+
+    @waiting()
+    def termination_noticed(self, where: str, deadline: float | None = None) -> None:
+        """Handle a termination notice from `where` by draining now."""
+
+    @immediate()
+    def below_copies(self) -> tuple[int, float]:
+        """Return the number of under-replicated artifacts, and the age in seconds of the oldest."""
+
+    @immediate()
+    def budget_spent(self) -> str:
+        """Return a message that says until when the send budget is exhausted; empty if it is not."""
+
+    @immediate()
+    def flowing(self) -> list[str]:
+        """Return the artifacts whose chunks are arriving now."""
+
+    @immediate()
+    def held_back(self) -> tuple[str, str] | None:
+        """Return (artifact, advice) for a download whose holders are all blocked by circuit breakers."""

@@ -1,0 +1,274 @@
+"""Every verb has one signature and one result type, through `connect`, `open_peer` and `run_peer`."""
+
+import inspect
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, get_args, get_origin
+
+import pytest
+import trio
+from peers import PeerProcess, make_cluster, write_config
+from releases import VARIABLES, each_release, python_of
+from waiting import TIMEOUT, until
+
+import ringgossip
+from ringgossip.api.arguments import without_none
+from ringgossip.api.declaring import immediate
+from ringgossip.api.verbs import VERBS, Verbs
+from ringgossip.client import Client
+from ringgossip.config import load_config
+from ringgossip.embedded.peer import BackgroundPeer, Peer
+from ringgossip.errors import OperationFailed
+from ringgossip.identity.authority import order_gossip_key, retire
+from ringgossip.node.peer import Peer as Implementation
+from ringgossip.results import RetiredDict
+
+NAMES = [name for name in vars(Verbs) if not name.startswith("_")]
+METHODS = [name for name in NAMES if not isinstance(vars(Verbs)[name], property)]
+
+
+def parameters(method: Any) -> list[tuple[str, Any, Any]]:
+    return [(each.name, each.kind, each.default) for each in inspect.signature(method).parameters.values()][
+        1:
+    ]
+
+
+@pytest.mark.parametrize("name", METHODS)
+def test_every_entry_point_and_the_implementation_have_the_declared_signature(name: str) -> None:
+    declared, waits = parameters(getattr(Verbs, name)), name in VERBS and VERBS[name].waits
+    for kind in (Client, BackgroundPeer, Peer):
+        method = getattr(kind, name)
+        assert parameters(method) == declared and method.__doc__
+        assert inspect.iscoroutinefunction(method) == (waits and kind is Peer)
+    # The implementation may have further parameters for callers inside the peer.
+    assert parameters(getattr(Implementation, name))[: len(declared)] == declared
+    assert inspect.iscoroutinefunction(getattr(Implementation, name)) == waits
+
+
+def test_defaults_are_not_sent_and_paths_become_absolute() -> None:
+    call = VERBS["publish"].call(("models", "a.pth"), {"copies": 0, "timeout": None, "replace": True})
+    assert call.arguments == {"kind": "models", "path": str(Path("a.pth").absolute()), "replace": True}
+    assert VERBS["sync"].call(("games", "gpu-1"), {}).arguments["targets"] == ["gpu-1"]
+    assert VERBS["notify"].call(("A",), {"name": "b"}).arguments == {"name": "A", "fields": {"name": "b"}}
+
+
+def test_a_wrong_call_is_a_type_error_before_anything_is_sent(tmp_path: Path) -> None:
+    with pytest.raises(TypeError, match=r"publish\(\) got an unexpected keyword argument 'copys'"):
+        Client(tmp_path).publish("models", "a.pth", copys=1)
+
+
+def test_a_parameter_type_that_cannot_be_sent_fails_at_the_declaration() -> None:
+    def turn(self: object, by: complex) -> None: ...
+
+    with pytest.raises(TypeError, match=r"cannot take .*complex"):
+        immediate()(turn)
+
+
+# --- a running peer -------------------------------------------------------------------------------
+
+
+@pytest.fixture(scope="module")
+def released(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Path]]:
+    """The data folders of a peer of each release. They start with `alice`: a lone peer first waits 10 s."""
+    folders = {}
+    with ExitStack() as stack:
+        for version, variable in VARIABLES.items():
+            if python := os.environ.get(variable):
+                folder = tmp_path_factory.mktemp("released")
+                make_cluster(folder, "old")
+                command = [python, "-m", "ringgossip", "peer", "--config", write_config(folder, "old")]
+                old = subprocess.Popen(
+                    command, cwd=folder, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+                )
+                stack.callback(stack.enter_context(old).kill)
+                folders[version] = folder / "old-data"
+        yield folders
+
+
+@pytest.fixture(scope="module")
+def alice(tmp_path_factory: pytest.TempPathFactory, released: object) -> Iterator[PeerProcess]:
+    folder = tmp_path_factory.mktemp("verbs")
+    make_cluster(folder, "alice", "gone")
+    peer = PeerProcess(write_config(folder, "alice", collect=True))
+    try:
+        yield peer.ready()
+    finally:
+        peer.kill()
+
+
+def arguments_of(name: str, alice: PeerProcess, entry: str) -> tuple[Any, ...]:
+    """Publish two versions of a file for this test alone; return the arguments that a verb requires."""
+    folder = alice.config.parent
+    file = folder / f"{entry}-{name}.bin"
+    for content in (b"one", b"two"):
+        file.write_bytes(content)
+        text = alice.client.publish("models", file, keep_versions=2).artifact.text
+    required = {
+        "publish": lambda: ("models", file),
+        "publish_source": lambda: ("models", file, file.name, {"step": 3}),
+        "offload": lambda: ("models", file),
+        "artifact": lambda: ("models", "alice", file.name),
+        "rollback": lambda: ("models", file.name, 2),
+        "collected": lambda: ("hex8", 2),
+        "explain": lambda: (text, "alice"),
+        "notify": lambda: ("TRAINING_COMPLETED",),
+        "retire": lambda: (retire(folder / "authority", "gone")[0],),
+        "new_gossip_key": lambda: (order_gossip_key(folder / "authority").packed,),
+        "reload": lambda: (load_config(alice.config),),
+        "drain": lambda: (0.01,),
+        "termination_noticed": lambda: ("a test", 0.01),
+        **dict.fromkeys(("wait_for", "versions"), lambda: ("models", file.name)),
+        **dict.fromkeys(("withdraw", "pin", "unpin"), lambda: (text,)),
+    }
+    return required.get(name, tuple)()
+
+
+KEYWORDS = {"notify": {"node_id": "alice"}, "offload": {"copies": 1, "timeout": 0.1}}
+
+
+def is_of(value: Any, annotation: Any) -> bool:
+    if isinstance(annotation, str):
+        return type(value).__name__ == annotation
+    if value is None:
+        return annotation is None or without_none(annotation) != annotation
+    annotation = without_none(annotation)
+    origin, inner = get_origin(annotation), get_args(annotation)
+    if origin in (list, tuple):
+        kinds = inner if origin is tuple and inner[-1] is not ... else [inner[0]] * len(value)
+        return type(value) is origin and len(kinds) == len(value) and all(map(is_of, value, kinds))
+    return type(value) is (origin or annotation)
+
+
+@pytest.mark.parametrize("entry", ["connect", "run_peer", "open_peer"])
+@pytest.mark.parametrize("name", NAMES)
+def test_every_verb_through_every_entry_point(name: str, entry: str, alice: PeerProcess) -> None:
+    arguments = arguments_of(name, alice, entry)
+
+    def use(peer: Any) -> Any:
+        found = getattr(peer, name)
+        return found(*arguments, **KEYWORDS.get(name, {})) if name in METHODS else found
+
+    async def use_async() -> Any:
+        async with ringgossip.open_peer(load_config(alice.config)) as peer:
+            result = use(peer)
+            return await result if inspect.iscoroutine(result) else result
+
+    def run() -> Any:
+        if entry == "open_peer":
+            return trio.run(use_async)
+        with (
+            ringgossip.connect(alice.data)
+            if entry == "connect"
+            else ringgossip.run_peer(load_config(alice.config))
+        ) as peer:
+            assert (peer.name, str(peer.address), peer.data) == ("alice", alice.address, alice.data)
+            return use(peer)
+
+    if name == "offload":  # A single node must refuse; `tests/cluster/` has the successful case.
+        with pytest.raises(OperationFailed, match="1 "):
+            run()
+        return
+    result = run()
+    declared = vars(Verbs)[name]
+    returns = getattr(declared, "fget", declared).__annotations__["return"]
+    assert is_of(result, RetiredDict if (name, entry) == ("retire", "connect") else returns), result
+    if name == "retire":
+        assert [*result] == (["node", "generation"] if entry == "connect" else ["gone", 1])
+        assert (result.node, result.generation) == ("gone", 1)
+
+
+def test_reload_applies_a_configuration_object(alice: PeerProcess) -> None:
+    config = load_config(alice.config)
+    with ringgossip.run_peer(config) as peer:
+        assert peer.reload(replace(config, strategy="broadcast")) == (("strategy",), ())
+        assert peer.status()["sync"]["strategy"] == "broadcast"
+        peer.reload(config)
+
+
+@pytest.mark.trio
+async def test_in_process_peer_has_data_and_a_blocking_view(tmp_path: Path) -> None:
+    make_cluster(tmp_path, "bob")
+    async with ringgossip.open_peer(write_config(tmp_path, "bob"), embedded=False) as peer:
+        assert [name for name in dir(Peer) if name[0] != "_" and not hasattr(peer, name)] == ["finish_first"]
+        assert peer.data == tmp_path / "bob-data"
+        assert await trio.to_thread.run_sync(peer.blocking().members) == peer.members()
+
+
+# --- other releases -------------------------------------------------------------------------------
+
+USE_CLIENT = """
+import json, sys, ringgossip
+client = ringgossip.connect(sys.argv[1])
+name = client.publish("models", sys.argv[2]).artifact.name
+client.notify("TRAINING_COMPLETED", node_id=client.status()["node"])
+print(json.dumps([
+    client.wait_for("models", name).size,
+    [each.name for each in client.artifacts("models", name=name)],
+    [row["outcome"] for row in client.sync("models", [client.members()[0]["name"]])["details"]["items"]][:1],
+    len(client.drain(0.01)["below"]) > 0,
+    client.health_check()["healthy"] in (True, False),
+    client.transfers(),
+]))
+"""
+
+
+@each_release
+def test_released_clients_and_peers_work_with_ours(
+    version: str, alice: PeerProcess, released: dict[str, Path], tmp_path: Path
+) -> None:
+    python, file = python_of(version), tmp_path / f"{version}.bin"
+    file.write_bytes(b"weights")
+
+    def use(python: str, data: Path) -> Any:
+        command = [python, "-c", USE_CLIENT, data, file]
+        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=TIMEOUT)
+        assert done.returncode == 0, done.stderr
+        return json.loads(done.stdout)
+
+    until((released[version] / "socket").exists)
+    expected = use(python, released[version])
+    assert use(sys.executable, released[version]) == expected
+    assert Client(released[version]).members()[0].facts.role == "selfplay"
+    assert use(python, alice.data) == expected
+
+
+# --- type checkers --------------------------------------------------------------------------------
+
+SAMPLE = """
+from typing import assert_type
+
+import ringgossip
+from ringgossip.results import Artifact, Receipt
+
+
+async def main() -> None:
+    client = ringgossip.connect()
+    assert_type(client.publish("models", "a.pth", copies=2), Receipt)
+    assert_type(client.health_check().message, str)
+    assert_type(client.missing, int)
+    client.publish("models", "a.pth", copies="two")  # type: ignore[arg-type]
+    client.explain("models/a/b")  # type: ignore[call-arg]
+    with ringgossip.run_peer() as blocking:
+        assert_type(blocking.sync().nodes_synced, tuple[str, ...])
+    async with ringgossip.open_peer() as peer:
+        assert_type(await peer.wait_for("models", "a.pth"), Artifact)
+        assert_type(peer.members()[0].facts.role, str)
+        await peer.pin("models/a/b", timout=3)  # type: ignore[call-arg]
+"""
+
+
+@pytest.mark.slow
+def test_mypy_sees_the_real_signatures(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    mypy = pytest.importorskip("mypy.api")
+    # Run in the repository, to share its mypy cache. `--strict` reports unused ignores.
+    monkeypatch.chdir(Path(ringgossip.__file__).parent.parent)
+    (tmp_path / "sample.py").write_text(SAMPLE)
+    report, errors, _ = mypy.run(["--strict", str(tmp_path / "sample.py")])
+    assert [line for line in report.splitlines() if "sample.py" in line] == [] and not errors
+    assert "1 source file" in report
