@@ -26,6 +26,7 @@ TOPICS = {
     "collecting": "one database of all games, and how to read what is new",
     "publishing": "versions, deltas, shared folders, withdrawing artifacts",
     "lifecycle": "retention, expiry, rollback, and freeing disk space",
+    "delivering": "put artifacts and their sidecars into the folders where programs look",
     "folders": "publish a folder, such as a sharded checkpoint, as one version",
     "placement": "which node gets which artifact, and in which order",
     "networks": "ports, NAT, firewalls, proxies, long-distance links",

@@ -159,8 +159,8 @@ _SHARED_NAMES = {"proxy": ("all_proxy", "ALL_PROXY")}
 TOKEN_VARIABLE = "RINGGOSSIP_JOIN"
 
 # RINGGOSSIP_* variables that set no node.yaml key, but are read elsewhere: by the library API, the code that
-# joins a cluster, logging and our tests.
-_ELSEWHERE = ("CONFIG", "JOIN", "LOG", "OTHER_PYTHONS")
+# joins a cluster, logging, our tests, and the commands that `deliver:` runs.
+_ELSEWHERE = ("CONFIG", "JOIN", "LOG", "OTHER_PYTHONS", "KIND", "NAME", "ORIGIN", "PATH", "SEQUENCE")
 
 
 @dataclass(frozen=True, slots=True)

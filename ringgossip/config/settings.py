@@ -89,6 +89,16 @@ def _plain_http(url: str) -> str:
     return url
 
 
+MAX_SIDECARS = 16
+SIDECAR_SUFFIX = r"\.[A-Za-z0-9._-]{0,30}[A-Za-z0-9]"
+
+
+def _sidecar_suffix(text: str) -> str:
+    if not re.fullmatch(SIDECAR_SUFFIX, text):
+        raise ValueError(f"{text!r} is not a suffix such as .sha256: a dot, then up to 31 of a-z 0-9 . _ -")
+    return text
+
+
 @section
 class ShareFolder:
     """A folder whose finished files are published."""
@@ -114,6 +124,11 @@ class ShareFolder:
     exclude: tuple[str, ...] = key(
         list_of(TEXT, split=False), "globs of files and folders that are not published", default=()
     )
+    sidecars: tuple[str, ...] = key(
+        list_of(TEXT.then(_sidecar_suffix), MAX_SIDECARS).then(unique),
+        "suffixes of small files that travel with the file whose name they extend",
+        default=(),
+    )
 
     def name_of(self, path: str) -> str:
         """Return the artifact name for a matching file or folder. `path` is relative to the shared folder."""
@@ -124,6 +139,9 @@ class ShareFolder:
             raise UsageError(f"folders: {self.kind} are published one by one, not as a folder")
         if self.as_ and KINDS[self.kind].live:
             raise UsageError(f"as: each file of {self.kind} needs a name of its own")
+        if self.sidecars and (self.folders or KINDS[self.kind].live):
+            why = "put these files into the folder" if self.folders else f"{self.kind} change all the time"
+            raise UsageError(f"sidecars: only finished single files have sidecars; {why}")
         if self.as_.endswith("/") and not self.folders:
             raise UsageError(f"as: {self.as_!r} names a folder: add `folders: true`, or remove the slash")
         host, colon, folder = self.fetch.partition(":")
@@ -132,6 +150,37 @@ class ShareFolder:
         if self.fetch and KINDS[self.kind].live:
             raise UsageError(
                 f"fetch: {self.kind} are written to while rsync reads them: run a peer on {host} instead"
+            )
+
+
+@section
+class DeliverRule:
+    """Artifacts that are put into a folder, where programs look for them."""
+
+    kind: str = key(KIND, ", ".join(KINDS))
+    folder: Path = key(PATH, "where the files are put; made if missing")
+    match: str = key(TEXT, "glob that an artifact's name must match", default="*")
+    link: bool | None = key(SWITCH, "symlinks to replicas, not copies; none: only for games", default=None)
+    replace: bool = key(SWITCH, "rename a file of yours that is in the way to a backup", default=False)
+    run: tuple[str, ...] = key(
+        list_of(TEXT, split=False), "program and arguments to start after each delivery", default=()
+    )
+    run_timeout_seconds: float = key(seconds(high=DAY), "how long that program may take", default=60.0)
+
+    @property
+    def links(self) -> bool:
+        """Whether this rule delivers symlinks."""
+        return KINDS[self.kind].live if self.link is None else self.link
+
+    def matches(self, kind: str, name: str) -> bool:
+        """Return whether this rule applies to an artifact. A folder's trailing `/` does not matter."""
+        return kind == self.kind and fnmatchcase(name.removesuffix("/"), self.match.removesuffix("/"))
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "folder", self.folder.absolute())
+        if self.run and " " in self.run[0].partition("/")[0]:
+            raise UsageError(
+                f"run: no shell splits {self.run[0]!r}: write a list, as in [systemctl, reload, x]"
             )
 
 
@@ -448,6 +497,9 @@ class PeerConfig(Policy):
 
     # --- replication ------------------------------------------------------------------------------
     share: tuple[ShareFolder, ...] = key(list_of(block(ShareFolder)), "folders to publish from", default=())
+    deliver: tuple[DeliverRule, ...] = key(
+        list_of(block(DeliverRule)), "folders to put artifacts into", default=(), reload=True
+    )
     min_games_to_sync: int = key(
         whole(0, 10**9, "games"),
         "a database with fewer games is not pushed, only offered",
@@ -522,6 +574,12 @@ class PeerConfig(Policy):
     def __post_init__(self) -> None:
         if not self.provider:
             object.__setattr__(self, "provider", provider_of(self.node))
+        for rule in self.deliver:  # Other nodes choose the names below a delivery folder.
+            data = self.data.absolute()
+            if rule.folder.is_relative_to(data) or data.is_relative_to(rule.folder):
+                raise UsageError(f"deliver: {rule.folder} overlaps with `data:`; choose another folder")
+            if self.credentials.absolute().is_relative_to(rule.folder):
+                raise UsageError(f"deliver: {rule.folder} contains the credentials; choose another folder")
 
     def origin(self, key: str) -> str:
         """Return the source of `key`, which is dotted for blocks: `bandwidth.send_bytes_per_second`."""

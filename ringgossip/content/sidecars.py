@@ -14,16 +14,15 @@ import zipfile
 from collections.abc import Mapping
 from typing import Final
 
-from ringgossip.config.settings import MAX_VERSIONS
+from ringgossip.config.settings import MAX_SIDECARS, MAX_VERSIONS, SIDECAR_SUFFIX
 from ringgossip.content.record import ArtifactKey, Life, Record, Scalar
 from ringgossip.errors import ArtifactRefused
 
-MAX_SIDECARS: Final = 16
 MAX_BUNDLE_BYTES: Final = 16 * 2**20  # A bundle is packed and unpacked in memory.
 
 _BUNDLE: Final = ".sidecars"
 _OF: Final = "sidecars_of"
-_SUFFIX: Final = re.compile(r"\.[A-Za-z0-9._-]{0,30}[A-Za-z0-9]")
+_SUFFIX: Final = re.compile(SIDECAR_SUFFIX)
 
 
 def subject_of(name: str) -> str:

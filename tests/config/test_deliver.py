@@ -1,0 +1,41 @@
+"""The keys `deliver:` and `sidecars:`."""
+
+from pathlib import Path
+
+import pytest
+from manual import TEXTS
+
+from ringgossip.config import PeerConfig, load_config
+from ringgossip.errors import ConfigError
+
+
+def load(tmp_path: Path, text: str) -> PeerConfig:
+    (tmp_path / "node.yaml").write_text(f"cluster: c\nnode: a\ndata: /d/store\n{text}\n")
+    return load_config(tmp_path / "node.yaml", {})
+
+
+def test_examples_of_the_manual(tmp_path: Path) -> None:
+    blocks = [part.split("```")[0] for part in TEXTS["delivering.md"].split("```yaml\n")[1:3]]
+    config = load(tmp_path, "".join(blocks))
+    models, games = config.deliver
+    assert (models.links, models.run, games.links) == (False, ("systemctl", "reload", "selfplay"), True)
+    assert models.matches("models", "runs/best.pth") and not models.matches("npz", "best.pth")
+    assert config.share[0].sidecars == (".sha256", ".meta.json")
+
+
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [
+        ("deliver: {kind: npz, folder: f, run: systemctl reload x}", "no shell splits"),
+        ("deliver: {kind: npz, folder: /d}", "overlaps with `data:`"),
+        ("deliver: {kind: npz, folder: /d/store/replicas}", "overlaps with `data:`"),
+        ("deliver: {kind: npz, folder: .}", "contains the credentials"),
+        ("share: {kind: models, folder: f, sidecars: [sha256]}", "is not a suffix"),
+        ("share: {kind: models, folder: f, sidecars: [./../x]}", "is not a suffix"),
+        ("share: {kind: games, folder: f, sidecars: [.a]}", "only finished single files"),
+        ("share: {kind: models, folder: f, folders: true, sidecars: [.a]}", "into the folder"),
+    ],
+)
+def test_mistakes_are_refused(tmp_path: Path, text: str, words: str) -> None:
+    with pytest.raises(ConfigError, match=words):
+        load(tmp_path, text)
