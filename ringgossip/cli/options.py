@@ -122,7 +122,7 @@ def _data_named_in(config: Path | None) -> Path | None:
     keys = read_document(path).value
     if not isinstance(keys, dict) or not isinstance(keys.get("data"), str):
         return None
-    return path.absolute().parent / os.path.expanduser(os.path.expandvars(keys["data"]))  # noqa: PTH111
+    return Path(path.absolute().parent, os.path.expanduser(os.path.expandvars(keys["data"])))  # noqa: PTH111
 
 
 def _default_data() -> Path:

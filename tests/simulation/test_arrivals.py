@@ -56,7 +56,7 @@ def test_seconds_and_dates_give_the_same_intervals(tmp_path: Path) -> None:
 def test_latency_matrix_may_have_title_rows(tmp_path: Path) -> None:
     (tmp_path / "rtt.csv").write_text("sep=;\nRound trips, in ms;;\n;eu;us\neu;1;\nus;90,5;1\n")
     matrix = read_matrix(tmp_path / "rtt.csv")
-    assert matrix.places == {"eu": 0, "us": 1} and matrix.delays[0][1] == 0.04525
+    assert matrix.places == {"eu": 0, "us": 1} and matrix.rows[0][1] == 0.04525
 
 
 def test_event_log_gives_the_same_intervals(tmp_path: Path) -> None:
