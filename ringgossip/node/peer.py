@@ -82,7 +82,6 @@ from ringgossip.node.waiting import Query, Waiter
 from ringgossip.protocol.core import BY_BULK, Published, Tell
 from ringgossip.protocol.explaining import Explanation
 from ringgossip.protocol.policy.eligibility import DiskUse
-from ringgossip.protocol.policy.persisted_flags import PINNED
 from ringgossip.protocol.reports import REPORT_TIMEOUT
 from ringgossip.protocol.requests.answers import DrainReport, SyncReport, SyncRequest
 from ringgossip.protocol.requests.requests import ORPHANS
@@ -197,7 +196,7 @@ class Peer:
     @property
     def listed_here(self) -> tuple[int, int]:
         """The number of listed artifacts, and of those whose newest version is readable locally."""
-        return self._engine.core.views.listed_here()
+        return self._engine.core.query.listed_here()
 
     @property
     def counters(self) -> dict[str, int]:
@@ -212,7 +211,7 @@ class Peer:
     @property
     def other_seeds(self) -> int:
         """The number of seeds other than this peer."""
-        return self._engine.core.membership.seeds()
+        return self._engine.core.query.seeds()
 
     @property
     def missing(self) -> int:
@@ -222,11 +221,11 @@ class Peer:
     @property
     def lost(self) -> int:
         """The number of listed artifacts that no live member holds."""
-        return self._engine.core.survivors.lost()
+        return self._engine.core.query.lost()
 
     def recent_members(self) -> list[MemberState]:
         """Return `members`, without ephemeral ones that have been gone for an hour."""
-        return self._engine.core.survivors.recent_members(trio.current_time())
+        return self._engine.core.query.recent_members(trio.current_time())
 
     def members(self) -> list[Member]:
         """Return all known members, including this node."""
@@ -235,7 +234,7 @@ class Peer:
             breakers.setdefault(breaker.peer, {})[breaker.route] = breaker.state
         members = [
             Member(each.peer, each.name, each.state, each.boot, each.incarnation, each.facts)
-            for each in self._engine.core.membership.members()
+            for each in self._engine.core.query.members()
         ]
         for member in members:
             member["breakers"] = breakers.get(member.name, {})
@@ -246,8 +245,8 @@ class Peer:
     ) -> list[Artifact]:
         """Return the listed artifacts. `filters` match `origin`, `name`, `complete` or metadata fields."""
         kind = None if kind is None else normalise_kind(kind)
-        catalog = self._engine.core.catalog
-        records = catalog.records(kind) if unlisted else catalog.listed(kind)
+        query = self._engine.core.query
+        records = query.records(kind) if unlisted else query.listed(kind)
         found = (self._artifact(record) for record in records)
         return [artifact for artifact in found if artifact.matches(filters)]
 
@@ -258,7 +257,7 @@ class Peer:
 
     def _record(self, key: ArtifactKey) -> Record | None:
         """Return the newest record of an artifact. A folder's name may omit its trailing `/`."""
-        get = self._engine.core.catalog.get
+        get = self._engine.core.query.record
         return get(key) or get(key._replace(name=f"{key.name}/"))
 
     def collected(
@@ -274,11 +273,11 @@ class Peer:
 
     def transfers(self) -> list[TransferView]:
         """Return the downloads in progress."""
-        return self._engine.core.views.transfers()
+        return self._engine.core.query.transfers()
 
     def uploads(self) -> list[UploadView]:
         """Return the uploads in progress."""
-        return self._engine.core.views.uploads(trio.current_time())
+        return self._engine.core.query.uploads(trio.current_time())
 
     async def cluster(self) -> dict[str, Any]:
         """Return the status of the whole cluster: a summary, nodes, transfers, and problems with fixes."""
@@ -287,7 +286,7 @@ class Peer:
         if not self._closed:
             self._engine.perform(core.look(trio.current_time()))
             with trio.move_on_after(REPORT_TIMEOUT):
-                while core.reports.awaited() and not self._closed:
+                while core.query.reports_awaited() and not self._closed:
                     await trio.sleep(_REPORTS_POLL)
                     self._engine.perform(core.look(trio.current_time()))
         return overview_to_json(core, trio.current_time())
@@ -299,12 +298,12 @@ class Peer:
         if skipped and not text:
             files = "1 shared file is" if skipped == 1 else f"{skipped} shared files are"
             text = f"{files} not published: run `ringgossip status` on that node for the reasons"
-        self._engine.core.reports.report_problem(text)
+        self._engine.core.report_problem(text)
 
     @property
     def is_asked(self) -> bool:
         """Whether another member has recently queried this peer's status."""
-        return self._engine.core.reports.is_asked(trio.current_time())
+        return self._engine.core.query.is_watched(trio.current_time())
 
     async def search(
         self, kind: str = "", text: str = "", node: str = "", lacking: bool = False, after: str = ""
@@ -314,7 +313,7 @@ class Peer:
         With `node`, return only what that node holds, or with `lacking` what it does not hold. `after` is the
         last artifact of the previous page.
         """
-        steps = self._engine.core.search.find(Wanted(kind, text, node, lacking, after))
+        steps = self._engine.core.query.search(Wanted(kind, text, node, lacking, after))
         while True:
             try:
                 next(steps)
@@ -328,19 +327,19 @@ class Peer:
         key = ArtifactKey.parse(artifact)
         record = self._record(key)
         key = key if record is None else record.key
-        answer = core.explainer.explain(key, node, trio.current_time())
+        answer = core.query.explain(key, node, trio.current_time())
         # Describe the routes to the holders if `node` is this node, and otherwise the route to `node`.
         others = answer.holders if node == self.name else (node,)
-        peers = [peer for name in others if (peer := core.membership.peer_named(name)) is not None]
+        peers = [peer for name in others if (peer := core.query.peer_named(name)) is not None]
         routes = [text for peer in peers if (text := route_text(links.current(peer)))]
         return replace(answer, sentence=" ".join([answer.sentence, *routes[:_MAX_ROUTES]]))
 
     def _artifact(self, record: Record) -> Artifact:
         core = self._engine.core
         # While a new version is downloading, the path is that of the previous version.
-        shown = core.versions.visible(record.key)
+        shown = core.query.visible(record.key)
         path = None if shown is None else self._engine.store.path_of(shown)
-        return artifact_of(core.views.artifact_view(record), None if path is None else str(path))
+        return artifact_of(core.query.artifact(record), None if path is None else str(path))
 
     # --- publishing -----------------------------------------------------------------------
 
@@ -449,7 +448,7 @@ class Peer:
     ) -> None:
         core, tried = self._engine.core, dict[PeerId, None]()
         while True:
-            holders = len(core.views.receipt(record.key, record).holders)
+            holders = len(core.query.receipt(record.key, record).holders)
             if progress is not None and copies:
                 progress("copies", holders, copies)
             if holders >= copies:
@@ -466,8 +465,8 @@ class Peer:
     ) -> Receipt:
         core = self._engine.core
         record = answer.record
-        holders = core.views.receipt(record.key, record).holders
-        others = {member.name for member in core.membership.members() if member.state in ("alive", "suspect")}
+        holders = core.query.receipt(record.key, record).holders
+        others = {member.name for member in core.query.members() if member.state in ("alive", "suspect")}
         missing = sorted(others - set(holders) - {core.name})
         return Receipt(
             *(self._artifact(record), len(holders), copies, holders, tuple(missing)),
@@ -637,14 +636,14 @@ class Peer:
             while not answered.is_set():
                 with trio.move_on_after(_ANSWER_POLL):
                     await answered.wait()
-                so_far = core.requests.progress(ticket, core.views.arrived)
+                so_far = core.query.sync_progress(ticket)
                 if progress is not None and so_far is not None:
                     progress("sync", so_far.bytes_done, so_far.bytes_total)
                 if not answered.is_set():
                     self._still_open()
         finally:
             self._engine.reports.pop(ticket, None)
-            core.requests.cancel(ticket)
+            core.cancel_sync(ticket)
         return answers[0]
 
     async def reachability(self, timeout: float = 8.0) -> list[dict[str, Any]]:
@@ -652,7 +651,7 @@ class Peer:
         self._still_open()
         engine, core = self._engine, self._engine.core
         engine.perform(core.ask_reachability(False, trio.current_time()))
-        heard = core.reachability.heard
+        heard = core.query.dial_backs()
         with trio.move_on_after(_positive(timeout, "timeout")):
             while not all(each.complete for each in heard):
                 await trio.sleep(_ECHO_RETRY)
@@ -662,23 +661,23 @@ class Peer:
 
     def breakers(self) -> tuple[BreakerShape, ...]:
         """Return every route to a peer that failed and has not worked since."""
-        return tuple(map(breaker_to_json, self._engine.core.views.breaker_views(trio.current_time())))
+        return tuple(map(breaker_to_json, self._engine.core.query.breakers(trio.current_time())))
 
     @property
     def disk_use(self) -> DiskUse | None:
         """The usage of the disk that holds `data:`, as last measured."""
-        return self._engine.core.rules.disk
+        return self._engine.core.query.disk()
 
     @property
     def certificate_ends(self) -> int:
         """When our certificate expires, in Unix seconds."""
-        ours = self._engine.core.catalog.certificate(self._engine.core.me)
+        ours = self._engine.core.query.certificate(self._engine.core.me)
         assert ours is not None
         return ours.not_after
 
     def budget_spent(self) -> str:
         """Return a message that says until when the send budget is exhausted; empty if it is not."""
-        return self._engine.core.serving.account.spent_until()
+        return self._engine.core.query.budget_spent_until()
 
     def collecting_problem(self) -> str:
         """Return why games are not being collected; empty if they are, or if this peer does not collect."""
@@ -686,27 +685,27 @@ class Peer:
 
     def held_back(self) -> tuple[str, str] | None:
         """Return (artifact, advice) for a download whose holders are all blocked by circuit breakers."""
-        return self._engine.core.explainer.held_back(trio.current_time())
+        return self._engine.core.query.held_back(trio.current_time())
 
     def blocked(self) -> str:
         """Return why the download queue is blocked; empty if it is not."""
-        return self._engine.core.explainer.blocked()
+        return self._engine.core.query.blocked()
 
     def only_here(self) -> tuple[int, str, float] | None:
         """Summarise our own artifacts that no other node has held for a long time; None if there are none.
 
         The result is (count, the oldest such artifact, its age in seconds).
         """
-        found = self._engine.core.repair.only_here(trio.current_time())
+        found = self._engine.core.query.only_here(trio.current_time())
         return (len(found), found[0][0].key.text, found[0][1]) if found else None
 
     def flowing(self) -> list[str]:
         """Return the artifacts whose chunks are arriving now."""
-        return self._engine.core.transfer.flowing()
+        return self._engine.core.query.flowing()
 
     def below_copies(self) -> tuple[int, float]:
         """Return the number of under-replicated artifacts, and the age in seconds of the oldest gap."""
-        below = self._engine.core.repair.below(trio.current_time())
+        below = self._engine.core.query.below_copies(trio.current_time())
         return len(below), max((short.age for short in below), default=0.0)
 
     async def drain(self, deadline: float | None = None) -> DrainResult:
@@ -750,7 +749,7 @@ class Peer:
         except ValueError as error:
             raise UsageError(str(error)) from None
         core = self._engine.core
-        if event_signal.node_id != core.name and core.membership.peer_named(event_signal.node_id) is None:
+        if event_signal.node_id != core.name and core.query.peer_named(event_signal.node_id) is None:
             raise OperationFailed(f"no node {event_signal.node_id} is known: `ringgossip members` names them")
         self._engine.perform(core.signal(event_signal, trio.current_time()))
 
@@ -810,19 +809,19 @@ class Peer:
             "sync": {
                 "strategy": self.config.strategy,
                 "interval_seconds": self.config.interval_seconds,
-                "plans": {kind: plan_to_json(core.rules.plan(kind)) for kind in KINDS},
-                "artifacts": core.views.listed_here()[0],
-                "held": len(core.inventory.versions()),
+                "plans": {kind: plan_to_json(core.query.plan(kind)) for kind in KINDS},
+                "artifacts": core.query.listed_here()[0],
+                "held": len(core.query.held()),
                 "missing": self._missing(),
-                "lost": core.survivors.lost(),
-                "transfers": len(core.transfer.pulls()),
+                "lost": core.query.lost(),
+                "transfers": len(core.query.pulls()),
                 "completed": outcomes.completed,
                 "failures": outcomes.failures,
                 "last_completed_seconds_ago": (
                     None if outcomes.last_completed is None else now - outcomes.last_completed
                 ),
                 "budget": self.budget_spent() or None,
-                **copies_to_json(core.repair.below(now)),
+                **copies_to_json(core.query.below_copies(now)),
                 "missing_seconds": outcomes.missing_seconds(self._missing(), now),
             },
             "members": {
@@ -845,7 +844,7 @@ class Peer:
             "chunks_over_tls": {
                 breaker.peer: breaker.reason for breaker in self.breakers() if breaker.route == BY_BULK
             },
-            "pinned": [key.text for key, _ in core.flags.table(PINNED)],
+            "pinned": [key.text for key in core.query.pins()],
             "trouble": outcomes.last_trouble,
             "warnings": [
                 *sum((one.warnings() for one in self._share_records.values()), self._warnings[:]),
@@ -856,7 +855,7 @@ class Peer:
         }
 
     def _missing(self) -> int:
-        return self._engine.core.transfer.missing()
+        return self._engine.core.query.missing()
 
     def health_check(self) -> Health:
         """Return this peer's health. Does no I/O."""
@@ -891,7 +890,7 @@ class Peer:
                 scanners, readers, tiny = engine.pools.for_folder()
                 publish = partial(self._publish_shared, readers)
                 contain = engine.contain
-                ended = partial(engine.core.catalog.retired, self.name)
+                ended = partial(engine.core.query.retired, self.name)
                 folder = SharedFolder(
                     share,
                     publish,

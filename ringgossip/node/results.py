@@ -16,7 +16,7 @@ from ringgossip.net.tcp import congestion_control
 from ringgossip.protocol.breakers import BreakerView
 from ringgossip.protocol.membership.node_metadata import kinds_of, unknown_kinds
 from ringgossip.protocol.reachability import Heard, datagram_size
-from ringgossip.protocol.reports import Amount, Arrival, NodeView, overview, troubles
+from ringgossip.protocol.reports import Amount, Arrival, NodeView, troubles
 from ringgossip.protocol.requests.answers import DrainReport, Short, SyncReport, SyncRequest
 from ringgossip.protocol.views import ArtifactView, Found
 from ringgossip.results import Artifact, BreakerShape, DrainResult, SyncResult
@@ -120,11 +120,11 @@ def kinds_to_json(members: Iterable[Member]) -> dict[str, dict[str, list[str]]]:
 
 def forwarding_to_json(core: "PeerCore", connections: int) -> dict[str, Any]:
     """Return the relay status as JSON: relayed connections, bytes relayed today, and the limits."""
-    bound = core.forwarding.settings
+    bound = core.query.rule_settings().forward
     return {
         "enabled": bound.enabled,
         "connections": connections,
-        "bytes_today": core.forwarding.today,
+        "bytes_today": core.query.forwarded_today(),
         "bytes_per_day": bound.bytes_per_day,
         "bytes_per_second": bound.bytes_per_second,
     }
@@ -132,9 +132,9 @@ def forwarding_to_json(core: "PeerCore", connections: int) -> dict[str, Any]:
 
 def queue_to_json(core: "PeerCore", now: float) -> dict[str, Any]:
     """Return the number of waiting downloads, and for the first ones the reason and next retry."""
-    first = core.waiting.first(_MAX_WAITING, now)
+    first = core.query.waiting(_MAX_WAITING, now)
     return {
-        "waiting": core.waiting.count(),
+        "waiting": core.query.waiting_count(),
         "first": [
             {
                 "artifact": view.artifact,
@@ -150,7 +150,7 @@ def queue_to_json(core: "PeerCore", now: float) -> dict[str, Any]:
 
 def limits_to_json(core: "PeerCore", now: float) -> list[dict[str, Any]]:
     """Return the members and tokens that hit a rate limit or quota on this peer, most recent first."""
-    name_of = core.membership.name_of
+    name_of = core.query.name_of
     return [
         {
             "member": peer if isinstance(peer, str) else name_of(peer),
@@ -158,28 +158,28 @@ def limits_to_json(core: "PeerCore", now: float) -> list[dict[str, Any]]:
             "times": times,
             "seconds_ago": now - last,
         }
-        for peer, limit, times, last in core.limits_hit.latest()
+        for peer, limit, times, last in core.query.limits_hit()
     ]
 
 
 def overview_to_json(core: "PeerCore", now: float) -> dict[str, Any]:
     """Return the cluster status that the cluster page and `ringgossip top` show."""
-    seen = overview(core.survivors.recent_members(now), core.reports, now)
+    seen = core.query.overview(now)
     arriving = [arrival for node in seen.nodes for arrival in node.arriving]
     arriving.sort(key=lambda arrival: (arrival.seconds_left is None, arrival.seconds_left, arrival.artifact))
     nodes = sorted(seen.nodes, key=lambda node: node.state == "left")
     return {
         "verdict": seen.verdict,
         "mood": seen.mood,
-        "cluster": core.catalog.cluster,
+        "cluster": core.query.cluster,
         "node": core.name,
         "trouble": [{"node": node, "text": text} for node, text in troubles(seen.nodes)[:_MAX_PROBLEMS]],
         "nodes": [_node_to_json(node) for node in nodes[:_MAX_NODES]],
         "more_nodes": max(0, len(nodes) - _MAX_NODES),
         "transfers": [_arrival_to_json(arrival) for arrival in arriving[:_MAX_TRANSFERS]],
         "more_transfers": max(0, len(arriving) - _MAX_TRANSFERS),
-        "artifacts": _amounts_to_json(starmap(Amount, core.reports.listed.at(now))),
-        "last_day": [{"received": came, "sent": left} for came, left in core.reports.last_day.hours()],
+        "artifacts": _amounts_to_json(starmap(Amount, core.query.listed_amounts(now))),
+        "last_day": [{"received": came, "sent": left} for came, left in core.query.last_day()],
     }
 
 

@@ -62,7 +62,7 @@ def test_missing_copies_are_reported_with_their_age() -> None:
     (short,) = core(world, 0).machines.repair.below(world.nodes[0].clock())
     assert (short.copies, short.wanted) == (1, 2)
     assert short.age > 190.0
-    assert core(world, 0).repair.missing_copies(world.nodes[0].clock()) == [short.age]
+    assert core(world, 0).machines.repair.missing_copies(world.nodes[0].clock()) == [short.age]
     assert not told(world, 0, CopiesComplete)
 
 
@@ -74,7 +74,7 @@ def test_no_alarm_when_cluster_is_too_small_for_the_copy_target() -> None:
     assert not told(world, 0, CopiesMissing)
     (short,) = core(world, 0).machines.repair.below(world.nodes[0].clock())
     assert (short.copies, short.wanted) == (1, 3)
-    assert core(world, 0).repair.missing_copies(world.nodes[0].clock()) == []
+    assert core(world, 0).machines.repair.missing_copies(world.nodes[0].clock()) == []
 
 
 def test_departed_ephemeral_node_is_not_expected_to_hold_a_copy() -> None:
@@ -82,8 +82,8 @@ def test_departed_ephemeral_node_is_not_expected_to_hold_a_copy() -> None:
     world.crash(2)
     world.publish(0, "models", "best.pth", size=300 * KB)
     world.run(200.0)
-    assert core(world, 0).repair.below(world.nodes[0].clock())
-    assert core(world, 0).repair.missing_copies(world.nodes[0].clock()) == []
+    assert core(world, 0).machines.repair.below(world.nodes[0].clock())
+    assert core(world, 0).machines.repair.missing_copies(world.nodes[0].clock()) == []
 
 
 def test_repair_intervals_are_jittered() -> None:
@@ -154,7 +154,7 @@ def test_overlapping_drains_each_run_until_their_own_deadline() -> None:
     world.run(0.5)
     world.nodes[0].give(3, 0, core(world, 0).drain, 1000, 60.0)
     assert [short.copies for short in drain(world, 0, 2.0).below] == [0]
-    assert core(world, 0).repair.draining and not told(world, 0, DrainCompleted)
+    assert core(world, 0).machines.repair.draining and not told(world, 0, DrainCompleted)
     world.run(20.0)
     assert [event.copied for event in told(world, 0, DrainCompleted)] == [1]
 

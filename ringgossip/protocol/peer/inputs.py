@@ -79,28 +79,6 @@ class PeerCore:
         )  # fmt: skip
         self.query = Queries(self.machines)
         self.me, self.name, self.counters = self.machines.me, self.machines.name, self.machines.counters
-        # Only until the API layer has moved to queries.
-        m = self.machines
-        self.catalog, self.membership, self.survivors, self.reports = (
-            m.catalog,
-            m.membership,
-            m.survivors,
-            m.reports,
-        )
-        self.versions, self.requests, self.reachability, self.rules = (
-            m.versions,
-            m.requests,
-            m.reachability,
-            m.rules,
-        )
-        self.serving, self.repair, self.transfer, self.inventory = (
-            m.serving,
-            m.repair,
-            m.transfer,
-            m.inventory,
-        )
-        self.flags, self.forwarding, self.limits_hit = m.flags, m.forwarding, m.limits_hit
-        self.views, self.explainer, self.waiting, self.search = self.query.parts
 
     # --- time -------------------------------------------------------------------------------------
 

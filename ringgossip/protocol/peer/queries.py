@@ -58,7 +58,6 @@ class Queries(MemberQueries):
         waiting = Waiting(m.transfer, m.placement, m.membership, m.breakers, m.dialing)
         search = Search(m.catalog, m.membership, m.inventory, m.replica_map, views)
 
-        self.parts = views, explainer, waiting, search
         self.cluster = m.catalog.cluster
         self.kinds = m.catalog.kinds
         self.settings = m.settings  # as at the start; `rule_settings` follows reloads
