@@ -54,6 +54,30 @@ def init_command(folder: Path, cluster: str, as_json: bool) -> None:
 
 # --- enroll -----------------------------------------------------------------------------------
 
+_reads_option = click.option(
+    "--reads",
+    multiple=True,
+    metavar="RIGHTS",
+    help="What may be read besides own publications: kinds (models), name patterns, or none. [default: all]",
+)
+
+
+def _read_rights(texts: tuple[str, ...]) -> tuple[str, ...] | None:
+    """Parse `--reads`. An empty value, such as an unset shell variable, must not allow everything."""
+    from ringgossip.identity.certificate import read_rights
+
+    if texts == ("none",):
+        return ()
+    rights = read_rights(texts)
+    if texts and rights is None:
+        raise UsageError("--reads is empty: name kinds such as models, write none, or omit it to allow all")
+    return rights
+
+
+def _rights_text(rights: tuple[str, ...] | None) -> str:
+    return "everything" if rights is None else ", ".join(rights) or "nothing"
+
+
 # The credentials folder used in the printed example.
 _CREDENTIALS_DIR = "/etc/ringgossip"
 
@@ -74,9 +98,12 @@ _CREDENTIALS_DIR = "/etc/ringgossip"
     metavar="RIGHTS",
     help="What the node may publish: kinds (games,npz) or name patterns (models:draft-*). [default: all]",
 )
+@_reads_option
 @json_option
 @unused_data_option
-def enroll_command(folder: Path, node: str, output: Path | None, may: tuple[str, ...], as_json: bool) -> None:
+def enroll_command(
+    folder: Path, node: str, output: Path | None, may: tuple[str, ...], reads: tuple[str, ...], as_json: bool
+) -> None:
     """Write credentials for one node, signed by the authority in DIR.
 
     To replace a machine, enroll the same name again: the new credentials supersede the old ones on all nodes
@@ -86,7 +113,7 @@ def enroll_command(folder: Path, node: str, output: Path | None, may: tuple[str,
     from ringgossip.identity.certificate import read_rights
     from ringgossip.identity.credentials import Credentials
 
-    written = enroll(folder, node, output, may=read_rights(may))
+    written = enroll(folder, node, output, may=read_rights(may), reads=_read_rights(reads))
     credentials = Credentials.load(written)
     generation = credentials.certificate.generation
     emit(
@@ -96,6 +123,7 @@ def enroll_command(folder: Path, node: str, output: Path | None, may: tuple[str,
             "generation": generation,
             "folder": str(written.absolute()),
             "may": credentials.certificate.may,
+            "reads": credentials.certificate.reads,
         },
         as_json,
         lambda: _next_steps(written, node, credentials.cluster, generation),
@@ -148,6 +176,7 @@ _MAX_SEEDS = 5
     show_default=True,
     help="What the nodes may publish: kinds, or name patterns such as models:draft-*.",
 )
+@_reads_option
 @click.option(
     "--ephemeral", is_flag=True, help="The machines may be preempted: they drain their data on SIGTERM."
 )
@@ -176,6 +205,7 @@ def token_command(
     folder: Path,
     names: str,
     may: tuple[str, ...],
+    reads: tuple[str, ...],
     ephemeral: bool,
     expires: str,
     seeds: str | None,
@@ -193,7 +223,13 @@ def token_command(
 
     asked = _parse_seeds(seeds) if seeds else _default_seeds(data)
     token = make_token(
-        folder, names, validity=duration(expires), seeds=asked, ephemeral=ephemeral, may=read_rights(may)
+        folder,
+        names,
+        validity=duration(expires),
+        seeds=asked,
+        ephemeral=ephemeral,
+        may=read_rights(may),
+        reads=_read_rights(reads),
     )
     ends = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(token.grant.not_after))
     name = token.grant.token
@@ -204,12 +240,13 @@ def token_command(
         "name": name,
         "names": token.names,
         "may": token.grant.may,
+        "reads": token.grant.reads,
         "expires": ends,
         "seeds": list(token.seeds),
     }
     if not as_json:
-        rights = ", ".join(token.grant.may or ("everything",))
-        note(f"{name} admits {token.names} until {ends}; they may publish {rights}.")
+        rights = f"publish {_rights_text(token.grant.may)}, and read {_rights_text(token.grant.reads)}"
+        note(f"{name} admits {token.names} until {ends}; they may {rights}.")
         note(f"To revoke it: ringgossip revoke {folder} {name}")
     if output is None or as_json:
         emit(result, as_json, token.text)

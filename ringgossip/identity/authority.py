@@ -21,7 +21,7 @@ import os
 import re
 import secrets
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -40,6 +40,7 @@ from ringgossip.identity.certificate import (
     MAX_CERTIFICATE_BYTES,
     MAX_GENERATION,
     NAME_HASH_CHARACTERS,
+    READ_RIGHTS,
     RETIRED,
     RIGHTS,
     TOKEN_NAMES,
@@ -111,12 +112,13 @@ def enroll(
     not_before: float | None = None,
     validity: float = NODE_VALIDITY,
     may: Rights = None,
+    reads: Rights = None,
 ) -> Path:
     """Write the credentials of `node` and return their folder (default: `<folder>/nodes/<node>`).
 
-    `not_before` is in Unix seconds (default: 7 days ago), `validity` is in seconds from now, and `may` is
-    what the node may publish (None: everything). Enrolling a name again replaces that node's credentials with
-    the next generation. Other credentials are never overwritten.
+    `not_before` is in Unix seconds (default: 7 days ago), `validity` is in seconds from now, and `may` and
+    `reads` are what the node may publish and read (None: everything). Enrolling a name again replaces that
+    node's credentials with the next generation. Other credentials are never overwritten.
 
     Raises `UsageError` for an invalid name and `CredentialsError` for other failures.
     """
@@ -130,7 +132,7 @@ def enroll(
             generation = authority.next_generation(node)
             key = Ed25519PrivateKey.generate()
             start = now - EARLIER if not_before is None else not_before
-            der = authority.sign_node(key, node, generation, start, now + validity, may)
+            der = authority.sign_node(key, node, generation, start, now + validity, may, reads)
             # Write the certificate first: a later run reads it to see which node owns the folder.
             write_atomic(target / NODE_CERTIFICATE, pem_of(der), PUBLIC)
             write_atomic(target / AUTHORITY_CERTIFICATE, pem_of(authority.certificate.der), PUBLIC)
@@ -198,19 +200,24 @@ def keep_gossip_key(folder: Path, order: KeyOrder) -> None:
 
 
 def sign_grant(
-    folder: Path, prefix: str, key: Ed25519PrivateKey, validity: float, may: Rights = None
+    folder: Path,
+    prefix: str,
+    key: Ed25519PrivateKey,
+    validity: float,
+    may: Rights = None,
+    reads: Rights = None,
 ) -> tuple[Grant, AuthorityCertificate]:
     """Let the holder of `key` admit nodes whose names start with `prefix`, for `validity` seconds.
 
-    `may` is what those nodes may publish (None: everything). Returns the grant and the authority's
-    certificate. Raises `CredentialsError`.
+    `may` and `reads` are what those nodes may publish and read (None: everything). Returns the grant and the
+    authority's certificate. Raises `CredentialsError`.
     """
     token = TOKEN_NAMES + base64.b32encode(secrets.token_bytes(5)).decode().lower()
     try:
         with _authority(folder) as authority:
             authority.next_generation(token)
             now = time.time()
-            der = authority.sign_grant(token, prefix, key, now - EARLIER, now + validity, may)
+            der = authority.sign_grant(token, prefix, key, now - EARLIER, now + validity, may, reads)
             return Grant.parse(der), authority.certificate
     except OSError as error:
         raise CredentialsError(f"cannot make a token with {folder}: {error.strerror}") from error
@@ -238,12 +245,19 @@ class _Authority:
         return generation
 
     def sign_node(
-        self, key: Ed25519PrivateKey, node: str, generation: int, start: float, end: float, may: Rights
+        self,
+        key: Ed25519PrivateKey,
+        node: str,
+        generation: int,
+        start: float,
+        end: float,
+        may: Rights,
+        reads: Rights,
     ) -> bytes:
         """Return a DER node certificate for `key`."""
         if end <= start:
             raise CredentialsError("a certificate must end after it starts")
-        der = self._signed(self._subject(node, generation), key, start, end, may)
+        der = self._signed(self._subject(node, generation), key, start, end, may, reads)
         if len(der) > MAX_CERTIFICATE_BYTES:
             raise UsageError(
                 f"these rights make a certificate of {len(der)} bytes: give fewer or shorter ones"
@@ -256,7 +270,14 @@ class _Authority:
         return self._signed([*self._subject(node, generation), unit], self.key, start, end)
 
     def sign_grant(
-        self, token: str, prefix: str, key: Ed25519PrivateKey, start: float, end: float, may: Rights
+        self,
+        token: str,
+        prefix: str,
+        key: Ed25519PrivateKey,
+        start: float,
+        end: float,
+        may: Rights,
+        reads: Rights,
     ) -> bytes:
         """Return the grant in DER. It has no node name, so no release mistakes it for a node certificate."""
         subject = x509.Name([x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, token)])
@@ -265,9 +286,7 @@ class _Authority:
         builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         extension = x509.UnrecognizedExtension(EXTENSION, msgpack.packb([prefix]))
         builder = builder.add_extension(extension, critical=False)
-        if may is not None:
-            builder = _with_rights(builder, may)
-        return builder.sign(self.key, None).public_bytes(Encoding.DER)
+        return _with_rights(builder, may, reads).sign(self.key, None).public_bytes(Encoding.DER)
 
     def _subject(self, node: str, generation: int) -> list[x509.NameAttribute[str]]:
         return [
@@ -283,12 +302,11 @@ class _Authority:
         start: float,
         end: float,
         may: Rights = None,
+        reads: Rights = None,
     ) -> bytes:
         issuer = _authority_name(self.certificate.cluster)
         builder = certificate_builder(x509.Name(subject), issuer, key, start, end)
-        if may is not None:
-            builder = _with_rights(builder, may)
-        return builder.sign(self.key, None).public_bytes(Encoding.DER)
+        return _with_rights(builder, may, reads).sign(self.key, None).public_bytes(Encoding.DER)
 
 
 @contextmanager
@@ -366,8 +384,14 @@ def certificate_builder(
     )
 
 
-def _with_rights(builder: x509.CertificateBuilder, may: Sequence[str]) -> x509.CertificateBuilder:
-    return builder.add_extension(x509.UnrecognizedExtension(RIGHTS, pack_rights(may)), critical=False)
+def _with_rights(builder: x509.CertificateBuilder, may: Rights, reads: Rights) -> x509.CertificateBuilder:
+    """Add the rights as non-critical extensions, so that older releases still accept the certificate."""
+    for oid, rights in ((RIGHTS, may), (READ_RIGHTS, reads)):
+        if rights is not None:
+            builder = builder.add_extension(
+                x509.UnrecognizedExtension(oid, pack_rights(rights)), critical=False
+            )
+    return builder
 
 
 def _write_ledger(folder: Path, key: Ed25519PrivateKey, generations: dict[str, int]) -> None:

@@ -14,7 +14,9 @@ certificate for the token's key, and states the name prefix and expiry of the no
 node's name ends in a hash of its key, so no node can take another node's name.
 
 A second extension, in the certificate or the grant, lists what a node may publish. Without it, the node may
-publish everything. Releases that do not know an extension ignore it.
+publish everything. A third lists in the same way what it may read. Only the authority's signature counts for
+both: those in the certificate that a token node signs are ignored. Releases that do not know an extension
+ignore it.
 
 Everything here is a pure function of bytes. In particular, `verify` does not read the clock: members must
 accept the same records even if their clocks differ.
@@ -43,11 +45,11 @@ from ringgossip.identity import PEER_ID_BYTES, PeerId, check_cluster_name, check
 from ringgossip.kinds import KINDS, is_kind_name
 
 # --- rights -----------------------------------------------------------------------------------
-# Rights say which kinds, and which names within a kind, a node may publish. As text: `games,npz` or
-# `models:draft-*`, where `*` matches any characters.
+# Rights say which kinds, and which names within a kind, a node may publish or read. As text: `games,npz`
+# or `models:draft-*`, where `*` matches any characters.
 #
-# Rights decide which records are listed, never which records a catalog stores. Members on a release without
-# rights therefore hold the same records.
+# Publishing rights decide which records are listed, never which records a catalog stores. Members on a
+# release without rights therefore hold the same records.
 
 Rights = tuple[str, ...] | None  # None allows everything, as for certificates that predate rights.
 
@@ -96,7 +98,7 @@ def unpack_rights(packed: bytes | None) -> Rights:
 
 
 def allows(rights: Rights, kind: str, name: str) -> bool:
-    """Return whether `rights` allow publishing an artifact with this kind and name.
+    """Return whether `rights` cover an artifact with this kind and name.
 
     The right to a name also covers a folder of that name.
     """
@@ -135,6 +137,7 @@ TOKEN_NAMES = "token-"  # prefix of token names
 # A UUID as an object identifier (ITU-T X.667), which needs no registration.
 EXTENSION = ObjectIdentifier("2.25.65873065694340335073402252310159224479")
 RIGHTS = ObjectIdentifier(f"{EXTENSION.dotted_string}.1")
+READ_RIGHTS = ObjectIdentifier(f"{EXTENSION.dotted_string}.2")
 NAME_HASH_CHARACTERS = 12  # 60 bits, which makes it infeasible to brute-force a key for a given name
 # Max number of cached certificates, about 2 KB each. The cache helps because the same certificate arrives
 # repeatedly: with links, node metadata and records.
@@ -156,6 +159,7 @@ class Grant:
     not_before: int
     not_after: int
     may: Rights = None  # what the admitted nodes may publish
+    reads: Rights = None  # what they may read
 
     @classmethod
     def parse(cls, der: bytes) -> "Grant":
@@ -173,6 +177,7 @@ class Grant:
             not_before=parts.not_before,
             not_after=parts.not_after,
             may=unpack_rights(parts.rights),
+            reads=unpack_rights(parts.read_rights),
         )
 
     def name_of(self, public_key: bytes) -> str:
@@ -214,6 +219,7 @@ class NodeCertificate:
     retires: bool = False  # True for a retirement order, which is not a node's certificate
     grant: Grant | None = None  # set for a token node, None for an enrolled node
     may: Rights = None  # what the node may publish
+    reads: Rights = None  # what it may read, besides its own publications
 
     @classmethod
     def parse(cls, der: bytes) -> "NodeCertificate":
@@ -243,6 +249,7 @@ class NodeCertificate:
             retires=parts.unit == RETIRED,
             grant=grant,
             may=unpack_rights(parts.rights) if grant is None else grant.may,
+            reads=unpack_rights(parts.read_rights) if grant is None else grant.reads,
         )
 
     @property
@@ -364,6 +371,7 @@ class _Parts:
     may_sign: bool
     extension: bytes | None
     rights: bytes | None
+    read_rights: bytes | None
     signed: bytes
     signature: bytes
 
@@ -408,6 +416,7 @@ def _parts(der: bytes) -> _Parts:
             may_sign=any(constraint.ca for constraint in constraints),
             extension=next((value.value for value in unknown if value.oid == EXTENSION), None),
             rights=next((value.value for value in unknown if value.oid == RIGHTS), None),
+            read_rights=next((value.value for value in unknown if value.oid == READ_RIGHTS), None),
             signed=parsed.tbs_certificate_bytes,
             signature=parsed.signature,
         )

@@ -72,6 +72,7 @@ _ANY_VERSION_PREFIX = re.compile(r"ringgossip\d+_")
 _HEAD_BYTES = 6
 # Max size of a token's encoded rights. They must fit in a node certificate, which is limited to 1024 bytes.
 _MAX_RIGHTS_BYTES = 110
+_EXTENSION_BYTES = 30  # what the extension for read rights takes of that, besides its content
 _AGAIN = "copy the whole line that `ringgossip token` printed"
 
 
@@ -113,10 +114,11 @@ def make_token(
     seeds: tuple[str, ...] = (),
     ephemeral: bool = False,
     may: Rights = DEFAULT_RIGHTS,
+    reads: Rights = None,
 ) -> Token:
     """Create a token with the authority in `folder`, valid for `validity` seconds from now.
 
-    `may` is what nodes that join with it may publish (None: everything).
+    `may` and `reads` are what nodes that join with it may publish and read (None: everything).
 
     Raises `UsageError` for invalid arguments, and `CredentialsError` if `folder` holds no authority.
     """
@@ -129,10 +131,11 @@ def make_token(
         raise UsageError("a token needs seed addresses: name running peers with --seeds HOST:PORT,HOST:PORT")
     for seed in seeds:
         Address.parse(seed)
-    if may is not None and len(pack_rights(may)) > _MAX_RIGHTS_BYTES:
+    size = len(pack_rights(may or ())) + (0 if reads is None else _EXTENSION_BYTES + len(pack_rights(reads)))
+    if size > _MAX_RIGHTS_BYTES:
         raise UsageError("these rights are too long for a token: give fewer, or names with an asterisk")
     key = Ed25519PrivateKey.generate()
-    grant, authority = sign_grant(folder, prefix, key, validity, may)
+    grant, authority = sign_grant(folder, prefix, key, validity, may, reads)
     return Token(grant, authority, seeds, ephemeral, key)
 
 

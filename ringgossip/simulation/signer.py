@@ -14,9 +14,15 @@ from ringgossip.identity.certificate import RETIRED, Grant, NodeCertificate, Rig
 from ringgossip.identity.keyring import KeyOrder
 
 _MARK = b"simulated certificate\0"
-_MAY = "may "
+_MAY, _READS = "may ", "reads "
 _JOINED = "joined"
 _YEAR = 365 * 86400
+
+
+def _pop_rights(fields: list[str], mark: str) -> Rights:
+    if not fields or not fields[-1].startswith(mark):
+        return None
+    return tuple(filter(None, fields.pop().removeprefix(mark).split(",")))
 
 
 def _keyed(key: bytes, data: bytes, size: int) -> bytes:
@@ -41,6 +47,7 @@ class Authority:
         not_after: int | None = None,
         may: Rights = None,
         joined: bool = False,
+        reads: Rights = None,
     ) -> "FakeSigner":
         """Issue a node's certificate and key. A later generation of a name replaces an earlier one.
 
@@ -52,6 +59,7 @@ class Authority:
         more = [_JOINED] if joined else []
         more += [] if not_after is None else [str(not_after)]
         more += [] if may is None else [_MAY + ",".join(may)]
+        more += [] if reads is None else [_READS + ",".join(reads)]
         fields = "\0".join((name, self.cluster, str(generation), *more)).encode()
         body = _MARK + public + fields
         certificate = self.read(body + _keyed(self._key, body, 64))
@@ -85,7 +93,7 @@ class Authority:
         grant = _GRANT if more[:1] == [_JOINED] else None
         more = more[1:] if grant else more
         retires = more == [RETIRED]
-        may = tuple(more.pop().removeprefix(_MAY).split(",")) if more and more[-1].startswith(_MAY) else None
+        reads, may = _pop_rights(more, _READS), _pop_rights(more, _MAY)
         not_after = int(more[0]) if more and not retires else 100 * _YEAR
         certificate = NodeCertificate(
             der,
@@ -99,6 +107,7 @@ class Authority:
             retires,
             grant,
             may,
+            reads,
         )
         self._certificates[der] = certificate
         return certificate

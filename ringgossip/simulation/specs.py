@@ -34,6 +34,7 @@ class PeerSpec:
     joined: bool = False  # True for a token node, which uses no datagrams and is invisible to older peers.
     stranger: bool = False  # Has a certificate from another authority, and a different gossip key.
     may: tuple[str, ...] | None = None  # What its certificate allows it to publish; None: everything.
+    reads: tuple[str, ...] | None = None  # What its certificate allows it to read; None: everything.
     certificate_life: float | None = None  # Seconds until its certificate expires.
     certified: bool = False  # With `stranger`: the certificate is valid, and only the gossip key differs.
     there: tuple[

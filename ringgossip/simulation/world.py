@@ -207,7 +207,9 @@ class World:
             return Authority(self.authority.cluster, self.kernel.seed + 1).enroll(spec.name)
         life = spec.certificate_life
         ends = None if life is None else EPOCH + int(life)
-        return self.authority.enroll(spec.name, not_after=ends, may=spec.may, joined=spec.joined)
+        return self.authority.enroll(
+            spec.name, not_after=ends, may=spec.may, joined=spec.joined, reads=spec.reads
+        )
 
     @property
     def now(self) -> float:
@@ -341,7 +343,7 @@ class World:
             self.crash(index)
         node, spec = self.nodes[index], self.specs[index]
         again = self.authority.enroll(
-            node.name, node.certificate.generation + 1, may=spec.may, joined=spec.joined
+            node.name, node.certificate.generation + 1, may=spec.may, joined=spec.joined, reads=spec.reads
         )
         node.signer = node.disk_effects.signer = again
         node.retired = False

@@ -267,6 +267,7 @@ def test_init_and_enroll_print_one_json_object(tmp_path: Path, capsys: Captured)
             "generation": generation,
             "folder": f"{folder}/nodes/gpu-1",
             "may": None,
+            "reads": None,
         }
 
 

@@ -4,17 +4,25 @@ import base64
 import itertools
 import string
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from hypothesis import given
 from hypothesis import strategies as st
 
 from ringgossip.errors import CredentialsError, PeerMisbehaved, RinggossipError, UsageError
 from ringgossip.identity import tokens
-from ringgossip.identity.authority import DAY, create_cluster, enroll
-from ringgossip.identity.certificate import MAX_CERTIFICATE_BYTES, Grant, NodeCertificate
+from ringgossip.identity.authority import DAY, certificate_builder, create_cluster, enroll
+from ringgossip.identity.certificate import (
+    MAX_CERTIFICATE_BYTES,
+    READ_RIGHTS,
+    Grant,
+    NodeCertificate,
+    pack_rights,
+)
 from ringgossip.identity.credentials import Credentials
 from ringgossip.identity.tokens import Token, join, make_token, read_token
 
@@ -184,6 +192,33 @@ def test_a_token_says_what_its_nodes_may_publish(tmp_path: Path) -> None:
     assert len(certificate.der) <= MAX_CERTIFICATE_BYTES
     with pytest.raises(UsageError, match="too long for a token"):
         make_token(tmp_path / "authority", seeds=SEEDS, may=(*longest, "npz"))
+
+
+def test_longest_read_rights_fit_in_a_token_nodes_certificate(tmp_path: Path) -> None:
+    create_cluster(tmp_path / "authority", "c" * 64)
+    longest = ("models:" + "x" * 57,)
+    token = make_token(tmp_path / "authority", "n" * 52 + "*", seeds=SEEDS, reads=longest)
+    assert join(read_token(token.text()), tmp_path / "node").reads == longest
+    with pytest.raises(UsageError, match="too long for a token"):
+        make_token(tmp_path / "authority", seeds=SEEDS, reads=(longest[0] + "x",))
+
+
+def test_token_holder_cannot_widen_its_read_rights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    create_cluster(tmp_path / "authority", "ringrift")
+    token = make_token(tmp_path / "authority", seeds=SEEDS, reads=("models",))
+    wider = x509.UnrecognizedExtension(READ_RIGHTS, pack_rights(("games", "models")))
+    monkeypatch.setattr(
+        "ringgossip.identity.tokens.certificate_builder",
+        lambda *arguments: certificate_builder(*arguments).add_extension(wider, critical=False),
+    )
+    own = join(token, tmp_path / "own extension")
+    assert wider.value in own.der and token.authority.verify(own) is None
+    assert own.reads == ("models",)
+    monkeypatch.undo()
+
+    edited = Grant.parse(token.grant.der.replace(b"models", b"games:"))
+    forged = join(replace(token, grant=edited), tmp_path / "edited grant")
+    assert "not signed by this cluster's authority" in (token.authority.verify(forged) or "")
 
 
 @pytest.mark.parametrize(
