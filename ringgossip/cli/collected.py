@@ -28,8 +28,9 @@ def collected_command(
 
     With --since, also list every game added or changed after that sequence number, oldest first.
     """
-    from ringgossip.collecting.reading import BOARD_ALIASES, Collected
+    from ringgossip.collecting.reading import Collected
     from ringgossip.content.metadata import check_board_type
+    from ringgossip.filters import BOARD_ALIASES
 
     with local_client(data) as client:
         collected = client.status().get("collected")

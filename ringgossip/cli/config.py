@@ -17,6 +17,7 @@ from ringgossip.config import Knob, PeerConfig, knobs, load_config
 from ringgossip.config.environment import existing_config
 from ringgossip.config.proxy import Proxy
 from ringgossip.errors import CredentialsError
+from ringgossip.filters import Filter
 from ringgossip.identity import Address
 
 _origin_option: Callable[[Callable[..., Any]], Callable[..., Any]] = click.option(
@@ -188,6 +189,8 @@ def plain(value: Any) -> Any:
     """Convert a setting to JSON types: addresses and paths to strings, blocks to objects."""
     if isinstance(value, Path | Address | Proxy):
         return str(value)
+    if isinstance(value, Filter):
+        return value.as_dict()
     if is_dataclass(value) and not isinstance(value, type):
         return {each.name.removesuffix("_"): plain(getattr(value, each.name)) for each in fields(value)}
     if isinstance(value, tuple):

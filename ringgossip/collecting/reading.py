@@ -12,11 +12,13 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
 from ringgossip.content.kinds.games import uri_of
-from ringgossip.content.metadata import BOARDS, PLAYERS
 from ringgossip.errors import OperationFailed, UsageError
+from ringgossip.filters import BOARD_ALIASES
 
 FOLDER: Final = "collected"
-BOARD_ALIASES: Final = {"hex": "hexagonal", "sq8": "square8", "sq19": "square19"}
+# The boards and player counts that are collected. Each combination is a file, so the list is fixed.
+BOARDS: Final = ("hex8", "square8", "square19", "hexagonal")
+PLAYERS: Final = (2, 3, 4)
 _PAGE: Final = 1000
 
 

@@ -119,10 +119,10 @@ def key(
 def section(cls: type[_T]) -> type[_T]:
     """Make a frozen dataclass whose constructor checks its keys, and raises `UsageError` for invalid ones.
 
-    The class's own `__post_init__` runs afterwards, for the rules that involve several keys.
+    The `__post_init__` of its bases and its own run afterwards, for the rules that involve several keys.
     """
-    check_together = getattr(cls, "__post_init__", None)
-    check_together = getattr(check_together, "__wrapped__", check_together)
+    own = vars(cls).get("__post_init__")
+    checks = (*getattr(cls, "_checks", ()), *([] if own is None else [own]))
 
     def __post_init__(self: Any) -> None:
         mistakes: list[Mistake] = []
@@ -133,10 +133,10 @@ def section(cls: type[_T]) -> type[_T]:
                 object.__setattr__(self, each.attribute, value)
         if mistakes:
             raise UsageError(str(Invalid(mistakes)))
-        if check_together is not None:
-            check_together(self)
+        for check in checks:
+            check(self)
 
-    __post_init__.__wrapped__ = check_together  # type: ignore[attr-defined]
+    cls._checks = checks  # type: ignore[attr-defined]
     cls.__post_init__ = __post_init__  # type: ignore[attr-defined]
     return dataclass(frozen=True, slots=True, kw_only=True)(cls)
 

@@ -34,7 +34,9 @@ from ringgossip.config.values import (
     unique,
     whole,
 )
+from ringgossip.config.wants import FILTERS, WANTS, split_wants
 from ringgossip.errors import UsageError
+from ringgossip.filters import Filter
 from ringgossip.identity import Address, check_cluster_name
 from ringgossip.kinds import KINDS
 from ringgossip.strategies import PLANS, strategy_words
@@ -401,8 +403,12 @@ class Policy:
         one_of(STATES), "ready takes part; any other word receives nothing", default="ready", reload=True
     )
     strategy: str = key(one_of(strategy_words), ", ".join(strategy_words()), default="auto", reload=True)
+    # The constructor moves the filters of `want` to `want_filters`, so that only kinds remain.
     want: tuple[str, ...] | None = key(
-        KIND_LIST, "kinds this node pulls; none: as its role says", default=None, reload=True
+        WANTS, "kinds or filters this node pulls; none: as its role says", default=None, reload=True
+    )
+    want_filters: tuple[Filter, ...] = key(
+        FILTERS, "parts of kinds that it pulls as well", default=(), reload=True
     )
     receive: tuple[str, ...] | None = key(
         KIND_LIST, "kinds this node may be given; none: as the rules say", default=None, reload=True
@@ -437,6 +443,12 @@ class Policy:
     forward: Forward = key(
         block(Forward), "limits on relaying for other nodes", default=Forward(), reload=True
     )
+
+    def __post_init__(self) -> None:
+        if self.want is not None:
+            kinds, filters = split_wants(self.want)
+            object.__setattr__(self, "want", kinds)
+            object.__setattr__(self, "want_filters", FILTERS.parse((*filters, *self.want_filters)))
 
     def copies_of(self, kind: str) -> int:
         """Return how many copies of this kind are wanted, the origin's own not counted."""
@@ -583,6 +595,8 @@ class PeerConfig(Policy):
 
     def origin(self, key: str) -> str:
         """Return the source of `key`, which is dotted for blocks: `bandwidth.send_bytes_per_second`."""
+        if key == "want_filters" and self.want_filters and self.origins.get(key) == "default":
+            key = "want"
         return self.origins.get(key, "default" if self.origins else "the program")
 
 

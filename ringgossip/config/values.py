@@ -216,8 +216,8 @@ def _metadata(value: Any) -> dict[str, str | int | float | bool]:
         raise ValueError("must be keys and values, for example {board_type: hex8, num_players: 2}")
     found = {key: unquoted(entry) if key in _NUMBERS else entry for key, entry in value.items()}
     for key, entry in found.items():
-        if not isinstance(entry, str | int | float | bool):
-            raise ValueError(f"{key!r} must be text, a number, true or false")
+        if not (isinstance(entry, str | int) or (isinstance(entry, float) and math.isfinite(entry))):
+            raise ValueError(f"{key!r} must be text, a finite number, true or false")
     return found
 
 

@@ -3,18 +3,15 @@
 Client programs import this module too, so keep its imports cheap.
 """
 
-import difflib
 import math
 import re
 from collections.abc import Mapping
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from typing import Any, Final
 from unicodedata import ucd_3_2_0
 
 from ringgossip.errors import UsageError
-
-if TYPE_CHECKING:
-    pass
+from ringgossip.filters import ANY_CONFIG, CONFIGS, read_configs
 
 # --- names ------------------------------------------------------------------------------------
 # The same rules apply when a name is published and when it is received.
@@ -110,33 +107,46 @@ def fold_name(name: str) -> str:
 
 
 # --- metadata ---------------------------------------------------------------------------------
-# The author supplies `board_type`, `num_players` and `quality`. The config key `{board_type}_{num_players}p`
-# is derived from the first two and never stored.
+# The author supplies any keys. `board_type`, `num_players` and `quality` have a meaning here, and so a type.
+# The config key `{board_type}_{num_players}p` is derived from the first two and never stored.
 #
-# Boards are a fixed list, because a misspelt board would silently create a configuration that no node trains
-# on. To add a board, extend `BOARDS`. Metadata is checked on publication, never on admission, because all
-# releases must admit the same records.
+# Metadata is checked on publication, never on admission, because all releases must admit the same records.
 
-BOARDS = ("hex8", "square8", "square19", "hexagonal")
-PLAYERS = (2, 3, 4)
-
-# A metadata value. A record's metadata is limited to 512 bytes of msgpack in total.
 Value = str | int | float
 
-_CONFIG_KEY = re.compile(r"([a-z0-9]{1,32})_([0-9])p\Z", re.ASCII)
+MAX_METADATA_BYTES: Final = 512  # of msgpack, in a record
+_FACTS_BYTES = 48  # room for the game counts, which a database's metadata gets later
+# Boards that are read from a database are added only up to this size, at which any name still fits a record.
+_MAX_WITH_CONFIGS = 400
+_MAX_BOARD_LENGTH = 64
+_MAX_PLAYERS = 10**9 - 1
+
+_CONFIG_KEY = re.compile(r"(.+)_([0-9]{1,9})p\Z")
 
 
 def check_board_type(board_type: str) -> str:
-    """Return `board_type` if it is a board we know, else raise `UsageError`."""
-    if board_type not in BOARDS:
-        raise UsageError(f"{board_type!r} is not a board type{did_you_mean(str(board_type), BOARDS)}")
+    """Return `board_type` if it is a short printable text, else raise `UsageError`."""
+    if not (
+        isinstance(board_type, str)
+        and 0 < len(board_type) <= _MAX_BOARD_LENGTH
+        and board_type.isprintable()
+        and board_type == board_type.strip()
+    ):
+        raise UsageError(
+            f"{board_type!r:.80} is not a board type: use a name of at most {_MAX_BOARD_LENGTH} characters, "
+            "such as hex8 or go19"
+        )
     return board_type
 
 
 def check_num_players(num_players: int) -> int:
-    """Return `num_players` if it is 2, 3 or 4, else raise `UsageError`."""
-    if isinstance(num_players, bool) or not isinstance(num_players, int) or num_players not in PLAYERS:
-        raise UsageError(f"{num_players!r} players are not supported: use 2, 3 or 4")
+    """Return `num_players` if it is a positive integer, else raise `UsageError`."""
+    if (
+        isinstance(num_players, bool)
+        or not isinstance(num_players, int)
+        or not 0 < num_players <= _MAX_PLAYERS
+    ):
+        raise UsageError(f"{num_players!r:.80} is not a number of players: use a whole number from 1")
     return num_players
 
 
@@ -154,28 +164,77 @@ def describe(
     num_players: int | None = None,
     quality: float | None = None,
     config_key: str | None = None,
+    metadata: Mapping[str, Any] | None = None,
 ) -> dict[str, Value]:
-    """Validate the author's metadata and return it as a dict, omitting None values.
+    """Validate the author's metadata, or the conditions of a filter, and return them without None values.
 
-    A `config_key` implies a board and a number of players, and must not contradict the other arguments.
-    Raises `UsageError`.
+    `metadata` may have any keys, also those of the other arguments. A `config_key` implies a board and a
+    number of players. Raises `UsageError`, also if two arguments contradict each other.
     """
-    if config_key is not None:
-        board, players = parse_config_key(config_key)
-        if board_type not in (None, board) or num_players not in (None, players):
-            raise UsageError(
-                f"config key {config_key!r} contradicts board {board_type!r} or {num_players!r} players: "
-                "give only one of them"
-            )
-        board_type, num_players = board, players
+    if not isinstance(metadata, Mapping | None):
+        raise UsageError(f"metadata must be keys and values, not {metadata!r:.80}")
+    named = {
+        "board_type": board_type,
+        "num_players": num_players,
+        "quality": quality,
+        "config_key": config_key,
+    }
     checked: dict[str, Value] = {}
-    if board_type is not None:
-        checked["board_type"] = check_board_type(board_type)
-    if num_players is not None:
-        checked["num_players"] = check_num_players(num_players)
-    if quality is not None:
-        checked["quality"] = check_quality(quality)
+    for given, entry in (*named.items(), *(metadata or {}).items()):
+        if entry is None:
+            continue
+        pairs = [(given, entry)]
+        if given == "config_key":
+            pairs = list(zip(("board_type", "num_players"), parse_config_key(str(entry)), strict=True))
+        for key, value in pairs:
+            if checked.setdefault(key, _checked(key, value)) != value:
+                raise UsageError(f"{given} {entry!r:.80} contradicts {key} {checked[key]!r}: give only one")
+    size, limit = _size(checked), MAX_METADATA_BYTES - _FACTS_BYTES
+    if size > limit:
+        raise UsageError(f"the metadata takes {size} bytes, at most {limit} are allowed: shorten it")
     return checked
+
+
+def _checked(key: str, value: Any) -> Value:
+    if not isinstance(key, str) or not key or not key.isprintable() or "=" in key:
+        raise UsageError(f"{key!r:.80} is not a metadata key: use printable text without '='")
+    if key == "board_type":
+        return check_board_type(value)
+    if key == "num_players":
+        return check_num_players(value)
+    if key == "quality":
+        return check_quality(value)
+    if isinstance(value, str) or (isinstance(value, int) and -(2**63) <= value < 2**64):
+        return value
+    if isinstance(value, float) and math.isfinite(value):
+        return value
+    raise UsageError(
+        f"metadata {key!r} must be text, a finite 64-bit number, true or false, not {value!r:.80}"
+    )
+
+
+def _size(metadata: Mapping[str, object]) -> int:
+    """Return an upper bound of the size of this metadata in msgpack."""
+    entries = (entry for pair in metadata.items() for entry in pair)
+    sizes = (len(each.encode(errors="replace")) if isinstance(each, str) else None for each in entries)
+    return 3 + sum(9 if size is None else size + (1 if size < 32 else 3) for size in sizes)
+
+
+def with_facts(metadata: Mapping[str, Any], facts: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a record's metadata: the author's, and the facts that were read from the file.
+
+    A database with one board and player count gets them as `board_type` and `num_players`, and a mixed one
+    lists them in `board_configs`. What the author states has precedence.
+    """
+    found = {**metadata, **{key: value for key, value in facts.items() if key != CONFIGS}}
+    if CONFIGS not in facts or ("board_type" in metadata and "num_players" in metadata):
+        return found
+    added = {CONFIGS: facts[CONFIGS]}
+    if len(configs := read_configs(facts[CONFIGS])) == 1 and facts[CONFIGS] != ANY_CONFIG:
+        named = zip(("board_type", "num_players"), configs[0], strict=True)
+        added = {key: value for key, value in named if value is not None}
+    fitting = (each | found for each in (added, {CONFIGS: ANY_CONFIG}))
+    return next((each for each in fitting if _size(each) <= _MAX_WITH_CONFIGS), found)
 
 
 def make_config_key(board_type: str, num_players: int) -> str:
@@ -200,9 +259,3 @@ def config_key_of(metadata: Mapping[str, object]) -> str | None:
         return make_config_key(board, players)
     except UsageError:
         return None
-
-
-def did_you_mean(word: str, known: tuple[str, ...]) -> str:
-    """Return a suffix for an error message that suggests the closest of `known`, or lists them all."""
-    close = difflib.get_close_matches(word[:64].lower(), known, n=1, cutoff=0.6)
-    return f", did you mean {close[0]!r}?" if close else f": use one of {', '.join(known)}"

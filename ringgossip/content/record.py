@@ -46,12 +46,11 @@ from ringgossip.kinds import KINDS, is_kind_name
 if TYPE_CHECKING:
     from ringgossip.identity.certificate import NodeCertificate
 
-from ringgossip.content.metadata import check_artifact_name, is_folder_name
+from ringgossip.content.metadata import MAX_METADATA_BYTES, check_artifact_name, is_folder_name
 
 Scalar = str | int | float | bool | None
 
 MAX_RECORD_BYTES: Final = 1000
-MAX_METADATA_BYTES: Final = 512
 MAX_SEQUENCE: Final = 2**53 - 1  # The largest integer that JSON represents exactly.
 MAX_STAMP: Final = 2**48
 STORE_BYTES: Final = 8

@@ -19,6 +19,7 @@ from ringgossip.config.checks import did_you_mean, read_size, unquoted
 from ringgossip.config.model import Type, keys_of, section
 from ringgossip.config.settings import PeerConfig, Policy
 from ringgossip.errors import UsageError
+from ringgossip.filters import Filter
 from ringgossip.strategies import PLANS
 
 
@@ -313,8 +314,11 @@ class ProtocolSettings:
 
 def rules_of(config: PeerConfig) -> RuleSettings:
     """Return the replication policy that a configuration defines."""
+    policy = {each.attribute: getattr(config, each.attribute) for each in keys_of(Policy)}
+    # A node wants what it delivers.
+    policy["want_filters"] += tuple(Filter(rule.kind, rule.match) for rule in config.deliver)
     return RuleSettings(
-        **{each.attribute: getattr(config, each.attribute) for each in keys_of(Policy)},
+        **policy,
         min_games=config.min_games_to_sync,
         interval=_changed(config.interval_seconds, PLANS["hybrid"].interval),
         ephemeral_interval=_changed(config.ephemeral_interval_seconds, PLANS["ephemeral"].interval),

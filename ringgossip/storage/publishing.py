@@ -27,7 +27,7 @@ from ringgossip.content.kinds import inspect_source
 from ringgossip.content.kinds.folders import inspect_folder
 from ringgossip.content.kinds.games import size_with_wal
 from ringgossip.content.manifest import Manifest
-from ringgossip.content.metadata import is_folder_name, require_artifact_name
+from ringgossip.content.metadata import is_folder_name, require_artifact_name, with_facts
 from ringgossip.content.record import Record, Scalar
 from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.kinds import KINDS, Kind
@@ -147,7 +147,7 @@ class Publishing:
             place.size,
             place.chunk_size,
             place.root,
-            {**metadata, **row.facts},
+            with_facts(metadata, row.facts),
             str(path),
             (*row.warnings, *_stall_note(taken[0])),
             not known,

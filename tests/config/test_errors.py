@@ -163,7 +163,7 @@ def test_all_mistakes_are_reported_in_file_order(tmp_path: Path) -> None:
         "nod",
         "role",
         "role",
-        "want",
+        "want[0]",
         "copies",
     ]
     assert lines[2] == "node.yaml:1:1: data: is missing; write it here or set RINGGOSSIP_DATA"

@@ -70,7 +70,7 @@ def test_human_readable_values_are_parsed(name: str, said: object, meant: object
         ("membership.stalled_after", 0, "must be a number of seconds from 0.001 on, or never, not 0"),
         ("gossip.forward", "perhaps", "must be true or false, not 'perhaps'"),
         ("rules.strategy", "hasty", "'hasty' is none of "),
-        ("rules.want", ["gmaes"], f"'gmaes' is not a kind of artifact: use one of {', '.join(KINDS)}"),
+        ("rules.want", ["gmaes"], f"[0]: 'gmaes' is not a kind of artifact: use one of {', '.join(KINDS)}"),
         ("rules.copies", -1, "must be greater than or equal to 0, not -1"),
         ("rules.disk.stop_percent", 5, "resume_percent 60 must be above 0 and at most stop_percent 5"),
     ],

@@ -123,6 +123,7 @@ def test_snapshot_reports_journal_mode_counts_and_check_result(
     assert taken.inspection().facts == {
         "games_total": taken.games_total,
         "games_completed": taken.games_completed,
+        "board_configs": "hex8_2p",
     }
     assert helper.fingerprint(tmp_path / "games.db") == taken.source_signature
     large = helper.snapshot(tmp_path / "games.db", tmp_path / "two", chunk_size=CHUNK, check_up_to=100)

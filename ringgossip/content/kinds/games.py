@@ -14,16 +14,18 @@ import os
 import re
 import sqlite3
 import urllib.parse
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 
 from ringgossip.content.kinds import Inspection, open_steady
 from ringgossip.content.metadata import Value
 from ringgossip.errors import ArtifactRefused
+from ringgossip.filters import ANY_CONFIG, CONFIGS, Config, write_configs
 
 COMPLETED = ("completed", "finished")
 HEADER_BYTES = 100
+_MAX_CONFIGS = 64  # more than fit in a record
 # Seconds to wait for a database lock, which another program's commit may hold for a moment.
 BUSY_TIMEOUT = 5.0
 # Without readonly_shm, even a reader writes its read marks to the -shm file.
@@ -56,6 +58,7 @@ class GameCounts:
     total: int | None
     completed: int | None
     note: str = ""
+    configs: str = field(default="", compare=False)  # the games' boards and player counts: see `filters`
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,10 +137,36 @@ def count_games(database: sqlite3.Connection) -> GameCounts:
         return GameCounts(None, None, "it has no table 'games', so its games are not counted")
     total = int(database.execute("SELECT count(*) FROM games").fetchone()[0])
     columns = {row[1] for row in database.execute("PRAGMA table_info(games)")}
+    configs = _configs(database, columns)
     if "game_status" not in columns:
-        return GameCounts(total, None, "its games have no game_status, so completed games are not counted")
+        note = "its games have no game_status, so completed games are not counted"
+        return GameCounts(total, None, note, configs)
     query = "SELECT count(*) FROM games WHERE game_status IN (?, ?)"
-    return GameCounts(total, int(database.execute(query, COMPLETED).fetchone()[0]))
+    return GameCounts(total, int(database.execute(query, COMPLETED).fetchone()[0]), "", configs)
+
+
+def _configs(database: sqlite3.Connection, columns: set[str]) -> str:
+    """Return the boards and player counts of the games; empty if the games state none."""
+    if columns.isdisjoint(("board_type", "num_players")):
+        return ""
+    board, players = (name if name in columns else "NULL" for name in ("board_type", "num_players"))
+    # The inner query can use an index. The outer one bounds the values, which may not be valid text.
+    query = (
+        "SELECT hex(substr(b, 1, 65)), CAST(p AS INTEGER) FROM "
+        f"(SELECT DISTINCT {board} AS b, {players} AS p FROM games LIMIT {_MAX_CONFIGS + 1})"
+    )
+    try:
+        rows = database.execute(query).fetchall()
+    except sqlite3.OperationalError:
+        return ""  # The columns need a collation or function of the program that wrote them.
+    encoding = database.execute("PRAGMA encoding").fetchone()[0]
+    found: list[Config] = [
+        (bytes.fromhex(text).decode(encoding, "replace") or None, count if 0 < (count or 0) < 10**9 else None)
+        for text, count in rows
+    ]
+    if len(rows) > _MAX_CONFIGS or any(name and (len(name) > 64 or "," in name) for name, _ in found):
+        return ANY_CONFIG
+    return write_configs([each for each in found if each != (None, None)])
 
 
 def schema_too_new(error: Exception) -> str:
@@ -158,6 +187,8 @@ def inspection_of(counts: GameCounts) -> Inspection:
         facts["games_total"] = counts.total
     if counts.completed is not None:
         facts["games_completed"] = counts.completed
+    if counts.configs:
+        facts[CONFIGS] = counts.configs
     return Inspection(facts, (counts.note,) if counts.note else ())
 
 

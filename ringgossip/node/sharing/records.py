@@ -12,6 +12,7 @@ import trio
 
 from ringgossip._base.log import log
 from ringgossip.config import ShareFolder
+from ringgossip.content.metadata import with_facts
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import OperationFailed, StoreError, TimedOut
 from ringgossip.node.engine import Engine
@@ -69,7 +70,7 @@ class ShareRecords:
                 if record.life.published_at > modified[name] // 10**6:
                     names.append(name)
                     self._leftovers[name] = name, record
-            elif record.metadata == {**share.metadata, **source.facts} and store.serves(
+            elif record.metadata == with_facts(share.metadata, source.facts) and store.serves(
                 record, folder / name, source.signature
             ):
                 names.append(name)

@@ -17,6 +17,7 @@ from dataclasses import field
 from ringgossip._base.frozen import frozen
 from ringgossip._base.text import bytes_text
 from ringgossip.config.settings import DiskRules
+from ringgossip.filters import Filter
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 
@@ -52,6 +53,7 @@ class Candidate:
     receive: tuple[str, ...] | None = None  # kinds it may receive; None: the default rules apply
     # The kinds that the peer downloads automatically; None means the defaults for its role.
     want: tuple[str, ...] | None = None
+    filters: tuple[Filter, ...] = ()  # the parts of other kinds that it downloads automatically
     excluded: tuple[str, ...] = ()  # kinds it is excluded from by configuration
     # Refusals from its metadata, kind -> code. None: derive them from the other fields.
     refuses: Mapping[str, str] | None = field(default=None, hash=False)
@@ -133,9 +135,11 @@ def disk_stops(stopped: bool, disk: DiskUse | None, rules: DiskRules) -> bool:
 def taken(peer: Candidate) -> tuple[str, ...] | None:
     """Return the kinds that a peer's settings allow it to receive, or None if unspecified.
 
-    For a coordinator without `receive:`, an explicit `want:` serves as that list.
+    For a coordinator without `receive:`, the kinds of its `want:` and of its filters serve as that list.
     """
-    return peer.want if peer.role == "coordinator" and peer.receive is None else peer.receive
+    if peer.role != "coordinator" or peer.receive is not None:
+        return peer.receive
+    return (*(peer.want or ()), *(each.kind for each in peer.filters)) if peer.filters else peer.want
 
 
 def may_receive(peer: Candidate, kind: str, rules: DiskRules = _DEFAULT_RULES) -> Verdict:

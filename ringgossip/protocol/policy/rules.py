@@ -45,7 +45,8 @@ from ringgossip.protocol.policy.eligibility import (
     taken,
 )
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
-from ringgossip.protocol.policy.wanting import Census, Wanted, wanted_kinds
+from ringgossip.protocol.policy.subsets import filters_of, first_match, with_filters
+from ringgossip.protocol.policy.wanting import Census, Wanted, by_filter, wanted_kinds
 from ringgossip.protocol.policy.weights import Turns, Weighing, is_pushed, plan_for, push_targets, rank_of
 from ringgossip.protocol.settings import ReplicaSettings, RuleSettings
 from ringgossip.strategies import Plan
@@ -154,6 +155,7 @@ class Rules:
             disk_stopped=self._disk_stopped,
             receive=settings.receive,
             want=settings.want,
+            filters=settings.want_filters,
             excluded=settings.excluded(self._name),
         )
 
@@ -172,6 +174,7 @@ class Rules:
             state=self.settings.state,
             refuses=tuple((kind, refuses[kind]) for kind in kinds if kind in refuses),
             wants=tuple(kind for kind in KINDS if kind in kinds and kind in wanted_kinds(me)),
+            abilities=with_filters(self._facts.abilities, me.filters),
         )
 
     def change_facts(self, facts: MemberFacts) -> None:
@@ -250,6 +253,7 @@ class Rules:
             storage_group=facts.storage_group,
             disk=disk,
             want=facts.wants,
+            filters=filters_of(facts.abilities),
             refuses=dict(facts.refuses) | unknown_kinds(facts.abilities) | _unknown(set_, facts.abilities),
         )
 
@@ -289,6 +293,10 @@ class Rules:
             census = self._census[set_] = Census(kind, members, self.settings.copies_of(kind))
         return census
 
+    def census_of(self, record: Record) -> Census:
+        """Return the census for one version, which takes the members' filters into account."""
+        return self.census(self.catalog.set_of(record)).narrowed(record)
+
     def _census_alone(self, set_: str) -> Census:
         """Return the census as it would be if this node had no storage group."""
         if (census := self._alone.get(set_)) is None:
@@ -302,7 +310,7 @@ class Rules:
 
     def pullers(self, record: Record) -> list[PeerId]:
         """Return the peers that pull a version without being asked to."""
-        census = self.census(self.catalog.set_of(record))
+        census = self.census_of(record)
         return [candidate.peer for candidate in census.holders(record.key.hash, record.origin)]
 
     def limit_of(self, peer: PeerId) -> Limit:
@@ -373,10 +381,21 @@ class Rules:
             if asked:
                 return Wanted("asked", f"{self._name} asked for it, and cannot read it on its shared disk")
             set_ = self.catalog.set_of(record)
-            verdict = self._census_alone(set_).wanting(self.me, record.key.hash, record.origin)
+            verdict = (
+                self._census_alone(set_).narrowed(record).wanting(self.me, record.key.hash, record.origin)
+            )
             if isinstance(verdict, Wanted):
                 return replace(verdict, sentence=f"{verdict.sentence}, and cannot read it on its shared disk")
-        return verdict
+        if not isinstance(verdict, No) or verdict.code != "not_wanted":
+            return verdict
+        # The census knows only the filters that fit in our metadata.
+        matched = first_match(self.settings.want_filters, record)
+        return verdict if matched is None else by_filter(self._name, matched)
+
+    def takes(self, record: Record) -> bool:
+        """Return whether our role, `want:` or filters select a version, regardless of all other rules."""
+        me = self.myself()
+        return record.kind in wanted_kinds(me) or first_match(me.filters, record) is not None
 
     def wanting_of(self, peer: PeerId, record: Record, asked: bool = False) -> Wanted | Verdict:
         """Return why a member wants a version, or why not, using only what all peers know."""
@@ -387,7 +406,7 @@ class Rules:
             if member is None:
                 return No("status", "it is not a known member")
             return No("status", f"{member.name} {'has left' if member.state == 'left' else 'is lost'}")
-        census = self.census(self.catalog.set_of(record))
+        census = self.census_of(record)
         verdict = census.wanting(peer, record.key.hash, record.origin, asked)
         if isinstance(verdict, Wanted) and verdict.why == "holder" and self.is_spared(peer, record):
             return No("not_wanted", f"{member.name} is ephemeral, and a lasting node holds these games")
@@ -443,7 +462,7 @@ class Rules:
         me, out = self.myself(), Out()
         barred = {name for name, kinds in self.settings.exclude if record.kind in kinds}
         candidates = []
-        census = self.census(self.catalog.set_of(record))
+        census = self.census_of(record)
         for candidate in census.holders(record.key.hash, record.origin):
             if candidate.peer == self.me or candidate.peer in self._gone:
                 continue

@@ -1,9 +1,9 @@
 """Decide which of the eligible peers should hold an artifact.
 
-A peer wants an artifact that it may receive if (a) its role wants the kind, (b) it was chosen as a holder
-because (a) yields too few copies, or (c) it was requested there. Each peer decides locally from the same node
-metadata (`Card`), and all reach the same answer: weighted rendezvous hashing needs no coordination, and when
-a member leaves only its copies move.
+A peer wants an artifact that it may receive if (a) its role wants the kind or one of its filters matches, (b)
+it was chosen as a holder because (a) yields too few copies, or (c) it was requested there. Each peer decides
+locally from the same node metadata (`Card`), and all reach the same answer: weighted rendezvous hashing needs
+no coordination, and when a member leaves only its copies move.
 
 Copies are counted per failure domain. A storage group is one domain, and the origin's own domain does not
 count. In a storage group one live member pulls the file, and the others expose it from the shared disk.
@@ -18,13 +18,17 @@ from math import log
 
 from ringgossip._base.frozen import frozen
 from ringgossip._base.text import names_text
+from ringgossip.content.record import Record
+from ringgossip.filters import Filter
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.policy.eligibility import Candidate, No, Verdict, may_receive
+from ringgossip.protocol.policy.subsets import first_match
 from ringgossip.protocol.policy.weights import holder_worth
 
 _MASK = 2**64 - 1
 _MAX_CHOSEN = 256  # artifacts whose chosen holders are cached
+_MAX_NARROWED = 64  # combinations of matching filters whose census is cached
 
 
 @frozen
@@ -70,6 +74,11 @@ def _why_taken(peer: Candidate) -> str:
     return "its `want:` names"
 
 
+def by_filter(name: str, matched: Filter) -> Wanted:
+    """Return the verdict for a node that wants an artifact because of a filter."""
+    return Wanted("role", f"{name}: its `want:` or `deliver:` names {matched}")
+
+
 def rendezvous(key: bytes, peer: PeerId, weight: float) -> float:
     """Return the rendezvous score of `peer` for an artifact; the highest score wins.
 
@@ -99,9 +108,17 @@ class Census:
     many or too few copies, which the comparison of holdings reveals.
 
     `members` are those whose copies count: reachable, or lost too recently to justify moving data.
+    `matched` has the members that want the artifacts in question because of a filter: see `narrowed`.
     """
 
-    def __init__(self, kind: str, members: Iterable[Candidate], copies: int) -> None:
+    def __init__(
+        self,
+        kind: str,
+        members: Iterable[Candidate],
+        copies: int,
+        matched: Iterable[tuple[PeerId, Filter]] = (),
+    ) -> None:
+        self._matched = dict(matched)
         self.kind = kind
         self.copies = copies
         self._members = {member.peer: member for member in members}
@@ -109,7 +126,13 @@ class Census:
         order = sorted(self._members.values(), key=lambda member: member.peer)
         self._by_name = {member.name: member for member in order}
         eligible = [member for member in order if may_receive(member, kind)]
-        self._takers = [member for member in eligible if kind in wanted_kinds(member)]
+        self._takers = [member for member in eligible if self._takes(member)]
+        # The members that want only a part of the kind, by their filters; many have the same.
+        self._selective: dict[tuple[Filter, ...], list[PeerId]] = {}
+        for member in eligible:
+            if member.filters and kind not in wanted_kinds(member):
+                self._selective.setdefault(member.filters, []).append(member.peer)
+        self._narrowed: dict[tuple[tuple[PeerId, Filter], ...], Census] = {}
         self._taken = {member.place for member in self._takers}
         # Cache of the chosen holders per (key hash, origin); all versions of an artifact share them.
         self._chosen: dict[tuple[bytes, str], Sequence[Candidate]] = {}
@@ -120,6 +143,25 @@ class Census:
         ]
         steady = [member for member in eligible if not is_spot(member, kind)]
         self._steady = {member.place for member in steady} if len(steady) < len(eligible) else None
+
+    def _takes(self, member: Candidate) -> bool:
+        return member.peer in self._matched or self.kind in wanted_kinds(member)
+
+    def narrowed(self, record: Record) -> "Census":
+        """Return the census for one version, in which the members whose filters match it pull it too."""
+        if not self._selective:
+            return self
+        matched = tuple(
+            (peer, found)
+            for filters, peers in self._selective.items()
+            if (found := first_match(filters, record)) is not None
+            for peer in peers
+        )
+        if matched and matched not in self._narrowed:
+            if len(self._narrowed) >= _MAX_NARROWED:
+                del self._narrowed[next(iter(self._narrowed))]
+            self._narrowed[matched] = Census(self.kind, self.members(), self.copies, matched)
+        return self._narrowed.get(matched, self)
 
     def members(self) -> Iterable[Candidate]:
         """Return the members whose copies count."""
@@ -190,9 +232,11 @@ class Census:
             return No("storage_group", f"{own.name} reads the disk of {origin}, where the file is stored")
         if asked:
             return Wanted("asked", f"{own.name} was asked to get it, by a user there or another peer")
-        if self.kind in wanted_kinds(own):
+        if self._takes(own):
             if (puller := self._puller(own, key)) is not own:
                 return No("storage_group", f"{puller.name} pulls it to the disk that {own.name} shares")
+            if me in self._matched:
+                return by_filter(own.name, self._matched[me])
             if me not in self._by_role:
                 self._by_role[me] = Wanted("role", f"{own.name}: {_why_taken(own)} {self.kind}")
             return self._by_role[me]
@@ -214,10 +258,9 @@ class Census:
         others = "no copies are wanted" if not self.copies else "no node may hold the copies that are wanted"
         if names:
             others = f"was not chosen to hold a copy: {names} {'gets' if len(holders) == 1 else 'get'} it"
-        return No(
-            "not_wanted",
-            f"{own.name} does not pull {self.kind} automatically, and {others}",
-        )
+        parts = " and ".join(str(each) for each in own.filters if each.kind == self.kind)
+        pulls = f"pulls only {parts}" if parts else f"does not pull {self.kind}"
+        return No("not_wanted", f"{own.name} {pulls} automatically, and {others}")
 
     def _puller(self, own: Candidate, key: bytes) -> Candidate:
         """Return the member of a storage group that pulls; chosen by hash to spread the load."""

@@ -22,7 +22,6 @@ from ringgossip.protocol.core import Out, Remember
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.policy.wanting import wanted_kinds
 from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.placement import Placement
 
@@ -173,11 +172,9 @@ class KeepRules:
         """Apply the rules to what this node would hold if it pulled everything that it wants."""
         coming = {record.key: record for record in self._versions.all_visible() if record.kind == kind}
         records = list(self._catalog.records(kind))
-        if kind in wanted_kinds(self._rules.myself()):
-            alive = frozenset(self._membership.alive())
-            for record in records:
-                listed = not self._catalog.unlisted(record)
-                if listed and not alive.isdisjoint(self._placement.sources(record)):
-                    coming[record.key] = record
+        alive = frozenset(self._membership.alive())
+        for record in filter(self._rules.takes, records):
+            if not self._catalog.unlisted(record) and not alive.isdisjoint(self._placement.sources(record)):
+                coming[record.key] = record
         beyond = [found[-1][0] for rule in rules if (found := self.beyond(rule, coming.values()))]
         return max(map(self._order, beyond), default=None), len(records) // _STALE_SHARE

@@ -149,7 +149,7 @@ class Placement:
         if not self.spares_spots or not self.is_archived(record):
             return copies
         # Copies that only ephemeral nodes could hold are not missing.
-        census = self._rules.census(self._catalog.set_of(record))
+        census = self._rules.census_of(record)
         return census.without_spots(copies, (self._name, record.origin))
 
     def is_archived(self, record: Record) -> bool:
@@ -227,7 +227,7 @@ class Placement:
 
     def offer_to_spots(self, record: Record, copies: int, tried: dict[PeerId, None]) -> Out:
         """Offer a version to the chosen spots that repair skips, because a caller waits for `copies`."""
-        census = self._rules.census(self._catalog.set_of(record))
+        census = self._rules.census_of(record)
         chosen = census.holders(record.key.hash, record.origin)
         alive = [one.peer for one in chosen if one.peer in self._membership.alive() and one.peer != self._me]
         spots = [peer for peer in alive if peer not in tried and self._is_spot(peer, record.kind)]
@@ -250,8 +250,8 @@ class Placement:
         `insist`: also offer it to peers that the placement rules did not choose, at high priority.
         `linked`: offer it only to peers with an open link, which can download it immediately.
         """
-        places, set_ = self._places(record), self._rules.catalog.set_of(record)
-        holders = self._rules.census(set_).holders(record.key.hash, record.origin)
+        places = self._places(record)
+        holders = self._rules.census_of(record).holders(record.key.hash, record.origin)
         chosen = {candidate.peer for candidate in holders}
         pool = {
             candidate.peer: candidate

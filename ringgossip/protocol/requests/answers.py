@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass
 
+from ringgossip.filters import Conditions, Value
+
 MOVED = "moved"
 PRESENT = "already_present"
 REFUSED = "refused"
@@ -31,6 +33,7 @@ class SyncRequest:
     targets: tuple[str, ...] | None = None
     board_type: str | None = None
     num_players: int | None = None
+    metadata: Conditions = ()  # further metadata that must be equal
     priority: str = "normal"
     timeout: float = 300.0
     bandwidth_limit: float | None = None
@@ -46,6 +49,12 @@ class SyncRequest:
     def config_key(self) -> str:
         """The board and player-count filters as a key such as `hex8_2p`; empty unless both are set."""
         return config_key(self.board_type, self.num_players)
+
+    @property
+    def conditions(self) -> dict[str, Value]:
+        """All filters on metadata, as key -> value."""
+        named = (("board_type", self.board_type), ("num_players", self.num_players))
+        return {key: value for key, value in (*named, *self.metadata) if value is not None}
 
     @property
     def everywhere(self) -> bool:

@@ -23,6 +23,7 @@ from ringgossip.events import (
     TrainingStarted,
     TransferStalled,
 )
+from ringgossip.filters import conditions_text, meets
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
@@ -83,6 +84,7 @@ class Request:
     limit: TokenBucket | None  # rate limit for the downloads that this sync starts on this node
     rows: list[Row] = field(default_factory=list)
     open: int = 0
+    matched: int = 0  # versions that passed the filters
     errors: list[str] = field(default_factory=list)
     # Unanswered requests for the source node's list of versions: request number -> kind.
     listing: dict[int, str] = field(default_factory=dict)
@@ -138,14 +140,12 @@ def kinds_of(asked: SyncRequest) -> tuple[str, ...]:
     return tuple(KINDS) if asked.data_type == "all" else (asked.data_type,)
 
 
-def matches(record: Record, asked: SyncRequest) -> bool:
-    """Return whether a record passes the request's filters."""
-    if asked.board_type is None and asked.num_players is None:
-        return True
-    metadata = record.metadata
-    return (asked.board_type is None or metadata.get("board_type") == asked.board_type) and (
-        asked.num_players is None or metadata.get("num_players") == asked.num_players
-    )
+def _no_match(asked: SyncRequest) -> str:
+    """Return the error for a sync whose filters match nothing, which usually means a misspelt value."""
+    what = "no artifact" if asked.data_type == "all" else f"no artifact of {asked.data_type}"
+    where = "" if asked.source_node is None else f" on {asked.source_node}"
+    conditions = conditions_text(asked.conditions)
+    return f"{what}{where} matches {conditions}: `ringgossip artifacts --json` shows their metadata"
 
 
 class Requests:
@@ -283,7 +283,10 @@ class Requests:
 
     def _add(self, request: Request, records: list[Record], targets: tuple[PeerId, ...], now: float) -> Out:
         asked = request.asked
-        chosen = [self._placement.current(record) or record for record in records if matches(record, asked)]
+        if conditions := asked.conditions:
+            records = [record for record in records if meets(record.name, record.metadata, conditions)]
+        request.matched += len(records)
+        chosen = [self._placement.current(record) or record for record in records]
         if asked.prefer_ephemeral:
             chosen.sort(key=lambda record: not self._is_ephemeral(self._membership.peer_named(record.origin)))
         reachable = self._membership.alive()
@@ -492,6 +495,9 @@ class Requests:
         del self._requests[request.ticket]
         self._rows -= len(request.rows)
         asked = request.asked
+        # A sync that a signal started has no caller to correct the filter; its event reports 0 files.
+        if asked.conditions and not request.matched and not request.errors and request.ticket >= 0:
+            request.errors.append(_no_match(asked))
         rows = tuple(
             SyncRow(
                 row.record.key.text,

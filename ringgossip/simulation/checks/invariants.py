@@ -155,7 +155,7 @@ class Checks:
         settings, role = core.query.rule_settings(), core.query.facts().role
         takes = settings.receive
         if takes is None and role == "coordinator":
-            takes = settings.want or ()
+            takes = (*(settings.want or ()), *(each.kind for each in settings.want_filters))
         if takes is not None and record.kind not in takes:
             kinds = ", ".join(takes) or "nothing"
             self.fail("S4", node, f"receives {record.key.text}; as a {role} it takes {kinds}")

@@ -270,7 +270,8 @@ _GRACE_SECONDS = 2.0
 def refusal_of(spec: PeerSpec, kind: str) -> str:
     """Return the rule (other than disk space) that forbids a peer to receive this kind, or ""."""
     rules = spec.rules
-    if spec.role == "coordinator" and kind not in (rules.receive or rules.want or ()):
+    parts = [each.kind for each in rules.want_filters]
+    if spec.role == "coordinator" and kind not in (rules.receive or (*(rules.want or ()), *parts)):
         return "it is a coordinator"
     if rules.receive is not None and kind not in rules.receive:
         return "its `receive:` does not name them"

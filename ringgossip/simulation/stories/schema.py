@@ -20,6 +20,7 @@ from ringgossip.config.checks import did_you_mean, unquoted
 from ringgossip.config.hosts_file import ClusterRules, is_hosts_file, read_hosts_file
 from ringgossip.config.loading import host_config
 from ringgossip.config.settings import Keep, RetentionRule, Streams
+from ringgossip.config.wants import WANTS
 from ringgossip.config.yaml_nodes import (
     Document,
     KeyPath,
@@ -31,6 +32,7 @@ from ringgossip.config.yaml_nodes import (
     refusal,
 )
 from ringgossip.errors import ConfigError, UsageError
+from ringgossip.filters import Filter
 from ringgossip.identity import check_node_name
 from ringgossip.identity.certificate import read_rights
 from ringgossip.kinds import KINDS
@@ -107,7 +109,7 @@ class PeerBlock(Block):
     up: Rate = None
     down: Rate = None
     streams: Annotated[Streams, PlainValidator(model.block(Streams).parse)] | None = None
-    want: Kinds | None = None
+    want: Annotated[tuple[str | Filter, ...], PlainValidator(WANTS.parse)] | None = None
     receive: Kinds | None = None
     region: Text = ""
     max_concurrent: Annotated[Whole, Field(ge=1, le=1000)] | None = None

@@ -57,10 +57,13 @@ class SnapshotTaken:
     writer_stall: float  # How long the source's writer was blocked from committing.
     source_signature: bytes  # The source's fingerprint just before the snapshot.
     only_changes: bool  # The file is a sparse delta with only the chunks that differ from `base`.
+    configs: str = ""  # The games' boards and player counts.
 
     def inspection(self) -> Inspection:
         """Return the values for the record's metadata, and warnings for the user."""
-        found = inspection_of(GameCounts(self.games_total, self.games_completed, self.count_note))
+        found = inspection_of(
+            GameCounts(self.games_total, self.games_completed, self.count_note, self.configs)
+        )
         if self.check_note == "ok":
             return found
         return Inspection(found.facts, (*found.warnings, self.check_note))

@@ -217,6 +217,7 @@ def take_snapshot(
         "games_total": counts.total,
         "games_completed": counts.completed,
         "count_note": counts.note,
+        "configs": counts.configs,
         "check_note": note,
         "journal_mode": copied.journal_mode,
         "writer_stall": copied.writer_stall,

@@ -1,0 +1,137 @@
+"""Select artifacts by name and metadata: the one rule behind `want:`, `deliver:`, `sync` and `artifacts`.
+
+An artifact's board and player count come from the first of these that states them: its metadata `board_type`
+and `num_players`; `board_configs`, which lists those of a database's games; its name (`best_hex8_2p.pth`).
+Names are read when a filter is applied, so they also work for artifacts of older releases.
+
+Client programs import this module too, so keep its imports cheap.
+"""
+
+import re
+from collections.abc import Mapping
+from fnmatch import fnmatchcase
+from typing import Any, NamedTuple
+
+Value = str | int | float | bool
+Conditions = tuple[tuple[str, Value], ...]  # metadata that must be equal, as sorted (key, value) pairs
+Config = tuple[str | None, int | None]  # a board and a number of players; None: unknown
+
+# The metadata key that lists a database's configs, such as `hex8_2p,square8_4p`.
+CONFIGS = "board_configs"
+ANY_CONFIG = "*"  # its value if the list is too long for a record; every board and player count matches
+BOARD_ALIASES = {"hex": "hexagonal", "sq8": "square8", "sq19": "square19"}
+
+_LISTED = re.compile(r"(.*?)(?:_([0-9]{1,9})p)?", re.DOTALL)
+_PLAYERS = re.compile(r"([1-9][0-9]{0,8})p")
+
+
+class Filter(NamedTuple):
+    """The artifacts of one kind whose name matches a glob and whose metadata meets all conditions."""
+
+    kind: str
+    match: str = "*"
+    conditions: Conditions = ()
+
+    def matches(self, kind: str, name: str, metadata: Mapping[str, object]) -> bool:
+        """Return whether an artifact passes. A folder's name matches with or without its trailing `/`."""
+        return (
+            kind == self.kind
+            and fnmatchcase(name.removesuffix("/"), self.match.removesuffix("/"))
+            and meets(name, metadata, dict(self.conditions))
+        )
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the filter as node.yaml writes it."""
+        others = dict(self.conditions)
+        found: dict[str, Any] = {"kind": self.kind} | ({} if self.match == "*" else {"match": self.match})
+        found |= {key: others.pop(key) for key in ("board_type", "num_players") if key in others}
+        return found | ({"metadata": others} if others else {})
+
+    def __str__(self) -> str:
+        name = "" if self.match == "*" else f" named {self.match}"
+        return (
+            self.kind + name + (f" with {conditions_text(dict(self.conditions))}" if self.conditions else "")
+        )
+
+
+def conditions_text(conditions: Mapping[str, object]) -> str:
+    """Format conditions as `board_type=hex8, run=7`."""
+    return ", ".join(
+        f"{key}={str(value).lower() if isinstance(value, bool) else value}"
+        for key, value in conditions.items()
+    )
+
+
+def meets(name: str, metadata: Mapping[str, object], conditions: Mapping[str, object]) -> bool:
+    """Return whether an artifact meets all conditions. Never raises, whatever its metadata is.
+
+    `board_type` and `num_players` must hold for the same games of a database.
+    """
+    others = dict(conditions)
+    board, players = others.pop("board_type", None), others.pop("num_players", None)
+    if not all(_same(metadata.get(key), value) for key, value in others.items()):
+        return False
+    if board is None and players is None:
+        return True
+    unlisted = metadata.get(CONFIGS) == ANY_CONFIG
+    return any(
+        (board is None or (unlisted and has_board is None) or _board(has_board) == _board(board))
+        and (players is None or (unlisted and has_players is None) or _same(has_players, players))
+        for has_board, has_players in configs_of(name, metadata)
+    )
+
+
+def configs_of(name: str, metadata: Mapping[str, object]) -> list[Config]:
+    """Return the boards and player counts that an artifact may have, the likeliest first; at least one."""
+    listed = metadata.get(CONFIGS)
+    found: list[Config] = []
+    if not isinstance(listed, str):
+        found = _configs_in_name(name)
+    elif listed != ANY_CONFIG:
+        found = read_configs(listed)
+    board, players = metadata.get("board_type"), metadata.get("num_players")
+    return [
+        (board if isinstance(board, str) else has_board, players if type(players) is int else has_players)
+        for has_board, has_players in found or [(None, None)]
+    ]
+
+
+def read_configs(text: str) -> list[Config]:
+    """Parse the value of `board_configs`."""
+    found = (_LISTED.fullmatch(word) for word in text.split(","))
+    return [(each[1] or None, int(each[2]) if each[2] else None) for each in found if each is not None]
+
+
+def write_configs(configs: list[Config]) -> str:
+    """Return the value of `board_configs`."""
+    return ",".join(
+        sorted({f"{board or ''}{f'_{players}p' if players else ''}" for board, players in configs})
+    )
+
+
+def _configs_in_name(name: str) -> list[Config]:
+    """Return the readings of `BOARD_Np` in a name. A board may have several words: `tic_tac_toe_2p`."""
+    found: list[Config] = []
+    for part in reversed(re.split(r"[^A-Za-z0-9_]+", name)):
+        words = part.split("_")
+        for end, word in enumerate(words):
+            if players := _PLAYERS.fullmatch(word):
+                found += [("_".join(words[start:end]), int(players[1])) for start in reversed(range(end))]
+    return found
+
+
+def _board(board: object) -> object:
+    return BOARD_ALIASES.get(board, board) if isinstance(board, str) else board
+
+
+def _same(one: object, other: object) -> bool:
+    """Compare two values. Text equals the number or boolean that it spells, as on a command line."""
+    if isinstance(one, str) == isinstance(other, str):
+        return one == other and isinstance(one, bool) == isinstance(other, bool)
+    text, value = (one, other) if isinstance(one, str) else (other, one)
+    if isinstance(value, bool):
+        return text == str(value).lower()
+    try:
+        return isinstance(value, int | float) and type(value)(str(text)) == value
+    except ValueError:
+        return False
