@@ -21,6 +21,7 @@ import filecmp
 import json
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import time
@@ -106,11 +107,13 @@ def run(*words: object) -> str:
 @contextlib.contextmanager
 def running(*words: object, **more: object) -> Iterator["subprocess.Popen[bytes]"]:
     options = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL} | more
-    with subprocess.Popen([*map(str, words)], **options) as process:
+    # A process group of its own, because rsync's forked children outlive their parent.
+    with subprocess.Popen([*map(str, words)], process_group=0, **options) as process:
         try:
             yield process
         finally:
-            process.kill()
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
 
 
 # --- the link ---------------------------------------------------------------------------------

@@ -6,9 +6,7 @@ of one core: a GiB takes 4.0 to 6.1 CPU seconds, against 5.7 to 7.9 when it is h
 (`benchmarks/one_file.py`).
 
 Bodies are striped over the connections in segments (`segments.py`). On a local link, and to an older release,
-there is one connection and a segment is the whole body, for which the threads block in the kernel. When the
-CPU is overloaded, the threads of all links take turns with such bodies: running concurrently would be no
-faster and would need a buffer each. No thread waits for the network during a turn.
+there is one connection and a segment is the whole body, for which the threads block in the kernel.
 """
 
 import contextlib
@@ -33,7 +31,6 @@ from ringgossip.net.body_cipher import TAG_BYTES
 from ringgossip.net.bulk_connection import BulkConnection
 from ringgossip.net.chunk_bodies import Body, BufferPool, Inbox, Outbox, Verdict
 from ringgossip.net.segments import MAX_OPEN_BYTES, Head, OpenBody, Reassembly, Segment, SendLedger
-from ringgossip.net.thread_pools import TurnLock
 from ringgossip.protocol.core import SendChunk
 
 Ending = str | PeerMisbehaved | OSError
@@ -42,28 +39,11 @@ _MAX_UNSENT_WHOLE = 1 << 20
 # Number of unsent segments that the kernel may buffer per connection. It wakes the sender at half of that.
 _UNSENT_SEGMENTS = 2
 # Limit for plaintext buffers; small, so that they stay in the CPU cache.
-_PLAIN_BYTES = 4 * 2**20
-_LARGE_BODY = 256 * 1024
-_WHOLE_WITHIN = 1.0  # seconds to wait for a whole body to accumulate in the socket buffer
-_AT_ONCE = contextlib.nullcontext()
+PLAIN_BYTES = 4 * 2**20
 _TICK = 0.02  # seconds between checks for late segments and new connections
 # Unsegmented bodies are acknowledged in batches of this many, unless that would make the sender wait.
 _LAZY_ACKS = 16
 _ABANDONED = 120.0  # seconds without a segment after which incomplete bodies are dropped
-
-
-class ChannelResources:
-    """What the channels of all links share."""
-
-    def __init__(self, lags: Callable[[], bool]) -> None:
-        """`lags` returns whether the CPU is overloaded; it may be called from any thread."""
-        self.lags = lags
-        self.plain = BufferPool(_PLAIN_BYTES)
-        self.sending, self.receiving = TurnLock(), TurnLock()
-
-    def takes_turns(self, length: int) -> bool:
-        """Return whether a body of this length waits for its turn."""
-        return length >= _LARGE_BODY and self.lags()
 
 
 class ChannelEvents(Protocol):
@@ -106,7 +86,7 @@ class BulkChannel:
     """Call `start`, `add` connections, and `close` in the end; all public methods are for trio's thread."""
 
     def __init__(
-        self, segmented: bool, inbox: Inbox, outbox: Outbox, shared: ChannelResources, events: ChannelEvents
+        self, segmented: bool, inbox: Inbox, outbox: Outbox, plaintext: BufferPool, events: ChannelEvents
     ) -> None:
         """`segmented` is False with an older release, which knows neither segments nor acknowledgements."""
         self.segmented = segmented
@@ -115,7 +95,7 @@ class BulkChannel:
         self.stripes = 0
         # The last time at which all connections were too full to take a segment; inf while they still are.
         self.blocked_at = -math.inf
-        self._inbox, self._outbox, self._shared, self._events = inbox, outbox, shared, events
+        self._inbox, self._outbox, self._plaintext, self._events = inbox, outbox, plaintext, events
         self._mailbox = inbox.mailbox
         # Lets the threads compute trio's time, which they cannot query.
         self._clock_offset = trio.current_time() - time.perf_counter()
@@ -221,13 +201,13 @@ class BulkChannel:
 
     @contextlib.contextmanager
     def _plain_buffer(self, length: int) -> Iterator[memoryview]:
-        buffer = self._shared.plain.take_blocking(length, lambda: self._closed)
+        buffer = self._plaintext.take_blocking(length, lambda: self._closed)
         if buffer is None:
             raise OSError("closed")
         try:
             yield buffer[:length]
         finally:
-            self._shared.plain.give(buffer)
+            self._plaintext.give(buffer)
 
     # --- sending ---------------------------------------------------------------------------------
 
@@ -302,17 +282,14 @@ class BulkChannel:
     # Sending a chunk in one piece, without splitting it into segments.
 
     def _send_whole(self, chunk: SendChunk, connection: BulkConnection) -> None:
-        in_turn, body, began = self._shared.takes_turns(chunk.length), None, self._now()
+        body, began = None, self._now()
         connection.limit_unsent(_MAX_UNSENT_WHOLE)
         try:
-            with self._shared.sending.turn() if in_turn else _AT_ONCE:
-                body = self._outbox.borrow(chunk, lambda: self._closed)
-                if body is None:
-                    return
-                self._seal_whole(body, connection)
-                began = connection.used_at = connection.blocked_since = self._now()
-                if connection.unsent and in_turn:
-                    connection.push(wait=False)
+            body = self._outbox.borrow(chunk, lambda: self._closed)
+            if body is None:
+                return
+            self._seal_whole(body, connection)
+            began = connection.used_at = connection.blocked_since = self._now()
             while connection.unsent:
                 if connection.push(wait=True):
                     connection.blocked_since = self._now()
@@ -384,7 +361,7 @@ class BulkChannel:
         """Send a segment that is due again, or else the next one; return False if there is neither."""
         with self._lock:
             late = self._ledger.due(self._now(), connection)
-            size = self._ledger.segment_size(connection, self._shared.lags())
+            size = self._ledger.segment_size(connection)
         connection.limit_unsent(_UNSENT_SEGMENTS * size)
         if late is not None:
             self._resend(late, connection)
@@ -496,27 +473,24 @@ class BulkChannel:
         return self._acks_due - now
 
     def _receive_whole(self, connection: BulkConnection, head: Head, began: float) -> None:
-        in_turn = self._shared.takes_turns(head.total) and connection.wait_for_payload(_WHOLE_WITHIN)
         waited = self._now() - began
-        with self._shared.receiving.turn() if in_turn else _AT_ONCE:
-            buffer = self._inbox.borrow(head.total, lambda: self._closed)
-            if buffer is None:
-                return
-            began = connection.arriving_since = self._now() - waited
-            kept = False
-            try:
-                sealed = buffer[: head.total + TAG_BYTES]
-                connection.read_whole(sealed)
-                connection.arriving_since, ended = None, self._now()
-                with self._plain_buffer(head.total) as plain:
-                    verdict = self._inbox.verify(head, connection.open(sealed, plain))
-                    # The body matches no request that this thread knows, so pass it to trio's thread to
-                    # decide.
-                    if verdict is None:
-                        buffer[: head.total], kept = plain, True
-            finally:
-                if not kept:
-                    self._inbox.give_back(buffer)
+        buffer = self._inbox.borrow(head.total, lambda: self._closed)
+        if buffer is None:
+            return
+        began = connection.arriving_since = self._now() - waited
+        kept = False
+        try:
+            sealed = buffer[: head.total + TAG_BYTES]
+            connection.read_whole(sealed)
+            connection.arriving_since, ended = None, self._now()
+            with self._plain_buffer(head.total) as plain:
+                verdict = self._inbox.verify(head, connection.open(sealed, plain))
+                # The body matches no request that this thread knows, so pass it to trio's thread to decide.
+                if verdict is None:
+                    buffer[: head.total], kept = plain, True
+        finally:
+            if not kept:
+                self._inbox.give_back(buffer)
         if self.segmented:
             self._acknowledge(head)
         self._mailbox.post_later(partial(self._events.received, head, began, ended, verdict or buffer))

@@ -18,7 +18,7 @@ from ringgossip._base.processes import close_in_children
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.net.body_cipher import KEY_BYTES, TAG_BYTES, BodyOpener, BodySealer, Cipher
 from ringgossip.net.segments import Head
-from ringgossip.net.sockets import receive_exactly, wait_for_bytes
+from ringgossip.net.sockets import receive_exactly
 from ringgossip.net.tcp import limit_unsent, limit_wakeups, tune
 
 # The first bytes on a bulk connection, distinct from a TLS handshake. A letter for the cipher and the token
@@ -137,12 +137,6 @@ class BulkConnection:
             return None
         sealed, self._buffer = self._buffer, self._head_buffer
         return self.open(sealed, memoryview(bytearray(self._head.length)))
-
-    def wait_for_payload(self, seconds: float) -> bool:
-        """Wait until the kernel holds all of the payload; return False if it does not in time."""
-        assert self._head is not None
-        with self._receiving:
-            return not self.closed and wait_for_bytes(self.socket, self._head.length + TAG_BYTES, seconds)
 
     def read_whole(self, sealed: memoryview) -> None:
         """Fill `sealed` with the payload, waiting for it; `open` must follow."""

@@ -7,15 +7,11 @@ from typing import Protocol
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.protocol.core import Effect, LinkId
-from ringgossip.protocol.timers import Lag
 from ringgossip.wire.messages import Message
 
 
 class LinkQueries(Protocol):
     """The queries of `PeerCore` that links use."""
-
-    @property
-    def lag(self) -> Lag: ...
 
     def hides_names(self) -> bool: ...
 

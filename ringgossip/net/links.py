@@ -200,7 +200,7 @@ class Links:
         # Each peer's links in opening order; the last is current.
         self._current: dict[PeerId, list[Link]] = {}
         self._limiter = AcceptLimiter()
-        self._budget = StreamBudget(streams or Streams(), lambda: host.core.query.lag.slack > 0)
+        self._budget = StreamBudget(streams or Streams())
         self._dials = trio.CapacityLimiter(MAX_DIALS)
         self.bridges = Relays(host, self.current, self._accept_relayed, nursery)
         self._starved_told = -math.inf
@@ -552,7 +552,7 @@ class Links:
                     await trio.sleep_forever()
                 self._rest = None
             await trio.sleep(_WATCH_INTERVAL)
-            resting = self._sending.rest() & self._inbox.rest() & self._budget.channels.plain.rest()
+            resting = self._sending.rest() & self._inbox.rest() & self._budget.plaintext.rest()
             now, wall = trio.current_time(), time.time()
             self._black_holes.expire(now)
             for link in self.all():

@@ -174,13 +174,10 @@ class SendLedger:
         flight = self._flights.get(connection)
         return 0 if flight is None else flight.size
 
-    def segment_size(self, connection: Hashable, busy: bool) -> int:
-        """Return the size of a connection's next segment: a power of two that scales with its window.
-
-        `busy` means that the CPU is overloaded, so the largest size is best.
-        """
+    def segment_size(self, connection: Hashable) -> int:
+        """Return the size of a connection's next segment: a power of two that scales with its window."""
         share = self.in_flight(connection) // _SEGMENTS_PER_WINDOW
-        least = MIN_SEGMENT if self.delay >= _SLOW else MAX_SEGMENT if busy else _USUAL_SEGMENT
+        least = MIN_SEGMENT if self.delay >= _SLOW else _USUAL_SEGMENT
         return 1 << min(MAX_SEGMENT, max(least, share)).bit_length() - 1
 
     def silent_for(self, connection: Hashable, now: float) -> float:

@@ -1,13 +1,9 @@
 """Plain socket helpers: name resolution, connecting, and exact-length reads."""
 
 import errno
-import fcntl
 import ipaddress
 import os
-import select
 import socket
-import sys
-import termios
 from collections import OrderedDict
 from collections.abc import Callable
 from functools import lru_cache
@@ -59,30 +55,6 @@ async def receive_exactly(sock: socket.socket, length: int) -> bytes:
             raise OSError("it ended")
         received += more
     return received
-
-
-def wait_for_bytes(sock: socket.socket, length: int, seconds: float) -> bool:
-    """Block until `length` bytes are buffered; return False on timeout, or if they do not fit.
-
-    Sources: socket(7), `SO_RCVLOWAT`; tcp(7), `FIONREAD`.
-    """
-
-    def are_there() -> bool:
-        return int.from_bytes(fcntl.ioctl(sock, termios.FIONREAD, bytes(4)), sys.byteorder) >= length
-
-    try:
-        if are_there():
-            return True
-        if sys.platform != "linux":  # Only Linux wakes us if the buffer fills up first.
-            return False
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, length)
-    except OSError:
-        return False
-    readable = select.poll()
-    readable.register(sock, select.POLLIN)
-    readable.poll(1000 * seconds)
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
-    return are_there()
 
 
 # --- names ------------------------------------------------------------------------------------

@@ -19,10 +19,10 @@ import trio
 from ringgossip.config.settings import MAX_STREAMS_PER_PEER, Streams
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import PeerId
-from ringgossip.net.body_cipher import CIPHERS, KEY_BYTES, quickest_cipher
-from ringgossip.net.bulk_channel import BulkChannel, ChannelResources, Ending
+from ringgossip.net.body_cipher import CIPHERS, GCM, KEY_BYTES
+from ringgossip.net.bulk_channel import PLAIN_BYTES, BulkChannel, Ending
 from ringgossip.net.bulk_connection import MAGIC, BulkConnection, new_token_and_keys
-from ringgossip.net.chunk_bodies import Body, Inbox, Outbox, Verdict
+from ringgossip.net.chunk_bodies import Body, BufferPool, Inbox, Outbox, Verdict
 from ringgossip.net.core_host import CoreHost
 from ringgossip.net.path import RoundTripTime
 from ringgossip.net.segments import Head
@@ -56,9 +56,9 @@ _MAX_ACKS = 1024  # in one message
 class StreamBudget:
     """The limits and resources that the bulk connections of all links share."""
 
-    def __init__(self, settings: Streams, lags: Callable[[], bool]) -> None:
+    def __init__(self, settings: Streams) -> None:
         self.settings = settings
-        self.channels = ChannelResources(lags)
+        self.plaintext = BufferPool(PLAIN_BYTES)  # shared by the channels of all links
         files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         self.total = settings.total if files < 0 else min(settings.total, files // 4)
         self.open = 0  # Number of bulk connections on all links, including those being opened.
@@ -205,7 +205,6 @@ class LinkStreams:
                 rtt = self._link.rtt.seconds
                 # Also treat a long delay as a limit: behind a proxy with large buffers, no socket ever fills.
                 limited = now < channel.blocked_at + rtt + _QUEUEING or delay > 2 * rtt + _QUEUEING
-                limited &= not self._host.core.query.lag.slack  # More connections would only cost more CPU.
                 self._count.delivered(length, limited, now, rtt, self._limit())
                 channel.stripes = self._count.wanted
                 self._ask(now)
@@ -240,9 +239,8 @@ class LinkStreams:
                     self._open_at = math.inf
                     return
                 link.say(BodyLane(token, keys[:KEY_BYTES], keys[KEY_BYTES:]))
-                cipher = quickest_cipher()
-                connection = BulkConnection(sock, keys, CIPHERS[cipher], True, segmented)
-                sock.send(MAGIC + (cipher.upper() if segmented else cipher) + token)
+                connection = BulkConnection(sock, keys, CIPHERS[GCM], True, segmented)
+                sock.send(MAGIC + (GCM.upper() if segmented else GCM) + token)
                 await connection.run_handshake()
             if self._attach(connection):
                 sock = None
@@ -285,7 +283,9 @@ class LinkStreams:
         if link.ended or (self.channel is not None and self.channel.segmented != connection.segmented):
             return False
         if self.channel is None:
-            channel = BulkChannel(connection.segmented, self._inbox, link.outbox, self._budget.channels, self)
+            channel = BulkChannel(
+                connection.segmented, self._inbox, link.outbox, self._budget.plaintext, self
+            )
             channel.start()
             self.channel = channel
         self._budget.choose_congestion_control(connection.socket)

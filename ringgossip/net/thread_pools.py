@@ -8,13 +8,11 @@ A peer has one pool for each class of blocking work, so that classes do not bloc
 that takes seconds delays neither chunks nor records. Threads start on first use.
 """
 
-import contextlib
 import os
 import queue
 import threading
-import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Generic, TypeVar
 
 import trio
@@ -40,7 +38,6 @@ class Mailbox:
         self._patient = False  # `post_later` was used, so more such calls are likely.
         self._pausing = False
         self._bell = trio.Event()
-        self.pause = PAUSE
         self.contain: Callable[[str, Exception], None] = _raise
 
     def post(self, call: Call) -> None:
@@ -82,7 +79,7 @@ class Mailbox:
             self._ringing = False
             around(self.deliver)
             if self._pausing:
-                with trio.CancelScope(deadline=trio.current_time() + self.pause):
+                with trio.CancelScope(deadline=trio.current_time() + PAUSE):
                     await self._bell.wait()
                 # Order matters: a thread that saw `_pausing` set has posted before this check.
                 self._pausing = False
@@ -101,29 +98,6 @@ class Mailbox:
 
 def _raise(what: str, error: Exception) -> None:
     raise error
-
-
-class TurnLock:
-    """A best-effort mutex: threads take turns, but bypass a holder that hangs, as on a file server."""
-
-    def __init__(self, patience: float = 0.5) -> None:
-        self._patience = patience
-        self._lock = threading.Lock()
-        self._taken_at = 0.0
-
-    @contextlib.contextmanager
-    def turn(self) -> Iterator[None]:
-        """Wait for the lock, but proceed without it once its holder has had it for `patience` seconds."""
-        ours = self._lock.acquire(blocking=False)
-        while not ours and (left := self._taken_at + self._patience - time.monotonic()) > 0:
-            ours = self._lock.acquire(timeout=left)
-        if ours:
-            self._taken_at = time.monotonic()
-        try:
-            yield
-        finally:
-            if ours:
-                self._lock.release()
 
 
 class Workers:

@@ -15,7 +15,6 @@ from typing import Any
 
 import trio
 
-from ringgossip._base.scheduling import follow_lag
 from ringgossip.config import PeerConfig
 from ringgossip.content.record import Record
 from ringgossip.events import Event, StorageTrouble
@@ -28,7 +27,7 @@ from ringgossip.net.path import BlackHoles
 from ringgossip.net.ports import Ports
 from ringgossip.net.routes import Ranking
 from ringgossip.net.sockets import Resolver
-from ringgossip.net.thread_pools import PAUSE, Call, Mailbox, ThreadPools
+from ringgossip.net.thread_pools import Call, Mailbox, ThreadPools
 from ringgossip.net.tls import HttpsPort
 from ringgossip.node.disk_effects import DiskEffects
 from ringgossip.node.faults import Faults
@@ -231,8 +230,6 @@ class Engine:
     def _batch(self, deliver: Call) -> None:
         with self.together():
             deliver()
-        self._mailbox.pause = max(PAUSE, self._core.query.lag.slack / 4)
-        follow_lag(self._core.query.lag.seconds)
 
     @contextmanager
     def together(self) -> Iterator[None]:

@@ -41,7 +41,10 @@ async def watch_termination(
     If the provider gives no valid answer for `silence` seconds, emit one event through `tell`.
     """
     async with trio.open_nursery() as nursery:
-        start = partial(nursery.start_soon, noticed)  # Polling goes on during a drain.
+
+        def start(text: str, seconds: float | None) -> None:
+            nursery.start_soon(noticed, text, seconds)  # Polling goes on during a drain.
+
         for poll in _pollers(termination):
             nursery.start_soon(_watch, poll, termination.every_seconds, start, tell, silence)
 

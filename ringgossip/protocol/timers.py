@@ -1,4 +1,4 @@
-"""Named deadlines, and measurement of event loop lag."""
+"""Named deadlines."""
 
 from heapq import heapify, heappop, heappush
 
@@ -66,42 +66,3 @@ class Deadlines:
                 return when
             heappop(heap)
         return NEVER
-
-
-# --- event loop lag ---------------------------------------------------------------------------
-# When the network is the bottleneck, extra messages are cheap and save time. When the CPU is, as on a host
-# whose workers use all cores, every message takes time from transfers and workers. Lag distinguishes the two:
-# a lagging peer batches more into each message, and waits longer before it hedges a request.
-
-_SAMPLES = 8
-_NORMAL_LAG = 0.005  # seconds; the normal wait for the GIL on an idle machine
-# A lagging peer batches work for this multiple of its lag; tuned with `benchmarks/many_peers.py`.
-_TURNS = 24
-_MAX_SLACK = 1.0  # max seconds that a lagging peer waits in order to batch work
-
-
-class Lag:
-    """Event loop lag: the second largest recent sample, so that one outlier has no effect."""
-
-    __slots__ = ("_samples", "slack")
-
-    def __init__(self) -> None:
-        self._samples = [0.0] * _SAMPLES
-        self.slack = 0.0  # seconds worth waiting in order to batch more work into one turn
-
-    @property
-    def seconds(self) -> float:
-        """The lag in seconds, without the normal GIL wait and capped."""
-        return self.slack / _TURNS
-
-    @property
-    def patience(self) -> float:
-        """Extra seconds to allow for a reply, given that this node lags and its peers may too."""
-        return 4 * self.slack
-
-    def woken(self, due: float, now: float) -> None:
-        """Record a sample: a timer that was due at `due` ran at `now`."""
-        late = now - due - _NORMAL_LAG
-        if late > 0.0 or any(self._samples):
-            self._samples = [*self._samples[1:], max(0.0, late)]
-            self.slack = min(_MAX_SLACK, _TURNS * sorted(self._samples)[-2])

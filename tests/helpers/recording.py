@@ -4,7 +4,6 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
-from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -34,7 +33,6 @@ from ringgossip.protocol.core import (
     SendChunk,
     Tell,
 )
-from ringgossip.protocol.timers import Lag
 from ringgossip.wire.messages import Hello, Message
 from ringgossip.wire.seal import Opener, Sealer
 
@@ -101,10 +99,6 @@ class RecordingCore:
 
     def link_broken(self, link: LinkId, reason: str, now: float) -> list[Effect]:
         return self._note("link_broken", link, reason)
-
-    @cached_property
-    def lag(self) -> Lag:
-        return Lag()
 
     def hides_names(self) -> bool:
         return self.strict

@@ -4,25 +4,22 @@ import contextlib
 import os
 import socket
 import struct
-import sys
 import threading
 from typing import Any
 
 import pytest
 import trio
 import trio.testing
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM, AESOCB3
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from recording import Node, open_node
 from waiting import TIMEOUT, until_async
 
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.net import links as links_module
 from ringgossip.net import streams as streams_module
-from ringgossip.net.body_cipher import CIPHERS, TAG_BYTES, BodyOpener, BodySealer, Cipher, quickest_cipher
+from ringgossip.net.body_cipher import CIPHERS, TAG_BYTES, BodyOpener, BodySealer, Cipher
 from ringgossip.net.bulk_connection import MAGIC, BulkConnection
 from ringgossip.net.segments import Head
-from ringgossip.net.sockets import wait_for_bytes
-from ringgossip.net.thread_pools import TurnLock
 from ringgossip.protocol.core import LINK, Send
 from ringgossip.wire.messages import GetChunks, Interest
 
@@ -111,54 +108,9 @@ async def test_a_bulk_connection_is_opened_before_the_first_body(nodes, dialler_
 
 
 @pytest.mark.trio
-async def test_a_lagging_peer_does_not_wait_for_the_network_during_a_turn(nodes, monkeypatch) -> None:
+@pytest.mark.parametrize("older", [False, True])
+async def test_bodies_go_both_ways_on_a_bulk_connection(nodes, older) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
-        await link_with_bulk(alice, bob)
-        alice.core.lag.slack, before = 1.0, len(bob.core.told("chunk_stored"))
-        turn, in_turn, go_on = alice.links._budget.channels.sending._lock, [], threading.Event()
-        read, borrow = alice.chunks.read_chunk, bob.links._inbox.borrow
-        monkeypatch.setattr(alice.chunks, "read_chunk", lambda *a: in_turn.append(turn.locked()) or read(*a))
-        monkeypatch.setattr(bob.links._inbox, "borrow", lambda *a: go_on.wait(2 * TIMEOUT) and borrow(*a))
-        body = os.urandom(16 * MEGABYTE)  # larger than the socket buffers
-        alice.perform([alice.give(bob, 2, 1000, body)])
-        await until_async(lambda: in_turn and not turn.locked())
-        go_on.set()
-        await bob.core.until("chunk_stored", before + 1)
-        assert in_turn == [True] and bob.chunks.written[1000] == body
-
-
-def test_wait_for_bytes_consumes_nothing_and_restores_the_socket() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        far, near = socket.create_connection(server.getsockname()), server.accept()[0]
-    with far, near:
-        far.sendall(b"half")
-        assert not wait_for_bytes(near, 8, 0.05)
-        near.settimeout(TIMEOUT)
-        assert near.recv(1) == b"h"
-        rest = threading.Timer(0.05, far.sendall, [b"-more"])
-        rest.start()
-        assert wait_for_bytes(near, 8, 5) or sys.platform != "linux"
-        rest.join()
-
-
-def test_turn_lock_serialises_but_times_out_on_a_hung_holder() -> None:
-    def work(lock):
-        with lock.turn():
-            done.set()
-
-    for patience, passes in ((3600.0, False), (0.05, True)):
-        lock, done = TurnLock(patience), threading.Event()
-        with lock.turn():
-            threading.Thread(target=work, args=(lock,)).start()
-            assert done.wait(TIMEOUT if passes else 0.2) == passes
-        assert done.wait(TIMEOUT)
-
-
-@pytest.mark.trio
-@pytest.mark.parametrize(("slack", "older"), [(0.0, False), (1.0, False), (0.0, True)])
-async def test_bodies_go_both_ways_on_a_bulk_connection(nodes, slack, older) -> None:
-    async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
-        alice.core.lag.slack = bob.core.lag.slack = slack
         await link_with_bulk(alice, bob, older)
         before = len(bob.core.told("chunk_stored"))
         bodies = {1000 + number: os.urandom(700_000) for number in range(8)}
@@ -220,40 +172,16 @@ async def test_the_thread_that_receives_a_body_verifies_and_writes_it(nodes, mon
 
 @pytest.mark.trio
 @pytest.mark.parametrize("cipher", CIPHERS)
-async def test_bulk_connection_uses_the_diallers_fastest_cipher(nodes, monkeypatch, cipher: bytes) -> None:
-    monkeypatch.setattr(streams_module, "quickest_cipher", lambda: cipher)
+async def test_every_cipher_that_an_older_release_dials_with_is_accepted(
+    nodes, monkeypatch, cipher: bytes
+) -> None:
+    monkeypatch.setattr(streams_module, "GCM", cipher)
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         await link_with_bulk(alice, bob)
         alice.perform([alice.give(bob, 9, 5000, b"a body")])
         await bob.core.until("chunk_stored", len(bob.core.told("chunk_stored")) + 1)
         connections = [bulk_of(node) for node in (alice, bob)]
         assert {type(bulk.sealer._aead) for bulk in connections} == {CIPHERS[cipher]}
-
-
-def test_a_cipher_that_does_not_work_as_expected_is_not_used(monkeypatch) -> None:
-    def refuse(sealer: BodySealer, *_: object) -> None:
-        if isinstance(sealer._aead, AESOCB3):
-            raise ValueError("data and buf must not overlap")
-
-    seal = BodySealer.seal
-    monkeypatch.setattr(BodySealer, "seal", lambda *told: refuse(*told) or seal(*told))
-    quickest_cipher.cache_clear()
-    assert quickest_cipher() == b"g"
-    monkeypatch.setattr(BodySealer, "seal", lambda *_: None)
-    quickest_cipher.cache_clear()
-    with pytest.raises(OSError, match="fails"):
-        quickest_cipher()
-    quickest_cipher.cache_clear()
-
-
-def test_faster_cipher_is_chosen(monkeypatch) -> None:
-    for slow, quick in ((AESGCM, b"o"), (AESOCB3, b"g")):
-        monkeypatch.setattr(
-            "ringgossip.net.body_cipher._seconds", lambda cipher, slow=slow: float(cipher is slow)
-        )
-        quickest_cipher.cache_clear()
-        assert quickest_cipher() == quick
-    quickest_cipher.cache_clear()
 
 
 @pytest.mark.trio

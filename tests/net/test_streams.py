@@ -164,7 +164,7 @@ async def test_bbr_is_chosen_only_for_links_that_are_not_local(monkeypatch, sett
         if problem := use_bbr(trial):
             pytest.skip(problem)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")
-        StreamBudget(Streams(congestion=setting), lambda: False).choose_congestion_control(sock)
+        StreamBudget(Streams(congestion=setting)).choose_congestion_control(sock)
         assert congestion_control(sock) == ("bbr" if setting == "bbr" and not local else "reno")
 
 

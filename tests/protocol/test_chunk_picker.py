@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ringgossip._base.bit_set import bits_of, full_set, set_of
-from ringgossip.protocol.download.chunk_picker import Availability, every, pick
+from ringgossip.protocol.download.chunk_picker import Availability, pick
 
 COUNT = 2500  # several windows of `pick`
 CHUNKS = st.integers(0, 3).flatmap(
@@ -48,9 +48,3 @@ def test_every_chunk_may_be_picked_first() -> None:
     first = Counter(pick(full_set(8), 8, 1, rng)[0] for _ in range(4000))
     assert sorted(first) == list(range(8))
     assert min(first.values()) > 400
-
-
-@given(st.integers(0, 300), st.integers(1, 12))
-def test_strided_shares_partition_all_chunks(count: int, step: int) -> None:
-    shares = [set(bits_of(every(count, step, first))) for first in range(step)]
-    assert shares == [set(range(first, count, step)) for first in range(step)]

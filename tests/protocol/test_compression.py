@@ -13,8 +13,7 @@ from ringgossip.protocol.core import AcceptBody, BeginPartial, DiscardBody, Link
 from ringgossip.protocol.rate_limits import TokenBucket
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.settings import UploadSettings
-from ringgossip.protocol.timers import Lag
-from ringgossip.protocol.upload.compression import FASTER_THAN_US, SLOW_LINE, Compression, Line
+from ringgossip.protocol.upload.compression import FASTER_THAN_US, SLOW_LINE, Compression
 from ringgossip.protocol.upload.serving import Out, Serving
 from ringgossip.wire.messages import GetChunks, GetPages, Page
 
@@ -139,21 +138,12 @@ def test_small_gains_are_accepted_only_on_slow_or_metered_links() -> None:
     assert least_gain_of(serving(budget=Budget(send_bytes_per_day=10**12))) == 0
 
 
-def test_slow_link_is_detected_within_a_second_unless_cpu_bound() -> None:
-    for slack, expected in ((0.0, 0.0), (0.5, 1 / 3)):
-        lag = Lag()
-        lag.slack = slack
-        machine = serving(lag=lag)
-        for request in range(1, 4):
-            ask(machine, request, (request,), False)
-            machine.chunk_sent(A, request, request, CHUNK, 0.4 * request, 0.4)
-        assert least_gain_of(machine) == approx(expected)
-
-
-def test_fast_link_measurement_counts_even_when_cpu_bound() -> None:
-    line = Line()
-    line.moved(2**24, 2**24 / (4 * SLOW_LINE), 0.1, lagging=True)
-    assert line.meter.rate == approx(4 * SLOW_LINE)
+def test_slow_link_is_detected_within_a_second() -> None:
+    machine = serving()
+    for request in range(1, 4):
+        ask(machine, request, (request,), False)
+        machine.chunk_sent(A, request, request, CHUNK, 0.4 * request, 0.4)
+    assert least_gain_of(machine) == 0
 
 
 def test_deltas_resume_soon_after_a_fully_changed_layer() -> None:

@@ -4,7 +4,7 @@ from artifacts import manifest_of, peer
 from puller import ME, pulling
 
 from ringgossip.protocol.connections import distance, nearest
-from ringgossip.protocol.download.pull import FEW
+from ringgossip.protocol.download.pull import MAX_PARTIAL_SOURCES
 from ringgossip.wire.messages import HaveMore
 
 PEERS = [peer(number) for number in range(1, 41)]
@@ -32,6 +32,6 @@ def test_nearest_partial_holders_are_preferred() -> None:
         for one in PEERS:
             puller.hear(one, HaveMore(record.root, chunks))
     asked = {who for who, _, _ in puller.asked()}
-    assert len(asked) == FEW
-    assert len(asked - set(nearest(ME, PEERS, FEW))) <= 1, "who was the first to have some"
+    assert len(asked) == MAX_PARTIAL_SOURCES
+    assert len(asked - set(nearest(ME, PEERS, MAX_PARTIAL_SOURCES))) <= 1, "who was the first to have some"
     puller.check()

@@ -3,16 +3,15 @@
 from artifacts import peer
 
 from ringgossip.protocol.core import NEVER
-from ringgossip.protocol.timers import Lag
 from ringgossip.protocol.upload.serving import Progress
 
 ROOT = b"r" * 32
 A, B = peer(1), peer(2)
 
 
-def messages(lag, elsewhere):
+def messages(interval, elsewhere):
     """Return the indices announced to each peer when 40 chunks arrive within a second."""
-    progress, heard = Progress(0.02, lag, {ROOT: elsewhere}), {A: [], B: []}
+    progress, heard = Progress(interval, {ROOT: elsewhere}), {A: [], B: []}
     for one in heard:
         progress.add(ROOT, one)
     for index in range(41):
@@ -25,18 +24,15 @@ def messages(lag, elsewhere):
 
 def test_interested_peers_are_notified_of_each_chunk():
     each = [(index,) for index in range(40)]
-    assert messages(Lag(), {}) == {A: each, B: each}
+    assert messages(0.02, {}) == {A: each, B: each}
 
 
 def test_peers_are_not_notified_of_chunks_they_have():
-    heard = messages(Lag(), {A: 2**38 - 1, B: -1})
+    heard = messages(0.02, {A: 2**38 - 1, B: -1})
     assert heard == {A: [(38,), (39,)], B: []}
 
 
-def test_lagging_peer_batches_announcements():
-    lag = Lag()
-    for _ in range(2):
-        lag.woken(0.0, 0.05)
-    heard = messages(lag, {})[A]
+def test_announcements_within_an_interval_are_batched():
+    heard = messages(1.0, {})[A]
     assert len(heard) == 2
     assert [index for indices in heard for index in indices] == list(range(40))

@@ -12,7 +12,6 @@ from ringgossip.protocol.download.pull import Pull
 from ringgossip.protocol.download.sources import HolderSearch
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.settings import DownloadSettings, UploadSettings
-from ringgossip.protocol.timers import Lag
 from ringgossip.protocol.upload.serving import Serving
 from ringgossip.simulation import PeerSpec, World
 from ringgossip.wire.messages import GetChunks, Interest, NoChunks
@@ -132,7 +131,7 @@ def test_fast_origin_uploads_two_copies_and_peers_contact_few_others(monkeypatch
     ("came", "goes_back"), [([0], True), ([2], False), ([2, 2], True), ([2, 30, 2], False)]
 )
 def test_downloader_returns_to_holder_after_no_or_repeatedly_slow_progress(came, goes_back):
-    search = HolderSearch(DownloadSettings(), OLD, Random(1), lambda _: (), lambda _: (), {}, Lag())
+    search = HolderSearch(DownloadSettings(), OLD, Random(1), lambda _: (), lambda _: (), {})
     pull = Pull(Origin().record(manifest_of(100), "m.pth", "models"), 0, 0.0)
     pull.begin(0, 0, 0.0)
     search.ask_others(pull, PEERS[0], PEERS[1:3], 0.0)
@@ -154,8 +153,7 @@ def test_peer_that_reaches_only_the_origin_downloads_from_it():
     assert spread(specs, 40_000_000)[1] < 4.0
 
 
-def test_origin_uploads_two_copies_when_all_peers_lag(monkeypatch):
-    monkeypatch.setattr(Lag, "woken", lambda lag, *_: setattr(lag, "slack", 1.0))
+def test_origin_uploads_two_copies_of_a_large_file():
     world, seconds = spread([PeerSpec(f"peer-{i}", up=20e6) for i in range(30)], 60_000_000)
     assert seconds is not None
     assert world.nodes[0].core.counters["chunk_bytes_sent"] <= 2 * 60_000_000

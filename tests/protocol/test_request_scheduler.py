@@ -1,70 +1,14 @@
-"""Request scheduling: sparing the seed when other downloaders have a chunk, and finding late chunks."""
+"""Request scheduling: finding the late chunks to hedge."""
 
-import pytest
 from artifacts import Origin, manifest_of, peer
 
-from ringgossip._base.bit_set import full_set
-from ringgossip.identity import PeerId
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.download.pull import ALL, Phase, Pull
-from ringgossip.protocol.download.request_scheduler import LateChunks, find_late_chunks, leave_to_pullers
+from ringgossip.protocol.download.request_scheduler import LateChunks, find_late_chunks
 from ringgossip.protocol.download.sources import Ask, Source
 
 COUNT = 20
 SEED, BOB, CAROL = peer(1), peer(2), peer(3)
-BOBS, CAROLS = 0b1111, 0b110000
-
-
-@pytest.fixture
-def swarm() -> tuple[Pull, dict[PeerId, Source]]:
-    pull = Pull(Origin().record(manifest_of(COUNT)), 1, started_at=0.0, phase=Phase.PREPARING)
-    pull.begin(0, 0, 0.0)
-    sources = {one: Source(one, outstanding=65536, chunks=1, last_progress=0.0) for one in (SEED, BOB, CAROL)}
-    for source in sources.values():
-        source.meter.rate = 1e6
-    for one, chunks in ((SEED, ALL), (BOB, BOBS), (CAROL, CAROLS)):
-        pull.set_holder(one, chunks)
-    return pull, sources
-
-
-def left(swarm: tuple[Pull, dict[PeerId, Source]], now: float = 0.5) -> int:
-    pull, sources = swarm
-    return leave_to_pullers(pull.needed, pull, sources[SEED], sources, now)
-
-
-def test_a_seed_is_asked_only_for_what_no_puller_has(swarm) -> None:
-    assert left(swarm) == full_set(COUNT) ^ BOBS ^ CAROLS
-
-
-def test_much_faster_seed_is_asked_for_everything(swarm) -> None:
-    swarm[1][SEED].meter.rate = 1.6e6
-    assert left(swarm) == full_set(COUNT)
-
-
-def test_seed_with_unknown_rate_is_probed(swarm) -> None:
-    pull, sources = swarm
-    pull.set_holder(BOB, full_set(COUNT))
-    sources[BOB].meter.rate, sources[SEED].meter.rate, sources[SEED].outstanding = 1e4, 0.0, 0
-    assert left(swarm) == full_set(COUNT), "else one slow puller that has it all would keep us from it"
-    sources[SEED].outstanding = 65536
-    assert left(swarm) == 0
-
-
-def test_idle_or_busy_downloaders_do_not_replace_the_seed(swarm) -> None:
-    swarm[1][CAROL].outstanding = 0
-    assert left(swarm) == full_set(COUNT) ^ BOBS
-    swarm[1][BOB].busy_until = 5.0
-    assert left(swarm) == full_set(COUNT)
-
-
-def test_recently_silent_downloaders_do_not_replace_the_seed(swarm) -> None:
-    swarm[1][BOB].last_progress = 1.5
-    assert left(swarm, now=2.0) == full_set(COUNT) ^ BOBS
-    assert left(swarm, now=3.0) == full_set(COUNT)
-
-
-# --- hedged requests ---------------------------------------------------------------
-
 PAUSE, PATIENCE, ASKED_OF = 1.0, 5.0, 3
 
 

@@ -262,14 +262,13 @@ def test_membership_churn_does_not_starve_the_catalog_scan() -> None:
     assert len(looked) == 30
 
 
-def test_lagging_peer_defers_small_disk_updates_but_not_refusals() -> None:
+def test_small_disk_changes_are_advertised_only_with_a_refusal() -> None:
     world = together(PeerSpec("train-1", role="training"), PeerSpec("train-2", role="training"))
     one = core(world, "train-2")
 
-    def said(used: int, slack: float) -> float | None:
-        one.machines.lag.slack = slack
+    def said(used: int) -> float | None:
         one.disk_changed(DiskUse(used * GB, (100 - used) * GB), world.now)
         return one.machines.rules.facts().disk_used
 
-    assert [said(20, 0), said(30, 1), said(30, 0), said(60, 1), said(75, 1)] == [0.2, 0.2, 0.3, 0.6, 0.75]
+    assert [said(used) for used in (20, 23, 30, 68, 71)] == [0.2, 0.2, 0.3, 0.68, 0.71]
     assert one.machines.rules.facts().refuses

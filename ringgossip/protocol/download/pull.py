@@ -1,6 +1,5 @@
 """The state of one download (`Pull`): its phase, its chunks, and their holders."""
 
-from bisect import bisect
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum
@@ -13,71 +12,12 @@ from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.connections import nearest
 from ringgossip.protocol.core import NEVER
-from ringgossip.protocol.download.chunk_picker import Availability, every
+from ringgossip.protocol.download.chunk_picker import Availability
 
-# --- limit on concurrent sources ------------------------------------------------------------------
-# Limit how many partial holders (peers downloading the same content) we request from at once. The limit
-# starts small and grows while that raises throughput.
-#
-# If every peer requests from every other, each upload queue is as long as the cluster is large. Most chunks
-# are then hedged before the first holder starts sending, many arrive twice, and no connection carries enough
-# to become fast. With similar bandwidth everywhere, a few sources give the same throughput. Slower sources
-# call for more, which only probing reveals: the limit is doubled for a while, and halved again if throughput
-# barely rises.
-#
-# Complete holders are not counted: either they are few, or no other peer is downloading and all are needed.
-
-FEW = 8
-_MIN_GAIN = 1.4  # throughput gain required to keep a doubled limit
-_SAMPLE = 1.0  # minimum length of a throughput sample, in seconds
-_FIRST = 2.0  # seconds until the first probe; throughput rises at the start anyway
-_COOLDOWN = 8.0  # seconds between probes; doubles after each unsuccessful one
-_MAX_COOLDOWN = 240.0
-
-
-class SourceLimit:
-    """The adaptive limit (`places`) on concurrent partial holders for one download."""
-
-    __slots__ = ("_amount", "_before", "_count", "_held", "_rest", "_start", "_try_at", "places")
-
-    def __init__(self) -> None:
-        self.places = FEW
-        # Throughput in bytes per second before the limit was doubled on trial; 0 outside a trial.
-        self._before = 0.0
-        self._rest = _COOLDOWN
-        self._try_at = NEVER
-        self._start = -NEVER
-        self._amount = self._count = 0
-        self._held = False  # The limit blocked a request during this sample.
-
-    def allows(self, at_work: int) -> bool:
-        """Return whether another source may be used while `at_work` are active."""
-        if at_work < self.places:
-            return True
-        self._held = True
-        return False
-
-    def stored(self, amount: int, now: float) -> None:
-        """Account for a stored chunk, and adjust the limit when a sample is complete."""
-        if self._try_at == NEVER:
-            self._start, self._try_at = now, now + _FIRST
-        self._amount += amount
-        self._count += 1
-        seconds = now - self._start
-        if seconds < _SAMPLE or self._count < 4 * self.places:
-            return
-        rate = self._amount / seconds
-        self._start, self._amount, self._count = now, 0, 0
-        held, self._held = self._held, False
-        if self._before and rate < _MIN_GAIN * self._before:
-            self.places, self._before = self.places // 2, 0.0
-            self._try_at, self._rest = now + self._rest, min(_MAX_COOLDOWN, 2 * self._rest)
-        elif self._before or (held and now >= self._try_at):
-            self._rest = _COOLDOWN if self._before else self._rest
-            self.places, self._before = 2 * self.places, rate
-
-
-# --- the download -----------------------------------------------------------------------------
+# The most partial holders (peers downloading the same content) to request from at once. Without a limit, each
+# upload queue is as long as the cluster is large, and most chunks are hedged and arrive twice. With 8, a
+# swarm of mostly slow uplinks takes a quarter longer. Complete holders are not counted.
+MAX_PARTIAL_SOURCES = 16
 
 ALL = -1  # as a bit set: every bit is set
 _NONE = bytes(HASH_BYTES)
@@ -140,8 +80,6 @@ class Pull:
     expected: Sequence[PeerId] = ()  # other peers expected to download it under the rules, sorted
     referrals: dict[PeerId, Referral] = field(default_factory=dict)  # by the holder that redirected us
     newer: Record | None = None
-    # Cached result of `share_of`: (number of downloaders, our index among them, our chunks).
-    _share: tuple[int, int, int] = (1, 0, ALL)
     search_at: float = -NEVER  # when to search for more holders
     last_progress: float = 0.0
     asked_last: float = -NEVER
@@ -153,11 +91,10 @@ class Pull:
     meter: RateMeter = field(default_factory=lambda: RateMeter(0.5))
     usual: float = 0.0  # seconds from a chunk's first byte to its end, smoothed; 0 while unknown
     delay: float = 0.0  # seconds from a chunk's request to its first byte, smoothed; 0 while unknown
-    at_once: SourceLimit = field(default_factory=SourceLimit)  # limits partial holders only
     root: bytes = field(init=False)  # the root hash that identifies the content
     count: int = field(init=False)  # number of chunks
     partial_holders: int = 0
-    _neighbours: tuple[int, dict[PeerId, None]] | None = None  # cache: (limit, neighbours)
+    _neighbours: dict[PeerId, None] | None = None  # cache
 
     def __post_init__(self) -> None:
         self.count = chunk_count(self.record.size, self.record.chunk_size)
@@ -237,7 +174,6 @@ class Pull:
         self.last_progress = now
         self.stall_told = False
         self.bytes_received += amount
-        self.at_once.stored(amount, now)
         self.meter.add(amount, now)
         return True
 
@@ -312,30 +248,15 @@ class Pull:
             known = full_set(self.count) if before == ALL else before
             self.set_holder(peer, without(known, set_of(index for index in indices if index < self.count)))
 
-    def share_of(self, me: PeerId) -> int:
-        """Return the chunks that this peer should request first from complete holders.
-
-        All downloaders of a root partition its chunks by the order of their ids, so the seed sends them
-        different chunks first without any coordination. Measured with two receivers: the seed sends 1.3
-        copies instead of 1.5.
-        """
-        pullers = self.expected
-        if len(pullers) < self.partial_holders:
-            pullers = sorted(peer for peer, holding in self.holders.items() if holding != ALL)
-        count, place = len(pullers) + 1, bisect(pullers, me)
-        if self._share[:2] != (count, place):
-            self._share = (count, place, every(self.count, count, place))
-        return self._share[2]
-
     def neighbours(self, me: PeerId) -> dict[PeerId, None]:
         """Return the preferred partial holders: the same few peers for every content.
 
         Traffic then stays on a few connections, which become fast and stay fast, and fewer are opened.
         """
-        if self._neighbours is None or self._neighbours[0] != self.at_once.places:
+        if self._neighbours is None:
             others = (peer for peer, holding in self.holders.items() if holding != ALL)
-            self._neighbours = self.at_once.places, dict.fromkeys(nearest(me, others, self.at_once.places))
-        return self._neighbours[1]
+            self._neighbours = dict.fromkeys(nearest(me, others, MAX_PARTIAL_SOURCES))
+        return self._neighbours
 
     def drop_holder(self, peer: PeerId) -> None:
         """Remove a holder and release the manifest pages requested from it."""

@@ -4,9 +4,6 @@ Each source has a request window of what its link delivers in a quarter of a sec
 sources share one budget of bytes in flight and one token bucket.
 
 - **Source selection**: a slow or misbehaving source gets requests only for chunks that no better source has.
-  While other downloaders are sending to us, a complete holder gets requests only for chunks that they lack;
-  otherwise, when CPU rather than bandwidth is the bottleneck, the seed would send as much as they do. Where
-  holders do not redirect, as with databases, this saves the seed up to a tenth of its upload (measured).
 - **Hedged requests**: an idle source with nothing new to offer gets requests for chunks that are overdue from
   other sources. A chunk is *queued* until its first byte arrives; then it has *begun*.
 - **Fairness**: when our downlink is the bottleneck, the most urgent download goes first, whichever peer has
@@ -28,23 +25,18 @@ from ringgossip.identity import PeerId
 from ringgossip.protocol.breakers import Breakers
 from ringgossip.protocol.core import BY_ASKING, LINK, NEVER, Draw, Out, RouteFailed, RouteWorked, Send
 from ringgossip.protocol.download.chunk_picker import pick
-from ringgossip.protocol.download.pull import ALL, ASKING, FEW, Phase, Pull
+from ringgossip.protocol.download.pull import ALL, ASKING, MAX_PARTIAL_SOURCES, Phase, Pull
 from ringgossip.protocol.download.sources import Ask, Source
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.rate_limits import LATE, TokenBucket
 from ringgossip.protocol.settings import DownloadSettings
-from ringgossip.protocol.timers import Lag
 from ringgossip.wire.messages import CancelChunks, GetChunks, GetPages
 
-# A complete holder that is this many times faster than the partial holders is also asked for chunks that they
-# have.
-_MIN_SPEEDUP = 1.5
-# Seconds without progress after which a partial holder is no longer preferred to a complete one.
-_LATELY = 1.0
-_HANGS = 3.0  # minimum seconds of silence until a source stops counting toward `SourceLimit`
+_HANGS = 3.0  # minimum seconds of silence until a source stops counting as active
 # Hedging counts as cheap while it wastes at most this fraction of the received bytes. Waste arises when busy
 # peers see a cancellation too late.
 _WASTE = 0.04
+_FEW_SOURCES = 8  # With fewer active partial holders, hedge even if it is not cheap.
 _MAX_DUPLICATES = 0.1  # Above this fraction of duplicates, the hedge delay is no longer capped.
 # A scheduling round visits every download. With more than 64, run at most one round per 20 ms.
 _MANY, _GATHER = 64, 0.02
@@ -66,12 +58,10 @@ class RequestScheduler:
         rng: Draw,
         now: float,
         pulls: Mapping[bytes, Pull],
-        lag: Lag,
     ) -> None:
         """`pulls` maps root to active download; the caller adds and removes entries."""
         self._settings = settings
         self._me = me
-        self._lag = lag
         self._rng = rng
         self._rules = rules
         self._breakers = breakers
@@ -354,18 +344,11 @@ class RequestScheduler:
         if not candidates and (source.outstanding or not pull.asked):
             return []
         chunk_size = pull.record.chunk_size
-        slack = self._lag.slack
-        window = source.window(chunk_size, settings.window_seconds + slack, settings.largest_window, now)
-        if slack and pull.partial_holders and holding != ALL:
-            # Widen the window to request all that this partial holder announced. Its measured rate is low
-            # only because it rarely had new chunks.
-            window = max(window, int(settings.largest_window * slack))
+        window = source.window(chunk_size, settings.window_seconds, settings.largest_window, now)
         if source.outstanding >= window and self._owed_first(source, pull) >= window:
             return []
         at_work = 0 if holding == ALL or source.outstanding else self._at_work(pull, now)
-        if at_work and source.peer not in pull.neighbours(self._me):
-            at_work = pull.at_once.places
-        if not pull.at_once.allows(at_work):
+        if at_work >= MAX_PARTIAL_SOURCES or (at_work and source.peer not in pull.neighbours(self._me)):
             return []
         limit = self._limit(pull, window, now)
         if not limit:
@@ -379,18 +362,10 @@ class RequestScheduler:
             # Request the listing first: it maps the other chunks to files (`content/folders.py`).
             candidates = candidates & pull.end or candidates
         candidates = leave_to_better(candidates, pull, source, self.sources, now)
-        if candidates and holding == ALL:
-            candidates = leave_to_pullers(candidates, pull, source, self.sources, now)
-            if not candidates:
-                self.ask_at = min(self.ask_at, now + settings.look_at_least)
-                return []
         indices: list[int] = []
         if candidates:
-            rarest = pull.availability.rarest(candidates)
-            if holding == ALL:
-                rarest = rarest & pull.share_of(self._me) or rarest
-            indices = pick(rarest, pull.count, limit, self._rng)
-        if not indices and not source.outstanding and (at_work < FEW or _is_cheap(pull)):
+            indices = pick(pull.availability.rarest(candidates), pull.count, limit, self._rng)
+        if not indices and not source.outstanding and (at_work < _FEW_SOURCES or _is_cheap(pull)):
             indices = self._hedge(source, pull, holding, limit, now)
         return indices
 
@@ -463,7 +438,7 @@ class RequestScheduler:
             queued = 2 * pull.delay + pull.usual
             if pull.bytes_twice <= _MAX_DUPLICATES * pull.bytes_received:
                 queued = min(queued, settings.very_late if pull.bytes_twice else settings.second_ask)
-            queued = max(pause, queued) + 2 * self._lag.patience
+            queued = max(pause, queued)
             found = find_late_chunks(pull, self.engaged.values(), now, queued, patience, settings.asked_of)
             self._found_late[pull.root] = found
         # Scan again when the next chunk becomes late. New requests and announcements can move the scan
@@ -481,7 +456,7 @@ class RequestScheduler:
 
     def _pause(self, pull: Pull) -> float:
         """Return the seconds between scans for chunks to hedge."""
-        return min(1.0, max(self._settings.look_again, self._lag.slack, 0.25 * pull.usual))
+        return min(1.0, max(self._settings.look_again, 0.25 * pull.usual))
 
     def schedule_hedge_scan(self, pull: Pull, now: float) -> None:
         """Schedule a hedging scan after the usual pause, because a peer announced more chunks."""
@@ -499,7 +474,7 @@ class RequestScheduler:
         The timeout is relative to other chunks: if all are slow, our own link is the bottleneck and hedging
         would only add load. Source: Dean and Barroso 2013, "The tail at scale".
         """
-        return max(least, 2 * (pull.usual or self._settings.very_late)) + self._lag.patience
+        return max(least, 2 * (pull.usual or self._settings.very_late))
 
     def _send_ask(self, source: Source, pull: Pull, indices: list[int], now: float) -> Out:
         self._request = self._request % (2**32 - 1) + 1
@@ -646,25 +621,6 @@ def leave_to_better(
         if other.rank(now) < mine and other.may_be_asked(now):
             candidates = 0 if holding == ALL else without(candidates, holding)
     return candidates
-
-
-def leave_to_pullers(
-    candidates: int, pull: Pull, source: Source, sources: Mapping[PeerId, Source], now: float
-) -> int:
-    """Remove the candidates that active partial holders have, unless this complete holder is faster.
-
-    It gets one request to measure its rate; otherwise one slow peer with many chunks could keep it unused.
-    """
-    if not source.meter.rate and not source.outstanding:
-        return candidates
-    theirs, rate, count = 0, 0.0, 0
-    for peer, holding in pull.holders.items():
-        other = sources[peer]
-        at_work = other.outstanding and now < other.last_progress + _LATELY
-        if holding > 0 and at_work and other.may_be_asked(now):
-            theirs |= holding
-            rate, count = rate + other.meter.rate, count + 1
-    return candidates if source.meter.rate * count > _MIN_SPEEDUP * rate else without(candidates, theirs)
 
 
 # --- hedged requests --------------------------------------------------------------

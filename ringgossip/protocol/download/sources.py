@@ -16,10 +16,9 @@ from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.connections import nearest
 from ringgossip.protocol.core import LINK, NEVER, Draw, Effect, NeedLink, Notice, Send
-from ringgossip.protocol.download.pull import ALL, ASKING, FEW, Pull, Referral
+from ringgossip.protocol.download.pull import ALL, ASKING, Pull, Referral
 from ringgossip.protocol.rate_limits import TokenBucket
 from ringgossip.protocol.settings import DownloadSettings
-from ringgossip.protocol.timers import Lag
 from ringgossip.wire.messages import Interest
 
 RATE_SAMPLE = 0.1  # seconds; shorter samples measure the scheduler, not the link
@@ -208,12 +207,10 @@ class HolderSearch:
         holders: Callable[[Record], Iterable[PeerId]],
         pullers: Callable[[Record], Iterable[PeerId]],
         sources: Mapping[PeerId, Source],
-        lag: Lag,
     ) -> None:
         """`pullers` lists the other peers that are expected to download a record."""
         self._me = me
         self._pullers = pullers
-        self._lag = lag
         self._settings = settings
         self._rng = rng
         self._holders = holders
@@ -246,12 +243,12 @@ class HolderSearch:
     def _needed_reach(self, pull: Pull, now: float) -> int:
         """Return how many neighbours a download needs: more if it is starved or slow."""
         settings = self._settings
-        if self._is_starved(pull, now) or pull.usual >= settings.second_ask + self._lag.patience:
+        if self._is_starved(pull, now) or pull.usual >= settings.second_ask:
             return max(settings.neighbours, min(2 * pull.reach, len(self._sources)))
-        return settings.neighbours * pull.at_once.places // FEW
+        return settings.neighbours
 
     def _is_starved(self, pull: Pull, now: float) -> bool:
-        return now >= pull.last_progress + self._settings.swarm_after + self._lag.patience
+        return now >= pull.last_progress + self._settings.swarm_after
 
     def is_welcome(self, pull: Pull, peer: PeerId) -> bool:
         """Return whether to use another complete holder; not if the download has enough holders."""
@@ -280,7 +277,7 @@ class HolderSearch:
 
     def _wait_for_others(self, pull: Pull, referral: Referral, now: float) -> None:
         linked = pull.partial_holders > 1 or any(peer in self._sources for peer in referral.others)
-        referral.until = now + (_REFERRED if linked else _REFERRED_BLINDLY) + self._lag.patience
+        referral.until = now + (_REFERRED if linked else _REFERRED_BLINDLY)
         referral.had = pull.have.count
         pull.search_at = min(pull.search_at, referral.until)
 

@@ -59,7 +59,6 @@ from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.rate_limits import TokenBucket
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.settings import DownloadSettings
-from ringgossip.protocol.timers import Lag
 from ringgossip.wire.messages import (
     Busy,
     Have,
@@ -99,7 +98,6 @@ class Transfer:
         suspected: Callable[[PeerId], bool],
         now: float,
         tries: Mapping[ArtifactKey, int] | None = None,
-        lag: Lag | None = None,
         alive: Callable[[PeerId], bool] = lambda peer: True,
         confirmed: Callable[[PeerId, Record], bool] = lambda peer, record: True,
     ) -> None:
@@ -120,11 +118,8 @@ class Transfer:
         self._name_of = name_of
         self._pulls: dict[bytes, Pull] = {}  # active downloads, by content root hash
         self._keys: dict[ArtifactKey, Pull] = {}
-        lag = lag or Lag()
-        self.scheduler = RequestScheduler(
-            settings, me, rules, breakers, suspected, rng, now, self._pulls, lag
-        )
-        self._search = HolderSearch(settings, me, rng, holders, rules.pullers, self.scheduler.sources, lag)
+        self.scheduler = RequestScheduler(settings, me, rules, breakers, suspected, rng, now, self._pulls)
+        self._search = HolderSearch(settings, me, rng, holders, rules.pullers, self.scheduler.sources)
         self._kinds = kinds_by_rank()
         self._queued = DownloadQueue(self._kinds, rng)
         self._backoff = RetryBackoff(settings.retry, settings.longest_retry, rng, tries or {})

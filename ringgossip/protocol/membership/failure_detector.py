@@ -22,7 +22,7 @@ from ringgossip.protocol.membership.gossip import Broadcaster
 from ringgossip.protocol.membership.member_table import MemberTable, Standing, draw_below
 from ringgossip.protocol.membership.routes import Routes
 from ringgossip.protocol.settings import MembershipSettings
-from ringgossip.protocol.timers import Deadlines, Lag
+from ringgossip.protocol.timers import Deadlines
 from ringgossip.wire.messages import Nack, PingRequest, Vouch
 
 _MAX_RELAYS = 256
@@ -33,13 +33,12 @@ _URGENT_GAP = 0.1  # minimum seconds between the start of one probe and an urgen
 class LocalHealth:
     """Lifeguard's local health score, from 0 (healthy) to `worst`. Timeouts scale by `score + 1`."""
 
-    __slots__ = ("_worst", "lag", "score")
+    __slots__ = ("_worst", "score")
 
     def __init__(self, worst: int = 8) -> None:
         """A `worst` of 0 disables local health."""
         self._worst = worst
         self.score = 0
-        self.lag = Lag()
 
     def note(self, change: int) -> None:
         """Adjust the score: +1 for a failed probe, missing nack or refutation; -1 for a successful probe."""
@@ -215,9 +214,8 @@ class Prober:
         return []
 
     def _begin(self, now: float) -> Out:
-        # A lagging node slows down: it would read acks too late, and false suspicions load the whole cluster.
         settings, health = self._settings, self._health
-        slower = 1 + max(health.score, health.lag.slack / settings.probe_timeout)
+        slower = 1 + health.score
         self._started = now
         self._period_ends = now + settings.probe_interval * slower
         key = (self._pop_urgent() if self._urgent else None) or self._member_table.next_target(self._rng)

@@ -53,7 +53,7 @@ from ringgossip.protocol.membership.node_metadata import Card, MemberFacts, make
 from ringgossip.protocol.membership.push_pull import PushPull, Reconnecting, Seeds, answer
 from ringgossip.protocol.membership.routes import Routes
 from ringgossip.protocol.settings import GossipSettings, MembershipSettings
-from ringgossip.protocol.timers import Deadlines, Lag
+from ringgossip.protocol.timers import Deadlines
 from ringgossip.wire.messages import (
     Ack,
     Cards,
@@ -176,11 +176,6 @@ class Membership:
     def health(self) -> int:
         """Lifeguard's local health score; 0 is healthy."""
         return self._health.score
-
-    @property
-    def lag(self) -> Lag:
-        """How late this node's timers fire. The caller of `wake` keeps it up to date."""
-        return self._health.lag
 
     def name_of(self, peer: PeerId) -> str:
         """Return a peer's name, or a prefix of its id if the name is unknown."""

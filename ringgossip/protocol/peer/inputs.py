@@ -85,8 +85,6 @@ class PeerCore:
     def wake(self, now: float) -> list[Effect]:
         """Run the timers that are due."""
         m = self.machines
-        if (due := m.membership.next_wakeup()) <= now:
-            m.lag.woken(due, now)
         out, scope = m.schedule.wake(now)
         if scope is ALL:
             dropped, gone = m.versions.drop_unpulled(now)
@@ -160,7 +158,7 @@ class PeerCore:
         """Apply a new disk usage reading; None means unknown."""
         m = self.machines
         before, was = m.rules.facts(), m.rules.disk
-        out = m.rules.disk_changed(disk, now, m.lag.slack > 0)
+        out = m.rules.disk_changed(disk, now)
         if disk is not None and was is not None and disk.free > was.free:
             out += m.transfer.room_made(disk.free - was.free, now)
         return finish(m, out + on_members.facts_changed(m, before, now), now)

@@ -130,7 +130,6 @@ class Machines:
             catalog.certificate,
             catalog.ended,
         )
-        self.lag = membership.lag
 
         # The state machines that open and maintain links to other peers.
         self.breakers = breakers = Breakers(settings.breakers, rng, membership.name_of)
@@ -159,7 +158,6 @@ class Machines:
             restored.spent,
             settings.rules.bandwidth.send_bytes_per_second,
             rules.refers,
-            self.lag,
         )
         self.forwarding = Forwarding(settings.rules.forward, now)
         self.versions = versions = Versions(inventory, serving.is_pulled, restored.store)
@@ -180,7 +178,6 @@ class Machines:
             membership.suspected,
             now,
             {key: number for key, flag, number in restored.flags if flag == TRIES},
-            self.lag,
             lambda peer: peer in membership.alive(),
             replica_map.has_copy,
         )

@@ -56,9 +56,6 @@ OUR_DISK = ArtifactKey("", "", "")
 DISK_STOPPED = "stopped"  # name of the persisted flag that is set while a full disk blocks receiving
 
 _DISK_STEP = 0.05  # smallest usage change to advertise, so that writes do not cause constant gossip
-# A larger step while the event loop lags: each update costs every member CPU, and disks that receive the same
-# file all fill at once. Changed refusals are always advertised immediately.
-_LAGGING_DISK_STEP = 0.2
 _POOL = 64  # gossip partners are drawn by weight from at most this many members
 _MAX_CANDIDATES = 64
 _MAX_ASKED = 100_000
@@ -189,7 +186,7 @@ class Rules:
         self.members_changed(now)
         return self._report_changes(before)
 
-    def disk_changed(self, disk: DiskUse | None, now: float, lagging: bool = False) -> Out:
+    def disk_changed(self, disk: DiskUse | None, now: float) -> Out:
         """Apply a new disk usage reading; return events for kinds that were blocked or unblocked."""
         before = self.facts()
         self.disk = disk
@@ -197,7 +194,7 @@ class Rules:
         share, advertised = None if disk is None else disk.share, self._facts.disk_used
         moved = (share is None) != (advertised is None)
         if share is not None and advertised is not None:
-            moved = abs(share - advertised) >= (_LAGGING_DISK_STEP if lagging else _DISK_STEP)
+            moved = abs(share - advertised) >= _DISK_STEP
         if moved or self.facts().refuses != before.refuses:
             self._facts = _with_disk(self._facts, disk)
         return self._report_changes(before)

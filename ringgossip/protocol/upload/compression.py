@@ -63,8 +63,8 @@ class Line:
     _busy: float = 0.0  # The meter's clock: seconds spent sending in the current sample.
     _last: float = 0.0
 
-    def moved(self, length: int, seconds: float, now: float, lagging: bool = False) -> None:
-        """Record that `length` bytes took `seconds`; when `lagging`, the CPU may have been the limit."""
+    def moved(self, length: int, seconds: float, now: float) -> None:
+        """Record that `length` bytes took `seconds`."""
         meter = self.meter
         # After a pause the socket buffer is empty, so the first bytes are accepted instantly.
         if not meter.amount or now - seconds > self._last + _PAUSE:
@@ -72,9 +72,7 @@ class Line:
             meter.restart(0.0)
         self._last = now
         self._busy += seconds
-        before, amount = meter.rate, meter.amount + length
-        if meter.add(length, self._busy) and lagging and amount / self._busy <= max(before, SLOW_LINE):
-            meter.rate = before
+        meter.add(length, self._busy)
 
 
 def least_gain(rate: float, metered: bool) -> float:

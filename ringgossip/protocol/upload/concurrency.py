@@ -57,7 +57,7 @@ class ConcurrencyLimit:
         """Total bytes per second in the last sample."""
         return self._meter.rate
 
-    def allows(self, level: int, now: float, slack: float = 0.0, rtt: float = 0.0) -> bool:
+    def allows(self, level: int, now: float, rtt: float = 0.0) -> bool:
         """Return whether another chunk of this level may go; not while a more urgent one is in flight."""
         if not self._under_way:
             return True
@@ -75,7 +75,7 @@ class ConcurrencyLimit:
             room = max(self._best_rate or _ASSUMED_RATE, self._latest_rate) * _ROUNDS * rtt - self._bytes
             if room >= self._bytes / len(self._under_way):  # room for one more of average size
                 return True
-            if len(fresh) < self.places or self._bytes < self.rate * (_AHEAD + slack):
+            if len(fresh) < self.places or self._bytes < self.rate * _AHEAD:
                 return True
             self._was_held = True
         self.again_at = min(since for _, since in fresh) + patience

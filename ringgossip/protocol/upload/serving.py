@@ -33,7 +33,6 @@ from ringgossip.protocol.policy.weights import kind_rank
 from ringgossip.protocol.rate_limits import TokenBucket
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.settings import UploadSettings
-from ringgossip.protocol.timers import Lag
 from ringgossip.protocol.upload.budget import Account
 from ringgossip.protocol.upload.compression import Compression, least_gain
 from ringgossip.protocol.upload.referrals import Referrals
@@ -54,7 +53,7 @@ from ringgossip.wire.messages import (
 # Announce our newly verified chunks to peers that are downloading the same content.
 #
 # Announcements go only to peers that sent `Interest` (`download/sources.py` keeps those few) and may lack one
-# of the chunks. They are batched over a short interval, which grows when the CPU is overloaded.
+# of the chunks. They are batched over a short interval.
 
 _MAX_INDICES = 1024  # chunks per message
 
@@ -62,10 +61,9 @@ _MAX_INDICES = 1024  # chunks per message
 class Progress:
     """The interested peers of each root, and the chunks not yet announced to them."""
 
-    def __init__(self, interval: float, lag: Lag, elsewhere: Mapping[bytes, Mapping[PeerId, int]]) -> None:
+    def __init__(self, interval: float, elsewhere: Mapping[bytes, Mapping[PeerId, int]]) -> None:
         """`elsewhere` maps each root to the chunks that other peers are known to have."""
         self._interval = interval
-        self._lag = lag
         self._elsewhere = elsewhere
         self._interested: dict[bytes, dict[PeerId, None]] = {}
         self._news: dict[bytes, list[int]] = {}
@@ -99,7 +97,7 @@ class Progress:
         if root in self._interested:
             self._news.setdefault(root, []).append(index)
             if self.due == NEVER:
-                self.due = max(now, self._told_at + max(self._interval, self._lag.slack))
+                self.due = max(now, self._told_at + self._interval)
 
     def forget(self, root: bytes) -> None:
         """Drop a root's pending announcements, because it is now complete or gone."""
@@ -110,7 +108,6 @@ class Progress:
         out: Out = []
         if now < self.due:
             return out
-        self._lag.woken(self.due, now)
         news, self._news, self._told_at, self.due = self._news, {}, now, NEVER
         for root, indices in news.items():
             known = self._elsewhere.get(root, {})
@@ -148,7 +145,6 @@ class Serving:
         spent: Spent | None = None,
         rate: float | None = None,
         refers: Callable[[PeerId], bool] = lambda peer: False,
-        lag: Lag | None = None,
     ) -> None:
         """`rate` limits all sending, in bytes per second.
 
@@ -157,7 +153,6 @@ class Serving:
         self._settings = settings
         self._inventory = inventory
         self._limit_of = limit_of
-        self._lag = lag or Lag()
         self._compression = Compression()
         self.account = Account(budget or Budget(), spent or Spent())
         # A granted chunk is sent at once, so allow only enough burst to make up for late wakeups.
@@ -165,7 +160,7 @@ class Serving:
         self._queue = UploadQueue(settings.starving, weight_of, rng)
         self._requesters: dict[PeerId, Requester] = {}
         self._waiting: dict[PeerId, Requester] = {}  # includes every requester with a non-empty queue
-        self._progress = Progress(settings.progress_interval, self._lag, inventory.elsewhere)
+        self._progress = Progress(settings.progress_interval, inventory.elsewhere)
         self._referrals = Referrals(refers, self._requesters.__contains__)
         # Content to send first during a drain: root -> negative priority, lowest first.
         self._draining: dict[bytes, int] = {}
@@ -339,7 +334,7 @@ class Serving:
             if not self._bucket.may_take(now):
                 self._grant_at = min(self._grant_at, self._bucket.ready_at(now))
                 return out
-            found = self._queue.take(ready, now, self._lag.slack)
+            found = self._queue.take(ready, now)
             if found is None:
                 self._grant_at = min(self._grant_at, self._queue.again_at)
                 return out
@@ -432,7 +427,7 @@ class Serving:
         settings = self._settings
         if len(requester.granted) < settings.ahead_least:
             return True
-        ahead = requester.meter.rate * (settings.ahead_seconds + self._lag.slack)
+        ahead = requester.meter.rate * settings.ahead_seconds
         return requester.granted_bytes < min(settings.ahead_most, ahead)
 
     def chunk_sent(
@@ -445,7 +440,7 @@ class Serving:
         more, saved = self._compression.left((peer, request, index), length)
         self.chunk_bytes_not_sent += saved
         out = self._charge(requester, more, now) if more else []
-        requester.line.moved(length, seconds, now, self._lag.slack > 0)
+        requester.line.moved(length, seconds, now)
         _, root = requester.granted.get((request, index), (0, b""))
         requester.sent[root] = requester.sent.pop(root, 0) + length + saved
         if len(requester.sent) > _LAST_SENT:
