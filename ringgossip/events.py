@@ -156,6 +156,15 @@ class ArtifactShown(Event):
 
 
 @frozen
+class ArtifactDelivered(Event):
+    """A rule of `deliver:` put this version, or new sidecars of it, at `path`."""
+
+    artifact: str
+    sequence: int
+    path: str
+
+
+@frozen
 class ArtifactRejected(Event):
     """All chunks were verified, but the file failed its kind's checks or could not be stored."""
 

@@ -119,6 +119,8 @@ def _sentence(event: Event) -> str:
             return f"{_version(event)} was published, {bytes_text(event.size)}"
         case events.ArtifactCompleted():
             return f"{_version(event)} is here, {bytes_text(event.size)}: {event.path}"
+        case events.ArtifactDelivered():
+            return f"{_version(event)} is delivered to {event.path}"
         case events.ArtifactShown():
             return (
                 f"{_version(event)} can be read at {event.path}, on the disk that this node shares "

@@ -9,6 +9,7 @@ import trio
 
 from ringgossip.content.metadata import require_artifact_name
 from ringgossip.content.record import MAX_SEQUENCE, Record
+from ringgossip.content.sidecars import belongs_to, bundle_key
 from ringgossip.errors import OperationFailed, TimedOut, UsageError
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS, normalise_kind
@@ -194,6 +195,7 @@ class HistoryVerbs:
         current = core.query.latest(kind, target.name) or target
         if current.root == target.root and core.query.available_versions(current.key)[0][0] == current:
             return Published(0, current, unchanged=True), ()
+        warnings = await self._roll_back_sidecars(target, deadline)
         answer = await self._publisher.roll_back(target, current, deadline)
         record = answer.record
         while not self._if_here(record) and core.query.record(record.key) == record:
@@ -207,9 +209,25 @@ class HistoryVerbs:
             now = trio.current_time()
             if now >= deadline:
                 why = core.query.why_not_here(record, now)
-                return answer, (f"it is published, but not on this node yet: {why.rstrip('.')}",)
+                return answer, (*warnings, f"it is published, but not on this node yet: {why.rstrip('.')}")
             await self._waiter.pause(min(deadline - now, _POLL))
-        return answer, ()
+        return answer, warnings
+
+    async def _roll_back_sidecars(self, target: Record, deadline: float) -> tuple[str, ...]:
+        """Republish the sidecars of a version, if any are left; return warnings."""
+        kind, origin, name = bundle_key(target.key)
+        current = self._core.query.latest(kind, name)
+        if current is None:
+            return ()
+        found = await self._find(kind, name, origin, deadline)
+        bundle = next((record for record, _ in found if belongs_to(record, target)), None)
+        if bundle is None:
+            return (f"version {target.sequence} has no sidecars, or no living member holds them",)
+        try:
+            await self._publisher.roll_back(bundle, current, deadline)
+        except OperationFailed as error:
+            return (f"it has no sidecars: {error}",)
+        return ()
 
 
 def _require_sequence(sequence: int) -> None:

@@ -162,6 +162,7 @@ async def _opened(config: PeerConfig | str | Path, embedded: bool) -> AsyncItera
                     ("what opening found", reports.emit_startup_errors),
                     ("housekeeping", chores.run),
                     ("shared folders", peer.share_folders),
+                    ("delivering", peer.deliveries.run),
                     ("collecting games", collector.run),
                     ("comparing kept versions", peer.predecessors.run),
                     ("the disk forecast", partial(sample_disk, peer.forecast, engine)),

@@ -48,6 +48,7 @@ from ringgossip.kinds import KINDS, normalise_kind
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.collecting import Collector
 from ringgossip.node.contents import Contents
+from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.disk_forecast import DiskForecast
 from ringgossip.node.engine import Engine
 from ringgossip.node.event_listeners import EventBus, Listener
@@ -75,6 +76,7 @@ from ringgossip.node.results import (
 )
 from ringgossip.node.sharing.fetching import FetchedFolder
 from ringgossip.node.sharing.records import ShareRecords
+from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.skipped import Skipped
 from ringgossip.node.sharing.unmatched import warn_of_unshared
 from ringgossip.node.sharing.watcher import SharedFolder
@@ -156,6 +158,7 @@ class Peer:
         self._share_records: dict[object, ShareRecords] = {}
         self.contents = Contents(engine)
         self.predecessors = Predecessors(engine, self.contents)
+        self.deliveries = Deliveries(engine, self.contents)
         self.forecast = DiskForecast()
         self._waiter = Waiter(engine, event_bus, self.contents, self._still_open)
         self._history = HistoryVerbs(engine, self._publisher, self.contents, self._waiter)
@@ -764,6 +767,7 @@ class Peer:
         now = trio.current_time()
         self._outcomes.note(event, now)
         self._outcomes.missing_seconds(self._missing(), now)
+        self.deliveries.hear(event)
         self._event_bus.tell(event)
 
     @asynccontextmanager
@@ -837,6 +841,7 @@ class Peer:
             "checking": dict(zip(("copies", "bytes"), self.checking, strict=True)),
             "memory": {"receiving_bytes": engine.receiving.used, "sending_bytes": engine.sending.used},
             "shared": self.skipped.shape(),
+            "delivered": self.deliveries.to_json(),
             "collected": self._collector.shape(),
             "kept": self.predecessors.to_json(),
             "disk": self.forecast.to_json(self.config.disk),
@@ -867,7 +872,10 @@ class Peer:
     def reload(self, config: PeerConfig) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Apply the rules and limits of `config`."""
         self._still_open()
-        return self._engine.reload(config)
+        changes = self._engine.reload(config)
+        if "deliver" in changes[0]:
+            self.deliveries.rules_changed()
+        return changes
 
     def warn(self, text: str) -> None:
         """Log a warning about a problem that does not stop the peer, and list it in `status`."""
@@ -891,6 +899,14 @@ class Peer:
                 publish = partial(self._publish_shared, readers)
                 contain = engine.contain
                 ended = partial(engine.core.query.retired, self.name)
+                publish_tiny, sidecars = partial(self._publish_shared, tiny), None
+                if share.sidecars:
+                    sidecars = Sidecars(
+                        share, engine, publish_tiny, scanners, self.skipped, self.deliveries.knows
+                    )
+                    nursery.start_soon(
+                        engine.faults.keep_running, f"sidecars in {share.folder}", sidecars.run
+                    )
                 folder = SharedFolder(
                     share,
                     publish,
@@ -901,14 +917,18 @@ class Peer:
                     contain,
                     self.skipped,
                     ended,
-                    partial(self._publish_shared, tiny),
+                    publish_tiny,
+                    self.deliveries,
+                    sidecars,
                 )
                 nursery.start_soon(engine.faults.keep_running, f"shared folder {share.folder}", folder.run)
                 if share.fetch:
                     fetched = FetchedFolder(share, self.config.ssh, scanners, self.skipped)
                     nursery.start_soon(engine.faults.keep_running, f"fetching {share.fetch}", fetched.run)
             if self.config.share:
-                nursery.start_soon(warn_of_unshared, self.config.share, engine.pools.folders)
+                nursery.start_soon(
+                    warn_of_unshared, self.config.share, engine.pools.folders, self.deliveries.knows
+                )
 
     async def _publish_shared(self, readers: Workers, batch: Sequence[Publication]) -> list[Outcome]:
         self._still_open()

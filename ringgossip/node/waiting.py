@@ -15,7 +15,9 @@ from ringgossip.errors import TimedOut
 from ringgossip.node.contents import Contents
 from ringgossip.node.engine import Engine
 from ringgossip.node.event_listeners import EventBus
+from ringgossip.protocol.peer.queries import Queries
 from ringgossip.protocol.policy.eligibility import No
+from ringgossip.storage.delivery.ledger import Entry
 
 # For up to this many seconds after startup, `wait_for` first waits until our catalog has been synchronised
 # with another member's.
@@ -37,15 +39,26 @@ class Query(NamedTuple):
         return self.newer_than is None or record.sequence > self.newer_than
 
 
-def _is_older(record: Record, other: Record) -> bool:
+def is_older(record: Record, other: Record | Entry) -> bool:
     """Order versions by sequence within one author, and as the catalog does across authors."""
     if record.key == other.key:
         return record.sequence < other.sequence
-    return (-record.stamp, record.origin) > (-other.stamp, other.origin)
+    return (-record.stamp, record.origin) > (-other.stamp, other.key.origin)
 
 
-def _latest(records: list[Record | None]) -> Record | None:
+def latest(records: list[Record | None]) -> Record | None:
+    """Return the one that counts among versions of different authors."""
     return min((one for one in records if one), key=lambda one: (-one.stamp, one.origin), default=None)
+
+
+def readable(query: Queries, newest: Record) -> Record | None:
+    """Return the newest version of an artifact that can be read here, also on a shared disk."""
+    shown = query.shared_copy(newest.key)
+    found = [query.visible(newest.key), None if shown is None else shown.record]
+    since = query.ended_at(newest)
+    return max(
+        (one for one in found if one and one.sequence > since), key=lambda one: one.sequence, default=None
+    )
 
 
 class Waiter:
@@ -69,10 +82,10 @@ class Waiter:
         target: Record | None = None
         while True:
             listed = self._listed(query)
-            best = _latest([core.query.current(record) for record in listed])
-            if target is None or best is None or _is_older(best, target) or not query.accepts(target):
+            best = latest([core.query.current(record) for record in listed])
+            if target is None or best is None or is_older(best, target) or not query.accepts(target):
                 target = best
-            local = _latest([self._local(record) for record in listed])
+            local = latest([readable(core.query, record) for record in listed])
             local = local if local is not None and query.accepts(local) else None
             if local is not None and local == core.query.visible(local.key):
                 intact = await self._contents.verify(local, deadline)
@@ -80,8 +93,8 @@ class Waiter:
                     continue  # It was lost or superseded meanwhile.
                 local = local if intact else None
             now = trio.current_time()
-            if local is not None and (target is None or not _is_older(local, target)):
-                gone = best != listed[0] and _is_older(local, listed[0])
+            if local is not None and (target is None or not is_older(local, target)):
+                gone = best != listed[0] and is_older(local, listed[0])
                 return local, self._warning(local, listed[0], "no living node holds it") if gone else ""
 
             # Request the chosen author's newest version. If no live node holds it, the core downloads an
@@ -126,16 +139,6 @@ class Waiter:
         listed = [record for record in self._records(query) if not self._engine.core.query.unlisted(record)]
         # a file takes precedence over a folder
         return [record for record in listed if record.name == listed[0].name]
-
-    def _local(self, newest: Record) -> Record | None:
-        """Return the newest version of an artifact that can be read here, also on a shared disk."""
-        core = self._engine.core
-        shown = core.query.shared_copy(newest.key)
-        found = [core.query.visible(newest.key), None if shown is None else shown.record]
-        since = core.query.ended_at(newest)
-        return max(
-            (one for one in found if one and one.sequence > since), key=lambda one: one.sequence, default=None
-        )
 
     def _is_refused(self, record: Record) -> bool:
         """Return whether this node's rules keep a version out, so that waiting is pointless."""

@@ -86,6 +86,7 @@ class Facts:
     # Our own artifacts that no other node holds: (count, the oldest one, its age in seconds).
     only_here: tuple[int, str, float] | None = None
     collecting: str = ""  # why games are not being collected
+    delivering: str = ""  # the first problem of `deliver:`
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,8 +138,8 @@ def judge(facts: Facts) -> Judgement:
             f"{what} had no other copy for {seconds / 60:.0f} min although a member could hold one; "
             f"`ringgossip explain {artifact} NODE` says why",
         )
-    if facts.collecting:
-        return Judgement(DEGRADED, facts.collecting)
+    if facts.collecting or facts.delivering:
+        return Judgement(DEGRADED, facts.collecting or facts.delivering)
     quiet = facts.now - (facts.started if facts.last_completed is None else facts.last_completed)
     if facts.missing and not facts.moving and quiet > window:
         why = f"{facts.stalled[0]}: {facts.stalled[1]}" if facts.stalled else "no reachable node serves them"
@@ -308,6 +309,7 @@ class Watch:
             blocked=peer.blocked(),
             only_here=peer.only_here(),
             collecting=peer.collecting_problem(),
+            delivering=peer.deliveries.problem(),
             storage=None if tally.storage is None else (tally.storage.text, tally.storage.at),
             skipped=len(peer.skipped.files()),
             stopped="it was closed" if peer.closed else "",

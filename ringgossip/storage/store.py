@@ -569,6 +569,10 @@ class Store:
         """Return a folder's listing if the index has it; None for a file."""
         return self._holdings.listing(record)
 
+    def header_of(self, record: Record) -> bytes:
+        """Return a database's header as it was published; empty for any other content."""
+        return self._index.read(partial(tables.header, root=record.root), stale=True) or b""
+
     def path_of(self, record: Record) -> Path | None:
         """Return the path of this version; None if it is not stored, or stored only as a delta."""
         place = self._holdings.version(record)

@@ -3,7 +3,7 @@
 A typo in a pattern would otherwise be noticed only after the machine is gone.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -27,7 +27,8 @@ class Unshared:
     warning is logged each time their number has doubled.
     """
 
-    def __init__(self, shares: list[ShareFolder]) -> None:
+    def __init__(self, shares: list[ShareFolder], is_delivered: Callable[[Path], bool]) -> None:
+        self._is_delivered = is_delivered
         self._shares = shares
         self._before: dict[str, Look] = {}
         self._logged = 0
@@ -37,9 +38,15 @@ class Unshared:
         excluded = tuple(pattern for share in self._shares for pattern in share.exclude)
         everything = replace(self._shares[0], match="*", exclude=excluded)
         found: dict[str, Look] = {}
+        top = everything.folder.resolve()
+        sidecars = tuple(suffix for share in self._shares for suffix in share.sidecars)
         for name, look in scan_folder(everything):
             last = name.rpartition("/")[2]
-            marks = last.startswith(".") or last.endswith(".writing")
+            marks = (
+                last.startswith(".")
+                or last.endswith((".writing", *sidecars))
+                or self._is_delivered(top / name)
+            )
             if not marks and not any(fnmatchcase(name, share.match) for share in self._shares):
                 found[name] = look
                 if len(found) >= _MAX_UNSHARED:
@@ -58,19 +65,23 @@ class Unshared:
         )
 
 
-def by_folder(shares: Iterable[ShareFolder]) -> list[Unshared]:
+def by_folder(
+    shares: Iterable[ShareFolder], is_delivered: Callable[[Path], bool] = lambda _: False
+) -> list[Unshared]:
     """Group `shares` by folder, and return one `Unshared` per folder."""
     folders: dict[Path, list[ShareFolder]] = {}
     for share in shares:
         folders.setdefault(share.folder, []).append(share)
     for folder in [folder for folder, rules in folders.items() if any(rule.folders for rule in rules)]:
         del folders[folder]  # Other files are expected next to folder artifacts.
-    return [Unshared(rules) for rules in folders.values()]
+    return [Unshared(rules, is_delivered) for rules in folders.values()]
 
 
-async def warn_of_unshared(shares: Iterable[ShareFolder], workers: Workers) -> None:
+async def warn_of_unshared(
+    shares: Iterable[ShareFolder], workers: Workers, is_delivered: Callable[[Path], bool]
+) -> None:
     """Periodically log a warning about files that fit no `match:`."""
-    folders = by_folder(shares)
+    folders = by_folder(shares, is_delivered)
     while True:
         for folder in folders:
             try:

@@ -34,10 +34,12 @@ from ringgossip.errors import (
 from ringgossip.events import Event, SnapshotDeferred, StorageTrouble
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
+from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.publisher import Outcome, Publication
 from ringgossip.node.sharing.records import ShareRecords
 from ringgossip.node.sharing.renames import Look, Renames, identity
 from ringgossip.node.sharing.scanning import reason, scan_folder
+from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.skipped import MAX_SKIPPED, Skipped
 from ringgossip.node.sharing.whole_folders import FoundFolders
 from ringgossip.storage.snapshots.helper import SnapshotPacer
@@ -121,13 +123,19 @@ class SharedFolder:
         skipped: Skipped | None = None,
         ended: Callable[[], object] = lambda: None,
         publish_tiny: Publish | None = None,
+        deliveries: Deliveries | None = None,
+        sidecars: Sidecars | None = None,
     ) -> None:
         """`contain` receives any unexpected exception that aborts the publication of a file.
 
         `skipped` records the files that are not published. When the result of `ended()` changes (this node
         was retired), earlier publications are void and the folder is rescanned as at startup. `publish_tiny`
-        publishes tiny files, so that they never wait behind large ones.
+        publishes tiny files, so that they never wait behind large ones. What `deliveries` put into the
+        folder is not published, and `sidecars` is notified of each published file.
         """
+        self._deliveries = deliveries
+        self._sidecars = sidecars
+        self._top = share.folder  # with symlinks resolved, as of the last scan
         self._ended = ended
         self._share = share
         self._publish = publish
@@ -189,6 +197,8 @@ class SharedFolder:
             # If the index cannot be queried, every file is read and published as usual.
             with suppress(StoreError):
                 done.update(await self._records.first_scan(found, modified, self._renames))
+            if self._sidecars is not None:
+                self._sidecars.unchanged({name: found[name] for name in done})
         elif found and self._records is not None:
             # With `as:`, all files are versions of one name. If several have the same mtime, only the last in
             # sort order can be the current version, so mark the others as done.
@@ -220,9 +230,17 @@ class SharedFolder:
     def _look(self) -> tuple[dict[str, Look], dict[str, str]]:
         """Scan the folder; return (name -> stat signature, skipped name -> reason). Blocks."""
         skipped: dict[str, str] = {}
+        self._top = self._share.folder.resolve()
         if self._folders is not None:
-            return self._folders.scan_folder(skipped), skipped
-        return dict(scan_folder(self._share, self._renamed, skipped)), skipped
+            found = self._folders.scan_folder(skipped)
+        else:
+            scan, suffixes = scan_folder(self._share, self._renamed, skipped), self._share.sidecars
+            found = {name: look for name, look in scan if not name.endswith(suffixes)}
+        if self._deliveries is not None:  # Delivered links lead out of the folder, as they should.
+            skipped = {
+                name: why for name, why in skipped.items() if not self._deliveries.knows(self._top / name)
+            }
+        return found, skipped
 
     def finished(self, found: Mapping[str, Look], now: float) -> list[str]:
         """Process one scan, and return the names that are ready to publish."""
@@ -289,6 +307,7 @@ class SharedFolder:
         started = trio.current_time()
         publish = self._publish_tiny if all(map(self._is_tiny, files.values())) else self._publish
         files = {name: look for name, look in files.items() if not self._skip_superseded(name, look)}
+        files = {name: look for name, look in files.items() if not await self._skip_delivered(name, look)}
         if not files:
             return
         batch = [self._publication(name) for name in files]
@@ -328,6 +347,20 @@ class SharedFolder:
         seen.release()
         return True
 
+    async def _skip_delivered(self, name: str, look: Look) -> bool:
+        """Skip a file that `deliver:` put there: publishing it would send it around in circles."""
+        seen = self._seen[name]
+        try:
+            if self._deliveries is None or not await self._deliveries.owns(self._top / name):
+                return False
+        except OperationFailed as error:
+            self._note(name, look, error, trio.current_time())
+        else:
+            seen.done = look
+            seen.release()
+            self._refused.pop(name, None)
+        return True
+
     def _note(self, name: str, look: Look, outcome: Outcome, started: float) -> None:
         """Record the outcome of a file's publication, and when to retry it."""
         seen = self._seen[name]
@@ -338,6 +371,8 @@ class SharedFolder:
             published, prepared = outcome
             if self._records is not None:
                 self._records.published(name, published.record)
+            if self._sidecars is not None and prepared.root == published.record.root:
+                self._sidecars.published(name, look, published.record)
             seen.done = look
             seen.not_before = started + self._min_interval
             self._refused.pop(name, None)

@@ -1,0 +1,138 @@
+"""All deliveries of one peer: routes events and reloads to the folders, and reports their problems."""
+
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from ringgossip.content.record import ArtifactKey
+from ringgossip.content.sidecars import subject_of
+from ringgossip.events import (
+    ArtifactAnnounced,
+    ArtifactCompleted,
+    ArtifactEvicted,
+    ArtifactExpired,
+    ArtifactLost,
+    ArtifactNotPermitted,
+    ArtifactShown,
+    ArtifactWithdrawn,
+    Event,
+    NodeRetired,
+    VersionLost,
+)
+from ringgossip.node.contents import Contents
+from ringgossip.node.delivery.choice import Slot
+from ringgossip.node.delivery.commands import Commands
+from ringgossip.node.delivery.destination import MAX_LISTED, Destination
+from ringgossip.node.engine import Engine
+
+# The events after which another version may count, or be readable here.
+_CHANGES = (
+    ArtifactAnnounced,
+    ArtifactCompleted,
+    ArtifactEvicted,
+    ArtifactExpired,
+    ArtifactLost,
+    ArtifactNotPermitted,
+    ArtifactShown,
+    ArtifactWithdrawn,
+    VersionLost,
+)
+
+
+class Deliveries:
+    """Applies `deliver:`. A folder whose rules are removed by a reload keeps its files."""
+
+    def __init__(self, engine: Engine, contents: Contents) -> None:
+        self._engine = engine
+        self._contents = contents
+        self._commands = Commands(lambda: engine.config.deliver)
+        self._destinations: dict[Path, Destination] = {}
+        self._stale = trio.Event()
+        self.rules_changed()
+
+    # --- inputs -----------------------------------------------------------------------------------
+
+    def hear(self, event: Event) -> None:
+        """Schedule the deliveries that an event may call for."""
+        if isinstance(event, _CHANGES) and self._destinations:
+            kind, origin, name = event.artifact.split("/", 2)
+            for destination in self._destinations.values():
+                for each in dict.fromkeys((subject_of(name), name)):
+                    destination.mark(Slot.of(ArtifactKey(kind, origin, each)))
+        elif isinstance(event, NodeRetired):
+            self._stale.set()
+
+    def rules_changed(self) -> None:
+        """Apply the `deliver:` of the configuration in effect."""
+        for rule in self._engine.config.deliver:
+            if rule.folder not in self._destinations:
+                destination = Destination(rule.folder, self._engine, self._contents, self._commands)
+                # Replace the table, because the threads of shared folders iterate over it.
+                self._destinations = {**self._destinations, rule.folder: destination}
+        self._stale.set()
+
+    async def run(self) -> None:
+        """Deliver, and run commands, until cancelled."""
+        keep_running, started = self._engine.faults.keep_running, set[Path]()
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(keep_running, "the commands of `deliver:`", self._commands.run)
+                while True:
+                    self._stale = trio.Event()
+                    for folder, destination in self._destinations.items():
+                        if folder in started:
+                            await destination.mark_all()
+                        else:
+                            started.add(folder)
+                            nursery.start_soon(keep_running, f"delivering to {folder}", destination.run)
+                    await self._stale.wait()
+        finally:
+            for destination in self._destinations.values():
+                destination.close()
+
+    # --- for shared folders -----------------------------------------------------------------------
+
+    def knows(self, real: Path) -> bool:
+        """Return whether something was delivered to this resolved path. Thread-safe, and does no I/O."""
+        return any(destination.entry_above(real) for destination in self._destinations.values())
+
+    async def owns(self, real: Path) -> bool:
+        """Return whether this resolved path holds an unmodified delivery, which must not be published.
+
+        Raises `StoreError` if that cannot be told now.
+        """
+        for destination in self._destinations.values():
+            with suppress(OSError):  # The publication reports an unreadable file.
+                if await destination.owns(real):
+                    return True
+        return False
+
+    # --- status -----------------------------------------------------------------------------------
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the `delivered` section of `status`."""
+        destinations = self._destinations.values()
+        problems = (
+            {"path": str(destination.folder / path), "reason": why}
+            for destination in destinations
+            for path, why in destination.problems.items()
+        )
+        return {
+            "count": sum(destination.count for destination in destinations),
+            "blocked": sum(len(destination.problems) for destination in destinations),
+            "files": list(islice(problems, MAX_LISTED)),
+            "commands_waiting": self._commands.waiting,
+            "commands_failed": self._commands.failures(),
+        }
+
+    def problem(self) -> str:
+        """Return the first problem in one line; empty if there is none."""
+        state = self.to_json()
+        if not state["files"]:
+            return next(iter(self._commands.failures()), "")
+        first, others = state["files"][0], state["blocked"] - 1
+        more = f"; `ringgossip status` names {others} more" if others else ""
+        return f"{first['path']} is not delivered: {first['reason']}{more}"

@@ -1,0 +1,315 @@
+"""Keep one delivery folder in step with the versions that count.
+
+Events mark slots as dirty, and one task handles the dirty slots in order, in the folder's own thread: a file
+server that hangs holds up nothing else. When nothing happens, the only work is a sweep that looks at a fixed
+number of delivered paths per interval, and so finds those that another program deleted or modified.
+"""
+
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import trio
+
+from ringgossip._base.backoff import Backoff
+from ringgossip._base.log import log
+from ringgossip.config import DeliverRule, ShareFolder
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.sidecars import belongs_to
+from ringgossip.errors import OperationFailed
+from ringgossip.events import ArtifactDelivered
+from ringgossip.kinds import KINDS
+from ringgossip.node.contents import Contents
+from ringgossip.node.delivery.choice import Otherwise, Slot, bundle_of, choose
+from ringgossip.node.delivery.commands import Commands, Run
+from ringgossip.node.engine import Engine
+from ringgossip.protocol.catalog.rollback import is_rollback
+from ringgossip.protocol.core import Tell
+from ringgossip.storage.delivery.folder import DeliveryFolder, Order, Source, SourceChanged, Unsettled
+from ringgossip.storage.delivery.ledger import Entry
+from ringgossip.storage.disk import trouble
+
+SWEEP_SECONDS = 5.0
+_SWEEP_PATHS: Final = 250
+# How long a new version waits for sidecars: if their record has arrived, and if the last version had some.
+_BUNDLE_SECONDS, _SIDECAR_SECONDS = 30.0, 3.0
+# How long a user's file must be unchanged before `replace:` renames it, so that its writer is done and the
+# record of the new version's sidecars has arrived.
+_REPLACE_SECONDS = 2.0
+# In a shared folder the file gets this long, beyond `settle_seconds`, to be published first.
+_PUBLISH_SECONDS = 120.0
+_OPEN_SECONDS: Final = 30.0
+_RETRY: Final = Backoff(1.0, 30.0)
+_RETRIES_PER_SECOND: Final = 20  # With thousands of problems, each is retried less often.
+MAX_LISTED: Final = 100  # Most problems that are listed in `status` and in the log.
+
+
+class _Pending(NamedTuple):
+    """A slot that is tried again."""
+
+    due: float
+    failures: int = 0
+    since: float = math.inf  # when it began to wait for sidecars
+
+
+class Destination:
+    """The deliveries into one folder, for all rules that name it."""
+
+    def __init__(self, folder: Path, engine: Engine, contents: Contents, commands: Commands) -> None:
+        self.folder = folder
+        self.real = folder  # with symlinks resolved, once it is open
+        self.problems: dict[str, str] = {}  # path below the folder -> why it is not delivered
+        self._engine = engine
+        self._contents = contents
+        self._commands = commands
+        self._thread = engine.pools.for_folder()[0]
+        self._files: DeliveryFolder | None = None
+        self._open_by = trio.current_time() + _OPEN_SECONDS
+        self._shares: list[tuple[Path, ShareFolder]] = []  # each with its resolved folder
+        self._dirty: dict[Slot, None] = {}
+        self._pending: dict[Slot, _Pending] = {}
+        self._unswept: list[str] = []
+        self._announced: dict[str, Entry] = {}  # the entries whose command is queued or running
+        self._wake = trio.Event()
+
+    # --- queries ----------------------------------------------------------------------------------
+
+    def rule_for(self, slot: Slot) -> DeliverRule | None:
+        """Return the first rule of this folder that matches."""
+        rules = (rule for rule in self._engine.config.deliver if rule.folder == self.folder)
+        return next((rule for rule in rules if rule.matches(slot.kind, slot.name)), None)
+
+    @property
+    def count(self) -> int:
+        """The number of delivered files and folders, sidecars included."""
+        return 0 if self._files is None else len(self._files.ledger.entries)
+
+    def entry_above(self, real: Path) -> str | None:
+        """Return the delivered path that `real` is, or is inside of. Thread-safe, and does no I/O."""
+        path = str(real).removeprefix(f"{self.real}/")
+        while self._files is not None and path and not path.startswith("/"):
+            if (entry := self._files.ledger.entries.get(path)) is not None and entry.contents:
+                return path
+            path = path.rpartition("/")[0]
+        return None
+
+    async def owns(self, real: Path) -> bool:
+        """Return whether `real` is an unmodified delivery, or inside a delivered folder."""
+        # A folder on a file server that hangs must not stop the publications from other folders.
+        deadline = math.inf if real.is_relative_to(self.folder) else self._open_by
+        if trio.current_time() < deadline:
+            with trio.move_on_at(deadline):
+                await self.open()
+        files, path = self._files, self.entry_above(real)
+        if files is None or path is None or self.real / path != real:
+            return path is not None
+        return await self._thread.call(partial(files.owns, path))
+
+    async def open(self) -> DeliveryFolder:
+        """Load the ledger, unless that is done. Raises `StoreError`."""
+        return self._files or await self._thread.call(self._open)
+
+    def _open(self) -> DeliveryFolder:
+        if self._files is None:
+            self.real = _resolved(self.folder)
+            self._shares = [(_resolved(share.folder), share) for share in self._engine.config.share]
+            self._files = DeliveryFolder(self.folder, self._engine.store.data, self._engine.core.name)
+        return self._files
+
+    def close(self) -> None:
+        """Close the ledger after the job in progress."""
+        if self._files is not None:
+            self._thread.submit(self._files.ledger.close, lambda _: None, lambda _: None)
+
+    # --- inputs -----------------------------------------------------------------------------------
+
+    def mark(self, slot: Slot) -> None:
+        """Schedule a look at one slot."""
+        if self.rule_for(slot) is not None or slot in self._pending:
+            self._dirty[slot] = None
+            self._wake.set()
+
+    async def mark_all(self) -> None:
+        """Schedule a look at everything: after startup, a reload, or missed events."""
+        self._announced.clear()
+        keys = [record.key for record in self._engine.core.query.records()]
+        for number, slot in enumerate([*map(Slot.of, keys), *self._pending]):
+            self.mark(slot)
+            if number % 1000 == 999:
+                await trio.lowlevel.checkpoint()
+
+    # --- the loop ---------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Deliver until cancelled."""
+        files = await self._open_eventually()
+        await self.mark_all()
+        sweep_at, retry_at = trio.current_time() + SWEEP_SECONDS, math.inf
+        while True:
+            now = trio.current_time()
+            if now >= sweep_at:
+                await self._sweep(files)
+                sweep_at = now + SWEEP_SECONDS
+            if now >= retry_at:
+                self._dirty |= {slot: None for slot, one in self._pending.items() if one.due <= now}
+                later = (one.due for one in self._pending.values() if one.due > now)
+                retry_at = max(min(later, default=math.inf), now + 0.5)
+            if self._dirty:
+                slot = next(iter(self._dirty))
+                del self._dirty[slot]
+                await self._attempt(files, slot)
+                if slot in self._pending:
+                    retry_at = min(retry_at, self._pending[slot].due)
+                await trio.lowlevel.checkpoint()
+            else:
+                self._wake = trio.Event()
+                with trio.move_on_at(min(sweep_at, retry_at)):
+                    await self._wake.wait()
+
+    async def _open_eventually(self) -> DeliveryFolder:
+        while True:
+            try:
+                files = await self.open()
+            except OperationFailed as error:
+                self._report("", str(error))
+                await trio.sleep(SWEEP_SECONDS)
+            else:
+                self._report("", "")
+                return files
+
+    async def _sweep(self, files: DeliveryFolder) -> None:
+        entries = files.ledger.entries
+        self._unswept = self._unswept or list(entries)
+        batch = self._unswept[-_SWEEP_PATHS:]
+        del self._unswept[-_SWEEP_PATHS:]
+        for path in await self._thread.call(partial(files.changed, batch)) if batch else ():
+            entry = entries.get(path)
+            if entry is not None and entry.key.kind in KINDS and Slot.of(entry.key) not in self._pending:
+                self.mark(Slot.of(entry.key))
+
+    async def _attempt(self, files: DeliveryFolder, slot: Slot) -> None:
+        """Handle one slot, and schedule its retry if that fails."""
+        before = self._pending.pop(slot, _Pending(0.0))
+        try:
+            await self._update(files, slot, before.since)
+        except Unsettled:
+            self._pending[slot] = before._replace(due=trio.current_time() + _RETRY.first)
+            return
+        except (OSError, OperationFailed) as error:
+            if isinstance(error, SourceChanged):
+                await self._contents.verify(error.record, math.inf)  # If it is damaged, this starts a repair.
+            why = trouble(error, "it cannot be written") if isinstance(error, OSError) else error
+            # A version is often superseded while it is being copied, which is no problem yet.
+            if before.failures or not isinstance(error, SourceChanged):
+                self._report(slot.path, str(why))
+            delay = max(_RETRY.delay(before.failures + 1), len(self._pending) / _RETRIES_PER_SECOND)
+            self._pending[slot] = _Pending(trio.current_time() + delay, before.failures + 1, before.since)
+            return
+        self._report(slot.path, "")
+
+    def _report(self, path: str, why: str) -> None:
+        if not why:
+            self.problems.pop(path, None)
+        elif self.problems.get(path) != why:
+            self.problems[path] = why
+            if path in islice(self.problems, MAX_LISTED):
+                log.warning("%s is not delivered: %s", self.folder / path, why)
+
+    # --- one slot ---------------------------------------------------------------------------------
+
+    async def _update(self, files: DeliveryFolder, slot: Slot, waiting_since: float) -> None:
+        core, rule, path = self._engine.core, self.rule_for(slot), slot.path
+        if rule is None:
+            return
+        entry = files.ledger.entries.get(path)
+        entry = entry if entry is not None and entry.key.kind == slot.kind and not entry.subject else None
+        record = choose(core.query, core.name, slot, entry)
+        if record is Otherwise.REMOVE:
+            if await self._thread.call(partial(files.remove, path)):
+                log.info("%s is removed: it has expired, or its replica is gone", self.folder / path)
+        elif isinstance(record, Record):
+            newest, bundle = bundle_of(core.query, record)
+            if newest is not None and bundle is None and not _is_delivered(record, entry):
+                now = trio.current_time()
+                since = min(waiting_since, now)
+                due = since + (_BUNDLE_SECONDS if belongs_to(newest, record) else _SIDECAR_SECONDS)
+                if now < due:
+                    self._pending[slot] = _Pending(due, since=since)
+                    return
+            job = self._job(files, rule, path, record, bundle)
+            if job is not None and await self._thread.call(job):
+                event = ArtifactDelivered(record.key.text, record.sequence, str(self.folder / path))
+                self._engine.perform([Tell(event)])
+                self._announced.pop(path, None)
+        self._queue_command(files, rule, path)
+
+    def _job(
+        self, files: DeliveryFolder, rule: DeliverRule, path: str, record: Record, bundle: Record | None
+    ) -> Callable[[], bool] | None:
+        """Return the blocking work that delivers a version; None if the version has no file of its own."""
+        core, store, target = self._engine.core, self._engine.store, self.real / path
+        source, bundle_path = self._path_of(record), bundle and self._path_of(bundle)
+        if source is None:
+            return None
+        shares = [share for top, share in self._shares if target.is_relative_to(top)]
+        settle = [share.settle_seconds + _PUBLISH_SECONDS for share in shares if share.kind == record.kind]
+        own = core.query.record(ArtifactKey(record.kind, core.name, record.name)) if settle else None
+        published_here = record.origin == core.name and not is_rollback(record)
+
+        def work() -> bool:
+            origin = Path((published_here and store.source_of(record.kind, record.name)) or "/")
+            if _resolved(origin.parent) / origin.name == target and not files.owns(path):
+                files.remove(path)  # The user's own file is the version that counts: only forget the path.
+                return False
+            order = Order(
+                path,
+                Source(record, source, store.listing(record), store.header_of(record)),
+                Source(bundle, bundle_path) if bundle and bundle_path else None,
+                # A replica changes under its link before we could remove the old sidecars.
+                link=rule.links and bundle is None,
+                run=bool(rule.run),
+                replace=rule.replace,
+                settle=_REPLACE_SECONDS if rule.replace else 0.0,
+                grace=max(settle, default=0.0),
+                published=own,
+                suffixes=tuple(suffix for share in shares for suffix in share.sidecars),
+            )
+            return files.deliver(order)
+
+        return work
+
+    def _path_of(self, record: Record) -> Path | None:
+        shown = self._engine.core.query.shared_copy(record.key)
+        on_shared_disk = Path(shown.path) if shown is not None and shown.record == record else None
+        return self._engine.store.path_of(record) or on_shared_disk
+
+    def _queue_command(self, files: DeliveryFolder, rule: DeliverRule, path: str) -> None:
+        entry = files.ledger.entries.get(path)
+        if entry is None or not (rule.run and entry.run_due and entry.signature) or path in self._announced:
+            return
+        self._announced[path] = entry
+
+        def ended() -> None:
+            if self._announced.get(path) is entry:
+                # Do not wait for the folder's thread, which may be busy with a large copy.
+                self._thread.submit(partial(files.command_ran, path, entry), forget, forget)
+
+        def forget(_: object) -> None:
+            if self._announced.get(path) is entry:
+                del self._announced[path]
+
+        self._commands.add(Run(rule, self.folder / path, entry.key, entry.sequence, ended))
+
+
+def _is_delivered(record: Record, entry: Entry | None) -> bool:
+    return entry is not None and any(content.root == record.root.hex() for content in entry.contents)
+
+
+def _resolved(path: Path) -> Path:
+    with suppress(OSError, RuntimeError):  # A symlink loop is reported by the first delivery.
+        return path.resolve()
+    return path

@@ -1,0 +1,260 @@
+"""Publish the sidecars of a shared folder's files, each file's as one bundle (`content/sidecars.py`).
+
+A file is never held back for its sidecars. Once it is published, they are polled for as long as it stays
+unchanged, and the bundle is published again when one appears or changes. A sidecar that is older than its
+file describes an earlier content, and is left out.
+"""
+
+import os
+import stat
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from ringgossip.config import ShareFolder
+from ringgossip.content.chunks import hash_bytes
+from ringgossip.content.record import ArtifactKey, Life, Record
+from ringgossip.content.sidecars import (
+    MAX_BUNDLE_BYTES,
+    belongs_to,
+    bundle_key,
+    bundle_life,
+    bundle_metadata,
+    pack,
+)
+from ringgossip.errors import ArtifactRefused, StoreError, TimedOut
+from ringgossip.net.thread_pools import Workers
+from ringgossip.node.engine import Engine
+from ringgossip.node.publisher import Outcome, Publication
+from ringgossip.node.sharing.renames import Look
+from ringgossip.node.sharing.scanning import reason
+from ringgossip.node.sharing.skipped import MAX_SKIPPED, Skipped
+from ringgossip.protocol.catalog.rollback import ROLLBACK_OF, ROLLBACK_OVER, is_rollback
+from ringgossip.storage.disk import Signature, open_inside, set_mtime
+
+BUNDLES: Final = "sidecars"  # the subfolder of the data folder from which bundles are served
+_POLL_SECONDS: Final = 0.5
+_MAX_POLL_DUTY: Final = 0.02  # the fraction of time for polling all files; new ones are polled every time
+_NEW_SECONDS: Final = 60.0
+_QUIET_SECONDS: Final = 0.25  # A first sidecar is complete once it has been unchanged for this long.
+_RETRY_SECONDS: Final = 5.0
+_PRUNE_SECONDS: Final = 600.0
+_BATCH: Final = 64
+_MAX_SIDECAR_BYTES: Final = MAX_BUNDLE_BYTES - 4096  # of one file's together; the rest is for zip headers
+
+
+@dataclass(slots=True)
+class _File:
+    """A published file whose sidecars are polled."""
+
+    path: Path
+    look: Look
+    record: Record
+    since: float
+    sent: dict[str, Signature] = field(default_factory=dict)  # by suffix; also if the bundle was refused
+    problems: dict[str, str] = field(default_factory=dict)  # suffix -> why it is not sent
+    refusal: str = ""
+    not_before: float = 0.0
+    is_gone: bool = False
+
+
+class Sidecars:
+    """The sidecars of one `share:` entry."""
+
+    def __init__(
+        self,
+        share: ShareFolder,
+        engine: Engine,
+        publish: Callable[[Sequence[Publication]], Awaitable[Sequence[Outcome]]],
+        workers: Workers,
+        skipped: Skipped,
+        is_delivered: Callable[[Path], bool],
+    ) -> None:
+        self._share = share
+        self._query = engine.core.query
+        self._node = engine.core.name
+        self._publish = publish
+        self._workers = workers
+        self._skipped = skipped
+        self._is_delivered = is_delivered
+        entry = f"{share.kind} {share.folder} {share.match} {share.as_}"
+        self._staging = engine.store.data / BUNDLES / hash_bytes(os.fsencode(entry))[:8].hex()
+        self._files: dict[ArtifactKey, _File] = {}
+        self._wake = trio.Event()
+
+    def published(self, name: str, look: Look, record: Record) -> None:
+        """Note that the file `name`, while it has this signature, is the content of `record`."""
+        self._files[record.key] = _File(self._share.folder / name, look, record, trio.current_time())
+        self._wake.set()
+
+    def unchanged(self, files: Mapping[str, Look]) -> None:
+        """Like `published`, for the files that were published before this peer started."""
+        for name, look in files.items():
+            record = self._query.record(ArtifactKey(self._share.kind, self._node, name))
+            if record is not None and not is_rollback(record):
+                self.published(name, look, record)
+
+    async def run(self) -> None:
+        """Poll and publish until cancelled."""
+        all_at, prune_at = 0.0, trio.current_time() + _PRUNE_SECONDS
+        while True:
+            self._wake = trio.Event()
+            started = trio.current_time()
+            files = [one for one in self._files.values() if started >= one.not_before]
+            if started < all_at:
+                files = [one for one in files if started < one.since + _NEW_SECONDS]
+            ready = await self._workers.call(partial(self._poll, files)) if files else []
+            spent = trio.current_time() - started
+            all_at = all_at if started < all_at else started + spent / _MAX_POLL_DUTY
+            for first in range(0, len(ready), _BATCH):
+                await self._send(ready[first : first + _BATCH])
+            self._files = {key: one for key, one in self._files.items() if not one.is_gone}
+            self._report()
+            if started >= prune_at:
+                prune_at = started + _PRUNE_SECONDS
+                await self._workers.call(partial(self._prune, {self._staged(key) for key in self._files}))
+            await trio.sleep(4 * spent)
+            with trio.move_on_after(_POLL_SECONDS):
+                await self._wake.wait()
+
+    def _report(self) -> None:
+        found: dict[str, str] = {}
+        for file in self._files.values():
+            if len(found) < MAX_SKIPPED and (file.problems or file.refusal):
+                refused = dict.fromkeys(file.sent if file.refusal else (), file.refusal)
+                found |= {f"{file.path}{suffix}": why for suffix, why in (refused | file.problems).items()}
+        self._skipped.update(self, found)
+
+    # --- in a thread ------------------------------------------------------------------------------
+
+    def _poll(self, files: list[_File]) -> list[tuple[_File, dict[str, Signature]]]:
+        """Return the files with a sidecar that was not sent, each with all its sidecars that may be."""
+        ready = []
+        for file in files:
+            try:
+                if Signature.of(file.path.stat()) != file.look:
+                    file.problems = {}
+                    continue  # It is being replaced, and is noted again when it has been published.
+            except OSError as error:
+                file.is_gone = isinstance(error, FileNotFoundError)
+                continue
+            found = self._sidecars_of(file)
+            # Deleting a sidecar, like deleting a file, withdraws nothing.
+            if found and not found.items() <= file.sent.items():
+                ready.append((file, found))
+        return ready
+
+    def _sidecars_of(self, file: _File) -> dict[str, Signature]:
+        """Return the sidecars that belong to the file's content; none while one is being written."""
+        found, problems, settle = {}, {}, self._share.settle_seconds
+        for suffix in self._share.sidecars:
+            path = Path(f"{file.path}{suffix}")
+            try:
+                state = path.stat()
+            except OSError:
+                continue
+            signature = Signature.of(state)
+            if not stat.S_ISREG(state.st_mode):
+                continue
+            if signature != file.sent.get(suffix):
+                if signature.mtime < file.look[1]:
+                    if _age(file.look[2]) >= settle:  # Until then its writer may be about to replace it.
+                        problems[suffix] = f"it is older than {file.path.name}; write it after that file"
+                    continue
+                if self._is_delivered(path.parent.resolve() / path.name):
+                    continue
+                # A shell creates an empty file long before `sha256sum` writes to it. A sidecar that changes
+                # may have been written for the next version of the file, which is about to follow.
+                slow = not signature.size or suffix in file.sent
+                if _age(signature.ctime) < (settle if slow else min(settle, _QUIET_SECONDS)):
+                    return {}
+            found[suffix] = signature
+        file.problems = problems
+        return found
+
+    def _staged(self, key: ArtifactKey) -> Path:
+        return self._staging / f"{key.hash[:16].hex()}.zip"
+
+    def _stage(self, file: _File, found: dict[str, Signature]) -> Path | None:
+        """Write a file's bundle and return its path; None if anything changed while it was read."""
+        if sum(signature.size for signature in found.values()) > _MAX_SIDECAR_BYTES:
+            raise ArtifactRefused(f"the sidecars of one file may have {MAX_BUNDLE_BYTES >> 20} MiB together")
+        contents = {}
+        for suffix, signature in found.items():
+            flags = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC
+            with os.fdopen(
+                open_inside(self._share.folder, Path(f"{file.path}{suffix}"), flags), "rb"
+            ) as sidecar:
+                contents[suffix] = sidecar.read(signature.size)
+                if Signature.of(os.fstat(sidecar.fileno())) != signature:
+                    return None
+        if Signature.of(file.path.stat()) != file.look:
+            return None
+        packed, staged = pack(contents), self._staged(file.record.key)
+        with suppress(FileNotFoundError):
+            if staged.read_bytes() == packed:
+                return staged
+        self._staging.mkdir(parents=True, exist_ok=True)
+        temporary = self._staging / "bundle.tmp"
+        temporary.write_bytes(packed)
+        set_mtime(temporary, max(signature.mtime for signature in found.values()))
+        return temporary.rename(staged)
+
+    def _prune(self, needed: set[Path]) -> None:
+        """Delete the bundles of files that are gone."""
+        with suppress(OSError):
+            for path in set(self._staging.iterdir()) - needed:
+                path.unlink()
+
+    # --- publishing -------------------------------------------------------------------------------
+
+    async def _send(self, ready: list[tuple[_File, dict[str, Signature]]]) -> None:
+        sending, batch = [], []
+        for file, found in ready:
+            try:
+                staged = await self._workers.call(partial(self._stage, file, found))
+            except (OSError, ArtifactRefused) as error:
+                self._note(file, found, error)
+                continue
+            record = self._query.record(file.record.key)
+            if record is None or record.root != file.record.root or self._query.unlisted(record):
+                file.not_before = trio.current_time() + _NEW_SECONDS  # withdrawn, expired or rolled back
+            elif staged is not None:
+                sending.append((file, found))
+                batch.append(self._publication(record, staged))
+        for (file, found), outcome in zip(sending, await self._publish(batch) if batch else (), strict=True):
+            self._note(file, found, outcome)
+
+    def _publication(self, record: Record, staged: Path) -> Publication:
+        key, terms = bundle_key(record.key), bundle_life(Life(), record.life)
+        before = self._query.record(key)
+        metadata = bundle_metadata(record)
+        return Publication(
+            key.kind,
+            staged,
+            key.name,
+            {label: value for label, value in metadata.items() if label not in (ROLLBACK_OF, ROLLBACK_OVER)},
+            replace=True,
+            revive=before is None or bool(self._query.unlisted(before)) or not belongs_to(before, record),
+            versions=terms.versions,
+            lifetime=0 if terms.pinned else terms.lifetime,
+        )
+
+    def _note(self, file: _File, found: dict[str, Signature], outcome: Outcome) -> None:
+        if isinstance(outcome, OSError | StoreError | TimedOut):
+            file.not_before = trio.current_time() + _RETRY_SECONDS
+            why = reason(outcome) if isinstance(outcome, OSError) else outcome
+            file.problems = dict.fromkeys(found, f"it cannot be bundled now: {why}")
+        else:
+            file.sent, file.refusal = found, str(outcome) if isinstance(outcome, Exception) else ""
+
+
+def _age(time_ns: int) -> float:
+    """Return the seconds between a file time and now; a file server's clock may be ahead of ours."""
+    return abs(time.time_ns() - time_ns) / 1e9

@@ -1,0 +1,1 @@
+"""Delivered files: what ringgossip put into a user's folder, and how it replaces and removes them."""

@@ -1,0 +1,150 @@
+"""Recognise and copy the content of a version at a path outside the store. Everything here blocks."""
+
+import errno
+import os
+import stat
+from contextlib import closing
+from io import BytesIO
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from ringgossip.content.chunks import hash_stream
+from ringgossip.content.folders import Listing
+from ringgossip.content.manifest import Manifest
+from ringgossip.content.record import Record
+from ringgossip.errors import ArtifactRefused
+from ringgossip.kinds import KINDS
+from ringgossip.storage import folders, sqlite_files
+from ringgossip.storage.disk import (
+    AnyFile,
+    Signature,
+    clone,
+    copy_range,
+    free_bytes,
+    read_at,
+    set_mtime,
+    sync_folder,
+)
+
+_CHUNK_BYTES: Final = 1 << 20  # for contents that have no record, and for listings that are not hashed
+_READ: Final = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC
+
+
+class Content(NamedTuple):
+    """What is at a path: a symlink to `target`, or else a file or folder with this root (in hex)."""
+
+    root: str = ""
+    size: int = 0
+    chunk_size: int = _CHUNK_BYTES
+    is_folder: bool = False
+    target: str = ""
+    # A database's published header, in hex. With it, a reader's switch to WAL mode is no modification.
+    header: str = ""
+
+    @classmethod
+    def of(cls, record: Record, header: bytes = b"") -> "Content":
+        """Return the content of a version."""
+        header = header if KINDS[record.kind].live else b""
+        return cls(record.root.hex(), record.size, record.chunk_size, record.is_folder, "", header.hex())
+
+    @classmethod
+    def of_bytes(cls, data: bytes, chunk_size: int = _CHUNK_BYTES) -> "Content":
+        """Return the content of a file that holds `data`."""
+        hashes = hash_stream(BytesIO(data), len(data), chunk_size)
+        return cls(Manifest(len(data), chunk_size, hashes).root.hex(), len(data), chunk_size)
+
+
+def signature_at(path: Path) -> Signature | None:
+    """Return a signature that changes with any write at or below `path`; None if nothing is there."""
+    try:
+        found = path.lstat()
+        if stat.S_ISDIR(found.st_mode):
+            return folders.signature(path, *folders.list_folder(path, _CHUNK_BYTES))
+    except FileNotFoundError:
+        return signature_at(path) if os.path.lexists(path) else None
+    except ArtifactRefused:
+        pass  # No artifact looks like this folder, so its own signature is enough.
+    return Signature.of(found)
+
+
+def has_content(path: Path, content: Content) -> bool:
+    """Return whether `path` has exactly this content; hashes it if type and size agree."""
+    found = path.lstat()
+    if content.target or stat.S_ISLNK(found.st_mode):
+        return stat.S_ISLNK(found.st_mode) and str(path.readlink()) == content.target
+    try:
+        if content.is_folder and stat.S_ISDIR(found.st_mode):
+            listing, _ = folders.list_folder(path, content.chunk_size)
+            with closing(folders.FolderFiles(path, listing)) as files:
+                return listing.size == content.size and _hashes_to(files, content)
+        if content.is_folder or not stat.S_ISREG(found.st_mode) or found.st_size != content.size:
+            return False
+        with os.fdopen(os.open(path, _READ), "rb", buffering=0) as file:
+            return _hashes_to(file.fileno(), content)
+    except ArtifactRefused:  # It shrank meanwhile, or is a folder that no artifact can be.
+        return False
+
+
+def _hashes_to(file: AnyFile, content: Content) -> bool:
+    offset = 0
+
+    def read(view: memoryview) -> int:
+        nonlocal offset
+        count = read_at(file, view, offset)
+        if content.header and not offset and sqlite_files.is_database(view):
+            sqlite_files.undo_mode_switch(view, bytes.fromhex(content.header))
+        offset += count
+        return count
+
+    hashes = hash_stream(read, content.size, content.chunk_size)
+    return Manifest(content.size, content.chunk_size, hashes).root.hex() == content.root
+
+
+def copy_file(source: Path, target: Path, modified_ns: int, reserve: int, mode: int = 0o666) -> None:
+    """Make a synced, independent copy, as a reflink where possible; leave `reserve` bytes free."""
+    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+    with (
+        os.fdopen(os.open(source, _READ), "rb", 0) as old,
+        os.fdopen(os.open(target, flags, mode), "wb", 0) as new,
+    ):
+        found = os.fstat(old.fileno())
+        if not clone(old.fileno(), new.fileno()):
+            # Check first: filling the disk only to find that out would break the programs that write to it.
+            if found.st_size + reserve > free_bytes(target.parent):
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            copy_range(old.fileno(), 0, found.st_size, new.fileno(), 0)
+        set_mtime(new.fileno(), modified_ns or found.st_mtime_ns)
+        os.fsync(new.fileno())
+
+
+def copy_folder(source: Path, target: Path, listing: Listing, modified_ns: int, reserve: int) -> None:
+    """Like `copy_file`, for the entries of a folder artifact.
+
+    A file gets its name only when it is complete, so that a recursive search never finds a partial one.
+    """
+    target.mkdir()
+    partial, parents = target / ".ringgossip.tmp", {target}
+    for entry in listing.entries:
+        path = target / entry.path
+        path.parent.mkdir(parents=True, exist_ok=True)
+        parents.update(path.parents[: entry.path.count("/")])
+        if entry.target:
+            path.symlink_to(entry.target)
+        elif entry.is_folder:
+            path.mkdir()
+        else:
+            mode = 0o777 if entry.executable else 0o666
+            copy_file(source / entry.path, partial, modified_ns, reserve, mode)
+            partial.rename(path)
+    for parent in parents:
+        sync_folder(parent)
+    set_mtime(target, modified_ns)
+
+
+def write_file(target: Path, data: bytes, modified_ns: int) -> None:
+    """Create a synced file."""
+    with target.open("xb") as file:
+        file.write(data)
+        file.flush()
+        set_mtime(file.fileno(), modified_ns)
+        os.fsync(file.fileno())

@@ -1,0 +1,435 @@
+"""Put versions into a user's folder and remove them again, without ever destroying a user's file.
+
+A path is *ours* if the ledger lists it and it still has a content that the ledger names. Only such a path is
+overwritten or deleted. A delivery takes these steps, and may be killed after any of them:
+
+1. Copy the version to the staging path, and hash the copy.
+2. Add the new content to the path's entry, durably. The old and the new content are now both ours.
+3. Remove the old sidecars.
+4. Rename the copy into place.
+5. Reduce the entry to the new content.
+6. Place each new sidecar by steps 1, 2, 4 and 5.
+
+Nothing is resumed after a crash: `deliver` compares what is there with what should be, and does the rest. A
+node has one staging path per folder, so temporary files cannot pile up. Its name starts with `.ringgossip`,
+which no artifact name may.
+
+Names come from other nodes. Admission keeps `..` and absolute paths out of them, and no symlink below the
+folder is followed.
+"""
+
+import contextlib
+import os
+import stat
+import time
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from itertools import count
+from pathlib import Path, PurePosixPath
+from typing import Final
+
+from ringgossip._base.log import log
+from ringgossip.content.chunks import hash_bytes
+from ringgossip.content.folders import Listing
+from ringgossip.content.record import Record
+from ringgossip.content.sidecars import MAX_BUNDLE_BYTES, unpack
+from ringgossip.errors import ArtifactRefused, OperationFailed, StoreError
+from ringgossip.kinds import KINDS
+from ringgossip.storage import sqlite_files
+from ringgossip.storage.delivery.contents import (
+    Content,
+    copy_file,
+    copy_folder,
+    has_content,
+    signature_at,
+    write_file,
+)
+from ringgossip.storage.delivery.ledger import Entry, Ledger
+from ringgossip.storage.disk import Signature, exchange, sync_folder
+from ringgossip.storage.folders import list_folder, remove_all
+from ringgossip.storage.store import MIN_FREE_BYTES
+
+LEDGERS: Final = "delivered"  # the subfolder of the data folder that holds the ledgers
+BACKUP: Final = ".ringgossip-backup."
+_MAX_BACKUP_STEM: Final = 200  # bytes of the original name in the name of a backup
+
+
+class Blocked(OperationFailed):
+    """Something that is not ours is in the way. The message completes "PATH is not delivered: ..."."""
+
+
+class Unsettled(Blocked):
+    """A user's file is in the way, and has changed too recently to be replaced or reported."""
+
+
+class SourceChanged(StoreError):
+    """Our copy of `record` is gone, or is not what was published."""
+
+    def __init__(self, record: Record, path: Path) -> None:
+        super().__init__(f"{path} is gone, or is not what was published")
+        self.record = record
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """A version, and where it can be read."""
+
+    record: Record
+    path: Path
+    listing: Listing | None = None  # of a folder; None: list it now
+    header: bytes = b""  # of a database, as published
+
+
+@dataclass(frozen=True, slots=True)
+class Order:
+    """What one path should hold."""
+
+    path: str
+    source: Source
+    bundle: Source | None = None  # its sidecars
+    link: bool = False
+    run: bool = False  # Set `run_due` in the entry if anything changes.
+    replace: bool = False  # Rename a user's file to a backup, instead of raising `Blocked`.
+    settle: float = 0.0  # Seconds for which a user's file must be unchanged before either of these.
+    # In a shared folder: further seconds for that file to be published, unless it has the content of
+    # `published`, our own newest version of this name.
+    grace: float = 0.0
+    published: Record | None = None
+    suffixes: tuple[str, ...] = ()  # Files with these suffixes are sidecars, whoever wrote them.
+
+
+@dataclass(slots=True)
+class _Foreign:
+    """What we know about a path that is not ours, for as long as it has this signature."""
+
+    signature: Signature
+    since: float
+    verdicts: dict[Content, bool] = field(default_factory=dict)
+
+
+class DeliveryFolder:
+    """One `folder:` of `deliver:`. Methods block and raise `OSError` or `OperationFailed`; use one thread."""
+
+    def __init__(self, folder: Path, data: Path, node: str) -> None:
+        self.folder = folder
+        self._data = data
+        self.ledger = Ledger(data / LEDGERS / f"{hash_bytes(os.fsencode(folder))[:8].hex()}.db")
+        self._staged = folder / f".ringgossip-{hash_bytes(node.encode())[:4].hex()}.tmp"
+        self._displaced = self._staged.with_suffix(".old")
+        self._foreign: dict[str, _Foreign] = {}
+        with contextlib.suppress(OSError):  # The first delivery reports an unusable folder.
+            self._clear_staging()
+
+    # --- whose file is it -------------------------------------------------------------------------
+
+    def owns(self, path: str) -> bool:
+        """Return whether `path` is a delivered file or folder that is unmodified."""
+        return self._ours(path, signature_at(self.folder / path)) is not None
+
+    def changed(self, paths: Iterable[str]) -> list[str]:
+        """Return the paths that need another look, at one or two `stat` calls each."""
+        found = []
+        for path in paths:
+            if (entry := self.ledger.entries.get(path)) is None:
+                continue
+            try:
+                state = os.lstat(f"{self.folder}/{path}")
+                if entry.is_link:
+                    os.stat(f"{self.folder}/{path}")  # noqa: PTH116  Fails if the replica is gone.
+                # A folder may have 100,000 files. They are compared when the next version arrives.
+                if Signature.of(state) == entry.signature or stat.S_ISDIR(state.st_mode):
+                    continue
+            except OSError:
+                pass
+            found.append(entry.subject or path)
+        return found
+
+    def _ours(self, path: str, signature: Signature | None) -> Content | None:
+        """Return the content of `path` if it is ours."""
+        entry = self.ledger.entries.get(path)
+        if entry is None or not entry.contents or signature is None:
+            return None
+        if any(content.header for content in entry.contents) and _has_commits(self.folder / path):
+            return None
+        if entry.signature == signature:
+            return entry.contents[-1]
+        return next((one for one in entry.contents if self._has(path, signature, one)), None)
+
+    def _has(self, path: str, signature: Signature, content: Content) -> bool:
+        verdicts = self._seen(path, signature).verdicts
+        if content not in verdicts:
+            verdict = has_content(self.folder / path, content)
+            while len(verdicts) > 8:
+                del verdicts[next(iter(verdicts))]
+            verdicts[content] = verdict
+        return verdicts[content]
+
+    def _seen(self, path: str, signature: Signature) -> _Foreign:
+        if path not in self._foreign or self._foreign[path].signature != signature:
+            self._foreign[path] = _Foreign(signature, time.monotonic())
+        return self._foreign[path]
+
+    def _require_replaceable(self, path: str, signature: Signature, order: Order, is_new: bool) -> None:
+        """Raise `Blocked` unless the user's file at `path` may be renamed to a backup."""
+        what = "it" if path == order.path else f"its sidecar {PurePosixPath(path).name}"
+        delivered = path in self.ledger.entries and self.ledger.entries[path].contents
+        why = "was modified after its delivery" if delivered else "was not put there by ringgossip"
+        unpublished = path == order.path and not (
+            order.published is not None and self._has(path, signature, Content.of(order.published))
+        )
+        if time.monotonic() < self._seen(path, signature).since + order.settle + order.grace * unpublished:
+            raise Unsettled(f"{what} {why}")
+        if stat.S_ISDIR((self.folder / path).lstat().st_mode) and not order.source.record.is_folder:
+            raise Blocked(f"{what} is a folder; move it away")
+        # The same version is never delivered over a modified file: a program that modifies whatever it opens
+        # would cause backups without end.
+        if not (order.replace and is_new):
+            remedy = "or the next version replaces it" if order.replace else "or set `replace: true`"
+            raise Blocked(f"{what} {why}; move it away, {remedy}")
+
+    def _require_own_parents(self, path: str) -> None:
+        """Raise `Blocked` unless everything between the folder and `path` is a plain folder, or missing."""
+        if any(part in ("", ".", "..") or part.startswith(".ringgossip") for part in path.split("/")):
+            raise Blocked("its name is not allowed")
+        for parent in map(str, reversed(PurePosixPath(path).parents[:-1])):
+            try:
+                if parent in self.ledger.entries:
+                    raise Blocked(f"{parent} is another artifact")
+                if not stat.S_ISDIR((self.folder / parent).lstat().st_mode):
+                    raise Blocked(f"{parent} is a file or a symlink; make it a folder")
+            except FileNotFoundError:
+                return
+
+    # --- delivering -------------------------------------------------------------------------------
+
+    def deliver(self, order: Order) -> bool:
+        """Make a path and its sidecars hold what `order` says; return whether that changed anything."""
+        try:
+            return self._deliver(order)
+        except BaseException:
+            with contextlib.suppress(OSError):
+                self._clear_staging()
+            raise
+
+    def _deliver(self, order: Order) -> bool:
+        path, record = order.path, order.source.record
+        self._require_own_parents(path)
+        before = self.ledger.entries.get(path, Entry(record.key))
+        if before.subject or before.key.kind != record.kind:
+            raise Blocked(f"{before.key.text} is delivered under that name")
+        content = Content.of(record, order.source.header)
+        wanted = Content(content.root, target=str(order.source.path)) if order.link else content
+        signature = signature_at(self.folder / path)
+        found = self._ours(path, signature)
+        is_new = wanted not in before.contents or before.signature is None
+        if signature is not None and found is None:
+            watched = Entry(record.key, record.sequence, record.stamp, (), signature)
+            if before == watched or self._has(path, signature, content):
+                # The user's file is this version already. It stays the user's.
+                for sidecar in self.ledger.sidecars(path):
+                    self._remove(sidecar)
+                self.ledger.put(path, watched)
+                self._foreign.pop(path, None)
+                return False
+            self._require_replaceable(path, signature, order, is_new)
+        sidecars = self._read_sidecars(order)
+        changed = found != wanted
+        after = Entry(record.key, record.sequence, record.stamp, (wanted,), signature, "", before.run_due)
+        if changed:
+            old = self._old_sidecars(order, sidecars, is_new)
+            # A new version of a linked database is at the same path, so the link stays.
+            relinks = found is None or not found.target or found.target != wanted.target
+            if relinks:
+                self._stage(order, wanted)
+            contents = (wanted,) if found is None else (found, wanted)
+            intent = before._replace(contents=contents, signature=None, run_due=order.run)
+            self.ledger.put(path, intent, durable=relinks)
+            self._require_unchanged(path, signature)
+            for sidecar in old:
+                self._vacate(sidecar)
+            if relinks:
+                self._rename_into_place(path, signature, found is not None, KINDS[record.kind].live)
+            after = after._replace(signature=signature_at(self.folder / path), run_due=order.run)
+        self.ledger.put(path, after)
+        self._foreign.pop(path, None)
+        return self._place_sidecars(order, sidecars) or changed
+
+    def _stage(self, order: Order, wanted: Content) -> None:
+        source, record = order.source, order.source.record
+        self.folder.mkdir(parents=True, exist_ok=True)
+        self._clear_staging()
+        if not source.path.exists():
+            raise SourceChanged(record, source.path)
+        if wanted.target:
+            self._staged.symlink_to(wanted.target)
+            return
+        reserve = MIN_FREE_BYTES if self.folder.stat().st_dev == self._data.stat().st_dev else 0
+        if record.is_folder:
+            listing = source.listing or list_folder(source.path, record.chunk_size)[0]
+            copy_folder(source.path, self._staged, listing, record.life.modified_ns, reserve)
+        else:
+            copy_file(source.path, self._staged, record.life.modified_ns, reserve)
+        if not has_content(self._staged, wanted):
+            raise SourceChanged(record, source.path)
+
+    def _require_unchanged(self, path: str, signature: Signature | None) -> None:
+        self._require_own_parents(path)
+        if signature_at(self.folder / path) != signature:
+            raise Unsettled("another program changed it during the delivery")
+
+    def _rename_into_place(self, path: str, signature: Signature | None, ours: bool, live: bool) -> None:
+        """Move the staged content to `path`, which was last seen with `signature`."""
+        target = self.folder / path
+        target.parent.mkdir(parents=True, exist_ok=True)
+        self._require_unchanged(path, signature)
+        journals = sqlite_files.SIDECARS if live else ()
+        if signature is not None and not ours:
+            _back_up(target, journals, keep_name=True)
+        # SQLite would apply the journal of the old file to the new one.
+        sqlite_files.remove_sidecars(Path(f"{target}{suffix}") for suffix in journals)
+        if not (os.path.lexists(target) and (_is_folder(target) or _is_folder(self._staged))):
+            self._staged.rename(target)
+        elif not exchange(self._staged, target):
+            target.rename(self._displaced)  # Without renameat2, the path is missing for an instant.
+            self._staged.rename(target)
+        sync_folder(target.parent)
+        self._clear_staging()
+
+    def _clear_staging(self) -> None:
+        remove_all(self._staged)
+        remove_all(self._displaced)
+
+    # --- sidecars ---------------------------------------------------------------------------------
+
+    def _read_sidecars(self, order: Order) -> dict[str, bytes] | None:
+        """Return path -> content for the order's sidecars; None if it has no bundle."""
+        if order.bundle is None:
+            return None
+        record = order.bundle.record
+        if record.size > MAX_BUNDLE_BYTES:
+            raise ArtifactRefused("its bundle of sidecars is too large")
+        packed = b""
+        with contextlib.suppress(FileNotFoundError), order.bundle.path.open("rb") as file:
+            packed = file.read(record.size)
+        if Content.of_bytes(packed, record.chunk_size) != Content.of(record):
+            raise SourceChanged(record, order.bundle.path)
+        return {order.path + suffix: data for suffix, data in unpack(packed).items()}
+
+    def _old_sidecars(self, order: Order, new: Mapping[str, bytes] | None, is_new: bool) -> list[str]:
+        """Return the sidecars that must go before a new file is placed; raise `Blocked` if one may not."""
+        known = (*self.ledger.sidecars(order.path), *(new or ()), *(order.path + s for s in order.suffixes))
+        paths = [path for path in dict.fromkeys(known) if self._is_free_for(path, order.path)]
+        for path in paths:
+            signature = signature_at(self.folder / path)
+            if signature is not None and self._ours(path, signature) is None:
+                self._require_replaceable(path, signature, order, is_new)
+        return paths
+
+    def _is_free_for(self, path: str, subject: str) -> bool:
+        """Return False if `path` was delivered as an artifact of its own, or with another file."""
+        return path not in self.ledger.entries or self.ledger.entries[path].subject == subject
+
+    def _vacate(self, path: str) -> None:
+        if not self._remove(path) and os.path.lexists(self.folder / path):
+            _back_up(self.folder / path)
+
+    def _place_sidecars(self, order: Order, sidecars: Mapping[str, bytes] | None) -> bool:
+        if order.bundle is None or sidecars is None:
+            return False
+        changed, subject = False, self.ledger.entries[order.path]
+        for path in self.ledger.sidecars(order.path):
+            if path not in sidecars:
+                changed |= self._remove(path)
+        for path, data in sidecars.items():
+            if not self._is_free_for(path, order.path):
+                continue
+            wanted, signature = Content.of_bytes(data), signature_at(self.folder / path)
+            found = self._ours(path, signature)
+            entry = self.ledger.entries.get(path, Entry(subject.key, subject=order.path))
+            if signature is not None and found is None:
+                if self._has(path, signature, wanted):
+                    continue
+                self._require_replaceable(path, signature, order, wanted not in entry.contents)
+            if found != wanted:
+                changed = True
+                self._clear_staging()
+                write_file(self._staged, data, order.bundle.record.life.modified_ns)
+                self.ledger.put(order.path, subject._replace(run_due=order.run))
+                contents = (wanted,) if found is None else (found, wanted)
+                self.ledger.put(path, entry._replace(contents=contents, signature=None), durable=True)
+                self._rename_into_place(path, signature, found is not None, live=False)
+                signature = signature_at(self.folder / path)
+            self.ledger.put(path, entry._replace(contents=(wanted,), signature=signature))
+            self._foreign.pop(path, None)
+        return changed
+
+    # --- removing ---------------------------------------------------------------------------------
+
+    def remove(self, path: str) -> bool:
+        """Forget `path` and its sidecars, and delete those that are ours; return whether `path` was."""
+        try:
+            self._require_own_parents(path)
+        except Blocked:
+            for one in (*self.ledger.sidecars(path), path):
+                self.ledger.forget(one)
+            return False
+        for sidecar in self.ledger.sidecars(path):
+            self._remove(sidecar)
+        removed = self._remove(path)
+        with contextlib.suppress(OSError):  # Stops at the first folder that is not empty.
+            for parent in PurePosixPath(path).parents[:-1] if removed else ():
+                (self.folder / parent).rmdir()
+        return removed
+
+    def _remove(self, path: str) -> bool:
+        target = self.folder / path
+        found = self._ours(path, signature_at(target))
+        if found is not None:
+            if found.header:
+                sqlite_files.remove_sidecars(Path(f"{target}{suffix}") for suffix in sqlite_files.SIDECARS)
+            self._clear_staging()
+            target.rename(self._staged)  # A folder disappears all at once, too.
+            sync_folder(target.parent)
+            self._clear_staging()
+        self.ledger.forget(path)
+        self._foreign.pop(path, None)
+        return found is not None
+
+    def command_ran(self, path: str, entry: Entry) -> None:
+        """Clear `run_due`, unless the path was delivered again while the command for `entry` ran."""
+        if self.ledger.entries.get(path) is entry:
+            self.ledger.put(path, entry._replace(run_due=False))
+
+
+def _is_folder(path: Path) -> bool:
+    return stat.S_ISDIR(path.lstat().st_mode)
+
+
+def _has_commits(database: Path) -> bool:
+    """Return whether a database has a write-ahead log that is not empty."""
+    try:
+        return Path(f"{database}-wal").lstat().st_size > 0
+    except FileNotFoundError:
+        return False
+
+
+def _back_up(path: Path, journals: Iterable[str] = (), keep_name: bool = False) -> None:
+    """Give a user's file a hidden name that ends in a time, so that no pattern for the original matches it.
+
+    With `keep_name` it also keeps its name where hard links work, so that a rename replaces it atomically.
+    """
+    stem = os.fsencode(path.name)[:_MAX_BACKUP_STEM].decode(errors="ignore")
+    name = f"{BACKUP}{stem}.{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
+    names = (path.with_name(f"{name}.{number}" if number else name) for number in count())
+    backup = next(one for one in names if not os.path.lexists(one))
+    try:
+        if keep_name:
+            os.link(path, backup, follow_symlinks=False)
+    except OSError:
+        keep_name = False
+    if not keep_name:
+        path.rename(backup)
+    for suffix in journals:
+        with contextlib.suppress(FileNotFoundError):
+            Path(f"{path}{suffix}").rename(f"{backup}{suffix}")
+    log.warning("%s was not from ringgossip, or was modified: it is now %s", path, backup.name)

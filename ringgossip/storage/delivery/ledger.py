@@ -1,0 +1,114 @@
+"""The ledger of one delivery folder: which of its paths ringgossip put there, and with what content.
+
+It is an SQLite file in the data folder, mirrored in memory. One thread writes it; any thread may read
+`entries`.
+"""
+
+import json
+import sqlite3
+from pathlib import Path
+from typing import NamedTuple
+
+from ringgossip._base.log import log
+from ringgossip.content.record import ArtifactKey
+from ringgossip.errors import StoreError
+from ringgossip.storage.delivery.contents import Content
+from ringgossip.storage.disk import Signature, remove
+
+
+class Entry(NamedTuple):
+    """One delivered path."""
+
+    key: ArtifactKey
+    sequence: int = 0  # 0 until the first delivery is complete
+    stamp: int = -1
+    # What the path holds. During a replacement both the old and the new content are listed. Empty for a
+    # user's file that happens to be this version: it is watched, but not ours.
+    contents: tuple[Content, ...] = ()
+    signature: Signature | None = None  # Saves hashing an untouched file; None during a replacement.
+    subject: str = ""  # for a sidecar: the path of its file
+    run_due: bool = False  # The rule's command has not run to its end since this delivery.
+
+    @property
+    def is_link(self) -> bool:
+        """Whether the path is, or is about to be, a symlink."""
+        return any(content.target for content in self.contents)
+
+
+class Ledger:
+    """The entries of one folder, by relative path. Methods block, and raise `StoreError`."""
+
+    def __init__(self, file: Path) -> None:
+        """Open or create the ledger. A damaged one is started afresh, so its files count as the user's."""
+        self._file = file
+        self.entries: dict[str, Entry] = {}
+        self._sidecars: dict[str, set[str]] = {}
+        try:
+            file.parent.mkdir(mode=0o700, exist_ok=True)
+            try:
+                self._open()
+            except sqlite3.OperationalError:
+                raise  # a full or failing disk
+            except (sqlite3.DatabaseError, TypeError, ValueError) as error:
+                log.warning("%s is damaged (%s): earlier deliveries now count as your own files", file, error)
+                self.entries, self._sidecars = {}, {}
+                file.replace(file.with_suffix(".damaged"))
+                remove(Path(f"{file}-wal"))
+                self._open()
+        except (OSError, sqlite3.Error) as error:
+            raise StoreError(f"{file} cannot be opened: {error}") from None
+
+    def _open(self) -> None:
+        self._database = sqlite3.connect(self._file, isolation_level=None, check_same_thread=False)
+        try:
+            # With exclusive locking, WAL mode needs no shared memory and so works on file servers.
+            self._database.executescript(
+                "PRAGMA locking_mode=EXCLUSIVE; PRAGMA journal_mode=WAL;"
+                "CREATE TABLE IF NOT EXISTS delivered (path TEXT PRIMARY KEY, entry TEXT) WITHOUT ROWID"
+            )
+            for path, text in self._database.execute("SELECT path, entry FROM delivered"):
+                self._remember(path, _parse(text))
+        except BaseException:
+            self._database.close()
+            raise
+
+    def sidecars(self, path: str) -> list[str]:
+        """Return the paths of the sidecars that were delivered with `path`."""
+        return sorted(self._sidecars.get(path, ()))
+
+    def put(self, path: str, entry: Entry, *, durable: bool = False) -> None:
+        """Store an entry. Unless `durable`, it survives a killed process but maybe not a power failure."""
+        if self.entries.get(path) != entry:
+            self._write("REPLACE INTO delivered VALUES (?, ?)", (path, json.dumps(entry)), durable)
+            self._remember(path, entry)
+
+    def forget(self, path: str) -> None:
+        """Remove an entry, if there is one."""
+        if path in self.entries:
+            self._write("DELETE FROM delivered WHERE path = ?", (path,), False)
+            subject = self.entries.pop(path).subject
+            self._sidecars.get(subject, set()).discard(path)
+            if not self._sidecars.get(subject, True):
+                del self._sidecars[subject]
+
+    def _remember(self, path: str, entry: Entry) -> None:
+        self.entries[path] = entry
+        if entry.subject:
+            self._sidecars.setdefault(entry.subject, set()).add(path)
+
+    def _write(self, statement: str, values: tuple[str, ...], durable: bool) -> None:
+        try:
+            self._database.execute(f"PRAGMA synchronous={'FULL' if durable else 'NORMAL'}")
+            self._database.execute(statement, values)
+        except sqlite3.Error as error:
+            raise StoreError(f"{self._file} cannot be written: {error}") from None
+
+    def close(self) -> None:
+        self._database.close()
+
+
+def _parse(text: str) -> Entry:
+    key, sequence, stamp, contents, signature, subject, run_due, *_ = json.loads(text)
+    contents = tuple(Content(*content[: len(Content._fields)]) for content in contents)
+    signature = signature and Signature(*signature)
+    return Entry(ArtifactKey(*key), sequence, stamp, contents, signature, subject, run_due)
