@@ -7,9 +7,11 @@ Names are read when a filter is applied, so they also work for artifacts of olde
 Client programs import this module too, so keep its imports cheap.
 """
 
+import json
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from fnmatch import fnmatchcase
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 Value = str | int | float | bool
@@ -65,10 +67,15 @@ def conditions_text(conditions: Mapping[str, object]) -> str:
 def meets(name: str, metadata: Mapping[str, object], conditions: Mapping[str, object]) -> bool:
     """Return whether an artifact meets all conditions. Never raises, whatever its metadata is.
 
-    `board_type` and `num_players` must hold for the same games of a database.
+    `board_type` and `num_players` must hold for the same games of a database; `config_key` states both.
     """
-    others = dict(conditions)
+    others = {key: value for key, value in conditions.items() if value is not None}
     board, players = others.pop("board_type", None), others.pop("num_players", None)
+    if "config_key" in others:
+        board_of_key, players_of_key = read_configs(str(others.pop("config_key")))[0]
+        named = {"board_type": board_of_key or "", "num_players": players_of_key or 0}
+        if not meets(name, metadata, named):
+            return False
     if not all(_same(metadata.get(key), value) for key, value in others.items()):
         return False
     if board is None and players is None:
@@ -135,3 +142,39 @@ def _same(one: object, other: object) -> bool:
         return isinstance(value, int | float) and type(value)(str(text)) == value
     except ValueError:
         return False
+
+
+# --- filters in node metadata -----------------------------------------------------------------
+# Each filter is one ability, `want:[KIND,GLOB,{KEY:VALUE}]` in JSON, which older releases keep and ignore. A
+# peer that does not see a filter does not count that node's copy, and chooses one more holder. So a filter
+# that is too long to advertise costs an extra copy, never a missing one.
+
+_PREFIX = "want:"
+_MAX_WORD = 128  # the limit of every text in node metadata
+_MAX_BYTES = 400  # for all filters together: a third of the metadata's size limit
+
+
+def with_filters(abilities: frozenset[str], filters: Iterable[Filter]) -> frozenset[str]:
+    """Return `abilities` with those of `filters` that fit, in place of any earlier ones."""
+    words, room = [word for word in abilities if not word.startswith(_PREFIX)], _MAX_BYTES
+    for each in filters:
+        word = _PREFIX + json.dumps([each.kind, each.match, dict(each.conditions)], separators=(",", ":"))
+        if len(word) <= min(_MAX_WORD, room) and word.isprintable():
+            words.append(word)
+            room -= len(word) + 2
+    return frozenset(words)
+
+
+@lru_cache(maxsize=256)
+def filters_of(abilities: frozenset[str]) -> tuple[Filter, ...]:
+    """Return the filters that a member advertises, ignoring those that we cannot read."""
+    found = []
+    for word in sorted(word for word in abilities if word.startswith(_PREFIX)):
+        try:
+            fields = json.loads(word.removeprefix(_PREFIX))
+        except ValueError:
+            continue
+        match fields:
+            case [str(kind), str(glob), dict(given)] if all(isinstance(v, Value) for v in given.values()):
+                found.append(Filter(kind, glob, tuple(sorted(given.items()))))
+    return tuple(found)

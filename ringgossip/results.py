@@ -65,23 +65,26 @@ class Artifact(_ArtifactFields, LikeDataclass):
         return plain | {name: getattr(self, name) for name in _ATTRIBUTES}
 
     def matches(self, filters: Mapping[str, object]) -> bool:
-        """Return whether the fields or metadata equal all values in `filters`. None matches anything.
+        """Return whether the artifact passes all `filters`: fields, or conditions on metadata.
 
-        A folder's name may be given without its trailing `/`.
+        None matches anything. A folder's name may be given without its trailing `/`. Conditions under the
+        key `metadata` may also have the name of a field.
         """
-        return all(
-            value is None or self._value(key) == value or (key == "name" and self.name == f"{value}/")
-            for key, value in filters.items()
-        )
+        from ringgossip.filters import meets
 
-    def _value(self, key: str) -> object:
-        if key == "config_key":
-            from ringgossip.content.metadata import config_key_of
-
-            return config_key_of(self.metadata)
-        if key in ("origin", "name", "sequence", "complete"):
-            return getattr(self, key)
-        return self.metadata.get(key)
+        conditions: dict[str, object] = {}
+        for key, value in filters.items():
+            if value is None:
+                continue
+            if key in ("origin", "name", "sequence", "complete"):
+                if getattr(self, key) != value and not (key == "name" and self.name == f"{value}/"):
+                    return False
+            elif key == "metadata" and isinstance(value, Mapping):
+                if not meets(self.name, self.metadata, value):
+                    return False
+            else:
+                conditions[key] = value
+        return meets(self.name, self.metadata, conditions)
 
 
 class _VersionFields(NamedTuple):
@@ -261,6 +264,8 @@ class Member(Result):
     def __init__(
         self, peer: PeerId, name: str, state: str, boot: int, incarnation: int, facts: "MemberFacts"
     ) -> None:
+        from ringgossip.filters import filters_of
+
         self.update(
             name=name,
             state=state,
@@ -273,6 +278,7 @@ class Member(Result):
             disk_free=facts.disk_free,
             refuses=dict(facts.refuses),
             wants=None if facts.wants is None else list(facts.wants),
+            want_filters=[each.as_dict() for each in filters_of(facts.abilities)],
             status=facts.state,
             training=facts.training,
             software=facts.software,

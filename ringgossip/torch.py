@@ -82,6 +82,7 @@ def save(
     board_type: str | None = None,
     num_players: int | None = None,
     quality: float | None = None,
+    metadata: Mapping[str, Any] | None = None,
     copies: int = 0,
     timeout: float = 60.0,
     folder: str | os.PathLike[str] | None = None,
@@ -109,6 +110,7 @@ def save(
         board_type=board_type,
         num_players=num_players,
         quality=quality,
+        metadata=None if metadata is None else dict(metadata),
         copies=copies,
         timeout=timeout,
     )

@@ -50,6 +50,7 @@ class Verbs:
         board_type: str | None = None,
         num_players: int | None = None,
         quality: float | None = None,
+        metadata: Mapping[str, Any] | None = None,
         name: str | None = None,
         replace: bool = False,
         copies: int = 0,
@@ -63,6 +64,7 @@ class Verbs:
         Too few copies is not an error: the receipt lists which nodes hold it and which do not. A database
         snapshot that is postponed is retried until the timeout. The name of a folder ends in `/`.
 
+        `metadata` adds any keys whose values are text, numbers or booleans; filters can select by them.
         `progress` is called with (phase, done, total): `snapshot` and `hash` count bytes, `copies` counts
         nodes. `keep_versions` and `expires` (in seconds) take precedence over `retention:` for this version.
 
@@ -93,8 +95,9 @@ class Verbs:
     def artifacts(self, kind: str | None = None, *, unlisted: bool = False, **filters: Any) -> list[Artifact]:
         """Return the listed artifacts, including those with no local copy.
 
-        `filters` match `origin`, `name`, `complete` or metadata fields. With `unlisted`, also return
-        artifacts that were withdrawn or whose origin is retired.
+        `filters` match `origin`, `name`, `complete` or metadata fields; the latter may also be given as one
+        mapping, `metadata`. With `unlisted`, also return artifacts that were withdrawn or whose origin is
+        retired.
         """
 
     def artifact(self, kind: str, origin: str, name: str) -> Artifact | None:
@@ -195,6 +198,7 @@ class Verbs:
         *,
         board_type: str | None = None,
         num_players: int | None = None,
+        metadata: Mapping[str, Any] | None = None,
         priority: str = "normal",
         timeout: float | None = None,
         bandwidth_limit: float | None = None,
@@ -209,7 +213,8 @@ class Verbs:
 
         `targets` None or ["all"] means every node that may receive the kind. With `source_node`, download
         that node's artifacts to this node instead. `bandwidth_limit` caps each target's download, in bytes
-        per second. `progress` is called with ("sync", bytes done, total bytes).
+        per second. `progress` is called with ("sync", bytes done, total bytes). `board_type`, `num_players`
+        and `metadata` select artifacts; if they match none, the sync fails and says so.
 
         Raises `UsageError` for bad arguments only; failed transfers are reported in the result.
         """

@@ -1,6 +1,8 @@
 """The commands on artifacts: artifacts, publish, withdraw, wait, sync, drain and explain."""
 
 import time
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -13,6 +15,46 @@ from ringgossip.cli.output import count_only, emit, note, table
 if TYPE_CHECKING:
     from ringgossip.client import Artifact, Receipt
 
+# --- metadata ---------------------------------------------------------------------------------
+
+
+def _meta_option(meaning: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    return click.option(
+        "--meta",
+        "metadata",
+        metavar="KEY=VALUE",
+        multiple=True,
+        callback=_read_meta,
+        help=f"{meaning} Repeatable.",
+    )
+
+
+def _read_meta(
+    context: click.Context, option: click.Parameter, words: tuple[str, ...]
+) -> dict[str, Any] | None:
+    found: dict[str, Any] = {}
+    for word in words:
+        key, equals, text = word.partition("=")
+        if not key or not equals:
+            raise click.BadParameter(f"{word!r} is not written as KEY=VALUE")
+        if key in found:
+            raise click.BadParameter(f"{key} is given twice: keep one")
+        found[key] = _meta_value(key, text)
+    return found or None
+
+
+def _meta_value(key: str, text: str) -> Any:
+    """Return a number or boolean if that loses nothing, else the text: `007` and `1.10` stay as they are."""
+    if key == "board_type":
+        return text
+    for kind in (int, float):
+        with suppress(ValueError):
+            number = kind(text)
+            if abs(number) < 2**63 and (str(number) == text or key in ("num_players", "quality")):
+                return number
+    return {"true": True, "false": False}.get(text, text)
+
+
 # --- artifacts --------------------------------------------------------------------------------
 
 
@@ -20,6 +62,7 @@ if TYPE_CHECKING:
 @click.argument("kind", required=False)
 @click.option("--board-type", metavar="B", help="Only artifacts with this board type.")
 @click.option("--num-players", metavar="N", type=int, help="Only artifacts for N players.")
+@_meta_option("Only artifacts with this metadata.")
 @click.option(
     "--all",
     "unlisted",
@@ -32,16 +75,17 @@ def artifacts_command(
     kind: str | None,
     board_type: str | None,
     num_players: int | None,
+    metadata: dict[str, Any] | None,
     unlisted: bool,
     data: Path | None,
     as_json: bool,
 ) -> None:
     """List the cluster's artifacts and their holders, optionally of one KIND only."""
-    filters: dict[str, Any] = {"board_type": board_type, "num_players": num_players}
+    filters: dict[str, Any] = {"board_type": board_type, "num_players": num_players, "metadata": metadata}
     with local_client(data) as client:
         given = {name: value for name, value in filters.items() if value is not None}
         found = client.artifacts(kind, unlisted=unlisted, **given)
-    emit({"artifacts": [entry.as_dict() for entry in found]}, as_json, lambda: _table(found))
+    emit({"artifacts": [entry.as_dict() for entry in found]}, as_json, lambda: _table(found, bool(given)))
 
 
 def _here(entry: "Artifact") -> str:
@@ -54,9 +98,9 @@ def _here(entry: "Artifact") -> str:
     return "yes" if entry.complete else "no"
 
 
-def _table(found: "list[Artifact]") -> str:
+def _table(found: "list[Artifact]", filtered: bool = False) -> str:
     if not found:
-        return "Nothing is published yet."
+        return "No artifact matches these filters." if filtered else "Nothing is published yet."
     return table(
         ("artifact", "version", "size", "here", "holders"),
         [
@@ -82,8 +126,9 @@ def _table(found: "list[Artifact]") -> str:
 @click.argument("path", type=click.Path(path_type=Path))
 @click.option("--name", metavar="NAME", help="The artifact's name. [default: the file name]")
 @click.option("--replace", is_flag=True, help="Allow another file to take over an existing name.")
-@click.option("--board-type", metavar="B", help="hex8, square8, square19 or hexagonal.")
-@click.option("--num-players", metavar="N", type=int, help="Number of players, 2 to 4.")
+@click.option("--board-type", metavar="B", help="The board, such as hex8 or go19.")
+@click.option("--num-players", metavar="N", type=int, help="Number of players.")
+@_meta_option("Any further metadata.")
 @click.option("--quality", metavar="Q", type=float, help="Quality score, 0 to 1.")
 @click.option("--keep-versions", metavar="N", type=int, help="Holders keep the last N versions (default 1).")
 @click.option("--expires", metavar="TIME", help="Remove the replicas after TIME, such as 12h or 30d.")
@@ -107,6 +152,7 @@ def publish_command(
     replace: bool,
     board_type: str | None,
     num_players: int | None,
+    metadata: dict[str, Any] | None,
     quality: float | None,
     keep_versions: int | None,
     expires: str | None,
@@ -128,6 +174,7 @@ def publish_command(
             path,
             board_type=board_type,
             num_players=num_players,
+            metadata=metadata,
             quality=quality,
             keep_versions=keep_versions,
             expires=None if expires is None else duration(expires),
@@ -231,6 +278,7 @@ _MAX_SHOWN = 50
 @click.option("--targets", metavar="A,B|all", default="all", show_default=True, help="Nodes to copy to.")
 @click.option("--board-type", metavar="B", help="Only artifacts with this board type.")
 @click.option("--num-players", metavar="N", type=int, help="Only artifacts for N players.")
+@_meta_option("Only artifacts with this metadata.")
 @click.option(
     "--priority",
     metavar="P",
@@ -254,6 +302,7 @@ def sync_command(
     targets: str,
     board_type: str | None,
     num_players: int | None,
+    metadata: dict[str, Any] | None,
     priority: str,
     source_node: str | None,
     exclude: str,
@@ -274,6 +323,7 @@ def sync_command(
             None if source_node else _names(targets),
             board_type=board_type,
             num_players=num_players,
+            metadata=metadata,
             priority=priority,
             source_node=source_node,
             exclude_nodes=_names(exclude),

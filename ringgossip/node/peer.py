@@ -23,8 +23,6 @@ from ringgossip.collecting.reading import Collected, pick
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import PRIORITIES, check_terms
 from ringgossip.content.metadata import (
-    check_board_type,
-    check_num_players,
     describe,
     is_folder_name,
     parse_config_key,
@@ -354,6 +352,7 @@ class Peer:
         board_type: str | None = None,
         num_players: int | None = None,
         quality: float | None = None,
+        metadata: Mapping[str, Any] | None = None,
         name: str | None = None,
         replace: bool = False,
         copies: int = 0,
@@ -365,7 +364,7 @@ class Peer:
         """Publish a file, or a folder as one version, and wait until `copies` other peers hold it."""
         self._still_open()
         source = Path(os.path.abspath(path))  # noqa: PTH100  Symlinks keep their own name.
-        metadata = describe(board_type, num_players, quality)
+        metadata = describe(board_type, num_players, quality, metadata=metadata)
         check_terms(keep_versions, expires)
         name = source.name if name is None else name
         if not is_folder_name(name) and await self._engine.pools.publishers.call(source.is_dir):
@@ -567,6 +566,7 @@ class Peer:
         *,
         board_type: str | None = None,
         num_players: int | None = None,
+        metadata: Mapping[str, Any] | None = None,
         priority: str = "normal",
         timeout: float | None = None,
         bandwidth_limit: float | None = None,
@@ -580,11 +580,13 @@ class Peer:
         """Replicate artifacts to `targets`, and return the outcome for each (artifact, target) pair."""
         if timeout is None:
             timeout = self._engine.config.sync_timeout_seconds
+        conditions: dict[str, Any] = describe(board_type, num_players, metadata=metadata)
         asked = SyncRequest(
             data_type="all" if data_type == "all" else normalise_kind(data_type),
             targets=_names(targets, "targets"),
-            board_type=None if board_type is None else check_board_type(board_type),
-            num_players=None if num_players is None else check_num_players(num_players),
+            board_type=conditions.pop("board_type", None),
+            num_players=conditions.pop("num_players", None),
+            metadata=tuple(conditions.items()),
             priority=_priority(priority),
             timeout=_positive(timeout, "timeout"),
             bandwidth_limit=(

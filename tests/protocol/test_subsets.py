@@ -5,8 +5,7 @@ from dataclasses import replace
 from cores import core, holders, quiet, sync, wanting_of, world_of
 
 from ringgossip.content.record import ArtifactKey
-from ringgossip.filters import Filter
-from ringgossip.protocol.policy.subsets import filters_of, with_filters
+from ringgossip.filters import Filter, filters_of, with_filters
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.disk import DiskTimes
 from ringgossip.simulation.world import PeerSpec, World

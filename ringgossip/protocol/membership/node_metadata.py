@@ -53,7 +53,7 @@ from ringgossip.protocol.core import Signer
 # reports          Answers requests for a status report.
 # lifecycle        Supports expiry and older versions, and the related messages.
 # streams:<count>  Accepts chunks in segments, on up to <count> bulk connections.
-# want:<filter>    Downloads the part of a kind that this filter selects (see `policy/subsets.py`).
+# want:<filter>    Downloads the part of a kind that this filter selects (see `filters.py`).
 # https:<port>     Has an HTTPS port, which also accepts links.
 
 TOKENS = "tokens"

@@ -19,6 +19,7 @@ from ringgossip.config.settings import PRIORITIES, Limit, peer_limit, provider_o
 from ringgossip.content.catalog import OF_JOINED, Catalog, has_folders, kind_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import PushRefused, ReceivingChanged
+from ringgossip.filters import filters_of, with_filters
 from ringgossip.identity import PeerId
 from ringgossip.identity.member import Member
 from ringgossip.kinds import KINDS
@@ -45,8 +46,7 @@ from ringgossip.protocol.policy.eligibility import (
     taken,
 )
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
-from ringgossip.protocol.policy.subsets import filters_of, first_match, with_filters
-from ringgossip.protocol.policy.wanting import Census, Wanted, by_filter, wanted_kinds
+from ringgossip.protocol.policy.wanting import Census, Wanted, by_filter, first_match, wanted_kinds
 from ringgossip.protocol.policy.weights import Turns, Weighing, is_pushed, plan_for, push_targets, rank_of
 from ringgossip.protocol.settings import ReplicaSettings, RuleSettings
 from ringgossip.strategies import Plan

@@ -19,11 +19,11 @@ from math import log
 from ringgossip._base.frozen import frozen
 from ringgossip._base.text import names_text
 from ringgossip.content.record import Record
+from ringgossip.content.sidecars import subject_of
 from ringgossip.filters import Filter
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.policy.eligibility import Candidate, No, Verdict, may_receive
-from ringgossip.protocol.policy.subsets import first_match
 from ringgossip.protocol.policy.weights import holder_worth
 
 _MASK = 2**64 - 1
@@ -72,6 +72,15 @@ def _why_taken(peer: Candidate) -> str:
     if peer.role == "coordinator":
         return "a coordinator, but its `receive:` or `want:` names"
     return "its `want:` names"
+
+
+def first_match(filters: Iterable[Filter], record: Record) -> Filter | None:
+    """Return the first filter that a version passes. Sidecars pass with their file."""
+    of_kind = [each for each in filters if each.kind == record.kind]
+    if not of_kind:
+        return None
+    name, metadata = subject_of(record.name), record.metadata
+    return next((each for each in of_kind if each.matches(record.kind, name, metadata)), None)
 
 
 def by_filter(name: str, matched: Filter) -> Wanted:
