@@ -248,8 +248,8 @@ class DeliveryFolder:
             for sidecar in old:
                 self._vacate(sidecar)
             if relinks:
-                self._rename_into_place(path, signature, found is not None, KINDS[record.kind].live)
-            after = after._replace(signature=signature_at(self.folder / path), run_due=order.run)
+                signature = self._place(path, signature, found is not None, KINDS[record.kind].live)
+            after = after._replace(signature=signature, run_due=order.run)
         self.ledger.put(path, after)
         self._foreign.pop(path, None)
         return self._place_sidecars(order, sidecars) or changed
@@ -277,9 +277,9 @@ class DeliveryFolder:
         if signature_at(self.folder / path) != signature:
             raise Unsettled("another program changed it during the delivery")
 
-    def _rename_into_place(self, path: str, signature: Signature | None, ours: bool, live: bool) -> None:
-        """Move the staged content to `path`, which was last seen with `signature`."""
-        target = self.folder / path
+    def _place(self, path: str, signature: Signature | None, ours: bool, live: bool) -> Signature | None:
+        """Move the staged content to `path`, which was last seen with `signature`; return its new one."""
+        target, staged = self.folder / path, signature_at(self._staged)
         target.parent.mkdir(parents=True, exist_ok=True)
         self._require_unchanged(path, signature)
         journals = sqlite_files.SIDECARS if live else ()
@@ -292,8 +292,11 @@ class DeliveryFolder:
         elif not exchange(self._staged, target):
             target.rename(self._displaced)  # Without renameat2, the path is missing for an instant.
             self._staged.rename(target)
+        placed = signature_at(target)
         sync_folder(target.parent)
         self._clear_staging()
+        # The rename changed the ctime. Any other difference is a write by another program, just now.
+        return placed if placed and staged and placed.same_file(staged) else staged
 
     def _clear_staging(self) -> None:
         remove_all(self._staged)
@@ -357,8 +360,7 @@ class DeliveryFolder:
                 self.ledger.put(order.path, subject._replace(run_due=order.run))
                 contents = (wanted,) if found is None else (found, wanted)
                 self.ledger.put(path, entry._replace(contents=contents, signature=None), durable=True)
-                self._rename_into_place(path, signature, found is not None, live=False)
-                signature = signature_at(self.folder / path)
+                signature = self._place(path, signature, found is not None, live=False)
             self.ledger.put(path, entry._replace(contents=(wanted,), signature=signature))
             self._foreign.pop(path, None)
         return changed
@@ -387,10 +389,10 @@ class DeliveryFolder:
         if found is not None:
             if found.header:
                 sqlite_files.remove_sidecars(Path(f"{target}{suffix}") for suffix in sqlite_files.SIDECARS)
-            self._clear_staging()
-            target.rename(self._staged)  # A folder disappears all at once, too.
+            remove_all(self._displaced)
+            target.rename(self._displaced)  # A folder disappears all at once, too.
             sync_folder(target.parent)
-            self._clear_staging()
+            remove_all(self._displaced)
         self.ledger.forget(path)
         self._foreign.pop(path, None)
         return found is not None

@@ -1,0 +1,284 @@
+"""Putting versions into a user's folder: crashes, other programs, full disks and hostile names."""
+
+import errno
+import io
+import os
+import sqlite3
+import sys
+import zipfile
+from collections.abc import Callable, Mapping
+from contextlib import closing
+from dataclasses import replace
+from itertools import count
+from pathlib import Path
+
+import pytest
+from artifacts import Origin
+
+from ringgossip.content.chunks import hash_stream
+from ringgossip.content.manifest import Manifest
+from ringgossip.content.sidecars import pack, unpack
+from ringgossip.errors import ArtifactRefused
+from ringgossip.storage.delivery import contents
+from ringgossip.storage.delivery import folder as delivery
+from ringgossip.storage.delivery.folder import (
+    Blocked,
+    DeliveryFolder,
+    Order,
+    Source,
+    SourceChanged,
+    Unsettled,
+)
+from ringgossip.storage.folders import FolderFiles, list_folder
+
+CHUNK = 65536
+AUTHOR = Origin()
+Files = bytes | Mapping[str, bytes]
+
+
+class Site:
+    """A delivery folder, and the sources of versions."""
+
+    def __init__(self, top: Path) -> None:
+        self.top, self.folder = top, top / "out"
+        (top / "data").mkdir(parents=True)
+        self._numbers = count(1)
+        self.start()
+
+    def start(self) -> None:
+        self.files = DeliveryFolder(self.folder, self.top / "data", "node")
+
+    def source(self, name: str, data: Files, kind: str = "models") -> Source:
+        number = next(self._numbers)
+        path = self.top / "data" / str(number)
+        if isinstance(data, bytes):
+            path.write_bytes(data)
+            stream = data
+        else:
+            for inner, content in data.items():
+                (path / inner).parent.mkdir(parents=True, exist_ok=True)
+                (path / inner).write_bytes(content)
+            listing, name = list_folder(path, CHUNK)[0], f"{name}/"
+            stream = bytearray(listing.size)
+            with closing(FolderFiles(path, listing)) as files:
+                files.read_at(memoryview(stream), 0)
+        manifest = Manifest(len(stream), CHUNK, hash_stream(io.BytesIO(stream), len(stream), CHUNK))
+        record = AUTHOR.record(manifest, kind=kind, name=name, sequence=number)
+        return Source(record, path, header=bytes(stream[:100]))
+
+    def order(self, data: Files, sidecars: Mapping[str, bytes] | None = None, **more: object) -> Order:
+        path, kind = str(more.pop("path", "m.pth")), str(more.pop("kind", "models"))
+        bundle = None if sidecars is None else self.source("m.sidecars", pack(sidecars))
+        return Order(path, self.source("m", data, kind), bundle, **more)
+
+    def deliver(self, data: Files, sidecars: Mapping[str, bytes] | None = None, **more: object) -> bool:
+        return self.files.deliver(self.order(data, sidecars, **more))
+
+    def tree(self) -> dict[str, bytes]:
+        files = (path for path in self.folder.rglob("*") if path.is_file())
+        return {str(path.relative_to(self.folder)): path.read_bytes() for path in files}
+
+
+@pytest.fixture
+def site(tmp_path: Path):
+    found = Site(tmp_path)
+    yield found
+    found.files.ledger.close()
+
+
+def killed_at(step: int, work: Callable[[], object]) -> bool:
+    """Run `work` in a child process that dies before its nth change to a disk; return whether it died."""
+    changes = {"rename", "replace", "unlink", "rmdir", "mkdir", "link", "symlink", "fsync", "execute"}
+    steps = count()
+
+    def watch(frame: object, event: str, function: object) -> None:
+        if event == "c_call" and function.__name__ in changes and next(steps) == step:
+            os._exit(9)
+
+    child = os.fork()
+    if not child:
+        try:
+            sys.setprofile(watch)
+            work()
+            os._exit(0)
+        finally:
+            os._exit(1)
+    code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    assert code in (0, 9)
+    return code == 9
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("is_folder", [False, True])
+def test_kill_at_any_step_leaves_a_consistent_folder_that_is_still_ours(tmp_path: Path, is_folder: bool):
+    def version(site: Site, text: bytes) -> tuple[Order, dict[str, bytes]]:
+        if is_folder:
+            return site.order({"a": text, "b/c": text}), {"m.pth/a": text, "m.pth/b/c": text}
+        return site.order(text, {".sha": text}), {"m.pth": text, "m.pth.sha": text}
+
+    seen = set()
+    for step in count():
+        site = Site(tmp_path / str(step))
+        site.files.deliver(version(site, b"1")[0])
+        site.files.ledger.close()
+        second = version(site, b"2")[0]
+        died = killed_at(step, lambda site=site, order=second: (site.start(), site.files.deliver(order)))
+        visible = {name: data for name, data in site.tree().items() if not name.startswith(".ringgossip-")}
+        assert len(set(visible.values())) == 1, "one version, and no sidecar of another"
+        assert len(visible) == 2 or list(visible) == ["m.pth"]
+        assert [path.name for path in site.folder.glob("*.pth")] == ["m.pth"]
+        seen.add(tuple(sorted(visible.items())))
+        site.start()
+        assert site.tree() == visible, "the restart removes temporary files"
+        third, expected = version(site, b"3")
+        assert site.files.deliver(third) and site.tree() == expected
+        site.files.ledger.close()
+        if not died:
+            break
+    assert len(seen) == (2 if is_folder else 4)
+
+
+def test_touched_or_restored_file_is_still_ours_and_a_modified_one_is_not(site: Site) -> None:
+    path = site.folder / "m.pth"
+    site.deliver(b"one")
+    path.unlink()
+    path.write_bytes(b"one")
+    assert site.files.changed(["m.pth"]) == ["m.pth"] and not site.deliver(b"one")
+    assert site.files.changed(["m.pth"]) == [] and site.deliver(b"two")
+    before = path.stat()
+    while path.stat().st_ctime_ns == before.st_ctime_ns:
+        path.write_bytes(b"own")
+        os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+    with pytest.raises(Blocked, match="it was modified after its delivery"):
+        site.deliver(b"three")
+    with pytest.raises(Blocked, match="the next version replaces it"):
+        site.deliver(b"two", replace=True)
+    assert not site.files.remove("m.pth") and site.tree() == {"m.pth": b"own"}
+
+
+@pytest.mark.parametrize("when", ["copy_file", "sync_folder"])
+def test_file_that_another_program_writes_during_a_delivery_survives(site: Site, monkeypatch, when: str):
+    site.deliver(b"one")
+    real = getattr(delivery, when)
+    monkeypatch.setattr(
+        delivery, when, lambda *args: (real(*args), (site.folder / "m.pth").write_text("mine"))
+    )
+    try:
+        site.deliver(b"two")
+    except Unsettled:
+        assert when == "copy_file"
+    assert site.tree() == {"m.pth": b"mine"} and not site.files.owns("m.pth")
+
+
+def test_users_sidecar_holds_back_its_model_and_replace_keeps_backups(site: Site) -> None:
+    site.deliver(b"one")
+    (site.folder / "m.pth.sha").write_bytes(b"mine")
+    with pytest.raises(Blocked, match=r"its sidecar m\.pth\.sha was not put there"):
+        site.deliver(b"two", {".sha": b"2"})
+    assert site.tree() == {"m.pth": b"one", "m.pth.sha": b"mine"}
+    (site.folder / "m.pth").write_bytes(b"my model")
+    with pytest.raises(Unsettled):
+        site.deliver(b"two", {".sha": b"2"}, replace=True, grace=3600)
+    published = site.source("m", b"my model").record
+    site.deliver(b"two", {".sha": b"2"}, replace=True, grace=3600, published=published)
+    assert sorted(site.tree().values()) == [b"2", b"mine", b"my model", b"two"]
+    assert sorted(path.name for path in site.folder.glob("m.*")) == ["m.pth", "m.pth.sha"]
+
+
+def test_identical_file_of_the_user_is_no_conflict_and_stays_theirs(site: Site) -> None:
+    site.folder.mkdir()
+    (site.folder / "m.pth").write_bytes(b"one")
+    assert not site.deliver(b"one")
+    with pytest.raises(Blocked, match="was not put there"):
+        site.deliver(b"two")
+    assert not site.files.remove("m.pth") and site.tree() == {"m.pth": b"one"}
+
+
+def test_names_cannot_leave_the_folder_or_take_over_a_subfolder(site: Site) -> None:
+    outside = site.top / "outside"
+    outside.mkdir()
+    (outside / "x").write_bytes(b"safe")
+    (site.folder / "runs").mkdir(parents=True)
+    (site.folder / "link").symlink_to(outside)
+    (site.folder / "file").symlink_to(outside / "x")
+    site.deliver({"a": b"1"}, path="whole")
+    for path in ("link/x", "link/new/x", "../outside/x", "/x", "runs", "whole/b", ".ringgossip-1.tmp"):
+        with pytest.raises(Blocked):
+            site.deliver(b"evil", path=path, replace=True)
+    site.deliver(b"evil", path="file", replace=True)
+    assert [(path.name, path.read_bytes()) for path in outside.iterdir()] == [("x", b"safe")]
+
+
+@pytest.mark.parametrize("member", ["/../x", "x", ".a/b", "."])
+def test_bundle_names_only_suffixes(member: str) -> None:
+    with pytest.raises(ArtifactRefused, match="is not a sidecar"):
+        unpack(pack({member: b""}))
+
+
+def test_compressed_bundle_is_refused() -> None:
+    packed = io.BytesIO()
+    with zipfile.ZipFile(packed, "w", zipfile.ZIP_DEFLATED) as archive:
+        archive.writestr(".bomb", bytes(10**6))
+    with pytest.raises(ArtifactRefused):
+        unpack(packed.getvalue())
+
+
+def test_full_disk_and_damaged_source_leave_the_old_version(site: Site, monkeypatch) -> None:
+    site.deliver(b"one", {".sha": b"1"})
+    order = site.order(b"two", {".sha": b"2"})
+    with monkeypatch.context() as patch, pytest.raises(OSError, match=os.strerror(errno.ENOSPC)):
+        patch.setattr(contents, "clone", lambda *_: False)
+        patch.setattr(contents, "free_bytes", lambda _: 2)
+        site.files.deliver(order)
+    order.source.path.write_bytes(b"bad")
+    with pytest.raises(SourceChanged):
+        site.files.deliver(order)
+    assert site.tree() == {"m.pth": b"one", "m.pth.sha": b"1"}
+
+
+def test_folder_is_replaced_without_renameat2_unless_a_file_was_added(site: Site, monkeypatch) -> None:
+    monkeypatch.setattr(delivery, "exchange", lambda *_: False)
+    site.deliver({"a": b"1", "b": b"1"})
+    site.deliver({"a": b"2"})
+    assert site.tree() == {"m.pth/a": b"2"}
+    (site.folder / "m.pth/notes").write_bytes(b"mine")
+    with pytest.raises(Blocked, match="modified"):
+        site.deliver({"a": b"3"})
+
+
+def test_copy_of_a_database_survives_readers_but_not_writers(site: Site) -> None:
+    def database(rows: int) -> bytes:
+        with closing(sqlite3.connect(":memory:")) as one:
+            one.execute(f"CREATE TABLE games AS SELECT {rows} AS id")
+            one.execute(f"VACUUM INTO '{site.top}/{rows}.db'")
+        return (site.top / f"{rows}.db").read_bytes()
+
+    site.deliver(database(1), kind="games")
+    with closing(sqlite3.connect(site.folder / "m.pth")) as reader:
+        reader.execute("PRAGMA journal_mode=WAL")
+        assert reader.execute("SELECT id FROM games").fetchall() == [(1,)]
+        assert site.deliver(database(2), kind="games") and list(site.tree()) == ["m.pth"]
+    with closing(sqlite3.connect(site.folder / "m.pth", isolation_level=None)) as writer:
+        writer.execute("PRAGMA journal_mode=WAL")
+        writer.execute("INSERT INTO games VALUES (7)")
+        with pytest.raises(Blocked, match="modified"):
+            site.deliver(database(3), kind="games")
+
+
+def test_link_and_copy_replace_each_other_and_a_dangling_link_is_noticed(site: Site) -> None:
+    order = site.order(b"one", link=True)
+    site.files.deliver(order)
+    assert (site.folder / "m.pth").readlink() == order.source.path
+    assert site.files.deliver(replace(order, link=False)) and not (site.folder / "m.pth").is_symlink()
+    site.files.deliver(order)
+    order.source.path.unlink()
+    assert site.files.changed(["m.pth"]) == ["m.pth"] and site.files.remove("m.pth")
+
+
+def test_damaged_ledger_makes_earlier_deliveries_the_users(site: Site) -> None:
+    site.deliver(b"one")
+    site.files.ledger.close()
+    next((site.top / "data/delivered").glob("*.db")).write_bytes(b"garbage" * 1000)
+    site.start()
+    with pytest.raises(Blocked):
+        site.deliver(b"two")
