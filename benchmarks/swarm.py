@@ -115,7 +115,7 @@ def main() -> int:
     head = ["", "receivers", "MiB", "last copy, s", "of the bound", "copies from seed", "CPU s/GiB"]
     print(table(head, rows))
     print(
-        f"target: C at most {_TARGET:.0f} s where rsync takes {_RSYNC} s, and 1.5 copies from the seed; "
+        f"target: C at most {_TARGET:.0f} s where rsync takes {_RSYNC} s, and 1.3 copies from the seed; "
         f"D at most 1.3 of the bound and 1.2 copies{beside}"
     )
     if failed:
