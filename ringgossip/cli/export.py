@@ -4,6 +4,7 @@ Most are templates in `kit/` with placeholders such as `@DRAIN@`.
 """
 
 import json
+import math
 import os
 import pwd
 import re
@@ -18,7 +19,7 @@ import click
 
 from ringgossip.cli.options import json_option
 from ringgossip.cli.output import emit, note
-from ringgossip.errors import OperationFailed, UsageError
+from ringgossip.errors import OperationFailed, RinggossipError, UsageError
 
 # --- the Grafana dashboard --------------------------------------------------------------------
 
@@ -241,7 +242,7 @@ TARGETS = {
     default=45,
     show_default=True,
     metavar="SECONDS",
-    help="How long an ephemeral peer may drain before it stops.",
+    help="How long a peer may drain before it stops; `drain_seconds` in its node.yaml takes precedence.",
 )
 @click.option(
     "-o",
@@ -266,13 +267,15 @@ def export_command(
     grafana      a dashboard to import
     """
     chosen = TARGETS[target]
+    config_path = Path(config).expanduser().absolute()  # systemd starts services in `/`.
+    longest = max(drain, _configured_drain(config_path)) if target == "systemd" else drain
     words = {
-        "CONFIG": _plain(config, "--config"),
+        "CONFIG": _unit_word(config_path),
         "USER": _plain(user or _user(), "--user"),
         "IMAGE": _plain(image, "--image"),
-        "PROGRAM": _program(),
+        "PROGRAM": _unit_word(_program()),
         "DRAIN": str(drain),
-        "STOP": str(drain + _LEAVING),
+        "STOP": str(longest + _LEAVING),
     }
     text = chosen.source() if callable(chosen.source) else _filled(_KIT / chosen.source, words)
     place = None if output is None else _write(output / chosen.file if output.is_dir() else output, text)
@@ -294,6 +297,26 @@ def _plain(word: str, option: str) -> str:
     return word
 
 
+def _unit_word(path: Path) -> str:
+    """Return `path` as one word of a command line in a unit; see systemd.service(5)."""
+    text = str(path)
+    if re.search(r"[\x00-\x1f\\\"'$]", text):
+        raise UsageError(f"{text!r} contains special characters that a unit cannot hold: use another path")
+    text = text.replace("%", "%%")
+    return f'"{text}"' if " " in text else text
+
+
+def _configured_drain(path: Path) -> int:
+    """Return the `drain_seconds` that this file sets, or 0. It may exist only on another machine."""
+    from ringgossip.config import load_config
+
+    try:
+        config = load_config(path, {})
+    except RinggossipError:
+        return 0
+    return 0 if config.origin("drain_seconds") == "default" else math.ceil(config.drain_seconds)
+
+
 def _user() -> str:
     """Return the current user's name, or the uid if it has no name, as in many containers."""
     try:
@@ -302,10 +325,11 @@ def _user() -> str:
         return str(os.geteuid())
 
 
-def _program() -> str:
+def _program() -> Path:
     """Return the path of this installation's `ringgossip` executable."""
     beside = Path(sys.executable).parent / "ringgossip"
-    return str(beside) if beside.exists() else shutil.which("ringgossip") or "/usr/local/bin/ringgossip"
+    found = beside if beside.exists() else shutil.which("ringgossip") or "/usr/local/bin/ringgossip"
+    return Path(found).absolute()
 
 
 def _write(path: Path, text: str) -> str:

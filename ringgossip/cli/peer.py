@@ -123,8 +123,9 @@ def peer_command(
 ) -> int:
     """Run this node's peer until SIGTERM or Ctrl-C; SIGHUP reloads the configuration.
 
-    On shutdown, an ephemeral peer first drains: it copies data that only it holds to other nodes, for at most
-    drain_seconds. Every peer then leaves the cluster within 2 seconds.
+    On shutdown, a peer that is ephemeral or has `termination` or `drain_seconds` set first drains: it copies
+    data that only it holds to other nodes, for at most drain_seconds. Every peer then leaves the cluster
+    within 2 seconds.
     """
     from ringgossip.config.environment import token_in_environment
     from ringgossip.node.joining import Joining
@@ -170,6 +171,7 @@ def run(
 
 
 _ALONE_WARNING_DELAY = 10.0  # seconds until a peer that has found no other member logs a warning
+_STOP_MARGIN = 15.0  # seconds that systemd is asked to wait beyond the drain
 _FLUSH_TIMEOUT = 0.5  # seconds to wait at shutdown for a slow reader of the events
 
 
@@ -237,7 +239,10 @@ class _PeerRunner:
                 nursery.start_soon(self._warn_if_alone, peer)
                 await self._stop_requested.wait()
                 self._manager.tell("STOPPING=1", "STATUS=leaving")
-                if self._config.ephemeral:
+                if self._config.drains_on_stop:
+                    # `drain_seconds` may have been raised beyond the unit's `TimeoutStopSec`.
+                    extension = round((self._config.drain_seconds + _STOP_MARGIN) * 1e6)
+                    self._manager.tell(f"EXTEND_TIMEOUT_USEC={extension}")
                     await self._drain(peer)
                 # Flush the pending events, but do not block on a reader that has stopped.
                 events.close()

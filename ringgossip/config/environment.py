@@ -160,6 +160,7 @@ TOKEN_VARIABLE = "RINGGOSSIP_JOIN"
 
 # RINGGOSSIP_* variables that set no node.yaml key, but are read elsewhere: by the library API, the code that
 # joins a cluster, logging, our tests, and the commands that `deliver:` runs.
+_START_SCRIPT = ("LOG_FILE", "PACKAGE", "PREFIX")  # those of `kit/rented.sh`
 _ELSEWHERE = ("CONFIG", "JOIN", "LOG", "OTHER_PYTHONS", "KIND", "NAME", "ORIGIN", "PATH", "SEQUENCE")
 
 
@@ -239,7 +240,7 @@ def slips(environment: Mapping[str, str]) -> tuple[str, ...]:
     ]
     theirs = [f"RINGRIFT_{name}" for name in _LEGACY_NAMES]
     keys = [name.upper() for each in keys_of(PeerConfig) for name in each.names]
-    ours = [f"RINGGOSSIP_{name}" for name in (*keys, *_LEGACY_NAMES, *_ELSEWHERE)]
+    ours = [f"RINGGOSSIP_{name}" for name in (*keys, *_LEGACY_NAMES, *_ELSEWHERE, *_START_SCRIPT)]
     for variable in sorted(environment):
         prefix, _, name = variable.partition("_")
         # Other programs use many RINGRIFT_ variables, so require a closer match for those.

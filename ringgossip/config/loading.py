@@ -85,7 +85,15 @@ def load_config(
         origins={**settings.origins, **usual},
         notices=(*settings.notices, *slips(environment)),
     )
-    return _advertise_mapped_port(settings, environment)
+    return _advertise_mapped_port(_apply_no_proxy(settings, environment), environment)
+
+
+def _apply_no_proxy(settings: PeerConfig, environment: Mapping[str, str]) -> PeerConfig:
+    """Apply `NO_PROXY` to a proxy from `ALL_PROXY`. One configured for ringgossip serves all hosts."""
+    if settings.proxy is None or settings.origin("proxy").upper() != "ENVIRONMENT ALL_PROXY":
+        return settings
+    entries = (environment.get("no_proxy") or environment.get("NO_PROXY", "")).replace(",", " ").split()
+    return replace(settings, proxy=replace(settings.proxy, bypass=tuple(entries)))
 
 
 def _complete(said: Mapping[str, str], from_env: dict[str, FromEnvironment]) -> dict[str, str]:

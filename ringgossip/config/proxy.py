@@ -1,5 +1,6 @@
 """The SOCKS5 proxy for outbound connections, such as `socks5://127.0.0.1:1055`."""
 
+import ipaddress
 from dataclasses import dataclass, field
 from urllib.parse import unquote, urlsplit
 
@@ -17,6 +18,22 @@ def is_socks(text: str) -> bool:
     return bool(colon) and scheme.lower() in _SCHEMES
 
 
+def _matches(entry: str, address: Address) -> bool:
+    """Match one entry of `NO_PROXY`: `*`, a domain, an IP address or a CIDR range; or a host with `:PORT`."""
+    host = address.host.lower().rstrip(".")
+    if entry.count(":") == 1 or entry.startswith("["):
+        entry = entry.removesuffix(f":{address.port}").strip("[]")
+    try:
+        ip = ipaddress.ip_address(host)
+    except ValueError:
+        domain = entry.removeprefix("*.").strip(".")
+        return domain in ("*", host) or host.endswith(f".{domain}")
+    try:
+        return entry == "*" or ip in ipaddress.ip_network(entry, strict=False)
+    except ValueError:
+        return False
+
+
 @dataclass(frozen=True, slots=True)
 class Proxy:
     """A SOCKS5 proxy's address and optional login."""
@@ -24,6 +41,7 @@ class Proxy:
     address: Address
     user: str = ""
     password: str = field(default="", repr=False)
+    bypass: tuple[str, ...] = ()  # the entries of `NO_PROXY`
 
     @classmethod
     def parse(cls, text: str) -> "Proxy":
@@ -45,6 +63,10 @@ class Proxy:
             raise UsageError(f"has a name or password of more than {_MAX_FIELD_BYTES} bytes")
         address = Address.parse(f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
         return cls(address, user, password)
+
+    def serves(self, address: Address) -> bool:
+        """Return whether `address` may be reached through the proxy, rather than being listed in `bypass`."""
+        return not any(_matches(entry.lower(), address) for entry in self.bypass)
 
     def __str__(self) -> str:
         """Return the URL, with the password masked."""

@@ -41,6 +41,7 @@ from ringgossip.identity import Address, check_cluster_name
 from ringgossip.kinds import KINDS
 from ringgossip.strategies import PLANS, strategy_words
 
+_DRAIN_SECONDS = 8.0  # ends the drain before Docker kills the process, 10 s after SIGTERM
 # A backbone or proxy node stores the replicas assigned to it, and requests nothing for itself.
 ROLES = ("selfplay", "training", "coordinator", "backbone", "proxy")
 # Values of `state:`. A node receives artifacts only while it is `ready`.
@@ -548,8 +549,9 @@ class PeerConfig(Policy):
         whole(1, 4096, "chunks"), "chunks one request asks for; none: about a MiB", default=None
     )
     parallel: int = key(whole(1, 1000, "holders"), "holders dialed at once for one download", default=4)
-    # The default ends the drain before Docker kills the process, 10 s after SIGTERM.
-    drain_seconds: float = key(seconds(), "deadline of the drain at SIGTERM", default=8.0, reload=True)
+    drain_seconds: float = key(
+        seconds(), "if set, SIGTERM drains for this long", default=_DRAIN_SECONDS, reload=True
+    )
     streams: Streams = key(block(Streams), "connections that carry chunks", default=Streams())
     memory: Memory = key(block(Memory), "memory limits", default=Memory())
 
@@ -592,6 +594,15 @@ class PeerConfig(Policy):
                 raise UsageError(f"deliver: {rule.folder} overlaps with `data:`; choose another folder")
             if self.credentials.absolute().is_relative_to(rule.folder):
                 raise UsageError(f"deliver: {rule.folder} contains the credentials; choose another folder")
+
+    @property
+    def drains_on_stop(self) -> bool:
+        """Whether stopping begins with a drain: the machine may not return, or `drain_seconds` is set."""
+        watches = self.termination.file or self.termination.url or self.termination.provider
+        # A shutdown may come before the next poll finds its notice, so watching for one is enough.
+        if self.ephemeral or watches or self.drain_seconds != _DRAIN_SECONDS:
+            return True
+        return self.origins.get("drain_seconds", "default") != "default"
 
     def origin(self, key: str) -> str:
         """Return the source of `key`, which is dotted for blocks: `bandwidth.send_bytes_per_second`."""

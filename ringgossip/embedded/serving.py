@@ -178,7 +178,7 @@ async def _run_peer(
                 nursery.start_soon(_handle_signals, peer, load, attachments)
             await attachments.all_detached.wait()
             nursery.cancel_scope.cancel()
-        if settings.ephemeral:
+        if peer.config.drains_on_stop:
             await peer.drain()
 
 

@@ -25,7 +25,7 @@ from ringgossip.errors import CredentialsError, PeerMisbehaved, UsageError
 from ringgossip.identity import PeerId
 from ringgossip.identity.authority import AUTHORITY_CERTIFICATE, GOSSIP_KEYS, NODE_CERTIFICATE, NODE_KEY
 from ringgossip.identity.certificate import AuthorityCertificate, NodeCertificate, expired
-from ringgossip.identity.files import first_pem, private_key_from_pem, read_file
+from ringgossip.identity.files import first_pem, not_accessible, private_key_from_pem, read_file
 from ringgossip.identity.keyring import KeyRing
 
 # --- the server name --------------------------------------------------------------------------
@@ -104,17 +104,18 @@ class Credentials:
 
         Raises `CredentialsError` with a one-line message that says how to fix the problem.
         """
-        again = f"write new credentials with `ringgossip enroll DIR --node NAME -o {folder}`"
+        again = "copy here all files that `ringgossip enroll` wrote for this node on the authority's machine"
         try:
             if not folder.is_dir():
                 raise CredentialsError(f"no credentials in {folder}: {again}")
         except PermissionError:
-            raise CredentialsError(
-                f"{folder} is not accessible to this user: run the peer as its owner, or change its mode"
-            ) from None
+            raise not_accessible(folder, folder) from None
         authority = _certificate(AuthorityCertificate.parse, folder / AUTHORITY_CERTIFICATE, again)
         certificate = _certificate(NodeCertificate.parse, folder / NODE_CERTIFICATE, again)
-        again = f"run `ringgossip enroll DIR --node {certificate.name} -o {folder}`"
+        again = (
+            f"run `ringgossip enroll DIR --node {certificate.name} -o NEW` on the authority's machine, "
+            f"and copy the files in NEW to {folder}"
+        )
         if certificate.grant is not None:
             again = "join again with a new token"
         reason = authority.verify(certificate)

@@ -58,6 +58,18 @@ def sync_folder(folder: Path) -> None:
         os.close(descriptor)
 
 
+def not_accessible(path: Path, folder: Path) -> CredentialsError:
+    """Return the error for `path`, in or equal to `folder`, that this user may not read."""
+    try:
+        folder.stat()
+    except OSError:
+        remedy = "a folder above it is closed; move it elsewhere, or run ringgossip as its owner"
+    else:
+        command = f"sudo chown -R {os.geteuid()} {folder} && chmod -R u+rX {folder}"
+        remedy = f"run `{command}`, or run ringgossip as its owner"
+    return CredentialsError(f"{path} is not accessible to this user: {remedy}")
+
+
 def read_file(path: Path, *, secret: bool, remedy: str) -> bytes:
     """Return the bytes of a small file.
 
@@ -70,6 +82,8 @@ def read_file(path: Path, *, secret: bool, remedy: str) -> bytes:
             content = file.read(MAX_FILE_BYTES + 1)
     except FileNotFoundError:
         raise CredentialsError(f"{path} is missing: {remedy}") from None
+    except PermissionError:
+        raise not_accessible(path, path.parent) from None
     except OSError as error:
         raise CredentialsError(f"cannot read {path} ({error.strerror}): {remedy}") from error
     if secret and mode & 0o007:

@@ -11,6 +11,11 @@ RUN pip install --no-cache-dir --prefix=/install /src
 
 FROM python:3.12-slim
 COPY --from=build /install /usr/local
+# ssh is for the route of that name; rsync for shared folders with `fetch:`.
+# hadolint ignore=DL3008
+RUN apt-get update \
+    && apt-get install --yes --no-install-recommends openssh-client rsync \
+    && rm -rf /var/lib/apt/lists/*
 RUN useradd --uid 1000 --create-home ringgossip \
     && install -d -o ringgossip -g ringgossip -m 755 /var/lib/ringgossip
 USER 1000
@@ -18,7 +23,7 @@ ENV RINGGOSSIP_DATA=/var/lib/ringgossip \
     RINGGOSSIP_DRAIN_SECONDS=@DRAIN@
 VOLUME /var/lib/ringgossip
 EXPOSE 7946/tcp 7946/udp
-# On SIGTERM the peer leaves the cluster; an ephemeral peer first copies its unreplicated data to others.
+# On SIGTERM the peer copies its unreplicated data to others, then leaves the cluster.
 STOPSIGNAL SIGTERM
 HEALTHCHECK --interval=30s --timeout=10s --start-period=60s CMD ["ringgossip", "status"]
 CMD ["ringgossip", "peer"]

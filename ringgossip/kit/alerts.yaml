@@ -66,7 +66,10 @@ groups:
           summary: "{{ $labels.instance }} found damaged data, and discarded it"
           description: "Check the disk and the memory of the node that its log names."
       - alert: RinggossipCertificateEnds
-        expr: ringgossip_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        # A token lasts a week by default, so its nodes alert only on the last day.
+        expr: >-
+          (ringgossip_certificate_expiry_timestamp_seconds - time() < 14 * 86400 unless ringgossip_token_node == 1)
+          or ringgossip_certificate_expiry_timestamp_seconds - time() < 86400
         labels: {severity: warning}
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"

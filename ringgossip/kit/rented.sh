@@ -1,7 +1,14 @@
 #!/bin/bash
-# Start script for a rented machine: use it as the on-start script on Vast, or as the image's start command.
+# Start script for a rented machine: it installs ringgossip, joins the cluster, and keeps the peer running.
 #
-# Docker options on Vast (elsewhere set the same variables):
+#   bash onstart.sh python selfplay.py    runs your command beside the peer; when it ends, the peer drains
+#   bash onstart.sh --stay                runs only the peer
+#   bash onstart.sh                       the same as the container's first process; otherwise it returns
+#
+# Make one of these the container's start command (on Vast: the launch mode "Entrypoint"). `docker stop`
+# signals only that process, so a peer that an on-start script leaves in the background cannot drain.
+#
+# Docker options on Vast (elsewhere set the same variables, and `--stop-timeout @STOP@` if you can):
 #   -p 7946:7946 -p 7946:7946/udp -e RINGGOSSIP_JOIN=TOKEN -e RINGGOSSIP_PACKAGE=WHAT_PIP_INSTALLS
 #
 # `ringgossip token AUTHORITY --ephemeral` prints the TOKEN with which the machine joins the cluster.
@@ -12,32 +19,105 @@ export RINGGOSSIP_DATA="${RINGGOSSIP_DATA:-/var/lib/ringgossip}"
 export RINGGOSSIP_EPHEMERAL="${RINGGOSSIP_EPHEMERAL:-1}"
 export RINGGOSSIP_DRAIN_SECONDS="${RINGGOSSIP_DRAIN_SECONDS:-@DRAIN@}"
 log="${RINGGOSSIP_LOG_FILE:-/var/log/ringgossip.log}"
+prefix="${RINGGOSSIP_PREFIX:-/opt/ringgossip}"
 
-if ! command -v ringgossip > /dev/null; then
-    python3 -m venv /opt/ringgossip || exit 1
-    /opt/ringgossip/bin/pip install --quiet "${RINGGOSSIP_PACKAGE:?name what pip shall install}" || exit 1
-    ln -sf /opt/ringgossip/bin/ringgossip /usr/local/bin/ringgossip
-fi
+# --- installing ---
+
+# Make an environment with Python 3.11 or later. If the image has none, fetch one with conda or uv.
+make_environment() {
+    for python in python3 python3.14 python3.13 python3.12 python3.11; do
+        "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2> /dev/null &&
+            "$python" -m venv --clear "$prefix/env" && return
+    done
+    for conda in micromamba mamba conda; do
+        command -v "$conda" > /dev/null && rm -rf "$prefix/env" &&
+            "$conda" create -qy -p "$prefix/env" --override-channels -c conda-forge python=3.12 pip && return
+    done
+    python3 -m pip install --quiet --upgrade --target "$prefix/uv" uv && rm -rf "$prefix/env" &&
+        "$prefix/uv/bin/uv" venv --quiet --seed --python 3.12 "$prefix/env"
+}
+
+install_ringgossip() {
+    : "${RINGGOSSIP_PACKAGE:?set it to the wheel, source path or git URL of ringgossip}"
+    if ! make_environment; then
+        echo "ringgossip needs Python 3.11 or later, and none could be installed: add one to the image" >&2
+        return 1
+    fi
+    "$prefix/env/bin/python" -m pip install --quiet "$RINGGOSSIP_PACKAGE" || return
+    mkdir -p "$prefix/bin" && ln -sf "$prefix/env/bin/ringgossip" "$prefix/bin/" || return
+    [ -n "${RINGGOSSIP_PREFIX:-}" ] || [ ! -w /usr/local/bin ] || ln -sf "$prefix/bin/ringgossip" /usr/local/bin/
+}
+
+# --- running ---
+
+# Wait for a process and return its exit code, however many signals interrupt `wait`.
+wait_for() {
+    while kill -0 "$1" 2> /dev/null; do wait "$1"; done
+    wait "$1"
+}
 
 # Restart the peer if it crashes; the data on disk is crash-safe. Do not restart after exit code 0 (stopped
 # and drained) or 2 (configuration error, which would recur).
 keep_running() {
-    trap 'asked=1; kill -TERM "$peer" 2> /dev/null' TERM INT
-    asked=0 code=1
-    while [ "$asked" = 0 ] && [ "$code" != 0 ] && [ "$code" != 2 ]; do
+    stop=0
+    trap 'stop=1' TERM INT
+    while [ "$stop" = 0 ]; do
         ringgossip peer &
         peer=$!
-        wait "$peer"
+        [ "$stop" = 1 ] || wait "$peer"
         code=$?
-        # A signal interrupts `wait`; wait again while the peer drains.
-        [ "$asked" = 1 ] && wait "$peer" && code=0
-        [ "$asked" = 0 ] && [ "$code" != 0 ] && [ "$code" != 2 ] && sleep 5
+        if [ "$stop" = 1 ]; then
+            # Drain before signalling: a machine's shutdown also signals the peer, and a second signal ends it.
+            ringgossip drain > /dev/null 2>&1
+            kill -TERM "$peer" 2> /dev/null
+            wait_for "$peer"
+        elif [ "$code" = 0 ] || [ "$code" = 2 ]; then
+            return "$code"
+        else
+            sleep 5 &
+            wait $!
+        fi
     done
-    exit "$code"
+    return 0
 }
 
-if [ "$$" = 1 ] || [ "${1:-}" = --stay ]; then
-    keep_running # in the foreground: the container exits with the peer, and `docker stop` signals it
+# Run a command beside the peer. The command stops first, so that the drain includes what it published last.
+run_beside() {
+    keep_running &
+    keeper=$!
+    trap 'kill -TERM "$keeper"' TERM INT
+    until ringgossip members > /dev/null 2>&1; do
+        kill -0 "$keeper" 2> /dev/null || { wait_for "$keeper"; return; }
+        sleep 1
+    done
+    "$@" <&0 &
+    job=$!
+    trap 'kill -TERM "$job" 2> /dev/null; ringgossip drain > /dev/null 2>&1 &' TERM INT
+    wait_for "$job"
+    code=$?
+    kill -TERM "$keeper" 2> /dev/null
+    wait_for "$keeper"
+    return "$code"
+}
+
+# Return whether the container ends with this script: it is the first process, or the child of `docker --init`.
+is_main_process() {
+    [ "$$" = 1 ] || { [ "$PPID" = 1 ] && grep -qxE 'docker-init|tini|dumb-init|catatonit' /proc/1/comm; }
+}
+
+trap 'exit 143' TERM INT # A container's first process ignores the signals that it does not handle.
+export PATH="$PATH:$prefix/bin"
+if ! command -v ringgossip > /dev/null; then
+    install_ringgossip &
+    wait $! || exit 1
 fi
-keep_running >> "$log" 2>&1 < /dev/null &
-echo "ringgossip runs as process $!, and writes to $log"
+
+if [ "$#" != 0 ] && [ "$1" != --stay ]; then
+    run_beside "$@"
+elif [ "$#" != 0 ] || is_main_process; then
+    keep_running
+else
+    keep_running >> "$log" 2>&1 < /dev/null &
+    echo "ringgossip runs as process $!, and writes to $log"
+    echo "It will not notice 'docker stop': run 'ringgossip drain' first, or see the top of this script."
+fi

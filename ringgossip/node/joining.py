@@ -14,7 +14,7 @@ from ringgossip.config import DEFAULT_PORT, PeerConfig
 from ringgossip.config.environment import TOKEN_VARIABLE, default_data, existing_config, from_environment
 from ringgossip.errors import ConfigError, OperationFailed, UsageError
 from ringgossip.identity import Address
-from ringgossip.identity.tokens import Token, alone, join, joined_before, read_token
+from ringgossip.identity.tokens import Token, alone, is_token, join, joined_before, read_token
 from ringgossip.net.ports import open_ports
 
 _CREDENTIALS = "credentials"  # subfolder of the data folder
@@ -39,6 +39,8 @@ class Joining:
         `load_config`. Raises `UsageError` if the token is truncated or malformed.
         """
         self._token: Token | None = None
+        if token and not is_token(token) and os.path.isfile(token):  # noqa: PTH113 (never raises)
+            raise UsageError(f"{token} is a file, not a token: write @{token} to read the token from it")
         if token:
             self._token = read_token(_contents(token[1:]) if token.startswith("@") else token)
         self._path = config_path

@@ -680,6 +680,17 @@ class Peer:
         assert ours is not None
         return ours.not_after
 
+    @property
+    def is_token_node(self) -> bool:
+        """Whether this node joined with a token."""
+        ours = self._engine.core.query.certificate(self._engine.core.me)
+        return ours is not None and ours.grant is not None
+
+    @property
+    def missing_copies(self) -> list[float]:
+        """The age in seconds of each shortage of copies, except where the cluster is too small for more."""
+        return self._engine.core.query.missing_copies(trio.current_time())
+
     def budget_spent(self) -> str:
         """Return a message that says until when the send budget is exhausted; empty if it is not."""
         return self._engine.core.query.budget_spent_until()

@@ -362,7 +362,8 @@ class Watch:
         peer = self._peer
         states = Counter(member.state for member in peer.recent_members())
         healthy = self.health()
-        below, oldest = peer.below_copies()
+        ages = peer.missing_copies
+        below, oldest = len(ages), max(ages, default=0.0)
         breakers = Counter(breaker.state for breaker in peer.breakers())
         return {
             "artifacts_below_copies": ("Artifacts with too few copies on other nodes", float(below)),
@@ -375,6 +376,7 @@ class Watch:
                 "When this node's certificate expires, in Unix time",
                 float(peer.certificate_ends),
             ),
+            "token_node": ("1 if this node joined with a token", float(peer.is_token_node)),
             "healthy": ("1 unless this peer cannot do its work", float(healthy.healthy)),
             "degraded": ("1 if this peer needs attention", float(healthy.status != "healthy")),
             "artifacts": ("Artifacts that are listed", float(healthy.details["artifacts"])),

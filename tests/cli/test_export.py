@@ -71,6 +71,18 @@ def test_the_unit_drains_before_systemd_kills_it(capsys: Captured, tmp_path: Pat
     lint(text, tmp_path / "ringgossip.service", "systemd-analyze", "verify")
 
 
+def test_the_unit_follows_a_relative_configuration(
+    capsys: Captured, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = tmp_path / "100% full"
+    folder.mkdir()
+    (folder / "node.yaml").write_text("{cluster: t, node: a, data: data, drain_seconds: 300}")
+    monkeypatch.chdir(folder)
+    text = exported(capsys, "systemd", "--config", "node.yaml")
+    assert f' peer --config "{tmp_path}/100%% full/node.yaml"\n' in text
+    assert "\nTimeoutStopSec=315\n" in text
+
+
 def test_containers_have_the_time_to_drain(capsys: Captured, tmp_path: Path) -> None:
     [service] = yaml.safe_load(exported(capsys, "compose", "--drain", "100"))["services"].values()
     assert int(service["stop_grace_period"].rstrip("s")) > 100
@@ -134,6 +146,22 @@ def test_alerts_use_only_exported_metrics(capsys: Captured, tmp_path: Path, metr
         assert rule["annotations"].keys() == {"summary", "description"}
     assert len(set().union(*(named(rule["expr"]) for rule in group["rules"]))) > 8
     lint(text, tmp_path / "rules.yaml", "promtool", "check", "rules")
+
+
+@pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed")
+def test_certificate_alert_spares_a_young_token(capsys: Captured, tmp_path: Path) -> None:
+    (tmp_path / "rules.yaml").write_text(exported(capsys, "prometheus"))
+    nodes = {"new-token": (1, 7), "old-token": (1, 0.5), "enrolled": (0, 300), "expiring": (0, 7)}
+    series = [
+        {"series": f'ringgossip_{metric}{{instance="{node}"}}', "values": f"{value}+0x10"}
+        for node, (token, days) in nodes.items()
+        for metric, value in (("token_node", token), ("certificate_expiry_timestamp_seconds", days * 86400))
+    ]
+    firing = [{"labels": f'{{instance="{node}"}}', "value": 1} for node in ("old-token", "expiring")]
+    check = {"expr": "count by (instance) (ALERTS)", "eval_time": "5m", "exp_samples": firing}
+    case = {"interval": "1m", "input_series": series, "promql_expr_test": [check]}
+    text = json.dumps({"rule_files": ["rules.yaml"], "tests": [case]})
+    lint(text, tmp_path / "test.yaml", "promtool", "test", "rules")
 
 
 def test_panels_use_exported_metrics_and_do_not_overlap(capsys: Captured, metrics: set[str]) -> None:
@@ -201,3 +229,52 @@ def test_a_rented_machine_joins_survives_a_crash_and_ends_when_asked(
     script.send_signal(signal.SIGTERM)
     assert script.wait(TIMEOUT) == 0
     assert pid_of_peer(data) == 0
+
+
+# Stands in for `ringgossip` and for an image's tools, and logs its calls.
+FAKE = r"""#!/bin/bash
+case "$(basename "$0") $1" in
+    "python3"*" -c" | "python3"*" -m") exit 1 ;;
+    "micromamba create") mkdir -p "$4/bin" && cp "$0" "$4/bin/python" ;;
+    "python -m") cp "$0" "$(dirname "$0")/ringgossip" ;;
+    "ringgossip members") [ -e "$CALLS.up" ] ;;
+    "ringgossip drain") echo drain >> "$CALLS" ;;
+    "ringgossip peer" | "job job")
+        trap 'echo "$1 stops" >> "$CALLS"; exit 7' TERM
+        echo "$1 starts" >> "$CALLS" && touch "$CALLS.up"
+        for _ in $(seq 1200); do sleep 0.1; done ;;
+esac
+"""
+
+
+def test_start_script_fetches_python_and_stops_the_command_before_the_peer(
+    tmp_path: Path, capsys: Captured
+) -> None:
+    text, tools, calls = exported(capsys, "vast"), tmp_path / "bin", tmp_path / "calls"
+    lint(text, tmp_path / "onstart.sh", "shellcheck")
+    tools.mkdir()
+    for name in ("bash", "basename", "dirname", "cp", "ln", "mkdir", "rm", "seq", "sleep", "touch"):
+        (tools / name).symlink_to(shutil.which(name) or name)
+    for name in ("python3", "micromamba", "job"):
+        (tools / name).write_text(FAKE)
+        (tools / name).chmod(0o755)
+    around = {
+        "PATH": str(tools),
+        "CALLS": calls,
+        "RINGGOSSIP_PACKAGE": "x",
+        "RINGGOSSIP_PREFIX": tmp_path / "opt",
+    }
+    with subprocess.Popen(["bash", tmp_path / "onstart.sh", "job", "job"], env=around) as script:
+        try:
+            until(lambda: calls.exists() and "job starts" in calls.read_text())
+        finally:
+            script.terminate()
+    lines = calls.read_text().splitlines()
+    assert [line for line in lines if line != "drain"] == [
+        "peer starts",
+        "job starts",
+        "job stops",
+        "peer stops",
+    ]
+    assert "drain" in lines[lines.index("job stops") : lines.index("peer stops")]
+    assert script.returncode == 7

@@ -18,6 +18,7 @@ from peers import PeerProcess, make_cluster, write_config
 from waiting import TIMEOUT, until
 
 from ringgossip import events
+from ringgossip.cli import main
 from ringgossip.cli.event_text import level
 
 Start = Callable[..., PeerProcess]
@@ -102,9 +103,9 @@ def test_a_second_signal_ends_a_draining_peer_at_once(start: Start, folder: Path
     assert peer.end() == 128 + signal.SIGTERM
 
 
-def test_ephemeral_peer_drains_before_it_exits(start: Start, folder: Path) -> None:
+def test_peer_with_a_drain_time_drains_before_it_exits(start: Start, folder: Path) -> None:
     alice = start("alice").ready()
-    bob = start("bob", ephemeral=True, drain_seconds=TIMEOUT, seeds=[alice.address]).ready()
+    bob = start("bob", drain_seconds=TIMEOUT, seeds=[alice.address]).ready()
     until(lambda: sum(entry["state"] == "alive" for entry in bob.client.members()) == 2)
     (folder / "m.pth").write_bytes(os.urandom(3_000_000))
     bob.client.publish("models", folder / "m.pth")
@@ -203,6 +204,14 @@ def test_a_log_in_json_has_date_level_and_the_fields_of_events(
     assert last["level"] == "error" and str(tmp_path / "bob-data") in last["message"]
 
 
+def test_join_with_a_file_name_suggests_the_at_sign(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "token").touch()
+    assert main(["join", str(tmp_path / "token"), "--data", str(tmp_path / "data")]) == 2
+    assert f"write @{tmp_path / 'token'}" in capsys.readouterr().err
+
+
 def test_every_event_has_a_level() -> None:
     assert level(events.PeerJoined("a", "b")) == "info"
     assert level(events.TransferStarted("a", 1, 2, 3)) == "info"
@@ -217,8 +226,9 @@ def test_systemd_is_notified_of_ready_and_stopping(
         manager.bind(str(tmp_path / "notify"))
         manager.settimeout(TIMEOUT)
         monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
-        peer = start("alice")
+        peer = start("alice", drain_seconds=300)
         assert manager.recv(1000).decode() == f"READY=1\nSTATUS=alice at {peer.ready().address}"
         peer.send(signal.SIGTERM)
         assert manager.recv(1000).decode().startswith("STOPPING=1")
+        assert manager.recv(1000).decode() == "EXTEND_TIMEOUT_USEC=315000000"
         assert peer.end() == 0

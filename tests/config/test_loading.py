@@ -139,6 +139,46 @@ def test_proxy_comes_from_the_file_or_the_environment(tmp_path: Path, variable: 
     assert load(tmp_path, SMALL + "proxy: null\n", around).proxy is None
 
 
+@pytest.mark.parametrize(
+    ("no_proxy", "host", "served"),
+    [
+        ("", "gpu-1", True),
+        ("*", "10.0.0.1", False),
+        ("localhost, Lab.example", "gpu-1.lab.example", False),
+        (".lab.example", "lab.example", False),
+        ("lab.example", "otherlab.example", True),
+        ("10.0.0.0/8", "10.1.2.3", False),
+        ("10.0.0.0/8,0.0.1", "110.0.0.1", True),
+        ("gpu-1:7946", "gpu-1", False),
+        ("10.0.0.1:80", "10.0.0.1", True),
+        ("[::1]:7946", "::1", False),
+        ("fd00::/8", "fd00::7", False),
+    ],
+)
+def test_no_proxy_limits_a_proxy_from_all_proxy(
+    tmp_path: Path, no_proxy: str, host: str, served: bool
+) -> None:
+    for variable, expected in (("ALL_PROXY", served), ("RINGGOSSIP_PROXY", True)):
+        proxy = load(tmp_path, SMALL, {variable: "socks5://127.0.0.1:1", "NO_PROXY": no_proxy}).proxy
+        assert proxy is not None and proxy.serves(Address(host, 7946)) == expected
+
+
+@pytest.mark.parametrize(
+    ("text", "around", "drains"),
+    [
+        ("", {}, False),
+        ("ephemeral: true\n", {}, True),
+        ("termination: {file: /run/going}\n", {}, True),
+        ("drain_seconds: 8\n", {}, True),
+        ("", {"RINGGOSSIP_DRAIN_SECONDS": "45"}, True),
+    ],
+)
+def test_which_peers_drain_when_stopped(
+    tmp_path: Path, text: str, around: dict[str, str], drains: bool
+) -> None:
+    assert load(tmp_path, SMALL + text, around).drains_on_stop == drains
+
+
 def test_all_proxy_that_is_not_socks5_is_ignored(tmp_path: Path) -> None:
     config = load(tmp_path, SMALL, {"ALL_PROXY": "http://anna:secret@127.0.0.1:3128"})
     assert config.proxy is None

@@ -56,7 +56,7 @@ def test_unreadable_folder_gives_a_permission_hint(folder: Path, monkeypatch: py
         raise PermissionError(13, "Permission denied")
 
     monkeypatch.setattr(Path, "is_dir", refuse)
-    with pytest.raises(CredentialsError, match="run the peer as its owner"):
+    with pytest.raises(CredentialsError, match="run ringgossip as its owner"):
         Credentials.load(folder)
 
 
@@ -77,8 +77,19 @@ def test_a_damaged_file_is_named_together_with_what_to_run(folder: Path, name: s
     assert "\n" not in str(caught.value)
 
 
-def test_missing_folder_says_how_to_enroll(tmp_path: Path) -> None:
-    with pytest.raises(CredentialsError, match=r"no credentials in .*ringgossip enroll"):
+def test_unreadable_credentials_say_to_change_their_owner(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def denied(*_: object) -> None:
+        raise PermissionError(13, "Permission denied")
+
+    monkeypatch.setattr(Path, "open", denied)  # Modes alone would not stop root.
+    with pytest.raises(CredentialsError, match=f"not accessible .* `sudo chown -R [0-9]+ {tmp_path} "):
+        Credentials.load(tmp_path)
+
+
+def test_missing_folder_says_to_copy_the_credentials(tmp_path: Path) -> None:
+    with pytest.raises(CredentialsError, match=r"no credentials in .*: copy .*ringgossip enroll"):
         Credentials.load(tmp_path / "nowhere")
 
 

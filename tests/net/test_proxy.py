@@ -56,6 +56,13 @@ async def test_proxy_is_tried_first_for_tailscale_addresses(host: str, private: 
     assert order == (["proxy", "direct"] if private else ["direct", "proxy"])
 
 
+async def test_proxy_is_not_tried_for_a_bypassed_address() -> None:
+    resolver = Resolver(None)  # type: ignore[arg-type]
+    proxy = Proxy(Address("127.0.0.1", 1), bypass=("100.64.0.0/10",))
+    ways = Ranking([DirectRoute(resolver), ProxyRoute(proxy, resolver)])
+    assert [route.name for route in ways.order(Dial(Address("100.64.0.1", 7946), None), 0.0)] == ["direct"]
+
+
 @pytest.mark.parametrize("host", ["100.64.0.7", "fd7a:115c:a1e0::7", "bob.tail1234.ts.net"])
 async def test_a_link_and_its_second_connection_go_through_the_proxy(nodes, host: str) -> None:
     with SocksProxy({host: "127.0.0.1"}) as proxy:

@@ -55,8 +55,10 @@ class ProxyRoute:
         self._proxy = proxy
         self._resolver = resolver
 
-    def rank(self, dial: Dial) -> int:
+    def rank(self, dial: Dial) -> int | None:
         """Rank before the direct route for Tailscale addresses, and after it otherwise."""
+        if not self._proxy.serves(dial.address):
+            return None
         return 5 if is_private_network(dial.address.host) else 20
 
     def place(self, dial: Dial) -> Address:

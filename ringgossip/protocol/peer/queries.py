@@ -110,6 +110,7 @@ class Queries(MemberQueries):
         self.lost = m.survivors.lost
         self.only_here = m.repair.only_here
         self.below_copies = m.repair.below
+        self.missing_copies = m.repair.missing_copies
         self.verifiers = m.verification.eligible
         self.verified = m.verification.verified
         self.artifact = views.artifact_view
