@@ -34,6 +34,7 @@ from ringgossip.node.faults import Faults
 from ringgossip.node.gossip_keys import change_keys, keep_keys, restore_keys
 from ringgossip.node.randomness import BufferedRandom
 from ringgossip.node.routing import routes_of
+from ringgossip.node.seed_names import watch_seed_names
 from ringgossip.node.settings import apply_reload, facts_of
 from ringgossip.node.shared_disk import SharedDisk
 from ringgossip.node.signer import CredentialsSigner
@@ -72,6 +73,7 @@ from ringgossip.protocol.core import (
     VerifyRecords,
 )
 from ringgossip.protocol.membership.node_metadata import MemberFacts
+from ringgossip.protocol.membership.seeds import CONFIGURED, RESOLVED
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.requests.answers import DrainReport, SyncReport
 from ringgossip.protocol.settings import ProtocolSettings, rules_of, settings_of
@@ -134,7 +136,7 @@ class Engine:
             cluster=config.cluster,
             signer=signer,
             facts=self._facts(),
-            seeds=tuple(seed for seed in config.seeds if seed != ports.address),
+            seeds=self._seeds(),
             settings=_within_open_files(settings_of(config)),
             boot=boot,
             nonce=nonce,
@@ -213,6 +215,7 @@ class Engine:
             if not self._joined:
                 nursery.start_soon(self.datagrams.run)
             nursery.start_soon(self._wake)
+            nursery.start_soon(self._resolve_seeds)
             nursery.start_soon(watch_calendar, self._core, self.perform)
             task_status.started()
             await self._stopped.wait()
@@ -257,7 +260,20 @@ class Engine:
         training = me is not None and me.facts.training
         self.perform(core.change_facts(replace(self._facts(), training=training), now))
         self.perform(core.change_rules(rules_of(self.config), now))
+        self.perform(core.set_seeds(CONFIGURED, self._seeds(), now))
         return changed, waiting
+
+    def _seeds(self) -> tuple[Address, ...]:
+        return tuple(seed for seed in self.config.seeds if seed != self.ports.address)
+
+    async def _resolve_seeds(self) -> None:
+        core = self._core
+        await watch_seed_names(
+            self._seeds,
+            lambda: len(core.query.alive()) <= 1,
+            self.pools.names,
+            lambda found: self.perform(core.set_seeds(RESOLVED, found, trio.current_time())),
+        )
 
     def _facts(self) -> MemberFacts:
         https = None if self.web is None else self.web.address.port

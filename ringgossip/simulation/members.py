@@ -202,7 +202,7 @@ class MembersWorld(World):
             cluster=self.authority.cluster,
             signer=node.signer,
             facts=self.facts_of(node.index),
-            seeds=self._seeds,
+            seeds=self.seeds_of(node.index),
             settings=self.settings,
             boot=boot,
             nonce=generator.getrandbits(64).to_bytes(8, "big"),

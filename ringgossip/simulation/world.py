@@ -246,7 +246,7 @@ class World:
             cluster=self.authority.cluster,
             signer=node.signer,
             facts=self.facts_of(node.index),
-            seeds=self._seeds,
+            seeds=self.seeds_of(node.index),
             settings=spec.settings(self.settings),
             boot=boot,
             nonce=generator.getrandbits(64).to_bytes(8, "big"),
@@ -265,6 +265,10 @@ class World:
 
             core.choose_partners(choose)
         return core
+
+    def seeds_of(self, index: int) -> tuple[Address, ...]:
+        """Return a peer's seeds: like a real peer, it skips the address that it listens on."""
+        return tuple(seed for seed in self._seeds if seed != self.network.addresses[index])
 
     def facts_of(self, index: int) -> MemberFacts:
         """Return the node metadata that a peer advertises according to its spec."""

@@ -480,7 +480,7 @@ def test_forged_clone_is_ignored() -> None:
 # --- joining, lists, leaving -----------------------------------------------------------------------
 
 
-def test_seeds_are_dialled_and_tried_again_within_a_second_but_never_ourselves() -> None:
+def test_seeds_are_dialled_and_tried_again_within_a_second() -> None:
     from random import Random
 
     from member_network import CLUSTER, FreeSigner
@@ -489,7 +489,7 @@ def test_seeds_are_dialled_and_tried_again_within_a_second_but_never_ourselves()
 
     own, seed = Address("alice.example", 7946), Address("seed.example", 7946)
     machine = Membership(
-        CLUSTER, FreeSigner(certificate("alice")), MemberFacts((own,)), (own, seed), 1000, b"alice...",
+        CLUSTER, FreeSigner(certificate("alice")), MemberFacts((own,)), (seed,), 1000, b"alice...",
         MembershipSettings(), GossipSettings(), Random(1), lambda peer: None,
     )  # fmt: skip
     dial, knock = machine.start(0.0)
@@ -515,9 +515,9 @@ def test_a_seed_that_is_known_or_is_ourselves_is_dialled_no_more() -> None:
     alice, bob = net.add(), net.add()
     net.start(bob)
     ours = Address("also.alice.example", 1)
-    bob.machine._seeds = type(bob.machine._seeds)((ours, alice.address), MembershipSettings(), net.rng)
-    bob.machine._seeds.start(0.0)
-    assert bob.machine._seeds_due(0.0)[:2] == [Dial(ours, None), Dial(alice.address, None)]
+    bob.machine.set_seeds("config", (), 0.0)
+    dialled = bob.machine.set_seeds("config", (ours, alice.address), 0.0)
+    assert dialled[:2] == [Dial(ours, None), Dial(alice.address, None)]
     assert bob.machine.seed_answered(ours, bob.machine.me)
     bob.certificates[alice.peer] = alice.certificate
     bob.machine.card_heard(alice.machine.own_card, alice.peer, 1.0)

@@ -7,12 +7,13 @@ This module dispatches messages and timers to the others in the package:
 - `member_table` orders updates, so that all views converge.
 - `push_pull` compares member lists on joining, and when digests differ for longer than gossip takes. It also
   retries dead members, so that partitions heal.
+- `seeds` dials the addresses through which this node joins.
 - `member_states` tracks the other members, and `local_node` tracks this node.
 
 Source: SWIM (Das et al. 2002); Lifeguard (Dadgar et al. 2018).
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
 from ringgossip.errors import PeerMisbehaved
@@ -50,8 +51,9 @@ from ringgossip.protocol.membership.member_table import (
     standing_of,
 )
 from ringgossip.protocol.membership.node_metadata import Card, MemberFacts, make_card, read_card
-from ringgossip.protocol.membership.push_pull import PushPull, Reconnecting, Seeds, answer
+from ringgossip.protocol.membership.push_pull import PushPull, Reconnecting, answer
 from ringgossip.protocol.membership.routes import Routes
+from ringgossip.protocol.membership.seeds import CONFIGURED, Seeds
 from ringgossip.protocol.settings import GossipSettings, MembershipSettings
 from ringgossip.protocol.timers import Deadlines
 from ringgossip.wire.messages import (
@@ -153,9 +155,8 @@ class Membership:
             cluster, signer, self._member_table, self._broadcaster, self._health, self._deadlines,
             self._prober.next_number,
         )  # fmt: skip
-        self._seeds = Seeds(
-            tuple(seed for seed in dict.fromkeys(seeds) if seed not in facts.addresses), settings, rng
-        )
+        self._seeds = Seeds(facts.addresses, settings, rng)
+        self._seeds.replace(CONFIGURED, seeds, NEVER)
         self._push_pull = PushPull(
             settings, self._member_table, self._routes, self._broadcaster, self._states, self._local_node
         )
@@ -340,6 +341,25 @@ class Membership:
     def seeds(self) -> int:
         """Return the number of seeds, excluding this node."""
         return len(self._seeds)
+
+    def is_seed(self, address: Address) -> bool:
+        """Return whether an address is a seed, and not this node."""
+        return address in self._seeds
+
+    def seeds_failed(self) -> bool:
+        """Return whether every seed has failed at least once."""
+        return self._seeds.all_failed()
+
+    def usurper(self) -> tuple[Address, str] | None:
+        """Return an address that we advertise and the name of another member that answers there, if any."""
+        found = self._seeds.usurper()
+        standing = None if found is None else self._table.get(found[1])
+        return None if found is None or standing is None else (found[0], standing.card.name)
+
+    def set_seeds(self, source: str, addresses: Iterable[Address], now: float) -> Out:
+        """Replace the seeds of one source, and dial the new ones."""
+        self._seeds.replace(source, addresses, now)
+        return [] if self._closed else self._seeds_due(now)
 
     def seed_answered(self, address: Address, peer: PeerId) -> bool:
         """Record which peer answered at `address`, even on a dropped link; return whether it is a seed."""

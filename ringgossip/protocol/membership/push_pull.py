@@ -15,7 +15,6 @@ gossip, so "dead" in a list is always downgraded.
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
-from ringgossip._base.backoff import Backoff
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.core import DATAGRAM, LINK, NEVER, Dial, Draw, LinkId, NeedLink, Out, Send
@@ -473,83 +472,10 @@ def answer(sender: PeerId, source: Source, message: Message) -> Send:
     return Send(source, message, DATAGRAM) if isinstance(source, Address) else Send(sender, message, LINK)
 
 
-# --- joining and reconnecting -----------------------------------------------------------------
+# --- reconnecting -----------------------------------------------------------------------------
 
 _LINK_SHARE = 0.25  # fraction of retries that also dial a link, in case datagrams are blocked
 _REVISIT = ("revisit", 0)
-
-
-class Seeds:
-    """Dials the configured seed addresses.
-
-    A seed that does not answer is retried within a second, then with backoff for as long as this node runs. A
-    seed that is a known live member is not dialled.
-    """
-
-    __slots__ = ("_due", "_failures", "_peers", "_rng", "_settings")
-
-    def __init__(self, addresses: tuple[Address, ...], settings: MembershipSettings, rng: Draw) -> None:
-        self._due: dict[Address, float] = dict.fromkeys(addresses, NEVER)
-        self._failures: dict[Address, int] = {}
-        self._peers: dict[Address, bytes] = {}  # key of the member that answered at each address
-        self._settings = settings
-        self._rng = rng
-
-    def __len__(self) -> int:
-        """Return the number of seeds, excluding this node."""
-        return len(self._due)
-
-    def start(self, now: float) -> None:
-        """Make every seed due now."""
-        for address in self._due:
-            self._due[address] = now
-
-    def drop(self, address: Address) -> None:
-        """Remove a seed that turned out to be this node."""
-        self._due.pop(address, None)
-
-    def wake(self, now: float) -> Out:
-        """Dial the seeds that are due."""
-        out: Out = []
-        for address, due in self._due.items():
-            if due <= now:
-                # A dial whose link is not kept may report no result, so retry after a growing timeout.
-                failures = self._failures[address] = min(self._failures.get(address, 0) + 1, 16)
-                timeout = self._settings.seed_answer_within
-                self._due[address] = now + Backoff(timeout, 8 * timeout).delay(failures)
-                out.append(Dial(address, None))
-        return out
-
-    def due(self, now: float) -> list[Address]:
-        """Return the seeds that are due to be dialled."""
-        return [address for address, due in self._due.items() if due <= now]
-
-    def failed(self, address: Address, now: float) -> None:
-        """Schedule a retry with exponential backoff and jitter."""
-        if address in self._due:
-            settings = self._settings
-            backoff = Backoff(settings.seed_first_retry, settings.seed_longest_retry, jitter=0.3, factor=1.6)
-            self._due[address] = now + backoff.delay(self._failures.get(address, 0), self._rng)
-
-    def answered(self, address: Address, key: bytes) -> bool:
-        """Record that a member answered at `address`; return whether the address is a seed."""
-        if address not in self._due:
-            return False
-        self._failures.pop(address, None)
-        self._peers[address] = key
-        self._due[address] = NEVER
-        return True
-
-    def lost(self, key: bytes, now: float) -> None:
-        """Resume dialling the seed addresses of a lost member, since another may start there."""
-        for address, peer in list(self._peers.items()):
-            if peer == key:
-                del self._peers[address]
-                self.failed(address, now)
-
-    def next_wakeup(self) -> float:
-        """Return when the next seed is due."""
-        return min(self._due.values(), default=NEVER)
 
 
 class Reconnecting:

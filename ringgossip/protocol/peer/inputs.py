@@ -118,6 +118,11 @@ class PeerCore:
         m = self.machines
         return finish(m, m.membership.leave(now) + m.serving.account.close(), now)
 
+    def set_seeds(self, source: str, addresses: Iterable[Address], now: float) -> list[Effect]:
+        """Replace the seeds that `source` supplies, and dial the new ones. Call it only after `start`."""
+        m = self.machines
+        return finish(m, m.membership.set_seeds(source, addresses, now), now)
+
     def change_facts(self, facts: MemberFacts, now: float) -> list[Effect]:
         """Update this node's metadata, and re-evaluate the policy."""
         m = self.machines

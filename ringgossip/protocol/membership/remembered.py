@@ -1,0 +1,182 @@
+"""Remembered members: a peer stores the addresses of members, and finds them again when its seeds are gone.
+
+The list is persisted as flags, one per member, with the day on which the member was last seen alive. After a
+start the seeds get a head start; then remembered members that are still unknown are dialled, a few at a time.
+A node that is alone keeps trying. One that has company tries each member only a few times, which is enough to
+merge two groups that formed separately after a restart.
+
+Rented machines change hands, so a stranger may answer at a remembered address. The handshake refuses it, and
+the refusal does not affect this node's health.
+"""
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from ringgossip._base.backoff import Backoff
+from ringgossip.content.record import ArtifactKey
+from ringgossip.errors import UsageError
+from ringgossip.identity import Address, PeerId
+from ringgossip.protocol.connections import distance
+from ringgossip.protocol.core import NEVER, Dial, Out, Remember
+from ringgossip.protocol.membership.membership import Membership
+from ringgossip.protocol.membership.node_metadata import JOINED
+
+MAX_MEMBERS = 64
+MAX_ADDRESSES = 3  # per member
+FORGET_AFTER_DAYS = 7
+HEAD_START = 1.0  # seconds in which only the seeds are dialled
+
+_FLAG = "member"
+_EPHEMERAL = "ephemeral"
+_DAY = 86_400
+_BATCH = 4  # members dialled per step
+_STEP = 1.0  # min seconds between two steps; each stores the changes to the list, and dials
+_RETRY = Backoff(10.0, 60.0)
+_TRIES_IN_COMPANY = 3
+
+
+@dataclass(slots=True)
+class _Entry:
+    addresses: tuple[Address, ...]
+    ephemeral: bool
+    day: int  # when it was last seen alive, in days since 1970-01-01, plus one: 0 deletes a flag
+    tries: int = 0
+    retry_at: float = -NEVER
+    untried: list[Address] = field(default_factory=list)  # the rest of this try; the first is being dialled
+    failed: bool = False  # a whole try has failed
+
+    def key(self, peer: PeerId) -> ArtifactKey:
+        return ArtifactKey(_EPHEMERAL * self.ephemeral, peer.hex(), " ".join(map(str, self.addresses)))
+
+
+class RememberedMembers:
+    """The state machine that maintains the list, and dials the members on it."""
+
+    def __init__(
+        self,
+        membership: Membership,
+        is_revoked: Callable[[PeerId], bool],
+        wall: Callable[[float], float],
+        flags: Iterable[tuple[ArtifactKey, str, int]],
+        now: float,
+    ) -> None:
+        """`wall` converts `now` to Unix seconds. `flags` are the persisted flags of earlier runs."""
+        self._membership = membership
+        self._is_revoked = is_revoked
+        self._wall = wall
+        self._stored = {key: day for key, flag, day in flags if flag == _FLAG}
+        self._entries: dict[PeerId, _Entry] = {}
+        for key, day in self._stored.items():
+            with suppress(ValueError, UsageError):  # The next step deletes a damaged entry.
+                addresses = tuple(map(Address.parse, key.name.split()))
+                self._entries[PeerId(bytes.fromhex(key.origin))] = _Entry(addresses, bool(key.kind), day)
+        self._dial_from = now + HEAD_START
+        self._due = self._dial_from if self._stored else NEVER
+        self._stepped_at = -NEVER
+        self._day = 0
+
+    def members_changed(self, now: float) -> None:
+        """Schedule an update of the list."""
+        self._due = min(self._due, max(now, self._stepped_at + _STEP))
+
+    def clock_read(self, now: float) -> None:
+        """Schedule an update of the list if a new day has begun."""
+        if self._entries and self._today(now) != self._day:
+            self.members_changed(now)
+
+    def dial_failed(self, address: Address) -> Out:
+        """Handle a failed dial of an unknown peer: try the next address of the member remembered there."""
+        for peer, entry in self._entries.items():
+            if entry.untried[:1] == [address]:
+                entry.untried = [] if peer in self._membership.alive() else entry.untried[1:]
+                entry.failed |= not entry.untried
+                if entry.untried:
+                    return [Dial(entry.untried[0], None)]
+        return []
+
+    def all_failed(self) -> bool:
+        """Return whether every remembered member was dialled in vain."""
+        return all(entry.failed for entry in self._entries.values())
+
+    def is_guess(self, place: str) -> bool:
+        """Return whether only this list suggests that a member is at the address `place`."""
+        alive = self._membership.alive()
+        return any(
+            str(address) == place and peer not in alive and not self._membership.is_seed(address)
+            for peer, entry in self._entries.items()
+            for address in entry.addresses
+        )
+
+    def wake(self, now: float) -> Out:
+        """Store the changes to the list, and dial the members that are due."""
+        if now < self._due:
+            return []
+        self._stepped_at, self._due = now, NEVER
+        return self.store(now) + self._dial(now)
+
+    def next_wakeup(self) -> float:
+        """Return the nearest deadline."""
+        return self._due
+
+    def store(self, now: float) -> Out:
+        """Update the list from the live members; return the effects that persist the changes."""
+        membership, today = self._membership, self._today(now)
+        self._day = today
+        alive = {peer: None for peer in membership.alive() if peer != membership.me}
+        for peer in alive:
+            member = membership.member(peer)
+            assert member is not None
+            facts = member.facts
+            ephemeral = facts.ephemeral or JOINED in facts.abilities
+            # SWIM retries a member that is lost during this run, so this list need not.
+            self._entries[peer] = _Entry(facts.addresses[:MAX_ADDRESSES], ephemeral, today, _TRIES_IN_COMPANY)
+
+        def is_gone(entry: _Entry) -> bool:
+            # Only a node with company can tell: one that was switched off for a month needs its old list.
+            return bool(alive) and entry.tries >= _TRIES_IN_COMPANY and today - entry.day > FORGET_AFTER_DAYS
+
+        def rank(peer: PeerId) -> tuple[object, ...]:
+            entry = self._entries[peer]
+            return peer not in alive, entry.ephemeral, -entry.day, distance(membership.me, peer)
+
+        kept = [
+            peer
+            for peer, entry in self._entries.items()
+            if entry.addresses and not is_gone(entry) and not self._is_revoked(peer)
+        ]
+        self._entries = {peer: self._entries[peer] for peer in sorted(kept, key=rank)[:MAX_MEMBERS]}
+        before = self._stored
+        after = self._stored = {entry.key(peer): entry.day for peer, entry in self._entries.items()}
+        # Add before deleting, so that a crash in between loses no member.
+        added = [Remember(key, _FLAG, day) for key, day in after.items() if before.get(key) != day]
+        return [*added, *(Remember(key, _FLAG, 0) for key in before if key not in after)]
+
+    def _dial(self, now: float) -> Out:
+        membership = self._membership
+        alive = set(membership.alive())
+        alone = len(alive) <= 1
+        absent = [
+            entry
+            for peer, entry in self._entries.items()
+            if peer not in alive and (alone or entry.tries < _TRIES_IN_COMPANY)
+        ]
+        if not absent:
+            return []
+        # An address that a live member advertises, perhaps this node, is no longer the absent member's.
+        taken = {each for one in membership.members() if one.peer in alive for each in one.facts.addresses}
+        due = [entry for entry in absent if max(entry.retry_at, self._dial_from) <= now]
+        first: dict[Address, None] = {}
+        for entry in sorted(due, key=lambda entry: entry.tries)[:_BATCH]:
+            entry.tries += 1
+            entry.retry_at = now + _RETRY.delay(entry.tries)
+            entry.untried = [
+                one for one in entry.addresses if one not in taken and not membership.is_seed(one)
+            ]
+            entry.failed |= not entry.untried
+            first |= dict.fromkeys(entry.untried[:1])
+        self._due = max(now + _STEP, min(entry.retry_at for entry in absent))
+        return [Dial(address, None) for address in first]
+
+    def _today(self, now: float) -> int:
+        return max(0, int(self._wall(now))) // _DAY + 1
