@@ -62,7 +62,7 @@ def test_list_is_bounded_and_prefers_live_members(monkeypatch) -> None:
 def test_revoked_and_long_gone_members_are_forgotten_but_not_while_alone() -> None:
     world = formed(4)
     names = [node.name for node in world.nodes]
-    world.retire(3, 0)
+    world.retire(names[3], 0)
     world.leave(2)
     world.run(10)
     assert stored(world, 0) == {names[1], names[2]}

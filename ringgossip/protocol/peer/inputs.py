@@ -116,7 +116,7 @@ class PeerCore:
     def leave(self, now: float) -> list[Effect]:
         """Announce that this node is leaving. The driver stops soon afterwards."""
         m = self.machines
-        return finish(m, m.membership.leave(now) + m.serving.account.close(), now)
+        return finish(m, m.remembered.store(now) + m.membership.leave(now) + m.serving.account.close(), now)
 
     def set_seeds(self, source: str, addresses: Iterable[Address], now: float) -> list[Effect]:
         """Replace the seeds that `source` supplies, and dial the new ones. Call it only after `start`."""
@@ -156,6 +156,7 @@ class PeerCore:
         m.reports.count_traffic(now)
         out = m.membership.clock_read(int(wall), now) + m.name_hiding.look(int(wall))
         out += m.clock.read(wall, now)
+        m.remembered.clock_read(now)
         m.keep.tick(now)
         return finish(m, out + m.expiry.clock_changed(now), now)
 
@@ -314,6 +315,8 @@ class PeerCore:
         """Handle a dial that got no answer or reached the wrong peer."""
         m = self.machines
         out = m.dialing.dial_failed(address, peer, reason, now)
+        if peer is None:
+            out += m.remembered.dial_failed(address)
         return finish(m, out + m.membership.dial_failed(address, peer, now), now)
 
     def ask_reachability(self, again: bool, now: float) -> list[Effect]:
@@ -388,6 +391,8 @@ class PeerCore:
         """Report that a member that we dialled accepts none of our gossip keys."""
         m = self.machines
         m.count("strangers_refused")
+        if m.remembered.is_guess(address) and m.catalog.newest(name) is None:
+            return []  # Another cluster has taken over the address of a former member.
         event = GossipKeysRefused(name, address, reason)
         return finish(m, m.event_throttle.tell(name, event, now), now)
 

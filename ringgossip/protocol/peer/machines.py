@@ -40,6 +40,7 @@ from ringgossip.protocol.membership.node_metadata import (
     MemberFacts,
     kinds_of,
 )
+from ringgossip.protocol.membership.remembered import RememberedMembers
 from ringgossip.protocol.membership.token_admission import TokenAdmission
 from ringgossip.protocol.peer.schedule import Schedule
 from ringgossip.protocol.policy.persisted_flags import TRIES, PersistedFlags
@@ -304,6 +305,8 @@ class Machines:
             signer, restored.keys, dialing.peers, self._hears_keys, self.too_old_for_keys, now
         )
 
+        self.remembered = RememberedMembers(membership, self._is_revoked, self.clock.wall, restored.flags, now)
+
         self.name_hiding = Rollout(SHOWS_ITSELF, catalog, membership.members, restored.flags)
 
         # The state machines with timers, in the order in which they are woken. Membership runs first.
@@ -311,7 +314,7 @@ class Machines:
             breakers, dialing, self.overlay, rules, serving, replica_map, transfer, self.rumors,
             self.anti_entropy, authorship, self.requests, self.pushes, self.repair, self.retention,
             self.relaying, shared_storage, self.key_rotation, self.expiry, self.retention_rules,
-            self.refusal_summary, self.history, self.survivors,
+            self.refusal_summary, self.history, self.survivors, self.remembered,
         )  # fmt: skip
         of_transfers = (breakers, dialing, serving, transfer, self.survivors)
         self.schedule = Schedule(membership, timed, of_transfers, versions.next_wakeup)
@@ -351,6 +354,10 @@ class Machines:
         """Return the certificate of a peer, unless it is unknown or revoked."""
         certificate = self.catalog.certificate(peer)
         return None if certificate is None or self.catalog.ended(certificate) else certificate
+
+    def _is_revoked(self, peer: PeerId) -> bool:
+        certificate = self.catalog.certificate(peer)
+        return certificate is not None and self.catalog.ended(certificate) is not None
 
     def _shared_sets(self, peer: PeerId) -> list[str]:
         """Return the optional catalog sets that both this node and the member support."""

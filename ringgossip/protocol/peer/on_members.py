@@ -34,6 +34,7 @@ def up(m: Machines, notice: MemberUp, now: float) -> Out:
     m.overlay.member_up(notice.peer, notice.boot, now)
     m.rules.member_up(notice.peer, now)
     m.transfer.member_up(notice.peer, now)
+    m.remembered.members_changed(now)
     m.survivors.members_changed(now)
     return try_again(m, notice.peer, now)
 
@@ -45,6 +46,7 @@ def down(m: Machines, notice: MemberDown, now: float) -> Out:
     m.breakers.forget(notice.peer)
     m.rules.member_down(notice.peer, notice.left, now)
     m.survivors.member_down(notice.peer, now)
+    m.remembered.members_changed(now)
     return []
 
 
