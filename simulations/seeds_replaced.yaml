@@ -5,7 +5,7 @@ about: >-
 peers:
   - {count: 3, role: training, name: seed}
   - {count: 5, role: selfplay}
-quick: 6
+quick: 8
 seeds: [seed-0, seed-1, seed-2]
 copies: 2
 network: {latency: {uniform: [0.002, 0.05]}, loss: 0.01}

@@ -305,7 +305,9 @@ class Machines:
             signer, restored.keys, dialing.peers, self._hears_keys, self.too_old_for_keys, now
         )
 
-        self.remembered = RememberedMembers(membership, self._is_revoked, self.clock.wall, restored.flags, now)
+        self.remembered = RememberedMembers(
+            membership, self._is_revoked, self.clock.wall, restored.flags, now
+        )
 
         self.name_hiding = Rollout(SHOWS_ITSELF, catalog, membership.members, restored.flags)
 
