@@ -35,6 +35,8 @@ from ringgossip.net.routes.proxy import ProxyRoute
 from ringgossip.net.sockets import look_up
 from ringgossip.net.tls import Handshaker, Refused
 from ringgossip.node.housekeeping import CERTIFICATE_WARNING, TOKEN_WARNING, expiry
+from ringgossip.node.membership_problems import address_taken
+from ringgossip.node.seed_names import addresses_of
 from ringgossip.node.shared_disk import mount_of
 from ringgossip.protocol.core import Dial
 from ringgossip.protocol.policy.eligibility import disk_stops
@@ -264,7 +266,10 @@ Members = Sequence[Mapping[str, Any]]
 def check_peer(status: Status) -> list[Finding]:
     """Report the peer's own health summary, which includes the fix."""
     verdict = str(status["verdict"])
-    if status["status"] == "healthy":
+    if status["status"] == "healthy" and status.get("awaits_seeds"):
+        do = "wait a few seconds; then check that a peer runs at `seeds:`, with its port open for TCP and UDP"
+        found = [wrong("peer", "no seed has answered yet", do)]
+    elif status["status"] == "healthy":
         found = [well("peer", verdict)]
     else:
         text, _, do = verdict.rpartition("; ")
@@ -435,9 +440,10 @@ def check_limits(config: PeerConfig) -> list[Finding]:
 
 def check_seeds(config: PeerConfig) -> list[Finding]:
     """Check that a member of this cluster answers at one of the seeds; used when no peer is running."""
-    seeds = [seed for seed in config.seeds if not _is_ours(seed, config)]
+    seeds = [each for seed in config.seeds for each in _expanded(seed, config)]
+    waits = [well("seeds", "no other seed is configured: this node waits for others to connect")]
     if not seeds:
-        return [well("seeds", "no other seed is configured: this node waits for others to connect")]
+        return waits
     try:
         credentials = Credentials.load(config.credentials)
     except CredentialsError:
@@ -450,12 +456,28 @@ def check_seeds(config: PeerConfig) -> list[Finding]:
                 nursery.start_soon(_handshake, seed, config, credentials, answers)
 
     trio.run(handshake_all)
+    for seed in config.advertise:
+        answered, name = answers.get(seed, (False, ""))
+        if answered and name != config.node:
+            text, _, do = address_taken(seed, name).partition("; ")
+            return [wrong("seeds", text, do)]
+    seeds = [seed for seed in seeds if seed not in config.advertise]
+    if not seeds:
+        return waits
     met = [f"{answers[seed][1]} at {seed}" for seed in seeds if answers[seed][0]]
     silent = [f"{seed}: {answers[seed][1]}" for seed in seeds if not answers[seed][0]]
     if met:
         return [well("seeds", "; ".join([f"{names_text(met)} answered", *silent]))]
     do = "start a peer there, open its port for TCP and UDP, or correct `seeds:`"
     return [wrong("seeds", "; ".join(silent), do)]
+
+
+def _expanded(seed: Address, config: PeerConfig) -> list[Address]:
+    """Return the seed and the further addresses of its host name, except this node's own."""
+    found = [seed]
+    with contextlib.suppress(OSError):
+        found += addresses_of(seed)[1:]
+    return [each for each in found if not _is_ours(each, config)]
 
 
 class _Resolver:
@@ -496,9 +518,7 @@ async def _handshake(
 
 
 def _is_ours(seed: Address, config: PeerConfig) -> bool:
-    """Return whether the seed is this node's own address."""
-    if seed in config.advertise:
-        return True
+    """Return whether the seed is the port that this node listens on."""
     if seed.port != config.listen.port:
         return False
     with contextlib.suppress(OSError, UnicodeError):

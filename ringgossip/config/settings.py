@@ -494,7 +494,9 @@ class PeerConfig(Policy):
     advertise: tuple[Address, ...] = key(
         list_of(address(), 16), "addresses advertised to peers, if ports are mapped", default=(), reload=True
     )
-    seeds: tuple[Address, ...] = key(list_of(address()), "peers to contact at startup", default=())
+    seeds: tuple[Address, ...] = key(
+        list_of(address()), "peers to contact at startup", default=(), reload=True
+    )
     proxy: Proxy | None = key(
         plain(_proxy), "SOCKS5 proxy, the only way into a Tailscale that runs in user space", default=None
     )

@@ -52,6 +52,7 @@ from ringgossip.node.engine import Engine
 from ringgossip.node.event_listeners import EventBus, Listener
 from ringgossip.node.gc import collect_garbage
 from ringgossip.node.history import HistoryVerbs
+from ringgossip.node.membership_problems import membership_problems
 from ringgossip.node.offload import offload
 from ringgossip.node.predecessors import Predecessors
 from ringgossip.node.publisher import Outcome, Publication, Publisher
@@ -695,6 +696,10 @@ class Peer:
         """Return a message that says until when the send budget is exhausted; empty if it is not."""
         return self._engine.core.query.budget_spent_until()
 
+    def membership_problems(self) -> list[str]:
+        """Return the problems with this node's address and with the tokens in use, each with its remedy."""
+        return membership_problems(self._engine.core)
+
     def collecting_problem(self) -> str:
         """Return why games are not being collected; empty if they are, or if this peer does not collect."""
         return self._collector.problem()
@@ -868,6 +873,7 @@ class Peer:
                 *sum((one.warnings() for one in self._share_records.values()), self._warnings[:]),
                 *self.forecast.warnings(self.config.disk),
             ],
+            "awaits_seeds": self.other_seeds > 0 and len(core.query.members()) == 1,
             "faults": {"count": engine.faults.count, "last": engine.faults.last},
             "counters": counters,
         }

@@ -85,6 +85,7 @@ class Facts:
     blocked: str = ""  # why the download queue is blocked
     # Our own artifacts that no other node holds: (count, the oldest one, its age in seconds).
     only_here: tuple[int, str, float] | None = None
+    membership: str = ""  # a problem with our address, or a token that is about to end
     collecting: str = ""  # why games are not being collected
     delivering: str = ""  # the first problem of `deliver:`
 
@@ -193,7 +194,7 @@ def _non_urgent(facts: Facts, window: float) -> Judgement | None:
         return Judgement(DEGRADED, f"no snapshot for {waited:.0f} s: {facts.deferred[0]}")
     if facts.certificate is not None:
         return Judgement(DEGRADED, facts.certificate[0])
-    return None
+    return Judgement(DEGRADED, facts.membership) if facts.membership else None
 
 
 def _good(facts: Facts) -> str:
@@ -308,6 +309,7 @@ class Watch:
             lost=peer.lost,
             blocked=peer.blocked(),
             only_here=peer.only_here(),
+            membership=next(iter(peer.membership_problems()), ""),
             collecting=peer.collecting_problem(),
             delivering=peer.deliveries.problem(),
             storage=None if tally.storage is None else (tally.storage.text, tally.storage.at),

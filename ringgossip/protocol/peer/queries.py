@@ -69,6 +69,7 @@ class Queries(MemberQueries):
         self.retired = m.catalog.retired
         self.recent_members = m.survivors.recent_members
         self.linked_peers = m.dialing.peers
+        self.usurper = m.membership.usurper
         self.breakers = views.breaker_views
         self.limits_hit = m.limits_hit.latest
 
