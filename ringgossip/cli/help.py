@@ -21,6 +21,7 @@ TOPICS = {
     "configuration": "every key of node.yaml, and the environment variables",
     "commands": "every command, its exit codes and what --json prints",
     "python": "run a peer in your program, or talk to a running one",
+    "selfplay": "a complete self-play, train and promote loop of programs that only know folders",
     "recipes": "complete programs for PyTorch, Lightning, Hugging Face and Ray",
     "kinds": "games, models and npz: what is checked, how live databases are copied",
     "collecting": "one database of all games, and how to read what is new",
