@@ -132,6 +132,9 @@ def _tables(status: Mapping[str, Any]) -> Iterator[tuple[Sequence[str], list[Seq
     """Yield the head and the rows of each table. Tables without rows are not printed."""
     skipped = status.get("shared", {}).get("files", ())
     yield ("shared, but not published", "because"), [(file["path"], file["reason"]) for file in skipped]
+    delivered = status.get("delivered", {})
+    yield ("not delivered", "because"), [(one["path"], one["reason"]) for one in delivered.get("files", ())]
+    yield ("command of `deliver:`",), [(line,) for line in delivered.get("commands_failed", ())]
     yield ("kept version", "size", "stays because"), [
         (entry["artifact"], bytes_text(entry["size"]), entry["reason"])
         for entry in status.get("kept", {}).get("versions", ())

@@ -23,7 +23,7 @@ _NOT_INHERITED: Final = ("NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC")  # sy
 class Run(NamedTuple):
     """One pending run. `ended` is called unless the peer stops first."""
 
-    rule: DeliverRule
+    rule: Callable[[], DeliverRule | None]  # returns the rule in effect, which a reload may change
     path: Path
     key: ArtifactKey
     sequence: int
@@ -61,18 +61,18 @@ class Commands:
             self._added = trio.Event()
             while self._waiting:
                 run = self._waiting.pop(next(iter(self._waiting)))
-                if run.rule in self._rules():  # Otherwise the reload queues it again, under the new rule.
-                    self._note(run, await _execute(run))
-                    run.ended()
+                if (rule := run.rule()) is not None and rule.run:
+                    self._note(rule, run.path, await _execute(rule, run))
+                run.ended()
 
-    def _note(self, run: Run, problem: str) -> None:
-        self._failures.pop(run.rule, None)
+    def _note(self, rule: DeliverRule, path: Path, problem: str) -> None:
+        self._failures.pop(rule, None)
         if problem:
-            self._failures[run.rule] = f"`{shlex.join(run.rule.run)}` for {run.path} {problem}"
-            log.warning("%s", self._failures[run.rule])
+            self._failures[rule] = f"`{shlex.join(rule.run)}` for {path} {problem}"
+            log.warning("%s", self._failures[rule])
 
 
-async def _execute(run: Run) -> str:
+async def _execute(rule: DeliverRule, run: Run) -> str:
     """Run a command to its end; return what went wrong, or an empty string."""
     environment = {name: value for name, value in os.environ.items() if name not in _NOT_INHERITED}
     environment |= {
@@ -85,21 +85,21 @@ async def _execute(run: Run) -> str:
     try:
         # No pipes: a program that the command starts in the background would inherit them, and get SIGPIPE.
         process = await trio.lowlevel.open_process(
-            run.rule.run,
+            rule.run,
             stdin=subprocess.DEVNULL,
             stdout=_STDERR,
-            cwd=run.rule.folder,
+            cwd=rule.folder,
             env=environment,
             start_new_session=True,
         )
     except (OSError, ValueError) as error:
         return f"cannot be started: {getattr(error, 'strerror', None) or error}; correct `run:`"
     try:
-        with trio.move_on_after(run.rule.run_timeout_seconds):
+        with trio.move_on_after(rule.run_timeout_seconds):
             code = await process.wait()
             how = f"signal {-code}" if code < 0 else f"exit code {code}"
             return f"failed with {how}; its output is in the peer's log" if code else ""
-        return f"was killed after {run.rule.run_timeout_seconds:g} s; see `run_timeout_seconds`"
+        return f"was killed after {rule.run_timeout_seconds:g} s; see `run_timeout_seconds`"
     finally:
         if process.returncode is None:
             await _kill_group(process)

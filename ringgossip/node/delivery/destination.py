@@ -8,6 +8,7 @@ number of delivered paths per interval, and so finds those that another program 
 import math
 from collections.abc import Callable
 from contextlib import suppress
+from fnmatch import fnmatchcase
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -135,7 +136,6 @@ class Destination:
 
     async def mark_all(self) -> None:
         """Schedule a look at everything: after startup, a reload, or missed events."""
-        self._announced.clear()
         keys = [record.key for record in self._engine.core.query.records()]
         for number, slot in enumerate([*map(Slot.of, keys), *self._pending]):
             self.mark(slot)
@@ -209,6 +209,10 @@ class Destination:
             delay = max(_RETRY.delay(before.failures + 1), len(self._pending) / _RETRIES_PER_SECOND)
             self._pending[slot] = _Pending(trio.current_time() + delay, before.failures + 1, before.since)
             return
+        except Exception as error:  # A bug must not keep the other slots from being delivered.
+            self._engine.contain(f"the delivery of {self.folder / slot.path}", error)
+            self._report(slot.path, "a bug in ringgossip; the log has the traceback")
+            return
         self._report(slot.path, "")
 
     def _report(self, path: str, why: str) -> None:
@@ -245,7 +249,7 @@ class Destination:
                 event = ArtifactDelivered(record.key.text, record.sequence, str(self.folder / path))
                 self._engine.perform([Tell(event)])
                 self._announced.pop(path, None)
-        self._queue_command(files, rule, path)
+        self._queue_command(files, rule, slot)
 
     def _job(
         self, files: DeliveryFolder, rule: DeliverRule, path: str, record: Record, bundle: Record | None
@@ -255,8 +259,12 @@ class Destination:
         source, bundle_path = self._path_of(record), bundle and self._path_of(bundle)
         if source is None:
             return None
-        shares = [share for top, share in self._shares if target.is_relative_to(top)]
-        settle = [share.settle_seconds + _PUBLISH_SECONDS for share in shares if share.kind == record.kind]
+        shares = [
+            share
+            for top, share in self._shares
+            if target.is_relative_to(top) and fnmatchcase(str(target.relative_to(top)), share.match)
+        ]
+        settle = [share.settle_seconds + _PUBLISH_SECONDS for share in shares]
         own = core.query.record(ArtifactKey(record.kind, core.name, record.name)) if settle else None
         published_here = record.origin == core.name and not is_rollback(record)
 
@@ -287,8 +295,8 @@ class Destination:
         on_shared_disk = Path(shown.path) if shown is not None and shown.record == record else None
         return self._engine.store.path_of(record) or on_shared_disk
 
-    def _queue_command(self, files: DeliveryFolder, rule: DeliverRule, path: str) -> None:
-        entry = files.ledger.entries.get(path)
+    def _queue_command(self, files: DeliveryFolder, rule: DeliverRule, slot: Slot) -> None:
+        path, entry = slot.path, files.ledger.entries.get(slot.path)
         if entry is None or not (rule.run and entry.run_due and entry.signature) or path in self._announced:
             return
         self._announced[path] = entry
@@ -302,7 +310,9 @@ class Destination:
             if self._announced.get(path) is entry:
                 del self._announced[path]
 
-        self._commands.add(Run(rule, self.folder / path, entry.key, entry.sequence, ended))
+        self._commands.add(
+            Run(partial(self.rule_for, slot), self.folder / path, entry.key, entry.sequence, ended)
+        )
 
 
 def _is_delivered(record: Record, entry: Entry | None) -> bool:

@@ -6,7 +6,7 @@ Symlinks are followed only within the folder, and the store checks this again wh
 
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -35,13 +35,16 @@ def selection_of(share: ShareFolder) -> Selection:
 
 
 def scan_folder(
-    share: ShareFolder, renamed: dict[str, int] | None = None, skipped: dict[str, str] | None = None
+    share: ShareFolder,
+    renamed: dict[str, int] | None = None,
+    skipped: dict[str, str] | None = None,
+    is_delivered: Callable[[Path], bool] | None = None,
 ) -> Iterator[tuple[str, Look]]:
     """Yield (name, stat signature) for every matching file. Blocks.
 
     Adds name -> inode to `renamed` for files that were just renamed into place, and name -> reason to
     `skipped` for files and folders that should be published but cannot be. Raises `OSError` if the shared
-    folder itself is unreadable.
+    folder itself is unreadable. Symlinks that `deliver:` made are ignored.
     """
     top = share.folder.resolve(strict=True)
     live = KINDS[share.kind].live
@@ -74,6 +77,8 @@ def scan_folder(
                     continue
             matches = not entry.name.endswith(_SIDECARS) and selection.matches(name)
             if not matches and not entry.is_symlink():
+                continue
+            if is_delivered is not None and entry.is_symlink() and is_delivered(top / name):
                 continue
             found, why = _examine(entry, name, top, matches)
             if why is not None:

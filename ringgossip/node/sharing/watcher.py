@@ -232,15 +232,10 @@ class SharedFolder:
         skipped: dict[str, str] = {}
         self._top = self._share.folder.resolve()
         if self._folders is not None:
-            found = self._folders.scan_folder(skipped)
-        else:
-            scan, suffixes = scan_folder(self._share, self._renamed, skipped), self._share.sidecars
-            found = {name: look for name, look in scan if not name.endswith(suffixes)}
-        if self._deliveries is not None:  # Delivered links lead out of the folder, as they should.
-            skipped = {
-                name: why for name, why in skipped.items() if not self._deliveries.knows(self._top / name)
-            }
-        return found, skipped
+            return self._folders.scan_folder(skipped), skipped
+        is_delivered = None if self._deliveries is None else self._deliveries.knows
+        found = scan_folder(self._share, self._renamed, skipped, is_delivered)
+        return {name: look for name, look in found if not name.endswith(self._share.sidecars)}, skipped
 
     def finished(self, found: Mapping[str, Look], now: float) -> list[str]:
         """Process one scan, and return the names that are ready to publish."""
