@@ -137,6 +137,14 @@ def test_custom_fault_works_like_a_built_in_one(tmp_path: Path, monkeypatch: pyt
     assert pickle.loads(pickle.dumps(story)).plan() == story.plan()
 
 
+def test_a_fault_may_be_defined_inside_a_function() -> None:
+    @dataclass(frozen=True, slots=True)
+    class Drowsy(Fault):
+        peer: int
+
+    assert FAULTS.pop("drowsy") is Drowsy
+
+
 def test_two_faults_cannot_have_one_name() -> None:
     with pytest.raises(TypeError, match=r"there is a fault 'crash' already: give .*Crash another name"):
         type("Crash", (Fault,), {})

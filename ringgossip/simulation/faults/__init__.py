@@ -35,8 +35,9 @@ class Fault:
     def __init_subclass__(cls) -> None:
         cls.word = cls.__dict__.get("word") or re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "_", cls.__name__).lower()
         known = FAULTS.setdefault(cls.word, cls)
-        # Allow the same class to be redefined, as by `dataclass(slots=True)` or in a notebook.
-        if (known.__module__, known.__qualname__) != (cls.__module__, cls.__qualname__):
+        # Allow the same class to be redefined, as by `dataclass(slots=True)` or in a notebook. The qualified
+        # name cannot be compared: `dataclass` sets it only after it has created the new class.
+        if (known.__module__, known.__name__) != (cls.__module__, cls.__name__):
             raise TypeError(f"there is a fault {cls.word!r} already: give {cls.__qualname__} another name")
         FAULTS[cls.word] = cls
 
