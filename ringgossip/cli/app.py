@@ -1,7 +1,8 @@
 """The command table. A command's module is imported only when the command runs.
 
 To add a command, write a click command called `<name>_command` and add a row here. The row repeats the
-one-line summary so that `ringgossip --help` imports no command module.
+one-line summary so that `ringgossip --help` imports no command module. A command that only calls the verb of
+the same name needs nothing but a row with the module `ringgossip.cli.verb`.
 """
 
 import difflib
@@ -39,6 +40,7 @@ COMMANDS = {
     "top": ("ringgossip.cli.top", "show the whole cluster, live"),
     "status": ("ringgossip.cli.status", "show the local peer's health, and a summary"),
     "doctor": ("ringgossip.cli.doctor", "diagnose this node, and suggest fixes"),
+    "reachability": ("ringgossip.cli.verb", "ask other members to connect to this node"),
     "explain": ("ringgossip.cli.artifacts", "explain why a node has, lacks or will get an artifact"),
     "watch": ("ringgossip.cli.watch", "print events as they happen"),
     "link": ("ringgossip.cli.link", "tunnel to the local peer (run by other peers through ssh)"),
@@ -60,7 +62,8 @@ class LazyGroup(click.Group):
         if cmd_name not in COMMANDS:
             return None
         module = importlib.import_module(COMMANDS[cmd_name][0])
-        command: click.Command = getattr(module, f"{cmd_name.replace('-', '_')}_command")
+        written = getattr(module, f"{cmd_name.replace('-', '_')}_command", None)
+        command: click.Command = written or module.command_of(cmd_name)
         return command
 
     def resolve_command(

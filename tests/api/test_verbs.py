@@ -21,6 +21,8 @@ import ringgossip
 from ringgossip.api.arguments import without_none
 from ringgossip.api.declaring import immediate
 from ringgossip.api.verbs import VERBS, Verbs
+from ringgossip.cli import main
+from ringgossip.cli.app import COMMANDS
 from ringgossip.client import Client
 from ringgossip.config import load_config
 from ringgossip.embedded.peer import BackgroundPeer, Peer
@@ -181,6 +183,22 @@ def test_every_verb_through_every_entry_point(name: str, entry: str, alice: Peer
     if name == "retire":
         assert [*result] == (["node", "generation"] if entry == "connect" else ["gone", 1])
         assert (result.node, result.generation) == ("gone", 1)
+
+
+def test_a_command_follows_from_the_declaration(
+    alice: PeerProcess, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    arguments_of("versions", alice, "command")
+    for name in ("versions", "gc"):
+        monkeypatch.setitem(COMMANDS, name, ("ringgossip.cli.verb", ""))
+    monkeypatch.setenv("RINGGOSSIP_DATA", str(alice.data))
+    assert main(["versions", "models", "command-versions.bin", "--origin", "alice"]) == 0
+    assert capsys.readouterr().out.startswith("versions:\n  - origin: alice\n    sequence: 2\n")
+    assert main(["gc", "--dry-run", "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["dry_run"] is True
+    assert main(["reachability", "--timeout", "0.5", "--json"]) == 0
+    assert json.loads(capsys.readouterr().out) == {"reachability": []}
+    assert main(["reachability", "--timeout", "soon"]) == 2
 
 
 def test_reload_applies_a_configuration_object(alice: PeerProcess) -> None:
