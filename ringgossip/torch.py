@@ -7,7 +7,7 @@
     for version in latest(peer, "policy.pth"):
         model.load_state_dict(version.state_dict)
 
-`peer` is the result of `open_peer`, `run_in_thread` or `connect`. PyTorch is imported at the first call.
+`peer` is the result of `open_peer`, `run_peer` or `connect`. PyTorch is imported at the first call.
 
 `save` copies the tensors to CPU memory before it returns, so later changes to them are not saved. A thread
 per file then writes, fsyncs and publishes the versions in order.
@@ -304,7 +304,7 @@ def _blocking(peer: Any) -> Client | BackgroundPeer:
         raise UsageError(
             "this peer runs in your event loop: save from a thread, with `ringgossip.connect(DATA)`"
         )
-    raise UsageError(f"{peer!r} is not a peer: pass the result of open_peer, run_in_thread or connect")
+    raise UsageError(f"{peer!r} is not a peer: pass the result of open_peer, run_peer or connect")
 
 
 # --- loading ---------------------------------------------------------------------------------

@@ -1,18 +1,39 @@
 """The sync daemon facade, from asyncio and trio, with a running peer or one that it starts."""
 
 import asyncio
+import json
+import sqlite3
+import threading
 from collections.abc import Callable, Coroutine, Iterator
+from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 import trio
 from peers import CLUSTER, PeerProcess, make_cluster, write_config
-from waiting import until
+from waiting import TIMEOUT, until
 
 import ringgossip
+from ringgossip.embedded.loops import in_thread, sleep
 from ringgossip.errors import UsageError
-from ringgossip.facade import AutoSyncDaemon, DaemonStatus, SyncFacade, SyncStrategy, sync
+from ringgossip.facade import (
+    AutoSyncConfig,
+    AutoSyncDaemon,
+    DaemonStatus,
+    DataType,
+    SyncFacade,
+    SyncRequest,
+    SyncRouter,
+    SyncStrategy,
+    get_auto_sync_daemon,
+    get_sync_facade,
+    reset_auto_sync_daemon,
+    subscribe,
+    sync,
+)
+from ringgossip.facade.shapes import Nodes
 
 Run = Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]
 
@@ -25,7 +46,7 @@ in_both_loops = pytest.mark.parametrize(
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[PeerProcess, PeerProcess]]:
     folder = tmp_path_factory.mktemp("facade")
     make_cluster(folder, "one", "two")
-    quiet = {"copies": 0, "want": []}
+    quiet = {"copies": 0, "want": ["games"]}
     one = PeerProcess(write_config(folder, "one", **quiet)).ready()
     two = PeerProcess(write_config(folder, "two", seeds=[one.address], **quiet)).ready()
     until(lambda: all(len(peer.client.members()) == 2 for peer in (one, two)))
@@ -39,7 +60,7 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[PeerProcess
 def forget() -> Iterator[None]:
     yield
     SyncFacade.reset_instance()
-    AutoSyncDaemon._instance = None
+    reset_auto_sync_daemon()
 
 
 @in_both_loops
@@ -164,3 +185,157 @@ def test_missing_peer_error_names_the_variable_to_set(
     assert not SyncFacade.get_instance().health_check().healthy
     with pytest.raises(UsageError, match="carrier_pigeon"):
         AutoSyncDaemon(strategy="carrier_pigeon")
+
+
+# --- as the sync daemon's programs call it --------------------------------------------------------
+
+Pair = tuple[PeerProcess, PeerProcess]
+
+
+def add_games(path: Path, count: int) -> Path:
+    with closing(sqlite3.connect(path)) as database, database:
+        database.execute("CREATE TABLE IF NOT EXISTS games (game_id INTEGER PRIMARY KEY, moves TEXT)")
+        database.executemany("INSERT INTO games (moves) VALUES (?)", [("e4",)] * count)
+    return path
+
+
+def test_nodes_are_names_and_a_count() -> None:
+    nodes = Nodes(("a", "b"))
+    assert nodes == ("a", "b") and nodes == 2 and nodes != 3 and 0 < nodes <= 2.5 and not Nodes() > 0
+    assert (sum([nodes, nodes]), int(nodes), f"{nodes:d}", json.dumps(nodes)) == (4, 2, "2", '["a", "b"]')
+    assert nodes + ("c",) == ("a", "b", "c") and hash(nodes) == hash(("a", "b"))  # noqa: RUF005
+
+
+def test_requests_responses_and_stats(pair: Pair, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    one, _ = pair
+    monkeypatch.setenv("RINGGOSSIP_DATA", str(one.data))
+    (tmp_path / "request.bin").write_bytes(bytes(range(200)))
+    for kind, file in (
+        ("games", add_games(tmp_path / "request.db", 3)),
+        ("models", tmp_path / "request.bin"),
+    ):
+        one.client.publish(kind, file, board_type="square8", num_players=4)
+    facade = get_sync_facade()
+
+    async def main() -> None:
+        response = await facade.sync(SyncRequest("model", ["two"], board_type="square8", num_players=4))
+        assert response.get("success") and response.nodes_synced == 1 and response.get("error", "") == ""
+        refused = await facade.sync({"data_type": "games", "targets": ["nobody"]})
+        assert "nobody" in refused.get("error")
+        fresh = await facade.trigger_priority_sync("stale", config_key="square8_4p", data_type="training")
+        assert fresh.success and fresh.details["counts"] == {"already_present": 1}
+
+    asyncio.run(main())
+    stats = facade.get_stats()
+    assert [stats[key] for key in ("total_syncs", "total_errors", "total_bytes")] == [3, 1, 200]
+    assert (stats["status"], stats["healthy_hosts"]) == ("running", 2)
+
+
+def test_daemon_answers_supervisors_and_monitors(pair: Pair, tmp_path: Path) -> None:
+    one, two = pair
+    daemon = AutoSyncDaemon(config=AutoSyncConfig(exclude_hosts=["two"]), data=one.data)
+    assert get_auto_sync_daemon() is daemon and not daemon.is_running and not daemon.is_running()
+    games = add_games(tmp_path / "by-file.db", 5)
+
+    async def main() -> None:
+        with pytest.warns(UserWarning, match="no effect on exclude_hosts"):
+            await daemon.start()
+        assert daemon.is_running and daemon.is_running() is True and daemon._running
+        with one.client.listen(TIMEOUT) as events:
+            await daemon.trigger_sync()
+            assert any(event.event_type == "NODE_RECOVERED" for event in events)
+        assert not daemon.is_ephemeral and await daemon.on_game_complete({}, games)
+        assert not one.client.artifacts(name=games.name)
+        assert await asyncio.gather(*(daemon.sync_file(games) for _ in range(100))) == [True] * 100
+        await daemon.stop()
+
+    asyncio.run(main())
+    assert not daemon.is_running
+    assert two.client.artifacts("games", name=games.name)[0].complete
+    observer = AutoSyncDaemon(data=two.data)
+    status = observer.get_status()
+    assert (status["node_id"], status["running"]) == ("two", True) and status["stats"]["games_synced"] >= 5
+    assert observer.get_metrics()["sync_count"] > 0 < observer.get_metrics()["total_bytes_synced"]
+
+
+def test_monitoring_starts_no_peer(tmp_path: Path) -> None:
+    make_cluster(tmp_path, "solo")
+    daemon = AutoSyncDaemon(
+        AutoSyncConfig.from_config_file(write_config(tmp_path, "solo")), data=tmp_path / "x"
+    )
+    assert daemon.get_status()["running"] is False and daemon.get_metrics()["sync_count"] == 0
+    assert daemon._facade.get_stats()["status"] == "stopped"
+    assert not (tmp_path / "solo-data").exists()
+
+
+def test_router_follows_the_member_list(pair: Pair) -> None:
+    router = SyncRouter(SyncFacade(pair[0].data))
+    assert router.should_sync_to_node("two", DataType.GAME)
+    assert not router.should_sync_to_node("one", "game") and not router.should_sync_to_node("nobody", "game")
+    assert router.get_sync_targets(DataType.NPZ) == [("two", 1, "its role is selfplay")]
+    assert router.get_sync_targets("game", exclude_nodes=["two"]) == []
+    assert router.get_sync_targets("game", size_bytes=10**18) == []
+    assert asyncio.run(router.select_targets(count=3)) == ["two"]
+    router.update_training_active_nodes({"two", "nobody"})
+    until(lambda: router.get_sync_targets("game")[0].priority == 3)
+    router.update_training_active_nodes(set())
+    until(lambda: router.get_sync_targets("game")[0].priority == 1)
+
+
+@in_both_loops
+def test_subscriber_hears_background_downloads_in_its_loop(
+    run: Run, pair: Pair, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    one, two = pair
+    games = tmp_path / f"heard-{request.node.callspec.id}.db"
+    heard: list[tuple[str, Any, Any, threading.Thread]] = []
+
+    async def bus(event_type: str, payload: dict[str, Any]) -> None:
+        await sleep(0)
+        if payload.get("artifact", "").endswith(games.name):
+            heard.append((event_type, payload["config"], payload["games_synced"], threading.current_thread()))
+        raise RuntimeError("a bug of the program must not end the subscription")
+
+    async def main() -> None:
+        with SyncFacade(two.data).subscribe(bus):
+            for count in (3, 2):
+                add_games(games, count)
+                await in_thread(
+                    lambda: one.client.publish("games", games, board_type="hex8", num_players=2, copies=1)
+                )
+            await in_thread(lambda: until(lambda: len(heard) >= 4))
+
+    run(main)
+    here = threading.current_thread()
+    assert heard == [
+        ("DATA_SYNC_STARTED", "hex8_2p", 0, here),
+        ("DATA_SYNC_COMPLETED", "hex8_2p", 3, here),
+        ("DATA_SYNC_STARTED", "hex8_2p", 0, here),
+        ("DATA_SYNC_COMPLETED", "hex8_2p", 2, here),
+    ]
+
+
+def test_subscription_outlives_its_loop_and_the_peer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    make_cluster(tmp_path, "solo")
+    config, heard = write_config(tmp_path, "solo"), []
+    monkeypatch.setenv("RINGGOSSIP_DATA", str(tmp_path / "solo-data"))
+    monkeypatch.delenv("RINGGOSSIP_CONFIG", raising=False)
+    with pytest.raises(UsageError, match="must take two arguments"):
+        subscribe(heard.append)
+
+    async def set_up() -> Any:
+        return subscribe(lambda event_type, payload: heard.append(event_type))
+
+    def is_heard(peer: PeerProcess) -> bool:
+        peer.client.sync("npz", ["nobody"])
+        return "DATA_SYNC_FAILED" in heard
+
+    with asyncio.run(set_up()):
+        for _ in range(2):
+            peer = PeerProcess(config).ready()
+            try:
+                heard.clear()
+                until(partial(is_heard, peer))
+            finally:
+                peer.kill()
+    until(lambda: "ringgossip events" not in [thread.name for thread in threading.enumerate()])

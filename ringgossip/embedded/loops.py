@@ -3,7 +3,12 @@
 import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import Protocol, TypeVar
+from math import inf
+from typing import Any, Protocol, TypeVar
+
+from ringgossip.api.client import Client
+from ringgossip.api.declaring import Call
+from ringgossip.errors import TimedOut
 
 T = TypeVar("T")
 
@@ -18,13 +23,19 @@ def in_trio() -> bool:
     return trio is not None and bool(trio.lowlevel.in_trio_task())
 
 
-async def readable(connection: _HasDescriptor) -> None:
-    """Wait until `connection` is readable."""
+async def sleep(seconds: float) -> None:
+    """Sleep under trio or asyncio."""
+    await sys.modules["trio" if in_trio() else "asyncio"].sleep(seconds)
+
+
+async def readable(connection: _HasDescriptor, timeout: float = inf) -> bool:
+    """Wait until `connection` is readable; return False after `timeout` seconds."""
     if in_trio():
         import trio
 
-        await trio.lowlevel.wait_readable(connection.fileno())
-        return
+        with trio.move_on_after(timeout) as scope:
+            await trio.lowlevel.wait_readable(connection.fileno())
+        return not scope.cancelled_caught
     import asyncio
 
     loop, descriptor = asyncio.get_running_loop(), connection.fileno()
@@ -36,9 +47,27 @@ async def readable(connection: _HasDescriptor) -> None:
 
     loop.add_reader(descriptor, wake)
     try:
-        await ready
+        await asyncio.wait([ready], timeout=None if timeout == inf else timeout)
     finally:
         loop.remove_reader(descriptor)
+    return ready.done()
+
+
+async def converse(client: Client, call: Call, patience: float = inf) -> Any:
+    """Make a call without blocking the loop; raise `TimedOut` after `patience` seconds of silence."""
+    conversation = client.converse(call)
+    try:
+        while True:
+            connection = next(conversation)
+            # Check once more: the program itself may have blocked its loop for that long.
+            if not await readable(connection, patience) and not await readable(connection, 1.0):
+                raise TimedOut(
+                    f"the peer on {client.data} has not answered for {patience:g} s: is it paused?"
+                )
+    except StopIteration as done:
+        return done.value
+    finally:
+        conversation.close()
 
 
 async def in_thread(work: Callable[[], T], *, shielded: bool = False) -> T:

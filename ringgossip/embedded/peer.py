@@ -23,7 +23,7 @@ from ringgossip.api.verbs import Verbs
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.config.environment import token_in_environment
 from ringgossip.embedded.attachment import Attachment
-from ringgossip.embedded.loops import cancellable, in_thread, readable
+from ringgossip.embedded.loops import cancellable, converse, in_thread, readable
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.events import Event
 from ringgossip.identity import Address
@@ -108,22 +108,12 @@ class Peer(_Embedded, Awaiting):
         generation = self._attachment.generation
         try:
             try:
-                return await self._converse(call)
+                return await converse(self._attachment.client, call)
             except PeerNotRunning:
                 await in_thread(partial(self._attachment.restart, generation), shielded=True)
-                return await self._converse(call)
+                return await converse(self._attachment.client, call)
         except Broken as error:
             raise await in_thread(partial(self._attachment.explain, error)) from None
-
-    async def _converse(self, call: Call) -> Any:
-        conversation = self._attachment.client.converse(call)
-        try:
-            while True:
-                await readable(next(conversation))
-        except StopIteration as done:
-            return done.value
-        finally:
-            conversation.close()
 
     @asynccontextmanager
     async def listen(self, *, opening: bool = False) -> AsyncIterator["Listener"]:

@@ -14,9 +14,12 @@ import os
 import re
 import sqlite3
 import urllib.parse
+from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Any
 
 from ringgossip.content.kinds import Inspection, open_steady
 from ringgossip.content.metadata import Value
@@ -42,13 +45,22 @@ _UNKNOWN_SYNTAX = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The result of a check, with its reason. Truthy if the check passed."""
+    """The result of a check, with its reason. Truthy if the check passed.
+
+    It also unpacks as `(passed, errors)`, which the older sync daemon returned.
+    """
 
     passed: bool
     reason: str
 
     def __bool__(self) -> bool:
         return self.passed
+
+    def __getitem__(self, index: int) -> Any:
+        return (self.passed, [] if self.passed else [self.reason])[index]
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter((self[0], self[1]))
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,18 +85,39 @@ class CountVerdict:
         return self.passed
 
 
-def check_sqlite_integrity(path: str | os.PathLike[str]) -> Verdict:
-    """Run SQLite's full `integrity_check` on the database at `path`. Reads the entire file."""
+def check_sqlite_integrity(
+    path: str | os.PathLike[str],
+    timeout_seconds: float | None = None,
+    use_quick_check: bool = False,
+    use_fast_check: bool = False,
+) -> Verdict:
+    """Run SQLite's `integrity_check`, which reads the entire file. It fails after `timeout_seconds`.
+
+    `use_quick_check` does not compare indexes with their tables. `use_fast_check` reads only the header and
+    the schema: it finds a truncated file, but no damaged rows.
+    """
+    query, intact = "PRAGMA integrity_check(1)", "every page, row and index is intact"
+    if use_fast_check:
+        query, intact = (
+            "SELECT 'ok' FROM (SELECT count(*) FROM sqlite_master)",
+            "its header and schema are intact",
+        )
+    elif use_quick_check:
+        query, intact = "PRAGMA quick_check(1)", "every page and row is intact"
     try:
-        database = open_reading(Path(path))
-        try:
-            found = [str(row[0]) for row in database.execute("PRAGMA integrity_check(1)")]
-        finally:
-            database.close()
+        with closing(open_reading(Path(path))) as database:
+            if timeout_seconds is not None:
+                deadline = datetime.now(UTC).timestamp() + timeout_seconds
+                database.set_progress_handler(lambda: datetime.now(UTC).timestamp() >= deadline, 1000)
+            found = [str(row[0]) for row in database.execute(query)]
     except (sqlite3.Error, ArtifactRefused) as problem:
+        if getattr(problem, "sqlite_errorcode", None) == sqlite3.SQLITE_INTERRUPT:
+            return Verdict(
+                False, f"{path}: the check timed out after {timeout_seconds:g} s; it may be intact"
+            )
         return Verdict(False, f"{path}: {problem}")
     if found == ["ok"]:
-        return Verdict(True, "every page, row and index is intact")
+        return Verdict(True, intact)
     return Verdict(False, f"{path}: {found[0] if found else 'no answer'}")
 
 

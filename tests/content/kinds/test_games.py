@@ -195,3 +195,22 @@ def test_a_wal_that_comes_and_goes_is_no_trouble_when_sizes_are_told(tmp_path: P
         finally:
             stopped.set()
         coming.result()
+
+
+def test_integrity_check_has_the_options_and_the_pair_of_the_sync_daemon(tmp_path: Path) -> None:
+    path = tmp_path / "rows.db"
+    database = sqlite3.connect(path)
+    database.execute("CREATE TABLE games (id TEXT PRIMARY KEY)")
+    database.executemany("INSERT INTO games VALUES (?)", ((f"game-{n}",) for n in range(5000)))
+    database.commit()
+    database.close()
+    for options in ({}, {"use_quick_check": True}, {"use_fast_check": True}, {"timeout_seconds": 600}):
+        assert tuple(check_sqlite_integrity(path, **options)) == (True, [])
+    passed, [error] = check_sqlite_integrity(path, timeout_seconds=0)
+    assert not passed and "timed out after 0 s" in error
+    whole = path.read_bytes()
+    path.write_bytes(whole[:-4096] + bytes(4096))
+    assert check_sqlite_integrity(path, use_fast_check=True)[0]
+    assert not check_sqlite_integrity(path, use_quick_check=True)[0]
+    path.write_bytes(whole[:-4096])
+    assert not check_sqlite_integrity(path, use_fast_check=True)

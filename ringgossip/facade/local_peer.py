@@ -1,0 +1,132 @@
+"""Find or start the peer that the facade uses."""
+
+import atexit
+import contextlib
+import os
+import threading
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import ringgossip
+from ringgossip.api.client import Client
+from ringgossip.api.connection import SILENCE
+from ringgossip.api.verbs import VERBS
+from ringgossip.config import load_config
+from ringgossip.config.environment import local_data, token_in_environment
+from ringgossip.embedded.launching import guess_data
+from ringgossip.embedded.loops import converse, in_thread
+from ringgossip.embedded.peer import BackgroundPeer
+from ringgossip.errors import PeerGone, RinggossipError, StoreError, UsageError
+
+
+class LocalPeer:
+    """The local peer: an already running one, or one that we run until the program exits. Thread-safe."""
+
+    def __init__(self, data: str | os.PathLike[str] | None, config: str | os.PathLike[str] | None) -> None:
+        self._given = data
+        self._data = data if data is not None else local_data()
+        self._config = config if config is not None else os.environ.get("RINGGOSSIP_CONFIG")
+        self.overrides: dict[str, Any] = {}  # keys of the configuration, for a peer that we start
+        self._lock = threading.Lock()
+        self._peer: Any = None
+        self._observer: Client | None = None
+        self._ours = ExitStack()
+
+    def get(self) -> Any:
+        """Return a handle to the peer, starting it if needed. Raises `UsageError` if none is configured."""
+        with self._lock:
+            if self._peer is None:
+                self._peer = self._found() or self._run()
+            return self._peer
+
+    @property
+    def is_ours(self) -> bool:
+        """Whether this object opened the peer, instead of connecting to a running one."""
+        return isinstance(self._peer, BackgroundPeer)
+
+    def running(self) -> Client | None:
+        """Return a client if the peer is running, else None. Never starts one, or waits for one to start."""
+        path = self._configuration()
+        if not (data := self._data or (path and guess_data(path))):
+            return None
+        if self._observer is None or self._observer.data != Path(data).absolute():
+            self._observer = Client(data)
+        try:
+            self._observer.health_check()
+        except PeerGone:
+            return None
+        return self._observer
+
+    def status(self) -> dict[str, Any] | None:
+        """Return the peer's status, or None if it is not running."""
+        with contextlib.suppress(PeerGone):
+            if client := self.running():
+                return client.status()
+        return None
+
+    async def call(self, verb: str, *arguments: Any, **keywords: Any) -> Any:
+        """Await a verb. Cancelling ends it, and it occupies none of the event loop's few worker threads."""
+
+        def connect() -> Client:
+            peer = self.get()
+            peer.health_check()  # Any call restarts a peer of ours that has died.
+            return Client(peer.data)
+
+        call = VERBS[verb].call(arguments, keywords)
+        with await in_thread(connect) as client:
+            return await converse(client, call, SILENCE)
+
+    def _found(self) -> Any:
+        if self._data is None:
+            return None
+        try:
+            return ringgossip.connect(self._data)
+        except PeerGone:
+            if self._configuration() is None and not _configured_by_environment():
+                raise
+            return None
+
+    def _configuration(self) -> Path | None:
+        if self._config is not None:
+            return Path(self._config)
+        here = Path("node.yaml")
+        return here if here.is_file() else None
+
+    def _run(self) -> Any:
+        path = self._configuration()
+        if path is None and not _configured_by_environment():
+            raise UsageError(
+                "no peer is configured: set RINGGOSSIP_DATA to the data folder of a running one, "
+                "or RINGGOSSIP_CONFIG to the configuration of one to run here, or RINGGOSSIP_JOIN to a token"
+            )
+        from ringgossip.node.joining import Joining
+
+        token = token_in_environment()
+        given = str(self._given) if token and self._given is not None else None
+        settings = Joining(token, path, given).load(load_config)
+        settings = replace(settings, **self.overrides)
+        self._data = settings.data
+        try:
+            peer = self._ours.enter_context(ringgossip.run_peer(settings))
+        except StoreError:
+            # The store is locked, perhaps by another object in this program: connect to that peer.
+            with contextlib.suppress(PeerGone):
+                return ringgossip.connect(settings.data)
+            raise
+        atexit.register(self.close)
+        return peer
+
+    def close(self) -> None:
+        """Stop the peer if we started it; otherwise only disconnect."""
+        with self._lock, contextlib.suppress(RinggossipError):
+            if self._peer is not None:
+                self._peer.close()
+            self._peer = None
+            self._ours.close()
+
+
+def _configured_by_environment() -> bool:
+    """Return whether the environment has credentials or a token, which are only needed to run a peer."""
+    return bool(os.environ.get("RINGGOSSIP_CREDENTIALS") or token_in_environment())
