@@ -33,7 +33,8 @@ class Strays:
         self._holdings = holdings
         self._lock = Lock()
         known = {
-            str(path) for path in (*(one.path for one in holdings.all_places()), *holdings.damaged_paths())
+            str(path)
+            for path in (*(one.path for one in holdings.table.all_places()), *holdings.damage.damaged_paths())
         }
         # For each unknown file's path, the root hash that the file was last compared with; empty if none yet.
         self._tried: dict[str, bytes] = {}
@@ -66,10 +67,14 @@ class Strays:
             path = self._path(record)
             self._tried[str(path)] = record.root
         try:
-            if holdings.versions(record.key) or (place := _place(record, path)).size != record.size:
+            if holdings.table.versions(record.key) or (place := _place(record, path)).size != record.size:
                 return None
             manifest, first = _manifest(place, record.root)
-            if manifest.root != record.root or not place.is_unmodified(None) or holdings.versions(record.key):
+            if (
+                manifest.root != record.root
+                or not place.is_unmodified(None)
+                or holdings.table.versions(record.key)
+            ):
                 return None
         except (OSError, ArtifactRefused):
             return None
@@ -79,14 +84,14 @@ class Strays:
             place.verified = BitSet.of(manifest.chunk_count, (1 << manifest.chunk_count) - 2)
 
         def work(database: sqlite3.Connection) -> None:
-            tables.put_holding(database, holdings.row(record, place))
+            tables.put_holding(database, holdings.copies.row(record, place))
             if sqlite_files.is_database(first):
                 tables.put_header(database, record.root, bytes(first[: sqlite_files.HEADER_BYTES]))
             if place.listing is not None:
                 tables.put_folder(database, record.root, place.listing.packed)
 
         holdings.index.ask(work)
-        holdings.link(record, place)
+        holdings.table.link(record, place)
         with self._lock:
             self._tried.pop(str(path), None)
         return place

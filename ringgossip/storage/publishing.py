@@ -172,7 +172,7 @@ class Publishing:
             used = [*(waiting.place for waiting in self._waiting.values()), *self._in_hand.values()]
             if any(other is place for other in used):
                 return
-        if place in self.holdings.places(place.root):
+        if place in self.holdings.table.places(place.root):
             return
         self.holdings.files.forget(place)
         self.live.settled(place)
@@ -187,16 +187,16 @@ class Publishing:
         place = waiting.place if waiting is not None else None
         if place is None:
             # Only the metadata changed, or the version is republished after its history was lost.
-            same = (held for held in self.holdings.versions(record.key) if held.root == record.root)
+            same = (held for held in self.holdings.table.versions(record.key) if held.root == record.root)
             place = next(same, None)
 
-        changes = None if place is None else self.holdings.changes_row(place)
+        changes = None if place is None else self.holdings.copies.changes_row(place)
 
         def work(database: sqlite3.Connection) -> None:
             if place is None:
                 tables.put_record(database, record)
             else:
-                tables.put_holding(database, self.holdings.row(record, place))
+                tables.put_holding(database, self.holdings.copies.row(record, place))
             if changes is not None:
                 tables.put_changes(database, changes)
             if waiting is not None:
@@ -204,13 +204,13 @@ class Publishing:
                 tables.set_publication(database, record.kind, record.name, waiting.source)
 
         if waiting is not None and place is not None and place.own is None:
-            self.holdings.keep_header(record, place.path)
+            self.holdings.reader.keep_header(record, place.path)
         committed = self.holdings.index.call(work)
         yield
         committed.result()
         if place is None:
             return None
-        self.holdings.link(record, place)
+        self.holdings.table.link(record, place)
         if waiting is not None and waiting.overwritten:
             self._written_over.append(record)
         self.live.settled(place)
@@ -226,7 +226,7 @@ class Publishing:
         """
         while self._written_over:
             record = self._written_over.pop()
-            place = self.holdings.version(record)
+            place = self.holdings.table.version(record)
             if place is None or place.kind is not PlaceKind.USER:
                 continue
             path = _temporary(self.holdings.layout.published)
@@ -240,7 +240,7 @@ class Publishing:
                     same = Signature.of(os.fstat(source)).same_file(place.signature)
                 path = path.rename(path.with_suffix(".copy"))  # The suffix marks the copy as complete.
                 copy = Place(PlaceKind.CLONE, path, Signature.of(path.lstat()), place.root, place.chunk_size)
-                if not same or not self.holdings.add_copy(record, copy.unverified()):
+                if not same or not self.holdings.table.add_copy(record, copy.unverified()):
                     remove(path)
             except (OSError, StoreError):
                 _clear(path)  # The copy is only an optimisation.
@@ -251,7 +251,7 @@ class Publishing:
             found = look(path, listing)
             if found is not None and look(place.path, listing) == place.signature:
                 copy = Place(PlaceKind.CLONE, path, found, place.root, place.chunk_size, listing=listing)
-                if self.holdings.add_copy(record, copy.unverified()):
+                if self.holdings.table.add_copy(record, copy.unverified()):
                     return
         except OSError:
             pass  # The copy is only an optimisation.
@@ -305,13 +305,13 @@ class Publishing:
 
     def _held(self, root: bytes, path: Path, signature: Signature | None) -> Place | None:
         """Return the existing place of a source's content, whether stored or still waiting to be signed."""
-        for place in self.holdings.places(root):
+        for place in self.holdings.table.places(root):
             if place.kind is not PlaceKind.USER:
                 with contextlib.suppress(StoreError):
-                    self.holdings.verify(place)
+                    self.holdings.reader.verify(place)
         with self._lock:
             waiting = [entry.place for entry in self._waiting.values() if entry.place.root == root]
-            for place in self.holdings.places(root) + waiting:
+            for place in self.holdings.table.places(root) + waiting:
                 whole = place.kind in (PlaceKind.CLONE, PlaceKind.SNAPSHOT) and place.own is None
                 ours = whole or place.kind is PlaceKind.CHANGES
                 same = place.path == path and place.signature == signature
@@ -375,11 +375,11 @@ class Publishing:
 
     def _refresh(self, place: Place) -> None:
         """Move versions to `place` if their file at the same path was replaced by an identical one."""
-        for old in self.holdings.places(place.root):
+        for old in self.holdings.table.places(place.root):
             same_path = old.kind is PlaceKind.USER and old.path == place.path
-            if same_path and self.holdings.replace(old, place):
+            if same_path and self.holdings.copies.replace(old, place):
                 for record in place.records:
-                    row = self.holdings.row(record, place)
+                    row = self.holdings.copies.row(record, place)
                     self.holdings.index.call(partial(tables.put_holding, row=row))
 
     def _remember(self, rules: Kind, path: Path, row: tables.SourceRow) -> None:
@@ -545,21 +545,23 @@ class Publishing:
 
     def make_whole(self, record: Record, wanted: Callable[[], bool]) -> None:
         """Replace a version's delta file by a full file; give up once `wanted()` returns False."""
-        changes = self.holdings.version(record)
+        changes = self.holdings.table.version(record)
         if changes is None or changes.kind is not PlaceKind.CHANGES:
             return
-        whole = self.live.whole_copy(changes, lambda: wanted() and self.holdings.version(record) is changes)
+        whole = self.live.whole_copy(
+            changes, lambda: wanted() and self.holdings.table.version(record) is changes
+        )
         if whole is None:
             return
         whole.pinned = changes.pinned
         # Keep the old files until the index points to the new one, so a crash leaves a valid copy.
         self.live.keep_base(changes)
         # Leave the delta file open, because a publication in progress may still read it.
-        if not self.holdings.replace(changes, whole, close=False):
+        if not self.holdings.copies.replace(changes, whole, close=False):
             self.live.settled(changes)
             _clear(whole.path)
             return
-        self.holdings.recognise(whole)
+        self.holdings.copies.recognise(whole)
         self._release(changes)
 
 

@@ -44,7 +44,9 @@ from ringgossip.storage.disk import (
     trouble,
 )
 from ringgossip.storage.folders import OlderFolder, look, rename_folder, set_mtimes
-from ringgossip.storage.holdings import PREVIOUS_SECONDS, Holdings, damaged_slot
+from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.holdings.copies import PREVIOUS_SECONDS
+from ringgossip.storage.holdings.damage import damaged_slot
 from ringgossip.storage.layout import ReplicaFolders, Space
 from ringgossip.storage.partial import Keeper, Partial
 from ringgossip.storage.places import Place, PlaceKind
@@ -73,7 +75,7 @@ class Receiving:
         self._spares = spares
 
         def tidy() -> None:
-            holdings.forget_all_previous(PREVIOUS_SECONDS if space.is_plenty() else 0.0)
+            holdings.copies.forget_all_previous(PREVIOUS_SECONDS if space.is_plenty() else 0.0)
             holdings.old_folders.delete_due(is_room=space.is_plenty())
             thin_superseded(holdings)
             spares.tidy()
@@ -107,9 +109,9 @@ class Receiving:
 
     def older(self, record: Record) -> Manifest | None:
         """Return the manifest of the delta base: the artifact's newest version here, else a relative."""
-        for place in (*self._holdings.versions(record.key), *self._holdings.relatives(record)):
+        for place in (*self._holdings.table.versions(record.key), *self._holdings.table.relatives(record)):
             if place.chunk_size == record.chunk_size and place.root != record.root:
-                self._holdings.is_unchanged(place)  # marks the place as lost if its file is missing
+                self._holdings.reader.is_unchanged(place)  # marks the place as lost if its file is missing
                 if not place.forgotten:
                     return self._holdings.manifests.get(place.root)
         return None
@@ -160,12 +162,12 @@ class Receiving:
         """Return the newest intact version of a folder that the store owns, for reusing its files."""
         if not self._is_newest(record):
             return None  # Hard links would give the newest version the file times of an older one.
-        for place in self._holdings.versions(record.key):
+        for place in self._holdings.table.versions(record.key):
             manifest = self._holdings.manifests.get(place.root)
             ours = place.kind is not PlaceKind.USER and place.chunk_size == record.chunk_size
             if ours and place.listing is not None and manifest is not None:
                 signature, hashed = place.signature, place.hashed
-                if self._holdings.is_unchanged(place):
+                if self._holdings.reader.is_unchanged(place):
                     return OlderFolder(place.path, signature, place.listing, manifest, hashed)
         return None
 
@@ -186,9 +188,9 @@ class Receiving:
     def _orphan(self, record: Record) -> Path | None:
         """Return the replica's path if it holds a file unknown to the index, as after the index was lost."""
         path = self._layout.replica_path(*record.key)
-        if any(place.path == path for place in self._holdings.versions(record.key)):
+        if any(place.path == path for place in self._holdings.table.versions(record.key)):
             return None
-        if self._holdings.damaged(record.key) is not None:
+        if self._holdings.damage.damaged(record.key) is not None:
             return None
         return path if path.is_file() and not path.is_symlink() else None
 
@@ -252,7 +254,7 @@ class Receiving:
         if index >= manifest.chunk_count:
             return None
         older = memoryview(bytearray(chunk_length(index, manifest.size, manifest.chunk_size)))
-        self._holdings.read(base, index, older)
+        self._holdings.reader.read(base, index, older)
         return older
 
     def read(self, root: bytes, index: int, view: memoryview) -> None:
@@ -289,8 +291,8 @@ class Receiving:
         if partial is None or not partial.written.full:
             raise StoreError(f"{record.key.text} is not complete")
         # Older versions of a folder share hard links with this one, so setting its mtimes changes theirs.
-        older = self._holdings.versions(record.key) if record.is_folder else []
-        with self._holdings.touching(older) if older else contextlib.nullcontext():
+        older = self._holdings.table.versions(record.key) if record.is_folder else []
+        with self._holdings.reader.touching(older) if older else contextlib.nullcontext():
             partial.seal()
         partial.verify()
         partial.begin_flush()
@@ -315,7 +317,7 @@ class Receiving:
             self._index.ask(lambda database: tables.put_partial(database, row))
         if keep_predecessor:
             self._keep_visible(record)
-        self._holdings.keep_header(record, partial.path)
+        self._holdings.reader.keep_header(record, partial.path)
         try:
             place, before = yield from self._make_visible(record, partial, folders)
         except OSError as problem:
@@ -325,7 +327,7 @@ class Receiving:
         for other in [] if before is None else list(before.records):
             if other.sequence == record.sequence:
                 # The origin signed two contents for one sequence; all peers pick the same one.
-                self._holdings.drop(other)
+                self._holdings.copies.drop(other)
         with self._lock:
             del self._open[record.root]
             self._plans.pop(record.root, None)
@@ -339,14 +341,14 @@ class Receiving:
         if place.kind is PlaceKind.REPLICA:
             if place.listing is not None:
                 self.point_symlink(record, place)
-            self._holdings.repaired(record)
+            self._holdings.damage.repaired(record)
 
     def _keep_visible(self, record: Record) -> None:
         """Pin the visible version in the index before it is replaced, so that a crash cannot drop it."""
-        for place in self._holdings.versions(record.key) if self._is_newest(record) else ():
+        for place in self._holdings.table.versions(record.key) if self._is_newest(record) else ():
             if place.kind is PlaceKind.REPLICA and not place.pinned:
                 place.pinned = True
-                rows = [self._holdings.row(held, place) for held in place.records]
+                rows = [self._holdings.copies.row(held, place) for held in place.records]
                 self._index.ask(lambda database, rows=rows: _put_holdings(database, rows))  # type: ignore[misc]
 
     def _make_visible(
@@ -371,7 +373,7 @@ class Receiving:
             path = self._layout.replica_path(*record.key, kept=record.sequence)
         signature = partial.signature  # A reader may write to the file as soon as it is visible.
         assert signature is not None
-        sidecars = self._holdings.sidecars(record, path)
+        sidecars = self._holdings.copies.sidecars(record, path)
         remove_sidecars(sidecars)
         rename_into(folder, path.name, partial.path)
         remove_sidecars(sidecars)  # A reader of the old file may have created new ones meanwhile.
@@ -390,11 +392,11 @@ class Receiving:
         """
         assert partial.folder is not None and partial.folder.files is not None
         path = self._layout.replica_path(*record.key, kept=record.sequence)
-        for other in self._holdings.versions(record.key):
+        for other in self._holdings.table.versions(record.key):
             if other.path == path:
                 # The origin signed two contents for one sequence; all peers pick the same one.
                 for held in list(other.records):
-                    self._holdings.drop(held, pinned=True)
+                    self._holdings.copies.drop(held, pinned=True)
         with self._layout.replica_folder(*record.key, create=True) as (folder, _):
             self._holdings.old_folders.delete(path)  # An earlier copy of this version may await deletion.
             listing = partial.folder.files.listing
@@ -418,7 +420,7 @@ class Receiving:
         if not os.path.lexists(path):
             return False
         self._holdings.old_folders.rescue(path, partial.folder.files.listing)
-        damaged = self._holdings.damaged(record.key)
+        damaged = self._holdings.damage.damaged(record.key)
         slot = damaged_slot(damaged[0], record) if damaged and damaged[1].path == path else None
         exchanged = exchange(partial.path, path)
         moved = self._layout.set_aside(partial.path if exchanged else path, slot)
@@ -428,7 +430,7 @@ class Receiving:
 
     def _make_newest(self, record: Record, place: Place) -> Place | None:
         """Mark this folder as the newest version; return the place of the previous newest."""
-        others = self._holdings.versions(record.key)
+        others = self._holdings.table.versions(record.key)
         before = next((other for other in others if other.kind is PlaceKind.REPLICA), None)
         if before is not None:
             before.kind = PlaceKind.KEPT
@@ -453,16 +455,16 @@ class Receiving:
     def _is_newest(self, record: Record) -> bool:
         return not any(
             place.kind is not PlaceKind.KEPT and held.key == record.key and held.sequence > record.sequence
-            for place in self._holdings.versions(record.key)
+            for place in self._holdings.table.versions(record.key)
             for held in place.records
         )
 
     def _same_content(self, record: Record) -> Place | None:
         """Return the place of another version with the same content, in which case only the record is new."""
-        for place in self._holdings.versions(record.key):
+        for place in self._holdings.table.versions(record.key):
             if place.root == record.root and place.own is None:
                 with contextlib.suppress(ChunkChanged):
-                    self._holdings.verify(place)
+                    self._holdings.reader.verify(place)
                     return place
         return None
 
@@ -476,31 +478,31 @@ class Receiving:
             except OSError as problem:
                 raise trouble(problem, f"{record.key.text} cannot be made visible") from None
         if place.kind is PlaceKind.REPLICA and record.life.modified_ns:
-            with self._holdings.touching(self._holdings.versions(record.key)):
+            with self._holdings.reader.touching(self._holdings.table.versions(record.key)):
                 if place.listing is None:
                     set_mtime(place.path, record.life.modified_ns)
                 else:
                     set_mtimes(place.path, place.listing, record.life.modified_ns)
-        moved = [] if shown is None else [self._holdings.row(held, shown) for held in shown.records]
+        moved = [] if shown is None else [self._holdings.copies.row(held, shown) for held in shown.records]
         before = [
             held for held in place.records if held.key == record.key and held.sequence < record.sequence
         ]
         # Earlier versions stay as history and share this file, until the core drops them.
         if record.life.versions > 1:
-            moved += [self._holdings.row(held, place) for held in before]
+            moved += [self._holdings.copies.row(held, place) for held in before]
             before = []
 
         def work(database: sqlite3.Connection) -> None:
-            tables.put_holding(database, self._holdings.row(record, place))
+            tables.put_holding(database, self._holdings.copies.row(record, place))
             for row in moved:
                 tables.put_holding(database, row)
             for held in before:
                 tables.drop_holding(database, held)
 
         self._index.ask(work)
-        self._holdings.link(record, place)
+        self._holdings.table.link(record, place)
         for held in before:
-            self._holdings.unlink(held)
+            self._holdings.table.unlink(held)
         self._became_visible(record, place)
         self.abandon(record.root, keep=False)
         return place.path
@@ -517,7 +519,8 @@ class Receiving:
         with self._layout.replica_folder(*record.key, create=True) as (folder, base):
             before = self._retire_visible(record, lambda: None, path, folder, base)
             remove_sidecars(
-                self._holdings.sidecars(record, path) + self._holdings.sidecars(record, place.path)
+                self._holdings.copies.sidecars(record, path)
+                + self._holdings.copies.sidecars(record, place.path)
             )
             with self._holdings.renaming:
                 os.rename(place.path.name, base, src_dir_fd=folder, dst_dir_fd=folder)
@@ -532,18 +535,18 @@ class Receiving:
         try:
             found = os.stat(base, dir_fd=folder, follow_symlinks=False)
         except FileNotFoundError:
-            for place in self._holdings.versions(record.key):
+            for place in self._holdings.table.versions(record.key):
                 # Mark the missing copy as lost, or dropping it later would delete the new file at its path.
-                self._holdings.is_unchanged(place)
+                self._holdings.reader.is_unchanged(place)
             return None
         if stat.S_ISDIR(found.st_mode) and self._has_replicas_in(path):
             raise StoreError(f"{path} is a folder: another artifact's name begins with {record.name!r}")
-        for place in self._holdings.versions(record.key):
+        for place in self._holdings.table.versions(record.key):
             if place.path != path:
                 continue
             with self._holdings.renaming:
                 try:
-                    self._holdings.inspect(place)
+                    self._holdings.reader.inspect(place)
                 except ChunkChanged:
                     break
                 older = max(held.sequence for held in place.records if held.key == record.key)
@@ -552,7 +555,7 @@ class Receiving:
             return place
         if stat.S_ISREG(found.st_mode) and not found.st_size:
             return None  # SQLite creates an empty file when a reader opens a deleted replica.
-        damaged = self._holdings.damaged(record.key)
+        damaged = self._holdings.damage.damaged(record.key)
         if damaged is not None:
             # A folder at the replica's path belongs to the user, so it is never overwritten in damaged/.
             slot = None if stat.S_ISDIR(found.st_mode) else damaged_slot(damaged[0], record)
@@ -565,7 +568,7 @@ class Receiving:
     def _has_replicas_in(self, folder: Path) -> bool:
         """Return whether any stored or incoming replica has its path below `folder`."""
         coming = [self._layout.replica_path(*partial.record.key) for partial in self._partials()]
-        held = [place.path for place in self._holdings.all_places()]
+        held = [place.path for place in self._holdings.table.all_places()]
         return any(path.is_relative_to(folder) for path in held) or any(
             folder in path.parents for path in coming
         )
@@ -583,9 +586,9 @@ class Receiving:
             os.rename(base, kept, src_dir_fd=folder, dst_dir_fd=folder)
 
     def _commit(self, record: Record, place: Place, before: Place | None) -> Steps[None]:
-        rows = [self._holdings.row(record, place)]
+        rows = [self._holdings.copies.row(record, place)]
         if before is not None:
-            rows += [self._holdings.row(held, before) for held in before.records]
+            rows += [self._holdings.copies.row(held, before) for held in before.records]
 
         def work(database: sqlite3.Connection) -> None:
             self._holdings.manifests.ensure(database, record.root)
@@ -595,7 +598,7 @@ class Receiving:
         committed = self._index.call(work)
         yield
         committed.result()
-        self._holdings.link(record, place)
+        self._holdings.table.link(record, place)
 
     def abandon(self, root: bytes, keep: bool) -> None:
         """Stop a download and release its reservation; with `keep`, retain verified chunks for resuming."""

@@ -20,7 +20,8 @@ from ringgossip.protocol.policy.persisted_flags import ASKED, EVICTED
 from ringgossip.storage import manifests, tables
 from ringgossip.storage.disk import ChunkChanged, Signature, remove
 from ringgossip.storage.folders import file_signatures, look, remove_all, staging_path
-from ringgossip.storage.holdings import DAMAGED_SIZE, Holdings
+from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.holdings.damage import DAMAGED_SIZE
 from ringgossip.storage.places import Place, PlaceKind
 from ringgossip.storage.receiving import Receiving
 from ringgossip.storage.sources import is_given_up
@@ -49,11 +50,11 @@ def restore(holdings: Holdings, receiving: Receiving, on_problem: Callable[[str]
             tables.drop_partial(database, root)
         manifests.drop_unused(database)
 
-    holdings.tidy(clear)
+    holdings.copies.tidy(clear)
     receiving.restore(rows)
     _clear_leftovers(holdings, {holdings.layout.part(row.record.root) for row in rows})
     store = ask(tables.store_id)
-    versions = {record: place for place in holdings.all_places() for record in place.records}
+    versions = {record: place for place in holdings.table.all_places() for record in place.records}
     for record, place in versions.items():
         if place.listing is not None and place.kind is PlaceKind.REPLICA:
             receiving.point_symlink(record, place)
@@ -85,7 +86,7 @@ def _finish_renames(holdings: Holdings) -> None:
             continue
         for kept in (row.record.sequence,) if row.record.is_folder else (None, row.record.sequence):
             path = layout.replica_path(*row.record.key, kept=kept)
-            found = _signature_at(path, holdings.listing(row.record))
+            found = _signature_at(path, holdings.copies.listing(row.record))
             if found is not None and found.inode == row.inode and found.size == row.record.size:
                 kind = PlaceKind.REPLICA if kept is None or row.record.is_folder else PlaceKind.KEPT
                 held = tables.HoldingRow(row.record, kind.value, layout.shown(path), found, False)
@@ -94,7 +95,7 @@ def _finish_renames(holdings: Holdings) -> None:
                     tables.drop_partial(database, held.record.root)
                     tables.put_holding(database, held)
 
-                holdings.tidy(work)
+                holdings.copies.tidy(work)
 
 
 def _restore_copies(holdings: Holdings, on_problem: Callable[[str], None]) -> frozenset[Record]:
@@ -118,31 +119,31 @@ def _restore_copies(holdings: Holdings, on_problem: Callable[[str], None]) -> fr
             lost.append(row)
             continue
         if layout.shown(place.path) != row.path:
-            moved = holdings.row(row.record, place)
+            moved = holdings.copies.row(row.record, place)
             holdings.index.call(lambda database, moved=moved: tables.put_holding(database, moved))  # type: ignore[misc]
-        holdings.link(row.record, place)
+        holdings.table.link(row.record, place)
     for row in reversed(lost):
         _quarantine(holdings, row, at, on_problem)
         if row.place == PlaceKind.USER and is_given_up(row.record, row.path):
-            holdings.tidy(partial(_evict, record=row.record))
-    holdings.forget_rows(
-        row.record for row in lost if row.record not in (holdings.damaged(row.record.key) or ())
+            holdings.copies.tidy(partial(_evict, record=row.record))
+    holdings.copies.forget_rows(
+        row.record for row in lost if row.record not in (holdings.damage.damaged(row.record.key) or ())
     )
     history: list[Record] = []
     # Rows are sorted by sequence, so the last one of each artifact wins.
-    newest = {row.record.key: row.record for row in rows if holdings.version(row.record) is not None}
+    newest = {row.record.key: row.record for row in rows if holdings.table.version(row.record) is not None}
     for row in rows:
         last = newest.get(row.record.key, row.record)
-        place = holdings.version(last)
+        place = holdings.table.version(last)
         if last is row.record:
             continue
-        older = holdings.version(row.record)
+        older = holdings.table.version(row.record)
         received = older is not None and older.kind in (PlaceKind.REPLICA, PlaceKind.KEPT)
         if received and not row.pinned and last.life.versions > 1:
             history.append(row.record)  # The core drops those in excess of `life.versions`.
         # Until the newest version is verified, the older one may be the only intact copy.
         elif place is not None and not place.unsure:
-            holdings.drop(row.record)
+            holdings.copies.drop(row.record)
     return frozenset(history)
 
 
@@ -159,12 +160,14 @@ def _quarantine(
     record, kind, path = row.record, PlaceKind(row.place), holdings.layout.found(row.path)
     if kind not in (PlaceKind.REPLICA, PlaceKind.KEPT) or path in at or not os.path.lexists(path):
         return
-    if holdings.damaged(record.key) or any(one.kind is kind for one in holdings.versions(record.key)):
+    if holdings.damage.damaged(record.key) or any(
+        one.kind is kind for one in holdings.table.versions(record.key)
+    ):
         kind = PlaceKind.KEPT
     signature = row.signature._replace(size=record.size)
     at[path] = place = Place(kind, path, signature, record.root, record.chunk_size, pinned=row.pinned)
-    place.listing = holdings.listing(record)
-    outcome = holdings.quarantine(place, [record])
+    place.listing = holdings.copies.listing(record)
+    outcome = holdings.damage.quarantine(place, [record])
     if row.signature.size != DAMAGED_SIZE:
         on_problem(f"{path} was changed by another program; {outcome}")
 
@@ -186,7 +189,7 @@ def _place(holdings: Holdings, row: tables.HoldingRow) -> Place | None:
     """Find a copy's file with the expected size, also at the name that an interrupted rename left."""
     record, kind = row.record, PlaceKind(row.place)
     candidates = [(kind, holdings.layout.found(row.path))]
-    listing = holdings.listing(record)
+    listing = holdings.copies.listing(record)
     if record.is_folder and listing is None:
         return None
     if kind is PlaceKind.REPLICA and listing is None:
@@ -210,7 +213,7 @@ def _place(holdings: Holdings, row: tables.HoldingRow) -> Place | None:
         if not place.unsure:
             break
     # A delta of another artifact may have registered this snapshot as its base already.
-    return holdings.restore_base(place) if place is not None and kind is PlaceKind.SNAPSHOT else place
+    return holdings.table.restore_base(place) if place is not None and kind is PlaceKind.SNAPSHOT else place
 
 
 def _attach_base(holdings: Holdings, place: Place, row: tables.ChangesRow | None) -> Place | None:
@@ -223,7 +226,7 @@ def _attach_base(holdings: Holdings, place: Place, row: tables.ChangesRow | None
         return None
     base = Place(PlaceKind.SNAPSHOT, path, found, row.base, place.chunk_size).unverified()
     base.unsure = not found.same_file(row.signature)
-    holdings.restore_base(base)
+    holdings.table.restore_base(base)
     place.base, place.own = row.base, BitSet(chunk_count(place.size, place.chunk_size), row.own)
     return place
 
@@ -247,13 +250,13 @@ def _is_there(holdings: Holdings, row: tables.PartialRow) -> bool:
 def _clear_old_folders(holdings: Holdings) -> None:
     """Delete the superseded folder versions that the previous process had not deleted yet."""
     layout = holdings.layout
-    known = {place.path for place in holdings.all_places()} | holdings.damaged_paths()
+    known = {place.path for place in holdings.table.all_places()} | holdings.damage.damaged_paths()
     for shown, listing in holdings.index.ask(tables.old_folders).items():
         if layout.found(shown) not in known:
             holdings.old_folders.remove(layout.found(shown), listing)
     # Earlier releases kept no such list. For older versions, our files are those in the held listing.
     for key in holdings.index.ask(tables.folder_keys):
-        path, held = layout.replica_path(*key), holdings.versions(key)
+        path, held = layout.replica_path(*key), holdings.table.versions(key)
         with contextlib.suppress(OSError):
             for found in list(path.parent.iterdir()) if held and held[0].listing is not None else ():
                 newest = max(record.sequence for record in held[0].records)
@@ -276,7 +279,7 @@ def _clear_leftovers(holdings: Holdings, wanted: set[Path]) -> None:
     layout = holdings.layout
     _clear_old_folders(holdings)
     wanted |= {staging_path(path) for path in wanted}
-    wanted |= {place.path for place in holdings.all_places()}
+    wanted |= {place.path for place in holdings.table.all_places()}
     for folder in (layout.partial, layout.snapshots, layout.published):
         with os.scandir(folder) as entries:
             for entry in entries:
@@ -324,7 +327,7 @@ class Scrubber:
 
     def sweep(self, files: int) -> tuple[str, ...]:
         """Inspect the next places, about `files` files in total; return the damage found."""
-        self._unswept = self._unswept or self._holdings.all_places()
+        self._unswept = self._unswept or self._holdings.table.all_places()
         damaged: list[str] = []
         files -= self._overdrawn
         while self._unswept and files > 0:
@@ -332,7 +335,7 @@ class Scrubber:
             files -= 1 if place.listing is None else len(place.listing.entries)
             with _noting(damaged, place):
                 if not place.forgotten:
-                    self._holdings.inspect(place)
+                    self._holdings.reader.inspect(place)
         self._overdrawn = max(0, -files)
         return tuple(damaged)
 
@@ -341,16 +344,18 @@ class Scrubber:
         with self._lock:
             length = 0
             damaged: list[str] = []
-            unsure = sorted(self._holdings.unsure(), key=lambda place: place.size)
+            unsure = sorted(self._holdings.table.unsure(), key=lambda place: place.size)
             for place in unsure:
                 with _noting(damaged, place):
-                    length += self._holdings.verify(place, budget - length)
+                    length += self._holdings.reader.verify(place, budget - length)
                 if length >= budget:
                     break
             if length or damaged or only_unsure:
                 return Scrubbed(length, tuple(damaged), False)
             if not self._ahead:
-                self._ahead = [one for one in self._holdings.all_places() if one.kind is not PlaceKind.USER]
+                self._ahead = [
+                    one for one in self._holdings.table.all_places() if one.kind is not PlaceKind.USER
+                ]
             while self._ahead:
                 with _noting(damaged, self._ahead[-1]):
                     for amount in self._resume_file(self._ahead[-1]):
@@ -369,16 +374,18 @@ class Scrubber:
             place.complained = False
         buffer = memoryview(bytearray(min(place.chunk_size, max(1, place.size))))
         while self._chunk < chunk_count(place.size, place.chunk_size):
-            if place not in self._holdings.places(place.root):
+            if place not in self._holdings.table.places(place.root):
                 return  # dropped or moved meanwhile
             index = self._chunk
             self._chunk += 1
             if place.own is not None and index not in place.own:
                 continue
             view = buffer[: chunk_length(index, place.size, place.chunk_size)]
-            self._holdings.read_file(place, index, view)
-            if not self._holdings.matches(place.root, index, view):
-                self._holdings.lose(place, f"{place.path} is damaged: chunk {index} is not what was signed")
+            self._holdings.reader.read_file(place, index, view)
+            if not self._holdings.reader.matches(place.root, index, view):
+                self._holdings.damage.lose(
+                    place, f"{place.path} is damaged: chunk {index} is not what was signed"
+                )
             yield len(view)
 
 

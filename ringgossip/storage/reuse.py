@@ -118,14 +118,19 @@ class Reuse:
         with partial.handle() as fd:
             prefetch(fd, wanted, partial.record.chunk_size)
         if (base := self._holdings.manifests.cached(partial.base)) is not None:
-            self._holdings.prefetch(base.root, [at for at in wanted if not partial.began_with(base, at)])
+            self._holdings.reader.prefetch(
+                base.root, [at for at in wanted if not partial.began_with(base, at)]
+            )
 
     def _by_version(self, missing: list[int]) -> list[int]:
         """Plan the chunks found at the same position in another version; return those still missing."""
         record, manifest = self._partial.record, self._partial.manifest
         seen = set()
-        candidates = [*self._holdings.versions(record.key)[:_VERSIONS], *self._holdings.places(record.root)]
-        if (damaged := self._holdings.damaged(record.key)) is not None:
+        candidates = [
+            *self._holdings.table.versions(record.key)[:_VERSIONS],
+            *self._holdings.table.places(record.root),
+        ]
+        if (damaged := self._holdings.damage.damaged(record.key)) is not None:
             candidates.append(damaged[1])  # Every copied chunk is hashed, so the good ones can be used.
         for place in candidates:
             if not missing:
@@ -200,7 +205,7 @@ class Reuse:
                         break
 
     def _is_readable(self, root: bytes, index: int, chunk_size: int) -> bool:
-        places = self._holdings.places(root)
+        places = self._holdings.table.places(root)
         return any(place.chunk_size == chunk_size and index * chunk_size < place.size for place in places)
 
     def _extend(self, index: int, root: bytes, at: int) -> None:
@@ -346,7 +351,7 @@ class Reuse:
         for at in range(0, len(view), chunk_size):
             chunk = view[at : at + chunk_size]
             try:
-                self._holdings.read(run.root, first + at // chunk_size, chunk)
+                self._holdings.reader.read(run.root, first + at // chunk_size, chunk)
             except StoreError:
                 # This chunk will fail verification; the following ones may be intact.
                 chunk[:] = bytes(len(chunk))

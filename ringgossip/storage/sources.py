@@ -32,7 +32,7 @@ class Sources:
         self._unchecked: list[Record] = []  # remaining in this round
         self._missing: dict[Record, float] = {}  # when each source was first found missing
         published = holdings.index.ask(tables.publications)
-        for place in holdings.all_places():
+        for place in holdings.table.all_places():
             for record in place.records:
                 if record.store == store:
                     self._add(record, published.get((record.kind, record.name)))
@@ -46,7 +46,7 @@ class Sources:
         self._add(record, self.path_of(record))
 
     def _add(self, record: Record, path: str | None) -> None:
-        place = self._holdings.version(record)
+        place = self._holdings.table.version(record)
         if place is not None and place.kind not in (PlaceKind.REPLICA, PlaceKind.KEPT) and path is not None:
             with self._lock:
                 self._paths[record] = str(place.path) if place.kind is PlaceKind.USER else path
@@ -67,23 +67,23 @@ class Sources:
             files -= len(self._files(record))
         deleted = []
         for record in checking:
-            is_held = holdings.version(record) is not None
-            if not is_held and not holdings.is_previous(record):
+            is_held = holdings.table.version(record) is not None
+            if not is_held and not holdings.table.is_previous(record):
                 with self._lock:
                     self._paths.pop(record, None)
             is_deleted = self.is_deleted(record)
-            for place in holdings.places(record.root):
+            for place in holdings.table.places(record.root):
                 place.deleted = is_deleted and place.kind is PlaceKind.USER
             if not is_deleted:
                 self._missing.pop(record, None)
                 continue
-            used = (place.used_as_base for place in holdings.places(record.root))
+            used = (place.used_as_base for place in holdings.table.places(record.root))
             if now < max((self._missing.setdefault(record, now), *used)) + GRACE_SECONDS:
                 continue
             if is_held:
                 deleted.append(record)
             else:
-                holdings.forget_previous(record.key)
+                holdings.copies.forget_previous(record.key)
         return deleted
 
     def is_deleted(self, record: Record) -> bool:
@@ -93,7 +93,7 @@ class Sources:
     def _files(self, record: Record) -> list[str]:
         """Return the source's path; for a folder of up to `_MAX_FILES` entries, the paths of its files."""
         path = self._paths.get(record)
-        for place in self._holdings.places(record.root):
+        for place in self._holdings.table.places(record.root):
             if path is not None and place.listing is not None and len(place.listing.entries) <= _MAX_FILES:
                 return [f"{path}/{entry.path}" for entry in place.listing.entries if entry.is_file]
         return [] if path is None else [path]

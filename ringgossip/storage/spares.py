@@ -169,7 +169,7 @@ class Spares:
             return False
         if place.listing is not None:
             return False  # A reader may be about to open another file of this folder.
-        versions = self._holdings.versions(record.key)
+        versions = self._holdings.table.versions(record.key)
         if place.kind is not PlaceKind.KEPT or not versions or not self._space.is_plenty():
             return False
         found = os.lstat(place.path)
@@ -254,7 +254,7 @@ class Spares:
 
     def _clone(self, record: Record, manifest: Manifest) -> Basis | None:
         """Reflink a similar local version to the partial path, where the file system can."""
-        for place in self._holdings.versions(record.key):
+        for place in self._holdings.table.versions(record.key):
             if place.kind not in (PlaceKind.REPLICA, PlaceKind.KEPT) or place.chunk_size != record.chunk_size:
                 continue
             theirs = self._holdings.manifests.get(place.root)
@@ -267,7 +267,7 @@ class Spares:
                 with self._holdings.files.get(place) as source:
                     assert isinstance(source, int)
                     self._clones = clone(source, fd)
-                self._holdings.inspect(place)
+                self._holdings.reader.inspect(place)
                 if self._clones:
                     return Basis(fd, BitSet.of(have.length, have.as_int() & place.hashed), False, theirs)
             except (OSError, StoreError):

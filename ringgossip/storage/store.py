@@ -292,7 +292,7 @@ class Store:
 
     def serves(self, record: Record, path: Path, signature: Signature) -> bool:
         """Return whether this version is served from our clone, or from `path` with this signature."""
-        place = self._holdings.version(record)
+        place = self._holdings.table.version(record)
         if place is None or place.kind is PlaceKind.CLONE:
             return place is not None
         return place.kind is PlaceKind.USER and place.path == path and place.signature == signature
@@ -302,7 +302,7 @@ class Store:
 
         Raises `ChunkMissing`, `ChunkChanged` (after calling `on_lost`), or another `StoreError`.
         """
-        length = self._holdings.length(root, index)
+        length = self._holdings.reader.length(root, index)
         complete = length is not None
         if length is None:
             length = self._receiving.length(root, index)
@@ -312,7 +312,7 @@ class Store:
         if len(view) < length:
             raise ChunkMissing(f"a chunk of {length} bytes does not fit")
         if complete:
-            self._holdings.read(root, index, view)
+            self._holdings.reader.read(root, index, view)
         else:
             self._receiving.read(root, index, view)
         return view
@@ -322,13 +322,13 @@ class Store:
 
         `root` and `index` are a hint: that position in other versions of `root` is tried first.
         """
-        for other in self._holdings.other_versions(root):
+        for other in self._holdings.table.other_versions(root):
             if self._holdings.manifests.has_chunk(other, index, hash_):
-                for place in self._holdings.places(other):
+                for place in self._holdings.table.places(other):
                     place.used_as_base = monotonic()
                 with contextlib.suppress(StoreError):
                     return self.read_chunk(other, index)
-        spare = self._spares.find_chunk(self._holdings.keys_of(root), index, hash_)
+        spare = self._spares.find_chunk(self._holdings.table.keys_of(root), index, hash_)
         if spare is not None:
             return spare
         found = self._index.read(lambda database: manifests.find_chunks(database, [hash_], b""))
@@ -364,7 +364,9 @@ class Store:
         `root` is a hint: the same position in other versions of `root` is tried first.
         """
         found, hashes = {}, []
-        versions = [self._holdings.manifests.cached(other) for other in self._holdings.other_versions(root)]
+        versions = [
+            self._holdings.manifests.cached(other) for other in self._holdings.table.other_versions(root)
+        ]
         for level, index, hash_ in pages:
             for manifest in versions:
                 if manifest is not None and manifest.identity(level, index) == hash_:
@@ -427,19 +429,19 @@ class Store:
         With `evicted` (by the `keep` policy), it is deleted even if pinned, and no spare or delta base is
         kept.
         """
-        place = self._holdings.version(record)
+        place = self._holdings.table.version(record)
         # A copy of our own version in replicas/ (after a rollback) must give up its path.
         received = place is not None and place.kind in (PlaceKind.REPLICA, PlaceKind.KEPT)
         if superseded and record.store == self.restored.store and not received:
-            self._holdings.keep_previous(record, self._space.is_plenty())
+            self._holdings.copies.keep_previous(record, self._space.is_plenty())
         if evicted:
-            dropped = self._holdings.drop(record, pinned=True)
+            dropped = self._holdings.copies.drop(record, pinned=True)
         else:
-            dropped = self._holdings.drop(record, self._spares.keep)
-        if not self._holdings.versions(record.key):
+            dropped = self._holdings.copies.drop(record, self._spares.keep)
+        if not self._holdings.table.versions(record.key):
             self._spares.forget_older(record)
             if evicted:
-                self._holdings.forget_previous(record.key)
+                self._holdings.copies.forget_previous(record.key)
         return dropped
 
     # --- housekeeping --------------------------------------------------------------------------------
@@ -454,50 +456,50 @@ class Store:
 
     def awaiting_repair(self) -> list[Record]:
         """Return the versions whose damaged replicas are still in place; never blocks."""
-        return self._holdings.damaged_records()
+        return self._holdings.damage.damaged_records()
 
     def give_up_repair(self, record: Record, keep: bool) -> None:
         """Delete a damaged replica, or with `keep` move it to damaged/."""
         try:
-            self._holdings.give_up_repair(record, keep)
+            self._holdings.damage.give_up_repair(record, keep)
         except OSError as problem:
             raise trouble(problem, f"the damaged copy of {record.key.text} cannot be removed") from None
 
     def unsure(self) -> tuple[int, int]:
         """Return how many changed, moved or restored copies are still to be hashed, and their bytes."""
-        places = self._holdings.unsure()
+        places = self._holdings.table.unsure()
         return len(places), sum(place.size for place in places)
 
     def is_intact(self, record: Record) -> bool:
         """Return whether our copy is there, verified and unchanged since; reads no data."""
-        place = self._holdings.version(record)
-        return place is not None and self._holdings.is_unchanged(place)
+        place = self._holdings.table.version(record)
+        return place is not None and self._holdings.reader.is_unchanged(place)
 
     def verify(self, record: Record, budget: int) -> bool | None:
         """Return whether our copy may be handed to a program; hashes it if it was changed.
 
         None: `budget` bytes were not enough, call again. A user's own file only has to exist.
         """
-        place = self._holdings.version(record)
+        place = self._holdings.table.version(record)
         if place is None or place.kind is PlaceKind.USER:
             return place is not None and not self._sources.is_deleted(record)
         try:
-            self._holdings.verify(place, budget)
+            self._holdings.reader.verify(place, budget)
         except StoreError:
             return False
         if place.unsure:
             return None
-        discard_abandoned_writes(self._holdings.sidecars(record, place.path))
+        discard_abandoned_writes(self._holdings.copies.sidecars(record, place.path))
         return True
 
     def signature_of(self, record: Record) -> Signature | None:
         """Return our copy's signature as of its verification; None if it is unverified. Never blocks."""
-        place = self._holdings.version(record)
+        place = self._holdings.table.version(record)
         return None if place is None or place.unsure else place.signature
 
     def is_users_file(self, record: Record) -> bool:
         """Return whether our copy is the user's own file, which we never delete. Never blocks."""
-        place = self._holdings.version(record)
+        place = self._holdings.table.version(record)
         return place is not None and place.kind is PlaceKind.USER
 
     def rehash(self, record: Record, start: int, budget: int) -> int | None:
@@ -505,19 +507,21 @@ class Store:
 
         Returns the chunk to continue with, None at the end. Raises `StoreError` if the copy is not intact.
         """
-        place = self._holdings.version(record)
+        place = self._holdings.table.version(record)
         if place is None:
             raise ChunkMissing("not here")
         buffer = memoryview(bytearray(record.chunk_size))
         count = chunk_count(record.size, record.chunk_size)
         end = min(count, start + max(1, budget // record.chunk_size))
-        self._holdings.inspect(place)
+        self._holdings.reader.inspect(place)
         for index in range(start, end):
             view = buffer[: chunk_length(index, record.size, record.chunk_size)]
-            self._holdings.read_file(place, index, view)
-            if not self._holdings.matches(record.root, index, view):
-                self._holdings.lose(place, f"{place.path} was changed: chunk {index} is not what was signed")
-        self._holdings.inspect(place)
+            self._holdings.reader.read_file(place, index, view)
+            if not self._holdings.reader.matches(record.root, index, view):
+                self._holdings.damage.lose(
+                    place, f"{place.path} was changed: chunk {index} is not what was signed"
+                )
+        self._holdings.reader.inspect(place)
         return end if end < count else None
 
     def may_adopt(self, record: Record) -> bool:
@@ -567,7 +571,7 @@ class Store:
 
     def listing(self, record: Record) -> Listing | None:
         """Return a folder's listing if the index has it; None for a file."""
-        return self._holdings.listing(record)
+        return self._holdings.copies.listing(record)
 
     def header_of(self, record: Record) -> bytes:
         """Return a database's header as it was published; empty for any other content."""
@@ -575,7 +579,7 @@ class Store:
 
     def path_of(self, record: Record) -> Path | None:
         """Return the path of this version; None if it is not stored, or stored only as a delta."""
-        place = self._holdings.version(record)
+        place = self._holdings.table.version(record)
         return place.path if place is not None and place.own is None else None
 
     def close(self) -> None:

@@ -11,8 +11,9 @@ from games import create_games_db
 from stores import MIB, content, fill, manifest_of, publish, read_all, receive, record_of
 
 from ringgossip.errors import StoreError
-from ringgossip.storage import holdings, reuse
+from ringgossip.storage import reuse
 from ringgossip.storage.disk import ChunkChanged, read_at
+from ringgossip.storage.holdings import reader
 from ringgossip.storage.index import explain
 from ringgossip.storage.store import Store
 
@@ -70,7 +71,7 @@ def test_scrubber_reports_an_unreadable_replica_as_lost(
         tmp_path / "data", on_problem=told.append, on_lost=lambda record, _: lost.append(record.name)
     ) as store:
         receive(store, content(MIB), "net.bin")
-        monkeypatch.setattr(holdings, "read_at", failing_once(holdings.read_at, errno.EIO))
+        monkeypatch.setattr(reader, "read_at", failing_once(reader.read_at, errno.EIO))
         [damaged] = store.scrub_next(MIB).damaged
         assert "I/O error" in damaged and lost == ["net.bin"] and told == [damaged]
 
@@ -139,7 +140,7 @@ def test_transient_read_error_does_not_withdraw_a_source(
     ) as store:
         record = publish(store, path)
         for _ in range(3):
-            monkeypatch.setattr(holdings, "read_at", failing_once(read_at, errno.EIO))
+            monkeypatch.setattr(reader, "read_at", failing_once(read_at, errno.EIO))
             with pytest.raises(StoreError, match="I/O error"):
                 store.read_chunk(record.root, 0)
         assert len(trouble) == 1
@@ -238,7 +239,7 @@ def test_stale_file_handle_is_reopened(tmp_path: Path, monkeypatch: pytest.Monke
     told: list[str] = []
     with Store.open(tmp_path, on_problem=told.append) as store:
         record, _ = receive(store, content(MIB))
-        monkeypatch.setattr(holdings, "read_at", failing_once(holdings.read_at, errno.ESTALE))
+        monkeypatch.setattr(reader, "read_at", failing_once(reader.read_at, errno.ESTALE))
         assert bytes(store.read_chunk(record.root, 0)) == content(MIB) and told == []
 
 
@@ -246,7 +247,7 @@ def test_replica_without_read_permission_is_lost(tmp_path: Path, monkeypatch: py
     told: list[str] = []
     with Store.open(tmp_path, on_problem=told.append) as store:
         record, path = receive(store, content(MIB))
-        monkeypatch.setattr(holdings, "read_at", failing_once(holdings.read_at, errno.EACCES))
+        monkeypatch.setattr(reader, "read_at", failing_once(reader.read_at, errno.EACCES))
         with pytest.raises(ChunkChanged, match="permission denied; check its owner and mode; it stays"):
             store.read_chunk(record.root, 0)
         assert len(told) == 1 and path.exists() and store.path_of(record) is None

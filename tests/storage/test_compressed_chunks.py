@@ -78,7 +78,7 @@ def test_publisher_keeps_only_the_previous_version(store: Store, tmp_path: Path)
     assert read_all(store, records[-1]) == bodies[-1]
     copies = list((store.data / "published").iterdir())
     assert len(copies) == 2
-    store._holdings.forget_all_previous(0.0)
+    store._holdings.copies.forget_all_previous(0.0)
     assert [copy.read_bytes() for copy in (store.data / "published").iterdir()] == [bodies[-1]]
     assert store.find_chunk(hash_bytes(bodies[2][:MIB])) is None
     store.drop(records[-1])

@@ -289,7 +289,7 @@ def test_delta_is_kept_until_the_full_file_is_indexed(
 ) -> None:
     with opened() as store:
         record = two_versions(store, source)
-        monkeypatch.setattr(store._holdings, "recognise", lambda _: sys.exit())
+        monkeypatch.setattr(store._holdings.copies, "recognise", lambda _: sys.exit())
         with pytest.raises(SystemExit):
             store.make_whole(record)
     with opened() as store:

@@ -356,7 +356,7 @@ def test_previous_version_stays_readable_when_files_are_overwritten(tmp_path: Pa
             one.read_chunk(records[0].root, 0)
         assert bytes(one.read_chunk(records[1].root, 0)) == content(3 * MIB, seed=2)[:MIB]
         assert len(list((tmp_path / "one/published").iterdir())) == 2
-        one._holdings.forget_all_previous(0)
+        one._holdings.copies.forget_all_previous(0)
         assert len(list((tmp_path / "one/published").iterdir())) == 1
     with Store.open(tmp_path / "one") as one:
         assert list((tmp_path / "one/published").iterdir()) == []

@@ -127,9 +127,9 @@ def test_manifests_that_do_not_fit_the_cache_are_not_read_whole_for_a_chunk(tmp_
         holdings.manifests.put(OTHER)
         assert holdings.manifests.cached(root) is large, "it is in memory anyway"
         del large
-        assert all(holdings.matches(root, index, chunks[index]) for index in (0, 1023, 1024, 2499))
+        assert all(holdings.reader.matches(root, index, chunks[index]) for index in (0, 1023, 1024, 2499))
         assert holdings.manifests.cached(root) is None
-        assert not holdings.matches(root, 1024, chunks[0])
+        assert not holdings.reader.matches(root, 1024, chunks[0])
 
 
 def test_small_stored_manifest_is_loaded_once_for_all_its_chunks(tmp_path) -> None:

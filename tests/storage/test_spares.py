@@ -211,7 +211,7 @@ def test_a_spare_outlives_a_restart_and_its_chunks_are_verified_before_use(
         fill(store, record, manifest, THIRD)
         path = store.finalise(record)
         assert sum(written) == 3 * 4096
-        place = store._holdings.version(record)
+        place = store._holdings.table.version(record)
         assert place is not None and place.verified is None
         assert path.read_bytes() == read_all(store, record) == THIRD
 

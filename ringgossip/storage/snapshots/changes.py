@@ -221,7 +221,7 @@ def length_in_use(wal: int) -> int:
 
 # --- storing deltas -------------------------------------------------------------------------------
 # The new snapshot is a sparse file with the changed chunks at their original offsets. The other chunks are
-# read from an earlier full snapshot, the base, which is kept as long as it is needed (`storage/holdings.py`).
+# read from an earlier full snapshot, the base, which is kept as long as it is needed (`storage/holdings/`).
 # A base is never modified, so a later snapshot cannot corrupt a published one.
 #
 # An older snapshot file that is no longer needed, sparse or full, is updated in the same way: chunks that it

@@ -37,7 +37,8 @@ from ringgossip.storage.disk import (
     trouble,
     write_at,
 )
-from ringgossip.storage.holdings import PREVIOUS_SECONDS, Holdings
+from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.holdings.copies import PREVIOUS_SECONDS
 from ringgossip.storage.layout import Space
 from ringgossip.storage.openers import is_sole_opener, why_readers_are_unknown
 from ringgossip.storage.places import Place, PlaceKind
@@ -85,7 +86,7 @@ class LiveDatabases:
     _recycling: dict[int, bytes] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self.holdings.reuse = self._keep_spare
+        self.holdings.copies.reuse = self._keep_spare
 
     def take(
         self,
@@ -112,7 +113,7 @@ class LiveDatabases:
             if recycle and before is not None:
                 often = any(
                     place.signature.mtime > (time() - PREVIOUS_SECONDS) * 1e9
-                    for place in self.holdings.places(before)
+                    for place in self.holdings.table.places(before)
                 )
                 self._recycle(before, promised)
                 there = self._take_spare(promised, temporary)
@@ -132,10 +133,10 @@ class LiveDatabases:
             still()
             manifest = Manifest(taken.size, chunk_size, taken.hashes)
             if base is not None and not taken.only_changes:
-                self.holdings.base_taken(base)
+                self.holdings.copies.base_taken(base)
                 base = None
             if base is not None and (older := self.holdings.manifests.cached(before or b"")) is not None:
-                self.holdings.prefetch(older.root, changed_chunks(manifest.hashes, older.hashes))
+                self.holdings.reader.prefetch(older.root, changed_chunks(manifest.hashes, older.hashes))
             own = None if base is None else _differing(manifest, hashes)
             fresh = _differing(manifest, there) if there else None
             return Snapshot(taken, manifest, temporary, base, own, fresh)
@@ -143,7 +144,7 @@ class LiveDatabases:
             with contextlib.suppress(OSError):
                 remove(temporary)
             if base is not None:
-                self.holdings.base_taken(base)
+                self.holdings.copies.base_taken(base)
             raise
         finally:
             self.space.release(promised)
@@ -158,8 +159,8 @@ class LiveDatabases:
         """Release the previous version; if it is a full file, it becomes a spare with the token `mark`."""
         self._recycling[get_ident()] = mark
         try:
-            for key in self.holdings.keys_of(newest):
-                self.holdings.forget_previous(key)
+            for key in self.holdings.table.keys_of(newest):
+                self.holdings.copies.forget_previous(key)
         finally:
             del self._recycling[get_ident()]
 
@@ -167,15 +168,15 @@ class LiveDatabases:
         """Return the delta base for the next snapshot, and its chunk hashes."""
         if before is None or self.changes_from is None or size < self.changes_from:
             return None, b""
-        for place in self.holdings.places(before):
+        for place in self.holdings.table.places(before):
             root = place.base if place.kind is PlaceKind.CHANGES else before
-            base = None if root is None else self.holdings.await_base(root)
+            base = None if root is None else self.holdings.reader.await_base(root)
             if base is None:
                 continue
             manifest = self.holdings.manifests.get(base.root)
             if manifest is not None and manifest.chunk_size == chunk_size:
                 return base, manifest.hashes
-            self.holdings.base_taken(base)
+            self.holdings.copies.base_taken(base)
         return None, b""
 
     def keep(self, snapshot: Snapshot) -> Place:
@@ -205,7 +206,7 @@ class LiveDatabases:
                     if not wanted():
                         return None
                     view = buffer[: place.size - offset]
-                    self.holdings.read(place.root, index, view)
+                    self.holdings.reader.read(place.root, index, view)
                     write_at(file.fileno(), view, offset)
                 os.fsync(file.fileno())
             return _named(temporary, place.root, place.chunk_size)
@@ -219,7 +220,7 @@ class LiveDatabases:
     def keep_base(self, place: Place) -> None:
         """Keep this delta's base until `settled` is called, even if no version uses the delta."""
         if place.base is not None and place not in self._leaning:
-            base = self.holdings.await_base(place.base)
+            base = self.holdings.reader.await_base(place.base)
             if base is not None:
                 self._leaning[place] = base
 
@@ -230,8 +231,8 @@ class LiveDatabases:
 
     def _release(self, base: Place | None) -> None:
         if base is not None:
-            self.holdings.base_taken(base)
-            if not self.holdings.is_base(base.root):
+            self.holdings.copies.base_taken(base)
+            if not self.holdings.table.is_base(base.root):
                 self._drop_spares(base.root)
 
     def _keep_spare(self, place: Place) -> bool:
@@ -242,7 +243,7 @@ class LiveDatabases:
         """
         if place.kind is PlaceKind.CHANGES and place.base is not None:
             base = place.base
-            if not self.holdings.is_base(base) or not self.space.is_plenty():
+            if not self.holdings.table.is_base(base) or not self.space.is_plenty():
                 self._drop_spares(base)
                 return False
         elif place.kind is PlaceKind.SNAPSHOT and place.own is None and get_ident() in self._recycling:
@@ -324,7 +325,7 @@ _MAX_SHARE: Final = 0.5
 def thin_superseded(holdings: Holdings) -> int:
     """Replace superseded full snapshots by deltas where that saves space; return how many."""
     thinned = 0
-    for place in holdings.all_places():
+    for place in holdings.table.all_places():
         if place.kind is not PlaceKind.SNAPSHOT or place.own is not None or place.pinned:
             continue
         successor = _successor(holdings, place)
@@ -337,7 +338,7 @@ def _successor(holdings: Holdings, place: Place) -> Place | None:
     """Return the next newer snapshot of the artifact, if every version at this place has one."""
     found: Place | None = None
     for record in list(place.records):
-        versions = holdings.versions(record.key)
+        versions = holdings.table.versions(record.key)
         newer = versions[: versions.index(place)] if place in versions else []
         if not newer or newer[-1].kind is not PlaceKind.SNAPSHOT or newer[-1].chunk_size != place.chunk_size:
             return None
@@ -362,7 +363,7 @@ def _thin(holdings: Holdings, place: Place, successor: Place) -> bool:
         thin = Place(
             PlaceKind.SNAPSHOT, path, signature, place.root, place.chunk_size, own=own, base=successor.root
         )
-        if not holdings.replace(place, thin):
+        if not holdings.copies.replace(place, thin):
             remove(path)
             return False
         remove(place.path)
@@ -384,7 +385,9 @@ def _copy(holdings: Holdings, place: Place, path: Path, indices: list[int]) -> N
             for index in indices:
                 offset = index * place.chunk_size
                 view = buffer[: min(place.chunk_size, place.size - offset)]
-                if read_at(source, view, offset) < len(view) or not holdings.matches(place.root, index, view):
+                if read_at(source, view, offset) < len(view) or not holdings.reader.matches(
+                    place.root, index, view
+                ):
                     raise StoreError(f"{place.path} was changed")
                 write_at(target, view, offset)
     finally:

@@ -1,0 +1,37 @@
+"""The versions that we hold. A `Place` is one file or folder that stores a content."""
+
+from collections.abc import Callable
+
+from ringgossip.content.record import Record
+from ringgossip.storage.holdings.copies import Copies
+from ringgossip.storage.holdings.damage import Damage
+from ringgossip.storage.holdings.reader import Reader
+from ringgossip.storage.holdings.table import PlaceTable
+from ringgossip.storage.index import Index
+from ringgossip.storage.layout import Layout
+
+
+class Holdings:
+    """Wires the parts together; each part uses only those before it."""
+
+    def __init__(
+        self,
+        layout: Layout,
+        index: Index,
+        on_problem: Callable[[str], None],
+        on_lost: Callable[[Record, str], None],
+    ) -> None:
+        self.table = PlaceTable()
+        self.copies = Copies(self.table, layout, index, on_problem)
+        self.damage = Damage(self.table, self.copies, on_lost)
+        self.reader = Reader(self.table, self.copies, self.damage)
+        # Shortcuts to what most of the store needs.
+        self.layout = layout
+        self.index = index
+        self.files = self.copies.files
+        self.manifests = self.copies.manifests
+        self.old_folders = self.copies.old_folders
+        self.renaming = self.copies.renaming
+
+    def close(self) -> None:
+        self.files.close()

@@ -1,0 +1,145 @@
+"""Handle places whose bytes are wrong.
+
+Such a place is lost (`lose`), and so are its deltas. A replica stays at its path, as `damaged`, until a
+download replaces it; the download copies the chunks that are still good.
+"""
+
+import os
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from threading import RLock
+from typing import Final
+
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.protocol.replicas.inventory import why_shrunk
+from ringgossip.storage import manifests, sqlite_files, tables
+from ringgossip.storage.disk import (
+    ChunkChanged,
+    Signature,
+    remove,
+    trouble,
+)
+from ringgossip.storage.folders import remove_all
+from ringgossip.storage.holdings.copies import Copies
+from ringgossip.storage.holdings.table import PlaceTable
+from ringgossip.storage.places import Place, PlaceKind
+
+DAMAGED_SIZE: Final = -1  # Marks the index row of a damaged replica: no file has this size.
+
+
+def damaged_slot(damaged: Record, successor: Record) -> ArtifactKey | None:
+    """Return the key under which a replaced copy is stored in damaged/, overwriting the previous one.
+
+    Returns None if the copy may be the last one of its data, and so must never be overwritten.
+    """
+    follows = damaged.sequence <= successor.sequence and why_shrunk(damaged, successor) is None
+    return damaged.key if follows else None
+
+
+class Damage:
+    """Takes lost places out of service, and tracks the replicas that await their repair. Thread-safe."""
+
+    def __init__(self, table: PlaceTable, copies: Copies, on_lost: Callable[[Record, str], None]) -> None:
+        self._table = table
+        self._copies = copies
+        self._on_lost = on_lost
+        self._lock = RLock()
+        self._damaged: dict[ArtifactKey, tuple[Record, Place]] = {}  # replicas that await their repair
+
+    def lose(self, place: Place, reason: str) -> None:
+        """Stop serving a place and its deltas, and report the versions as lost; raises `ChunkChanged`."""
+        with self._copies.renaming:
+            lost = [] if self._hand_over(place) else self._table.take_out(place)
+            self._copies.files.forget(place)
+            # A user changing their own file is not a disk error; only `_on_lost` reports it.
+            if lost and place.kind is not PlaceKind.USER:
+                reason = f"{reason}; {self.quarantine(place, lost[0][1])}"
+                self._copies.on_problem(reason)
+        if lost:
+            for gone, records in lost:
+                if gone is not place:
+                    self._copies.delete(gone)
+                for record in records:
+                    if self.damaged(record.key) != (record, gone):
+                        self._copies.forget(record)
+                    self._on_lost(record, reason)
+            self._copies.index.call(partial(manifests.drop, root=place.root))
+            if place.base is not None:
+                self._copies.clear_base(place.base)
+        raise ChunkChanged(reason)
+
+    def _hand_over(self, place: Place) -> bool:
+        """Move the versions of a user's file to our private copy of it; return whether there is one."""
+        copy = self._table.hand_over(place)
+        if copy is None:
+            return False
+        rows = [self._copies.row(record, copy) for record in list(copy.records)]
+        for row in rows:
+            self._copies.index.call(partial(tables.put_holding, row=row))
+        return True
+
+    def quarantine(self, place: Place, records: Sequence[Record]) -> str:
+        """Keep, move or delete the file of a lost place; return a description of that for the log."""
+        record = max(records, key=lambda held: held.sequence, default=None)
+        if not os.path.lexists(place.path):
+            return "it is downloaded again if a peer has it"
+        if record is not None and place.kind is PlaceKind.REPLICA:
+            with self._lock:
+                self._damaged[record.key] = record, place
+            row = replace(self._copies.row(record, place), signature=Signature(DAMAGED_SIZE, 0, 0, 0))
+            self._copies.tidy(partial(tables.put_holding, row=row))
+            return "it stays in place until it is repaired from a peer"
+        try:
+            if record is None and place.kind is PlaceKind.CLONE:
+                remove_all(place.path)
+                return "it was only a cache"
+            # The damaged file may be overwritten later if another version exists or it can be recreated.
+            superseded = record is not None and not place.pinned and bool(self._table.versions(record.key))
+            slot = record.key if record and (superseded or place.kind is not PlaceKind.KEPT) else None
+            if place.listing is not None:
+                self._copies.old_folders.rescue(place.path, place.listing)
+            return f"moved to {self._copies.layout.set_aside(place.path, slot)}"
+        except OSError as problem:
+            return str(trouble(problem, "it could not be moved aside"))
+
+    def damaged(self, key: ArtifactKey) -> tuple[Record, Place] | None:
+        """Return the replica of an artifact that awaits its repair, and its version."""
+        with self._lock:
+            return self._damaged.get(key)
+
+    def damaged_paths(self) -> set[Path]:
+        """Return the paths of all replicas that await their repair."""
+        with self._lock:
+            return {place.path for _, place in self._damaged.values()}
+
+    def damaged_records(self) -> list[Record]:
+        """Return the versions whose replicas await their repair."""
+        with self._lock:
+            return [record for record, _ in self._damaged.values()]
+
+    def give_up_repair(self, record: Record, keep: bool) -> None:
+        """Delete a damaged replica, or with `keep` move it to damaged/. Raises `OSError`."""
+        with self._copies.renaming:
+            found = self.damaged(record.key)
+            if found is None or found[0] != record:
+                return
+            place = found[1]
+            if place.listing is not None:
+                self._copies.old_folders.remove(place.path, place.listing, damaged=keep)
+            elif os.path.lexists(place.path):
+                sqlite_files.remove_sidecars(self._copies.sidecars(record, place.path))
+                (self._copies.layout.set_aside if keep or place.path.is_dir() else remove)(place.path)
+            with self._lock:
+                self._damaged.pop(record.key, None)
+        self._copies.forget(record)
+
+    def repaired(self, record: Record) -> None:
+        """Forget the damaged replica that this version has replaced."""
+        with self._lock:
+            before, place = self._damaged.pop(record.key, (record, None))
+        if place is not None and place.listing is not None and before.sequence != record.sequence:
+            self._copies.old_folders.add(place, damaged=True, slot=damaged_slot(before, record))
+        if before != record:
+            self._copies.forget(before)

@@ -1,0 +1,250 @@
+"""Read verified chunks of our copies, and detect changes by other programs.
+
+`inspect` compares a file's size, modification time and inode with what we recorded. If they differ, the place
+becomes `unsure`: every chunk is hashed again before it is used, and `verify` hashes the rest. Otherwise a
+chunk that this process wrote or hashed is trusted. A user's own file is hashed at every read.
+"""
+
+import contextlib
+import errno
+import math
+import os
+from collections.abc import Iterator, Sequence
+from functools import partial
+from pathlib import Path
+
+from ringgossip.content.chunks import chunk_length, hash_bytes
+from ringgossip.content.record import Record
+from ringgossip.errors import StoreError
+from ringgossip.storage import sqlite_files, tables
+from ringgossip.storage.disk import (
+    PASSING,
+    ChunkChanged,
+    ChunkMissing,
+    prefetch,
+    read_at,
+    trouble,
+)
+from ringgossip.storage.holdings.copies import Copies
+from ringgossip.storage.holdings.damage import Damage
+from ringgossip.storage.holdings.table import PlaceTable, is_database
+from ringgossip.storage.places import Place, PlaceKind
+
+
+def _is_lost(place: Place, problem: OSError) -> bool:
+    """Return whether a read error is permanent, so that the file counts as lost."""
+    if place.kind is PlaceKind.USER:
+        # A user's file stays published: it may become readable again, and there is no better copy.
+        return problem.errno in (errno.ENOTDIR, errno.ELOOP, errno.EISDIR)
+    if isinstance(problem, PermissionError):
+        # An unreadable file counts as lost only if we can write to its folder to download it again.
+        return os.access(place.path.parent, os.W_OK)
+    return problem.errno not in PASSING
+
+
+class Reader:
+    """All reads of stored copies go through this class. Thread-safe."""
+
+    def __init__(self, table: PlaceTable, copies: Copies, damage: Damage) -> None:
+        self._table = table
+        self._copies = copies
+        self._damage = damage
+
+    def await_base(self, root: bytes) -> Place | None:
+        """Return a full snapshot of `root` for use as a delta base, if any; it is kept until `base_taken`."""
+        for place in self._table.places(root):
+            self.is_unchanged(place)
+        return self._table.hold_base(root)
+
+    def read(self, root: bytes, index: int, view: memoryview) -> None:
+        """Fill `view` with a verified chunk of a complete content.
+
+        Raises `ChunkMissing` if no place has it, and `ChunkChanged` if this read found the last copy damaged.
+        """
+        problem: StoreError = ChunkMissing("not here")
+        for _ in range(3):
+            places = self._table.places(root)
+            for place in places:
+                try:
+                    return self._read_place(place, index, view)
+                except StoreError as failure:
+                    problem = failure
+            if places == self._table.places(root):
+                break
+        raise problem
+
+    def length(self, root: bytes, index: int) -> int | None:
+        """Return the length of a chunk, or None if the root is not stored here."""
+        places = self._table.places(root)
+        if not places:
+            return None
+        try:
+            return chunk_length(index, places[0].size, places[0].chunk_size)
+        except IndexError as problem:
+            raise ChunkMissing(str(problem)) from None
+
+    def _read_place(self, place: Place, index: int, view: memoryview) -> None:
+        verified = place.verified  # `inspect` replaces the set when the file changes.
+        if place.own is not None and index not in place.own:
+            assert place.base is not None
+            if not self._table.places(place.base):
+                return self._damage.lose(place, f"{place.path} is a delta whose base snapshot is gone")
+            self.read(place.base, index, view)
+        else:
+            self.read_file(place, index, view)
+            # Check for modification after the read, so that a write during the read is noticed.
+            self.inspect(place, index)
+        if place.verified is not verified or not place.is_verified(index):
+            if not self.matches(place.root, index, view):
+                return self._damage.lose(
+                    place, f"{place.path} was changed: chunk {index} is not what was signed"
+                )
+            if verified is not None:
+                verified.add(index)
+        return None
+
+    def read_file(self, place: Place, index: int, view: memoryview) -> None:
+        """Fill `view` with an unverified chunk of exactly this file; a permanent error loses the place."""
+        try:
+            try:
+                with self._copies.files.get(place) as fd:
+                    got = read_at(fd, view, index * place.chunk_size)
+            except OSError as problem:
+                if problem.errno != errno.ESTALE:
+                    raise
+                self._copies.files.reopen(place)  # The file server restarted, or the file handle changed.
+                with self._copies.files.get(place) as fd:
+                    got = read_at(fd, view, index * place.chunk_size)
+        except ChunkChanged as problem:
+            return self._damage.lose(place, str(problem))
+        except OSError as problem:
+            return self._unreadable(place, problem)
+        return None if got == len(view) else self._damage.lose(place, f"{place.path} was cut short")
+
+    def _unreadable(self, place: Place, problem: OSError) -> None:
+        """Raise `ChunkChanged` if this error loses the place, otherwise `StoreError`."""
+        if isinstance(problem, FileNotFoundError):
+            self._damage.lose(place, f"{place.path} is gone")
+        reason = trouble(problem, f"{place.path} cannot be read")
+        if _is_lost(place, problem):
+            self._damage.lose(place, str(reason))
+        if not place.complained:
+            place.complained = True  # Report once, so that repeated requests do not flood the log.
+            self._copies.on_problem(str(reason))
+        raise reason from None
+
+    def matches(self, root: bytes, index: int, view: memoryview) -> bool:
+        """Return whether `view` is this chunk. First undoes, in `view`, a reader's switch to WAL mode."""
+        if self._has_hash(root, index, hash_bytes(view)):
+            return True
+        if index or not sqlite_files.is_database(view):
+            return False
+        header = self._copies.index.read(partial(tables.header, root=root))
+        if header is None:
+            return False
+        sqlite_files.undo_mode_switch(view, header)
+        return self._has_hash(root, index, hash_bytes(view))
+
+    def _has_hash(self, root: bytes, index: int, hash_: bytes) -> bool:
+        if self._copies.manifests.has_chunk(root, index, hash_):
+            return True
+        manifest = self._copies.manifests.get(root)  # raises if the index, not the file, is damaged
+        return manifest is not None and hash_ == manifest.chunk_hash(index)
+
+    def keep_header(self, record: Record, path: Path) -> None:
+        """Store the header of a database for `matches`; call this before a reader can find `path`."""
+        if is_database(record):
+            with contextlib.suppress(OSError), path.open("rb", buffering=0) as file:
+                header = file.read(sqlite_files.HEADER_BYTES)
+                if sqlite_files.is_database(memoryview(header)):
+                    self._copies.index.call(partial(tables.put_header, root=record.root, header=header))
+
+    def prefetch(self, root: bytes, indices: Sequence[int]) -> None:
+        """Start read-ahead of these chunks of a content, which delta coding will read one by one."""
+        for place in self._table.places(root)[:1]:
+            inside = [index for index in indices if index * place.chunk_size < place.size]
+            if place.own is not None and place.base is not None:
+                self.prefetch(place.base, [index for index in inside if index not in place.own])
+                inside = [index for index in inside if index in place.own]
+            with contextlib.suppress(OSError, StoreError), self._copies.files.get(place) as fd:
+                prefetch(fd, inside, place.chunk_size)
+
+    def inspect(self, place: Place, chunk: int | None = None) -> None:
+        """Compare a place of ours with its signature, without reading it; of a folder only `chunk`'s files.
+
+        A changed place becomes `unsure`. Raises `ChunkChanged` if it is missing or has another size,
+        and `StoreError` if the disk fails for now.
+        """
+        with contextlib.suppress(OSError):
+            if place.kind is PlaceKind.USER or place.is_unmodified(chunk):
+                return None
+        with self._copies.renaming:
+            try:
+                found, looks = place.look()
+            except OSError as problem:
+                return self._unreadable(place, problem)
+            if found is None or found.size != place.size:
+                what = "size or type" if place.listing is None else "files"
+                return self._damage.lose(place, f"{place.path} was changed by another program (its {what})")
+            if not found.same_file(place.signature):
+                self._copies.files.reopen(place)
+                place.unverified().unsure, place.signature = True, found
+                self._table.add_unsure(place)
+            place.looks = looks
+        return None
+
+    def is_unchanged(self, place: Place) -> bool:
+        """Return whether a place is known to be intact, without reading it."""
+        try:
+            self.inspect(place)
+            unchanged = place.kind is not PlaceKind.USER or place.is_unmodified(None)
+        except (OSError, StoreError):
+            return False
+        if place.base is not None and not any(map(self.is_unchanged, self._table.places(place.base))):
+            return False
+        return unchanged and not place.unsure and not place.forgotten
+
+    def verify(self, place: Place, budget: float = math.inf) -> int:
+        """Inspect a place and, if it is `unsure`, hash about `budget` bytes of it; return how many.
+
+        It stops being `unsure` when all chunks are verified. Raises as `inspect`.
+        """
+        self.inspect(place)
+        if not place.unsure:
+            return 0
+        verified = place.verified or place.unverified().verified
+        assert verified is not None
+        buffer, length = memoryview(bytearray(min(place.chunk_size, place.size))), 0
+        for index in verified.missing():
+            if place.forgotten or place.verified is not verified or length >= max(1, budget):
+                return length
+            if place.own is None or index in place.own:
+                view = buffer[: chunk_length(index, place.size, place.chunk_size)]
+                self._read_place(place, index, view)
+                length += len(view)
+        with self._copies.renaming:
+            self.inspect(place)
+            if place.verified is verified and not place.forgotten:
+                place.unsure = False
+                self._copies.recognise(place)
+        return length
+
+    @contextlib.contextmanager
+    def touching(self, places: Sequence[Place]) -> Iterator[None]:
+        """Let the caller set the file times of these places without making them `unsure`."""
+        with self._copies.renaming:
+            unchanged = [place for place in places if self.is_unchanged(place)]
+            yield
+            for place in unchanged:
+                with contextlib.suppress(OSError):
+                    found, looks = place.look()
+                    if (
+                        found is not None
+                        and found.size == place.size
+                        and not found.same_file(place.signature)
+                    ):
+                        place.signature, place.looks = found, looks
+                        for record in list(place.records):
+                            self._copies.index.call(
+                                partial(tables.put_holding, row=self._copies.row(record, place))
+                            )
