@@ -150,6 +150,10 @@ def _tables(status: Mapping[str, Any]) -> Iterator[tuple[Sequence[str], list[Seq
         for link in status.get("links", ())
         if link.get("route") not in (None, "direct")
     ]  # fmt: skip
+    yield ("at its quota", "stored", "limit", "waiting"), [
+        (full["name"], bytes_text(full["used"]), bytes_text(full["limit"]), full["waiting"])
+        for full in status.get("quotas", ())
+    ]  # fmt: skip
     yield ("node", "reached its limit of", "times", "last"), [
         (hit["member"], hit["limit"], hit["times"], seconds_text(hit["seconds_ago"]) + " ago")
         for hit in status.get("limits", ())

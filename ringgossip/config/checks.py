@@ -20,7 +20,10 @@ NULL = re.compile(r"(?:~|null|)\Z", re.IGNORECASE)
 _MAX_INT_DIGITS = 30  # Integers with more digits are parsed as floats, to bound the parsing time.
 
 # The units in which sizes may be written, in upper case.
-SIZES = {"B": 1, "KIB": 2**10, "MIB": 2**20, "GIB": 2**30, "KB": 10**3, "MB": 10**6, "GB": 10**9}
+SIZES = {
+    "B": 1, "KIB": 2**10, "MIB": 2**20, "GIB": 2**30, "TIB": 2**40,
+    "KB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12,
+}  # fmt: skip
 
 
 def read_bool(text: str) -> bool:
@@ -80,7 +83,7 @@ def read_size(value: Any) -> Any:
     """Convert a size (`64 MiB`) or rate (`5 MB/s`) to bytes; pass anything else to `unquoted`."""
     if isinstance(value, str):
         value = value.removesuffix("/s")
-        number, unit = value.rstrip("BKMGiIbkmg").strip(), value.lstrip("0123456789._ ").upper()
+        number, unit = value.rstrip("BKMGTiIbkmgt").strip(), value.lstrip("0123456789._ ").upper()
         with suppress(KeyError, ValueError):
             return float(number) * SIZES[unit]
     return unquoted(value)

@@ -221,6 +221,16 @@ class Budget:
 
 
 @section
+class Quota:
+    """How much other nodes can make this node store. A quota delays downloads, and never evicts."""
+
+    bytes_per_origin: int | None = key(
+        size(0), "stored of one node; by default half the disk, and only for token nodes", default=None
+    )
+    bytes_per_token: int | None = key(size(0), "stored of all nodes of one token", default=None)
+
+
+@section
 class Forward:
     """Limits on relaying between two nodes that cannot reach each other."""
 
@@ -427,6 +437,7 @@ class Policy:
         default=(),
         reload=True,
     )
+    quota: Quota = key(block(Quota), "max bytes stored of one node or token", default=Quota(), reload=True)
     disk: DiskRules = key(
         block(DiskRules), "when a filling disk stops receiving", default=DiskRules(), reload=True
     )

@@ -16,22 +16,21 @@ class Reader(NamedTuple):
     reads: Rights = None
     excluded: tuple[str, ...] = ()  # the kinds that our `exclude:` withholds from it
 
-    def refusal(self, kind: str, name: str | None) -> str:
-        """Return why the member may not read other nodes' artifacts of this name; empty if it may.
-
-        The result is a reason code. With `name` None, a right to any name of the kind is enough.
-        """
-        if self.reads is not None:
-            some = name is None and any(right.partition(":")[0] == kind for right in self.reads)
-            if not (some or (name is not None and allows(self.reads, kind, name))):
-                return "no_read_right"
+    def refusal(self, kind: str, name: str) -> str:
+        """Return the reason code why the member may not read others' artifacts of this name, if any."""
+        if not allows(self.reads, kind, name):
+            return "no_read_right"
         return "excluded" if kind in self.excluded else ""
 
     def may_read(self, kind: str, origin: str, name: str) -> bool:
         """Return whether the member may be sent this artifact."""
         return origin == self.name or not self.refusal(kind, name)
 
-    def may_read_all(self, kind: str, origin: str) -> bool:
-        """Return whether the member may be sent every artifact of this kind and origin."""
+    def may_read_kind(self, kind: str) -> bool:
+        """Return whether the member may be sent every artifact of this kind."""
         whole = self.reads is None or kind in self.reads or f"{kind}:*" in self.reads
-        return origin == self.name or (whole and kind not in self.excluded)
+        return whole and kind not in self.excluded
+
+    def may_use_deltas(self, kind: str, origin: str) -> bool:
+        """Return whether the member may read every delta base: the origin's other artifacts of this kind."""
+        return origin == self.name or self.may_read_kind(kind)

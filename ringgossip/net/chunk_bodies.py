@@ -192,10 +192,13 @@ _Key = tuple[bytes, int, bytes]  # root, index, hash of the delta base
 class OlderChunks(Protocol):
     """The part of the store that delta coding needs; its calls block."""
 
-    def find_chunk(self, hash_: bytes, root: bytes = b"", index: int = 0) -> memoryview | None:
+    def find_chunk(
+        self, hash_: bytes, root: bytes = b"", index: int = 0, related_only: bool = False
+    ) -> memoryview | None:
         """Return the chunk with this hash, or None if it is not stored.
 
-        `root` and `index` are a hint: it is probably at that position in another version of `root`.
+        `root` and `index` are a hint: it is probably at that position in another version of `root`. With
+        `related_only`, it is sought nowhere else.
         """
         ...
 
@@ -221,7 +224,11 @@ class CompressedChunks:
 
     def make(self, chunk: SendChunk, content: memoryview, older: OlderChunks) -> bytes | None:
         """Compress a chunk, as a delta if we have its base; return None if that saves too little."""
-        base = older.find_chunk(chunk.base, chunk.root, chunk.index) if chunk.base else None
+        base = older.find_chunk(chunk.base, chunk.root, chunk.index, True) if chunk.base else None
+        if base is None and chunk.base and not chunk.related_only:
+            unrelated = older.find_chunk(chunk.base, chunk.root, chunk.index)
+            if unrelated is not None:  # Not cached: the next requester may have no right to this base.
+                return compress(content, unrelated, chunk.least_gain)
         made = compress(content, base, chunk.least_gain)
         if made is not None:
             self.keep(chunk.root, chunk.index, chunk.base, made)

@@ -11,6 +11,7 @@ import trio
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import OperationFailed
 from ringgossip.identity.certificate import NodeCertificate
+from ringgossip.identity.readers import Reader
 from ringgossip.net.tls import HttpsPort
 from ringgossip.node.engine import Engine
 from ringgossip.protocol.core import NEVER
@@ -80,6 +81,10 @@ class Contents:
     def ended(self, certificate: NodeCertificate) -> bool:
         """Return whether the authority has retired this certificate's node, or replaced the certificate."""
         return self._engine.core.query.revocation(certificate) is not None
+
+    def reader_of(self, certificate: NodeCertificate) -> Reader | None:
+        """Return what restricts the reads of a member; None if it may read everything."""
+        return self._engine.core.query.reader_of(certificate)
 
     def count_refused(self) -> None:
         """Count a request without the right certificate or token."""

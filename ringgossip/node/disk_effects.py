@@ -218,7 +218,7 @@ class DiskEffects:
         def read() -> list[Page]:
             pages = self._store.pages(root, effect.pages)
             bases = [(*place, hash_) for place, hash_ in zip(effect.pages, effect.bases, strict=False)]
-            older = self._store.find_pages(bases, root) if bases else {}
+            older = self._store.find_pages(bases, root, effect.related_only) if bases else {}
             return answers_to(effect, pages, older)
 
         def found(pages: list[Page]) -> None:

@@ -69,6 +69,7 @@ from ringgossip.node.results import (
     overview_to_json,
     plan_to_json,
     queue_to_json,
+    quotas_to_json,
     reach_to_json,
     route_text,
     sync_result,
@@ -83,6 +84,7 @@ from ringgossip.node.waiting import Query, Waiter
 from ringgossip.protocol.core import BY_BULK, Published, Tell
 from ringgossip.protocol.explaining import Explanation
 from ringgossip.protocol.policy.eligibility import DiskUse
+from ringgossip.protocol.policy.quotas import FullAccount
 from ringgossip.protocol.reports import REPORT_TIMEOUT
 from ringgossip.protocol.requests.answers import DrainReport, SyncReport, SyncRequest
 from ringgossip.protocol.requests.requests import ORPHANS
@@ -708,6 +710,10 @@ class Peer:
         """Return (artifact, advice) for a download whose holders are all blocked by circuit breakers."""
         return self._engine.core.query.held_back(trio.current_time())
 
+    def full_quotas(self) -> list[FullAccount]:
+        """Return the origins and tokens whose new versions wait because of `quota:`."""
+        return self._engine.core.query.full_quotas()
+
     def blocked(self) -> str:
         """Return why the download queue is blocked; empty if it is not."""
         return self._engine.core.query.blocked()
@@ -856,6 +862,7 @@ class Peer:
             "queue": queue_to_json(core, now),
             "forwarding": forwarding_to_json(core, 0 if self._closed else engine.links.bridges.built),
             "limits": limits_to_json(core, now),
+            "quotas": quotas_to_json(core),
             "checking": dict(zip(("copies", "bytes"), self.checking, strict=True)),
             "memory": {"receiving_bytes": engine.receiving.used, "sending_bytes": engine.sending.used},
             "shared": self.skipped.shape(),

@@ -162,6 +162,21 @@ def limits_to_json(core: "PeerCore", now: float) -> list[dict[str, Any]]:
     ]
 
 
+def quotas_to_json(core: "PeerCore") -> list[dict[str, Any]]:
+    """Return the origins and tokens whose new versions wait because of `quota:`."""
+    return [
+        {
+            "name": full.account.name,
+            "setting": full.account.setting,
+            "limit": full.limit,
+            "used": full.used,
+            "origins": list(full.origins),
+            "waiting": full.waiting,
+        }
+        for full in core.query.full_quotas()
+    ]
+
+
 def overview_to_json(core: "PeerCore", now: float) -> dict[str, Any]:
     """Return the cluster status that the cluster page and `ringgossip top` show."""
     seen = core.query.overview(now)

@@ -133,7 +133,7 @@ class SendPages:
     """Read manifest pages `(level, index)` of `root` and send each as a `Page`, or one `NoChunks`.
 
     `bases` holds the hash of the page that the peer already has at each position, or empty if none. If we
-    have that page too, only the difference is sent.
+    have that page too, only the difference is sent. `related_only` is as for `SendChunk`.
     """
 
     peer: PeerId
@@ -141,6 +141,7 @@ class SendPages:
     root: bytes
     pages: tuple[tuple[int, int], ...]
     bases: tuple[bytes, ...] = ()
+    related_only: bool = False
 
 
 @frozen
@@ -148,7 +149,8 @@ class SendChunk:
     """Read one chunk (a user's file is hashed before it is sent) and send its body in pieces.
 
     With `compress`, it is sent as a zstd frame if that saves the fraction `least_gain` of its length. `base`
-    is the hash of an older chunk that the peer has; it is used as the dictionary if we have it too.
+    is the hash of an older chunk that the peer has; it is used as the dictionary if we have it too. With
+    `related_only`, the peer may not read everything: seek the base only in versions related to `root`.
     """
 
     peer: PeerId
@@ -159,6 +161,7 @@ class SendChunk:
     compress: bool = False
     base: bytes = b""
     least_gain: float = 0.0
+    related_only: bool = False
 
 
 @frozen

@@ -4,12 +4,13 @@ import itertools
 import math
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
 
 import trio
 
+from ringgossip._base.text import bytes_text, names_text
 from ringgossip.events import (
     ArtifactAnnounced,
     ArtifactCompleted,
@@ -32,6 +33,7 @@ from ringgossip.events import (
 from ringgossip.node.peer import Peer
 from ringgossip.protocol.download.transfer import NO_HOLDER
 from ringgossip.protocol.membership.membership import Member
+from ringgossip.protocol.policy.quotas import FullAccount
 from ringgossip.protocol.replicas.survivors import FORGET_EPHEMERAL
 from ringgossip.protocol.upload.budget import SPENT
 from ringgossip.results import Health
@@ -82,6 +84,7 @@ class Facts:
     stopped: str  # why the peer stopped; empty while it runs
     checking: int = 0  # copies in a moved or restored data folder that await verification
     lost: int = 0  # listed artifacts that no live member holds
+    quotas: Sequence[FullAccount] = ()  # the origins and tokens whose new versions wait for room
     blocked: str = ""  # why the download queue is blocked
     # Our own artifacts that no other node holds: (count, the oldest one, its age in seconds).
     only_here: tuple[int, str, float] | None = None
@@ -131,6 +134,8 @@ def judge(facts: Facts) -> Judgement:
         return Judgement(DEGRADED, f"{artifact} cannot be received: {why}")
     if facts.blocked:
         return Judgement(DEGRADED, f"downloads are blocked: {facts.blocked}; check the nodes that hold them")
+    if facts.quotas:
+        return Judgement(DEGRADED, _quota_reached(facts.quotas))
     if facts.only_here:
         total, artifact, seconds = facts.only_here
         what = f"{artifact} and {total - 1} more have" if total > 1 else f"{artifact} has"
@@ -157,6 +162,16 @@ def judge(facts: Facts) -> Judgement:
             DEGRADED, f"{facts.failed} of the last {facts.succeeded + facts.failed} transfers failed{why}"
         )
     return _alone(facts, window) or _non_urgent(facts, window) or Judgement(HEALTHY, _good(facts))
+
+
+def _quota_reached(quotas: Sequence[FullAccount]) -> str:
+    account, used, limit, origins, waiting = quotas[0]
+    who = f"{account.name} ({names_text(origins)})" if account.is_token else account.name
+    others = f", as did {names_text([full.account.name for full in quotas[1:]])}" if quotas[1:] else ""
+    return (
+        f"{who} reached its quota{others}: {bytes_text(used)} of {bytes_text(limit)} are stored, and "
+        f"{_things(waiting)} waiting; raise `quota: {{{account.setting}: ...}}`, or remove some of its data"
+    )
 
 
 def _alone(facts: Facts, window: float) -> Judgement | None:
@@ -308,6 +323,7 @@ class Watch:
             held_back=peer.held_back(),
             lost=peer.lost,
             blocked=peer.blocked(),
+            quotas=peer.full_quotas(),
             only_here=peer.only_here(),
             membership=next(iter(peer.membership_problems()), ""),
             collecting=peer.collecting_problem(),

@@ -24,6 +24,8 @@ from ringgossip._base.text import bytes_text, names_text
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import PeerMisbehaved, RinggossipError, UsageError
 from ringgossip.identity import Address
+from ringgossip.identity.certificate import NodeCertificate
+from ringgossip.identity.readers import Reader
 from ringgossip.net.tls import HttpsPort, TlsStream
 from ringgossip.node.contents import Contents, Spans
 from ringgossip.service.http import BrokenOff, Download, Page, converse, text_page
@@ -81,20 +83,20 @@ class Files:
         self._contents = contents
         self._dates = OrderedDict[ArtifactKey, tuple[bytes, int]]()  # the root last served, and its date
 
-    async def answer(self, request: h11.Request) -> Page | Download:
-        """Return a file, a folder listing, or a one-line error."""
+    async def answer(self, request: h11.Request, reader: Reader | None = None) -> Page | Download:
+        """Return a file, a folder listing, or a one-line error. `reader` restricts what exists for it."""
         if request.method not in (b"GET", b"HEAD"):
             return text_page("only GET and HEAD", 405)
         target, _, query = request.target.decode("ascii", "replace").partition("?")
         path = unquote(target).replace("/./", "/").removeprefix("/")  # rclone writes ./ before a colon.
         headers = {name.decode(): value.decode("latin-1").strip() for name, value in request.headers}
         if not path or path.endswith("/"):
-            return await self._list(path, headers)
-        file = await self._find(path)
-        if file is None and await self._below(f"{path}/"):
+            return await self._list(path, headers, reader)
+        file = await self._find(path, reader)
+        if file is None and await self._below(f"{path}/", reader):
             return Page(301, "text/plain", b"", (("location", f"/{quote(path)}/"),))
         if file is None:
-            return self._missing(path)
+            return self._missing(path, reader)
         params = parse_qs(query, keep_blank_values=True)
         wanted = params.get("root", [""])[0]
         if wanted and wanted != file.root:
@@ -111,23 +113,26 @@ class Files:
             return text_page(f"{file.path} cannot be read: {error}", 503)
         return text_page(f"{found}  {file.path.rpartition('/')[2]}")
 
-    async def _find(self, path: str) -> _File | None:
+    async def _find(self, path: str, reader: Reader | None) -> _File | None:
         """Return the file at `path`: an artifact, or a file inside a folder artifact."""
         with suppress(UsageError):
             record = self._contents.find(ArtifactKey.parse(path))
-            if record is not None:
+            if record is not None and _may_read(reader, record.key):
                 return _File(path, record, [(0, record.size)])
         steps = path.split("/")
         for count in range(3, len(steps)):
             with suppress(UsageError):
                 folder = self._contents.find(ArtifactKey.parse("/".join(steps[:count]) + "/"))
-                if folder is not None:
+                if folder is not None and _may_read(reader, folder.key):
                     spans = (await self._contents.files_of(folder)).get("/".join(steps[count:]))
                     return None if spans is None else _File(path, folder, spans)
         return None
 
-    def _missing(self, path: str) -> Page:
+    def _missing(self, path: str, reader: Reader | None) -> Page:
         with suppress(UsageError):
+            if reader is not None and not reader.may_read(*ArtifactKey.parse(path)):
+                self._contents.count_refused()
+                return text_page(f"{reader.name} may not read {path[:300]!a}: see `ringgossip explain`", 403)
             if holders := self._contents.holders(ArtifactKey.parse(path)):
                 return text_page(f"{path} is not on this node, but on {names_text(holders)}", 404)
         return text_page(f"there is no {path[:300]!a} here: GET / lists the available files", 404)
@@ -192,13 +197,15 @@ class Files:
 
     # --- a folder --------------------------------------------------------------------------------
 
-    async def _below(self, folder: str) -> list[_File]:
+    async def _below(self, folder: str, reader: Reader | None) -> list[_File]:
         """Return all files under `folder`.
 
         A folder artifact is expanded into its files only if `folder` is that artifact or a folder inside it.
         """
         found = []
         for record in self._contents.all():
+            if not _may_read(reader, record.key):
+                continue
             text = record.key.text
             if text.endswith("/") and (text.startswith(folder) or folder.startswith(text)):
                 files = (await self._contents.files_of(record)) if folder.startswith(text) else {"": []}
@@ -208,11 +215,11 @@ class Files:
                 found.append(_File(text, record, [(0, record.size)]))
         return sorted(found, key=lambda file: file.path)
 
-    async def _list(self, folder: str, headers: Mapping[str, str]) -> Page | Download:
+    async def _list(self, folder: str, headers: Mapping[str, str], reader: Reader | None) -> Page | Download:
         """List a folder: its direct children as HTML, or all paths under it if the client accepts JSON."""
-        found = await self._below(folder)
+        found = await self._below(folder, reader)
         if folder and not found:
-            return self._missing(folder.rstrip("/"))
+            return self._missing(folder.rstrip("/"), reader)
         if "application/json" in headers.get("accept", ""):
             entries = [json.dumps(_about(file)) async for file in _paced(found)]
             return _listing("application/json", f"[{', '.join(entries)}]\n")
@@ -229,6 +236,10 @@ class Files:
             f'<table cellpadding="4">{"".join(rows.values())}</table></html>\n'
         )
         return _listing("text/html; charset=utf-8", text)
+
+
+def _may_read(reader: Reader | None, key: ArtifactKey) -> bool:
+    return reader is None or reader.may_read(*key)
 
 
 async def _paced(files: list[_File]) -> AsyncGenerator[_File, None]:
@@ -303,34 +314,36 @@ class HttpsFiles:
         """Serve one connection until it closes."""
         self._busy += 1
         try:
-            allowed, refusal = self._check_certificate(stream)
+            member, refusal = self._check_certificate(stream)
 
             async def answer(request: h11.Request) -> Page | Download:
-                if not allowed:
+                if member is None:
                     page = refusal or self._check_token(request)
                     if page is not None:
                         self._contents.count_refused()
                         return page
-                return await self._files.answer(request)
+                return await self._files.answer(
+                    request, None if member is None else self._contents.reader_of(member)
+                )
 
             await converse(_Stream(stream), answer, trio.current_time() + _CONNECTION_SECONDS, _nothing)
         finally:
             self._busy -= 1
 
-    def _check_certificate(self, stream: TlsStream) -> tuple[bool, Page | None]:
-        """Check the client's certificate, and return (allowed, error page).
+    def _check_certificate(self, stream: TlsStream) -> tuple[NodeCertificate | None, Page | None]:
+        """Check the client's certificate, and return (the member, error page).
 
-        (False, None) means that the client must authenticate with the token instead.
+        (None, None) means that the client must authenticate with the token instead.
         """
         if self._busy > MAX_CONNECTIONS:
-            return False, text_page("too many connections: try again soon", 503)
+            return None, text_page("too many connections: try again soon", 503)
         try:
             member = self._port.member(stream)
         except PeerMisbehaved as error:
-            return False, text_page(f"your certificate is not accepted: {error}", 403)
+            return None, text_page(f"your certificate is not accepted: {error}", 403)
         if member is not None and self._contents.ended(member):
-            return False, text_page(f"the certificate of {member.name} was replaced or retired", 403)
-        return member is not None, None
+            return None, text_page(f"the certificate of {member.name} was replaced or retired", 403)
+        return member, None
 
     def _check_token(self, request: h11.Request) -> Page | None:
         """Return an error page unless the request carries the correct token."""

@@ -317,10 +317,13 @@ class Store:
             self._receiving.read(root, index, view)
         return view
 
-    def find_chunk(self, hash_: bytes, root: bytes = b"", index: int = 0) -> memoryview | None:
+    def find_chunk(
+        self, hash_: bytes, root: bytes = b"", index: int = 0, related_only: bool = False
+    ) -> memoryview | None:
         """Return the verified chunk with this hash from any content; None if it is not stored.
 
-        `root` and `index` are a hint: that position in other versions of `root` is tried first.
+        `root` and `index` are a hint: that position in other versions of `root` is tried first. With
+        `related_only`, nothing else is.
         """
         for other in self._holdings.table.other_versions(root):
             if self._holdings.manifests.has_chunk(other, index, hash_):
@@ -329,7 +332,7 @@ class Store:
                 with contextlib.suppress(StoreError):
                     return self.read_chunk(other, index)
         spare = self._spares.find_chunk(self._holdings.table.keys_of(root), index, hash_)
-        if spare is not None:
+        if spare is not None or related_only:
             return spare
         found = self._index.read(lambda database: manifests.find_chunks(database, [hash_], b""))
         for root, index in found.get(hash_, ()):
@@ -358,10 +361,13 @@ class Store:
         pages = [page for page in found if page is not None]
         return pages if len(pages) == len(found) else None
 
-    def find_pages(self, pages: Iterable[tuple[int, int, bytes]], root: bytes = b"") -> dict[bytes, bytes]:
+    def find_pages(
+        self, pages: Iterable[tuple[int, int, bytes]], root: bytes = b"", related_only: bool = False
+    ) -> dict[bytes, bytes]:
         """Return, by hash, those of the pages `(level, index, hash)` that any stored manifest has.
 
-        `root` is a hint: the same position in other versions of `root` is tried first.
+        `root` is a hint: the same position in other versions of `root` is tried first. With `related_only`,
+        nothing else is.
         """
         found, hashes = {}, []
         versions = [
@@ -374,6 +380,8 @@ class Store:
                     break
             else:
                 hashes.append(hash_)
+        if related_only:
+            return found
         return found | self._index.read(lambda database: manifests.find_pages(database, hashes))
 
     # --- receiving --------------------------------------------------------------------------------

@@ -694,6 +694,10 @@ class NoChunks(Message):
     others: Annotated[bytes, Bytes(16 * 16, multiple=16)] = b""
 
 
+# A `NoChunks.reason` that is followed by a kind: the sender's `exclude:` withholds that kind from us.
+EXCLUDED_FROM = "you are excluded from "
+
+
 def merged(first: Message, second: Message) -> Message | None:
     """Merge two messages into one if possible, so that many small files need few messages."""
     if isinstance(first, News) and isinstance(second, News) and len(first.records + second.records) <= 64:

@@ -42,6 +42,7 @@ def without(code: str) -> Callable[..., Any]:
 def test_ignored_eligibility_rule_is_detected(story: str, code: str, monkeypatch: Patch) -> None:
     for room in (rules, wanting, eligibility):
         monkeypatch.setattr(room, "may_receive", without(code))
+    monkeypatch.setattr(rules.Rules, "reader_of", lambda *_: None)  # Senders enforce `exclude:` too.
     assert failure(story) == "S4"
 
 

@@ -1,6 +1,6 @@
 """The state of one download (`Pull`): its phase, its chunks, and their holders."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 
@@ -65,6 +65,8 @@ class Pull:
     builder: ManifestBuilder | None = None
     manifest: Manifest | None = None
     base: Manifest | None = None  # delta base: the manifest of a local older version
+    # Until the top page has arrived: whether a peer may send it. None if any may (see `Transfer`).
+    vouches: Callable[[PeerId], bool] | None = None
     pages_asked: dict[tuple[int, int], PeerId] = field(default_factory=dict)
     have: BitSet = field(default_factory=lambda: BitSet(0))
     copying: int = 0
@@ -108,6 +110,15 @@ class Pull:
     def end(self) -> int:
         """The bit set of the file's last two chunks."""
         return full_set(self.count) ^ full_set(max(0, self.count - 2))
+
+    @property
+    def awaits_top_page(self) -> bool:
+        """Whether nothing has shown yet that the record describes content that exists."""
+        return self.builder is not None and not self.builder.begun
+
+    def takes_pages_from(self, peer: PeerId) -> bool:
+        """Return whether manifest pages may be requested from a peer now."""
+        return self.vouches is None or not self.awaits_top_page or self.vouches(peer)
 
     def bases(self, indices: list[int]) -> bytes:
         """Return the base's concatenated hashes at these indices: zeros where it has none, empty if none."""

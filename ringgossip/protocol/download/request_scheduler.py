@@ -494,12 +494,15 @@ class RequestScheduler:
         pull.asked_last = now
         self.charge(source, pull.root, amount, now)
         word = PRIORITIES.index(priority)
-        bases = pull.bases(indices) if compressed else b""
+        deltas = compressed and self._rules.may_name_bases(source.peer, pull.record)
+        bases = pull.bases(indices) if deltas else b""
         referred = pull.referrals[source.peer].in_vain if source.peer in pull.referrals else 0
         wanted = GetChunks(self._request, pull.root, tuple(indices), word, compressed, bases, referred)
         return [Send(source.peer, wanted, LINK)]
 
     def _ask_pages(self, source: Source, pull: Pull, holding: int, now: float) -> Out:
+        if not pull.takes_pages_from(source.peer):
+            return []
         if pull.builder is None or len(pull.pages_asked) >= 64:
             return []
         # Every partial holder has the manifest too, but a complete holder is sure to keep it.
@@ -517,7 +520,8 @@ class RequestScheduler:
         for place in pages:
             pull.pages_asked[place] = source.peer
         levels, indices = zip(*pages, strict=True)
-        bases = pull.page_bases(pages) if self._rules.compresses(source.peer) else b""
+        deltas = self._rules.compresses(source.peer) and self._rules.may_name_bases(source.peer, pull.record)
+        bases = pull.page_bases(pages) if deltas else b""
         return [Send(source.peer, GetPages(self._request, pull.root, levels, indices, bases), LINK)]
 
     # --- responses and timeouts -------------------------------------------------------------------

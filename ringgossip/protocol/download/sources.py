@@ -69,6 +69,7 @@ class Source:
     busy_since: float = -NEVER  # when the peer first refused with `busy_because`
     spent_until: float = -NEVER  # The peer serves only critical requests until this time.
     slow_until: float = -NEVER
+    withheld: dict[str, float] = field(default_factory=dict)  # kind -> until when we assume it excludes us
     held_until: float = -NEVER  # blocked by its circuit breaker
     suspected: bool = False
     answered_once: bool = False  # whether the peer has answered any request on the current link
@@ -109,6 +110,10 @@ class Source:
         self.last_progress = self.heard_at = now
         if ask.asked_at > self.busy_since:  # Older requests may have been granted before the refusal.
             self.busy_because = ""
+
+    def withholds(self, kind: str, now: float) -> bool:
+        """Return whether the peer recently said that its `exclude:` keeps this kind from us."""
+        return now < self.withheld.get(kind, now)
 
     def refuses(self, reason: str, now: float) -> None:
         """Record a `Busy` reply; a non-empty reason marks a lasting refusal."""
@@ -325,6 +330,7 @@ class HolderSearch:
             if source is not None:
                 referred = peer in pull.referrals and pull.referrals[peer].until < NEVER
                 believed = now >= source.doubted_until and not referred
+                believed = believed and not source.withholds(pull.record.kind, now)
                 if believed and pull.holders.get(peer) != ALL and self.is_welcome(pull, peer):
                     pull.set_holder(peer, ALL)
             else:

@@ -13,11 +13,16 @@ total bytes in flight are bounded.
 - A silent holder's requests are reassigned, but its late responses are accepted.
 - A version that is superseded during its download is finished as long as a peer serves it. Of the versions
   published meanwhile, only the newest is queued.
+- A version that would exceed its origin's quota waits in `quotas`.
+- An origin with read restrictions must prove that it has the content. It could otherwise publish the root of
+  an artifact that it may not read, have us complete that from our own or other copies, and read it back as
+  its own. So the manifest's top page, which the root does not reveal, must come from the origin, or from a
+  peer that holds that very version.
 - Local disk errors are retried with backoff. Content that is invalid for its kind is never retried.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from math import ceil
 
 from ringgossip._base.bit_set import full_set
@@ -55,11 +60,13 @@ from ringgossip.protocol.download.request_scheduler import RequestScheduler
 from ringgossip.protocol.download.sources import HolderSearch, Source
 from ringgossip.protocol.download.unserved import Unserved
 from ringgossip.protocol.policy.eligibility import No
+from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.rate_limits import TokenBucket
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.settings import DownloadSettings
 from ringgossip.wire.messages import (
+    EXCLUDED_FROM,
     Busy,
     Have,
     HaveMore,
@@ -78,6 +85,7 @@ _SMALL_CHUNK, _MAX_SMALL = 2**16, 2**21
 _BACKLOG = 32  # queue length above which tiny downloads share slots
 # Up to this multiple of the `active` setting may hold reserved disk space, counting stalled downloads.
 _ROOM = 4
+_WITHHELD = 60.0  # seconds until a peer that excludes us from a kind is asked for it again
 STALLED = 30.0  # seconds without progress until a download is reported as stalled
 
 
@@ -100,6 +108,7 @@ class Transfer:
         tries: Mapping[ArtifactKey, int] | None = None,
         alive: Callable[[PeerId], bool] = lambda peer: True,
         confirmed: Callable[[PeerId, Record], bool] = lambda peer, record: True,
+        quotas: Quotas | None = None,
     ) -> None:
         """`holders` lists the peers that may have a complete copy, linked or not, including the origin.
 
@@ -124,6 +133,7 @@ class Transfer:
         self._queued = DownloadQueue(self._kinds, rng)
         self._backoff = RetryBackoff(settings.retry, settings.longest_retry, rng, tries or {})
         self.unserved = Unserved()
+        self.quotas = quotas or Quotas(rules)
         # Maps a version that no living member holds to the one to download instead (see `survivors`).
         self.substitute: Callable[[Record], Record | None] = lambda record: record
         self._hopeless: dict[bytes, str] = {}  # record hash -> why its content was rejected
@@ -192,6 +202,7 @@ class Transfer:
         self._queued.leave(key)
         self._backoff.leave(key)
         self.unserved.pop(key)
+        self.quotas.leave(key)
         self.scheduler.limit(key, None)
         pull = self._keys.get(key)
         if pull is None or (not running and pull.phase is not Phase.RESERVING):
@@ -200,6 +211,13 @@ class Transfer:
         if pull.phase is Phase.FINISHING:  # too late to stop it
             return []
         return self._drop(pull, keep=True, now=now)
+
+    def ended(self, key: ArtifactKey, now: float) -> Out:
+        """Stop downloading an unlisted artifact, and delete those partial files that count for a quota."""
+        return self.unwant(key, now) + self._delete_partials(self.quotas.discard(key))
+
+    def _delete_partials(self, roots: list[bytes]) -> Out:
+        return [Abandon(root, keep=False) for root in roots if root not in self._pulls]
 
     def superseded(self, record: Record, now: float) -> Out:
         """Stop downloading older versions, because we published this one ourselves."""
@@ -227,6 +245,7 @@ class Transfer:
         return self._drop(pull, keep=True, now=now)
 
     def _enqueue(self, record: Record, now: float) -> None:
+        self.quotas.leave(record.key)
         holders = list(self._holders(record))
         if not self._is_served(record, holders, now):
             self._queued.leave(record.key)
@@ -269,6 +288,10 @@ class Transfer:
                 if not self._is_served(record, holders := list(self._holders(record)), now):
                     self._await_source(record, holders, now)
                     continue
+                if isinstance(full := self.quotas.verdict(record), No):
+                    if self.quotas.hold(record, now):
+                        out.append(Tell(TransferStalled(record.key.text, record.sequence, full.sentence)))
+                    continue
                 rival = self._pulls.get(record.root)
                 if rival is not None and not self._gives_way(rival, record, now):
                     postponed.append(entry)  # The same content is being downloaded under another name.
@@ -297,7 +320,16 @@ class Transfer:
             # Only the metadata is new, so no chunk is transferred or copied.
             pull.phase = Phase.FINISHING
             return [Finalise(record, keep_predecessor=False)]
-        return [Reserve(record)]
+        if self._needs_proof(record):
+            pull.vouches = lambda peer: self._name_of(peer) == record.origin or self._confirmed(peer, record)
+        return [*self._delete_partials(self.quotas.begin(record)), Reserve(record)]
+
+    def _needs_proof(self, record: Record) -> bool:
+        """Return whether a record's root might be that of content which its origin may not read."""
+        reader = self._rules.reader(record.signer)
+        if reader is None or record.signer == self._rules.me:
+            return False
+        return not any(reader.may_read(*held.key) for held in self._inventory.with_content(record.root))
 
     def _end(self, pull: Pull) -> None:
         del self._pulls[pull.root]
@@ -314,10 +346,12 @@ class Transfer:
         """Return whether a download yields to another record that claims a different size for its root.
 
         A root commits to size and chunk size, so one record is false. They alternate until a page verifies.
+        A record whose origin does not prove that it has the content yields too.
         """
-        if (pull.record.size, pull.record.chunk_size) == (record.size, record.chunk_size):
+        same = (pull.record.size, pull.record.chunk_size) == (record.size, record.chunk_size)
+        if same and pull.vouches is None:
             return False
-        unverified = pull.phase is Phase.MANIFEST and pull.builder is not None and not pull.builder.begun
+        unverified = pull.phase is Phase.MANIFEST and pull.awaits_top_page
         return unverified and now >= pull.last_progress + self._settings.look_interval
 
     def _drop(self, pull: Pull, keep: bool, now: float) -> Out:
@@ -347,6 +381,8 @@ class Transfer:
             return self._alive(peer) and now >= self._breakers.held_until(peer, BY_DIALLING, now)
         if now < self._breakers.held_until(peer, BY_ASKING, now):
             return False
+        if record is not None and source.withholds(record.kind, now):
+            return False
         if not source.busy_because:
             return True
         critical = record is not None and self._rules.priority_of(record) == "critical"
@@ -363,7 +399,7 @@ class Transfer:
         names = [self._name_of(peer) for peer in holders]
         if record.origin not in map(self._name_of, self._holders(record)):
             names.append(record.origin)  # Wait for the origin too, although it is not a known member yet.
-        self.unserved.put(record, since, names, self._refusals(holders))
+        self.unserved.put(record, since, names, self._refusals(holders, record))
         for peer in holders:
             if peer in self.scheduler.sources or self._alive(peer):
                 self.unserved.watch(peer, now + self._settings.look_interval)
@@ -372,11 +408,12 @@ class Transfer:
         """Free the slot and space of a pull that no peer serves; after `patience` if others are queued."""
         if pull.phase not in ASKING or pull.asked or pull.pages_asked or pull.copying or pull.newer:
             return []
-        if now < pull.last_progress + (patience if self._queued else STALLED):
-            return []
         record = pull.record
+        excluded = self._exclusions(self._holders(record), record)
+        if now < pull.last_progress + (patience if self._queued or excluded else STALLED):
+            return []
         for peer, chunks in pull.holders.items():
-            useful = not pull.verified or chunks & pull.needed
+            useful = chunks & pull.needed if pull.verified else pull.takes_pages_from(peer)
             if useful and self._may_serve(peer, now, record):
                 return []
         holders = [peer for peer in self._holders(record) if self._is_likely(peer, record)]
@@ -385,7 +422,9 @@ class Transfer:
             return []
         # Only a request shows whether a linked holder serves again. Until another download needs the slot or
         # the space, keeping the pull is cheaper than reopening its file for every retry.
-        if not self._queued and not self._backoff and any(peer in self.scheduler.sources for peer in holders):
+        sources = filter(None, map(self.scheduler.sources.get, holders))
+        linked = any(not source.withholds(record.kind, now) for source in sources)
+        if linked and not self._queued and not self._backoff:
             return []
         out = self._report_stall(pull) + self._stop(pull, True, now)
         self._await_source(record, holders, now, since=pull.last_progress)
@@ -443,7 +482,7 @@ class Transfer:
             pull.base = base
         if manifest is not None and (manifest.size, manifest.chunk_size) != (record.size, record.chunk_size):
             return self._refuse(pull, "its size does not match its root hash", True, now)
-        if manifest is not None:
+        if manifest is not None and pull.vouches is None:
             return self._prepare(pull, manifest)
         pull.builder = ManifestBuilder(record.root, record.size, record.chunk_size)
         if pull.builder.complete:  # an empty file has no pages
@@ -530,7 +569,9 @@ class Transfer:
         return self._refuse(pull, reason, False, now) if final else self._park(pull, reason, now)
 
     def _refuse(self, pull: Pull, reason: str, keep: bool, now: float) -> Out:
-        over = self._backoff.over(pull.record.key)
+        over = self._backoff.over(pull.record.key) + self._delete_partials(
+            self.quotas.discard(pull.record.key)
+        )
         return [*over, *self._reject(pull.record, reason), *self._drop(pull, keep, now)]
 
     def _reject(self, record: Record, reason: str) -> Out:
@@ -674,7 +715,7 @@ class Transfer:
 
     def _why_stalled(self, pull: Pull) -> str:
         if not pull.holders:
-            return NO_HOLDER
+            return self._exclusions(self._holders(pull.record), pull.record) or NO_HOLDER
         return self.refusals(pull) or "no holder answers"
 
     def _heard_have(self, giver: Source, message: Have, now: float) -> Out:
@@ -742,6 +783,10 @@ class Transfer:
                 self.scheduler.give_back(giver, ask)
         if pull is None:
             return self.scheduler.fill(now)
+        if message.reason == EXCLUDED_FROM + pull.record.kind:
+            if pull.record.kind in giver.withheld and pull.awaits_top_page:
+                pull.stall_told = True  # Report the exclusion once, not at every retry.
+            giver.withheld[pull.record.kind] = now + _WITHHELD
         pull.remove_from_holder(giver.peer, message.indices)
         if message.others:
             out = self._search.ask_others(pull, giver.peer, _ids(message.others), now)
@@ -809,6 +854,8 @@ class Transfer:
             begun = ask.begun.get(index)
             late = not source.answered(ask, index)
             source.received(whole, now)
+            if source.withheld and pull is not None:
+                source.withheld.pop(pull.record.kind, None)
             out += self.scheduler.answered(source)
         if pull is None:
             return out + self.scheduler.refill(source, now)
@@ -874,7 +921,7 @@ class Transfer:
                 source.spent_until = -NEVER
             if now >= source.stalled_at(self._settings.silence):
                 out += self.scheduler.silent(source, now)
-        for record in self._backoff.take(due=now):
+        for record in (*self._backoff.take(due=now), *self.quotas.take_fitting(now)):
             self._enqueue(record, now)
         out += self._check_sources(now)
         patience = self._settings.look_interval
@@ -893,7 +940,7 @@ class Transfer:
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
-        due = min(self.scheduler.ask_at, self.unserved.check_at)
+        due = min(self.scheduler.ask_at, self.unserved.check_at, self.quotas.check_at)
         if self._backoff.waiting:
             due = min(due, self._backoff.next_wakeup())
         if not self._pulls:
@@ -1015,12 +1062,18 @@ class Transfer:
 
     def refusals(self, pull: Pull) -> str:
         """Describe which holders are refusing to serve, and their reasons."""
-        return self._refusals(pull.holders)
+        return self._refusals(pull.holders, pull.record)
 
-    def _refusals(self, peers: Iterable[PeerId]) -> str:
+    def _exclusions(self, peers: Iterable[PeerId], record: Record) -> str:
+        sources = filter(None, map(self.scheduler.sources.get, peers))
+        names = sorted(self._name_of(source.peer) for source in sources if record.kind in source.withheld)
+        return f"`exclude:` on {names_text(names)} keeps {record.kind} from this node" if names else ""
+
+    def _refusals(self, peers: Collection[PeerId], record: Record) -> str:
         sources = self.scheduler.sources
         found = [(self._name_of(peer), sources[peer].busy_because) for peer in peers if peer in sources]
-        return "; ".join(f"{name}: {reason}" for name, reason in sorted(found) if reason)
+        said = [f"{name}: {reason}" for name, reason in sorted(found) if reason]
+        return "; ".join(filter(None, [*said, self._exclusions(peers, record)]))
 
     def set_limits(self, total: float | None, now: float) -> Out:
         """Set the total receive rate limit, and reload the per-peer limits from the rules."""

@@ -10,6 +10,7 @@ from ringgossip.content.catalog import CERTIFICATES, JOINED, SETS, Catalog, fold
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.certificate import NodeCertificate
+from ringgossip.identity.readers import Reader
 from ringgossip.kinds import FIRST_KINDS
 from ringgossip.protocol.breakers import Breakers
 from ringgossip.protocol.catalog.admission import Admission
@@ -44,6 +45,7 @@ from ringgossip.protocol.membership.remembered import RememberedMembers
 from ringgossip.protocol.membership.token_admission import TokenAdmission
 from ringgossip.protocol.peer.schedule import Schedule
 from ringgossip.protocol.policy.persisted_flags import TRIES, PersistedFlags
+from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.policy.rules import DISK_STOPPED, OUR_DISK, Rules
 from ringgossip.protocol.reachability import Reachability
 from ringgossip.protocol.replicas.expiry import Expiry
@@ -159,6 +161,7 @@ class Machines:
             restored.spent,
             settings.rules.bandwidth.send_bytes_per_second,
             rules.refers,
+            reader_of=self._reader_on_link,
         )
         self.forwarding = Forwarding(settings.rules.forward, now)
         self.versions = versions = Versions(inventory, serving.is_pulled, restored.store)
@@ -166,6 +169,8 @@ class Machines:
         self.placement = placement = Placement(
             name, catalog, membership, dialing, unsent, rules, versions, replica_map, rng
         )
+        self.quotas = Quotas(rules, versions.replaced_by)
+        inventory.on_change = self.quotas.held
         self.transfer = transfer = Transfer(
             settings.download,
             self.me,
@@ -181,6 +186,7 @@ class Machines:
             {key: number for key, flag, number in restored.flags if flag == TRIES},
             lambda peer: peer in membership.alive(),
             replica_map.has_copy,
+            self.quotas,
         )
 
         # Dissemination and publication of records.
@@ -360,6 +366,10 @@ class Machines:
     def _is_revoked(self, peer: PeerId) -> bool:
         certificate = self.catalog.certificate(peer)
         return certificate is not None and self.catalog.ended(certificate) is not None
+
+    def _reader_on_link(self, peer: PeerId) -> Reader | None:
+        """Return what a linked peer may read: nothing, should its certificate be unknown."""
+        return self.rules.reader(peer) if self.catalog.certificate(peer) else Reader("", reads=())
 
     def _shared_sets(self, peer: PeerId) -> list[str]:
         """Return the optional catalog sets that both this node and the member support."""

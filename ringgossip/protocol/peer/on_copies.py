@@ -226,4 +226,5 @@ def location_requested(m: Machines, message: PlaceWanted, sender: PeerId, source
     record = m.placement.held_version(message.entry)
     exact = record is not None and entry_of(record) == message.entry
     ours = exact and m.shared_storage.is_in_group(sender)
+    ours = ours and record is not None and not m.rules.read_refusal(sender, record)
     return [SendLocation(sender, message.entry, record if ours else None)]

@@ -182,7 +182,7 @@ def ended(m: Machines, record: Record, now: float) -> Out:
     m.repair.gone(key)
     m.survivors.ended(key)
     out = m.flags.forget(key)
-    out += m.transfer.unwant(key, now)
+    out += m.transfer.ended(key, now)
     return out + m.requests.ended(key.hash, m.catalog.unlisted(record), now)
 
 

@@ -124,6 +124,8 @@ class Queries(MemberQueries):
         self.wanting = m.rules.wanting
         self.wanting_of = m.rules.wanting_of
         self.fetch_refusal = m.fetching.refusal
+        self.reader_of = m.rules.reader_of
+        self.full_quotas = m.quotas.full
         self.plan = m.rules.plan
         self.facts = m.rules.facts
         self.explain = explainer.explain

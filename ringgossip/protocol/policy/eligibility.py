@@ -19,6 +19,7 @@ from ringgossip._base.text import bytes_text
 from ringgossip.config.settings import DiskRules
 from ringgossip.filters import Filter
 from ringgossip.identity import PeerId
+from ringgossip.identity.readers import Reader
 from ringgossip.kinds import KINDS
 
 
@@ -55,6 +56,7 @@ class Candidate:
     want: tuple[str, ...] | None = None
     filters: tuple[Filter, ...] = ()  # the parts of other kinds that it downloads automatically
     excluded: tuple[str, ...] = ()  # kinds it is excluded from by configuration
+    reader: Reader | None = None  # its read rights and our `exclude:`; None if neither restricts it
     # Refusals from its metadata, kind -> code. None: derive them from the other fields.
     refuses: Mapping[str, str] | None = field(default=None, hash=False)
 
@@ -73,6 +75,8 @@ class Candidate:
 CODES = {
     "coordinator": "a coordinator receives nothing unless its `receive:` says so",
     "excluded": "it is excluded from this kind of data",
+    "no_read_right": "its certificate does not allow it to read this",
+    "quota": "the origin has used up its `quota:` there",
     "unknown_kind": "its ringgossip does not know this kind of data",
     "unknown_folders": "its ringgossip does not know whole folders",
     "unknown_origin": "its version lets in no node that joined by a token, as its origin did",

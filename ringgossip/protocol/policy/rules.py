@@ -21,7 +21,9 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import PushRefused, ReceivingChanged
 from ringgossip.filters import filters_of, with_filters
 from ringgossip.identity import PeerId
+from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.identity.member import Member
+from ringgossip.identity.readers import Reader
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import NEVER, Choose, Draw, Out, Remember, Tell, WantChanged
 from ringgossip.protocol.membership.node_metadata import (
@@ -251,8 +253,33 @@ class Rules:
             disk=disk,
             want=facts.wants,
             filters=filters_of(facts.abilities),
+            reader=self.reader(peer),
             refuses=dict(facts.refuses) | unknown_kinds(facts.abilities) | _unknown(set_, facts.abilities),
         )
+
+    def reader_of(self, certificate: NodeCertificate) -> Reader | None:
+        """Return what restricts the reads of a certificate's holder; None if it may read everything."""
+        excluded = self.settings.excluded(certificate.name) if self.settings.exclude else ()
+        if certificate.reads is None and not excluded:
+            return None
+        return Reader(certificate.name, certificate.reads, excluded)
+
+    def reader(self, peer: PeerId) -> Reader | None:
+        """Like `reader_of`, for a member. None also if its certificate is unknown."""
+        certificate = self.catalog.certificate(peer)
+        return None if certificate is None else self.reader_of(certificate)
+
+    def read_refusal(self, peer: PeerId, record: Record) -> str:
+        """Return the reason code why a member may not read a version; empty if it may."""
+        reader = self.reader(peer)
+        return (
+            "" if reader is None or reader.name == record.origin else reader.refusal(record.kind, record.name)
+        )
+
+    def may_name_bases(self, peer: PeerId, record: Record) -> bool:
+        """Return whether our requests to a member may carry hashes of delta bases, which identify data."""
+        reader = self.reader(peer)
+        return reader is None or reader.may_use_deltas(record.kind, record.origin)
 
     def member_up(self, peer: PeerId, now: float) -> None:
         """Handle a member coming up. A return within the grace period changes no placement."""
@@ -291,7 +318,7 @@ class Rules:
         return census
 
     def census_of(self, record: Record) -> Census:
-        """Return the census for one version, which takes the members' filters into account."""
+        """Return the census for one version, which takes filters and read rights into account."""
         return self.census(self.catalog.set_of(record)).narrowed(record)
 
     def _census_alone(self, set_: str) -> Census:
@@ -457,16 +484,12 @@ class Rules:
         if not is_pushed(record.kind, games if isinstance(games, int) else None, self.settings.min_games):
             return [], []
         me, out = self.myself(), Out()
-        barred = {name for name, kinds in self.settings.exclude if record.kind in kinds}
         candidates = []
         census = self.census_of(record)
         for candidate in census.holders(record.key.hash, record.origin):
             if candidate.peer == self.me or candidate.peer in self._gone:
                 continue
-            verdict = may_push(me, candidate, record.kind)
-            if verdict and candidate.name in barred:
-                verdict = No("excluded", f"our settings exclude {candidate.name} from {record.kind}")
-            if verdict:
+            if may_push(me, candidate, record.kind):
                 candidates.append(candidate)
         out += self._report_refusals(record.kind)
 

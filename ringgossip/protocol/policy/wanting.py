@@ -22,8 +22,9 @@ from ringgossip.content.record import Record
 from ringgossip.content.sidecars import subject_of
 from ringgossip.filters import Filter
 from ringgossip.identity import PeerId
+from ringgossip.identity.readers import Reader
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.policy.eligibility import Candidate, No, Verdict, may_receive
+from ringgossip.protocol.policy.eligibility import CODES, Candidate, No, Verdict, may_receive
 from ringgossip.protocol.policy.weights import holder_worth
 
 _MASK = 2**64 - 1
@@ -117,7 +118,8 @@ class Census:
     many or too few copies, which the comparison of holdings reveals.
 
     `members` are those whose copies count: reachable, or lost too recently to justify moving data.
-    `matched` has the members that want the artifacts in question because of a filter: see `narrowed`.
+    `matched` has the members that want the artifacts in question because of a filter, and `barred`
+    those that may not read them, with the reason code: see `narrowed`.
     """
 
     def __init__(
@@ -126,22 +128,31 @@ class Census:
         members: Iterable[Candidate],
         copies: int,
         matched: Iterable[tuple[PeerId, Filter]] = (),
+        barred: Iterable[tuple[PeerId, str]] = (),
     ) -> None:
         self._matched = dict(matched)
+        self._barred = dict(barred)
         self.kind = kind
         self.copies = copies
         self._members = {member.peer: member for member in members}
         # Sort, so that the result does not depend on the order in which members joined.
         order = sorted(self._members.values(), key=lambda member: member.peer)
         self._by_name = {member.name: member for member in order}
-        eligible = [member for member in order if may_receive(member, kind)]
+        eligible = [
+            member for member in order if may_receive(member, kind) and member.peer not in self._barred
+        ]
         self._takers = [member for member in eligible if self._takes(member)]
         # The members that want only a part of the kind, by their filters; many have the same.
         self._selective: dict[tuple[Filter, ...], list[PeerId]] = {}
         for member in eligible:
             if member.filters and kind not in wanted_kinds(member):
                 self._selective.setdefault(member.filters, []).append(member.peer)
-        self._narrowed: dict[tuple[tuple[PeerId, Filter], ...], Census] = {}
+        # The members that may not read everything, by their restrictions; all of one token have the same.
+        self._restricted: dict[Reader, list[PeerId]] = {}
+        for member in order:
+            if member.reader is not None and not member.reader.may_read_kind(kind):
+                self._restricted.setdefault(member.reader._replace(name=""), []).append(member.peer)
+        self._narrowed: dict[object, Census] = {}
         self._taken = {member.place for member in self._takers}
         # Cache of the chosen holders per (key hash, origin); all versions of an artifact share them.
         self._chosen: dict[tuple[bytes, str], Sequence[Candidate]] = {}
@@ -157,8 +168,8 @@ class Census:
         return member.peer in self._matched or self.kind in wanted_kinds(member)
 
     def narrowed(self, record: Record) -> "Census":
-        """Return the census for one version, in which the members whose filters match it pull it too."""
-        if not self._selective:
+        """Return the census for one version, given the members' filters and read rights."""
+        if not self._selective and not self._restricted:
             return self
         matched = tuple(
             (peer, found)
@@ -166,11 +177,16 @@ class Census:
             if (found := first_match(filters, record)) is not None
             for peer in peers
         )
-        if matched and matched not in self._narrowed:
+        codes = tuple(reader.refusal(self.kind, record.name) for reader in self._restricted)
+        if not matched and not any(codes):
+            return self
+        if (matched, codes) not in self._narrowed:
             if len(self._narrowed) >= _MAX_NARROWED:
                 del self._narrowed[next(iter(self._narrowed))]
-            self._narrowed[matched] = Census(self.kind, self.members(), self.copies, matched)
-        return self._narrowed.get(matched, self)
+            groups = zip(self._restricted.values(), codes, strict=True)
+            barred = [(peer, code) for peers, code in groups if code for peer in peers]
+            self._narrowed[matched, codes] = Census(self.kind, self.members(), self.copies, matched, barred)
+        return self._narrowed[matched, codes]
 
     def members(self) -> Iterable[Candidate]:
         """Return the members whose copies count."""
@@ -232,6 +248,8 @@ class Census:
     def wanting(self, me: PeerId, key: bytes, origin: str, asked: bool = False) -> Wanted | Verdict:
         """Return why member `me` wants an artifact, or why not. `asked`: it was requested there."""
         own = self._members[me]
+        if (code := self._barred.get(me)) and own.name != origin:
+            return No(code, f"{own.name}: {CODES[code]}")
         verdict = may_receive(own, self.kind)
         if not verdict:
             return verdict

@@ -35,12 +35,15 @@ class Inventory:
     partial: dict[bytes, tuple[Record, BitSet]] = field(default_factory=dict)
     # For the roots in `partial`: the chunks that each other peer is known to have, as a bit set.
     elsewhere: dict[bytes, Mapping[PeerId, int]] = field(default_factory=dict)
+    # Called with a version and whether it is now held, whenever that changes.
+    on_change: Callable[[Record, bool], None] = lambda record, is_held: None
 
     def add(self, record: Record) -> None:
         """Add a verified, complete copy of this version."""
         records = self._complete.setdefault(record.root, [])
         if record not in records:
             records.append(record)
+            self.on_change(record, True)
         self.partial.pop(record.root, None)
 
     def remove(self, record: Record) -> None:
@@ -48,6 +51,7 @@ class Inventory:
         records = self._complete.get(record.root)
         if records and record in records:
             records.remove(record)
+            self.on_change(record, False)
             if not records:
                 del self._complete[record.root]
 
@@ -190,6 +194,15 @@ class Versions:
         """Return why this version may lack data of the visible one, or None."""
         before = self._visible.get(record.key)
         return None if before is None or before.sequence > record.sequence else why_shrunk(before, record)
+
+    def replaced_by(self, record: Record) -> list[Record]:
+        """Return the versions that take no space of their own any more once this one is complete."""
+        if self._inventory.holds_content(record):
+            return [record]
+        before = self._visible.get(record.key)
+        if before is None or before.sequence > record.sequence or self.shrinks(record):
+            return []
+        return [before, *self._history(record.key)][max(0, record.life.versions - 1) :]
 
     def became_visible(self, record: Record, pinned: bool, now: float) -> Record | None:
         """Handle a newly completed version: the previous one becomes superseded, or pinned if `pinned`.

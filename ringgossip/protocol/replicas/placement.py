@@ -179,6 +179,8 @@ class Placement:
             gone = member.state in ("dead", "left")
             if candidate is None or (gone and (candidate.ephemeral or self._catalog.retired(member.name))):
                 continue
+            if candidate.reader is not None and not candidate.reader.may_read_kind(kind):
+                continue
             verdict = may_push(me, candidate, kind)
             # A peer with a full disk counts, so that it raises the alarm; one excluded by a rule does not.
             if verdict or (isinstance(verdict, No) and verdict.code == "disk"):
@@ -220,7 +222,7 @@ class Placement:
                 continue
             if archived and is_spot(candidate, record.kind):
                 continue
-            barred = record.kind in self._rules.settings.excluded(candidate.name)
+            barred = candidate.reader is not None and not candidate.reader.may_read(*record.key)
             if not barred and may_push(me, candidate, record.kind):
                 found.append(candidate)
         return found

@@ -76,7 +76,9 @@ class Verification:
             if member is None or candidate is None or candidate.ephemeral or candidate.place == me.place:
                 continue
             holds = record is not None and self._replica_map.has_copy(peer, record)
-            if LIFECYCLE in member.facts.abilities and (holds or may_push(me, candidate, kind)):
+            reader = candidate.reader
+            reads = reader is None or (reader.may_read(*record.key) if record else reader.may_read_kind(kind))
+            if LIFECYCLE in member.facts.abilities and (holds or (reads and may_push(me, candidate, kind))):
                 found.append(candidate)
         return found
 
@@ -117,7 +119,7 @@ class Verification:
         return out
 
     def _offer(self, check: Check, count: int) -> Out:
-        eligible = {each.peer: None for each in self.eligible(check.record.kind)}
+        eligible = {each.peer: None for each in self.eligible(check.record.kind, check.record)}
         if all(peer in check.offered for peer in eligible):
             check.offered.clear()
         check.offered |= {peer: None for peer in self._membership.alive() if peer not in eligible}

@@ -125,8 +125,10 @@ class Fetching:
         """Return the code with which `peer` would refuse a request for this version; empty if none."""
         if peer == self._me and self._placement.leaving:
             return "status"
-        if record.kind in self._rules.settings.excluded(self._membership.name_of(peer)):
-            return "excluded"
+        if code := self._rules.read_refusal(peer, record):
+            return code
+        if peer == self._me and not self._transfer.quotas.verdict(record):
+            return "quota"
         verdict = self._rules.wanting_of(peer, record, asked=True)
         # A member that is down is reported as unreachable, not as refusing.
         if not isinstance(verdict, No) or peer not in self._membership.alive():
@@ -238,7 +240,7 @@ class Offers:
         else:
             # An automatic offer means that the version is under-replicated, which overrides eviction.
             freed = self._rules.copies_fall_short(record)
-            verdict = self._rules.wanting(record)
+            verdict = self._rules.wanting(record) and self._transfer.quotas.verdict(record)
             code = verdict.code if isinstance(verdict, No) else ""
             out = freed if code else [*freed, *self._transfer.want(record, now)]
         if not code:

@@ -3,6 +3,9 @@
 Each requester has a queue. `upload_queue.py` decides when a chunk may be sent, to whom, and which
 one. A chunk is *granted* when it is handed to the driver for sending.
 
+Requests name content by its root. A peer with read restrictions is served only if we hold that root as an
+artifact that it may read; `download/transfer.py` ensures that it cannot simply publish one with that root.
+
 Little is granted ahead: two chunks per link, or 20 ms of its throughput. That keeps scheduling decisions
 late, and control messages never wait behind a queue of chunks.
 """
@@ -11,12 +14,14 @@ from bisect import insort
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TypeVar
 
-from ringgossip._base.bit_set import set_of
+from ringgossip._base.bit_set import BitSet, set_of
 from ringgossip._base.rate_meter import RateMeter
 from ringgossip.config.settings import Budget
 from ringgossip.content.chunks import HASH_BYTES, chunk_count, chunk_length
 from ringgossip.content.manifest import PAGE_BYTES
+from ringgossip.content.record import Record
 from ringgossip.identity import Address, PeerId
+from ringgossip.identity.readers import Reader
 from ringgossip.protocol.core import (
     LINK,
     NEVER,
@@ -38,6 +43,7 @@ from ringgossip.protocol.upload.compression import Compression, least_gain
 from ringgossip.protocol.upload.referrals import Referrals
 from ringgossip.protocol.upload.upload_queue import CRITICAL, Requester, UploadQueue, Wanted, order_of
 from ringgossip.wire.messages import (
+    EXCLUDED_FROM,
     Busy,
     CancelChunks,
     GetChunks,
@@ -145,14 +151,17 @@ class Serving:
         spent: Spent | None = None,
         rate: float | None = None,
         refers: Callable[[PeerId], bool] = lambda peer: False,
+        reader_of: Callable[[PeerId], Reader | None] = lambda peer: None,
     ) -> None:
         """`rate` limits all sending, in bytes per second.
 
         `refers(peer)` returns whether a peer supports being redirected to other holders.
+        `reader_of(peer)` returns what a peer may read; None means everything.
         """
         self._settings = settings
         self._inventory = inventory
         self._limit_of = limit_of
+        self._reader_of = reader_of
         self._compression = Compression()
         self.account = Account(budget or Budget(), spent or Spent())
         # A granted chunk is sent at once, so allow only enough burst to make up for late wakeups.
@@ -215,6 +224,27 @@ class Serving:
                 return self._heard_cancel(requester, message) + self._grant(now)
         return []
 
+    def _available(self, root: bytes, peer: PeerId) -> tuple[Record, BitSet | None] | None:
+        """Like `Inventory.available`, but only among the artifacts that `peer` may read."""
+        known = self._inventory.available(root)
+        if known is None or (reader := self._reader_of(peer)) is None:
+            return known
+        records = self._inventory.with_content(root) or [known[0]]
+        return next(((record, known[1]) for record in records if reader.may_read(*record.key)), None)
+
+    def _unavailable(self, peer: PeerId, request: int, root: bytes, reason: str) -> Out:
+        """Refuse a request. A peer cannot know our `exclude:`, so say if that is the cause."""
+        known, reader = self._inventory.available(root), self._reader_of(peer)
+        if known is not None and reader is not None:
+            excluded = reader.refusal(known[0].kind, known[0].name) == "excluded"
+            reason = EXCLUDED_FROM + known[0].kind if excluded else "you may not read it"
+        return [Send(peer, NoChunks(request, root, (), reason), LINK)]
+
+    def _base_hashes(self, peer: PeerId, record: Record, joined: bytes) -> bytes:
+        """Return the delta bases of a request, or none if a delta could reveal what `peer` may not read."""
+        reader = self._reader_of(peer) if joined else None
+        return joined if reader is None or reader.may_use_deltas(record.kind, record.origin) else b""
+
     def _heard_interest(self, requester: Requester, message: Interest) -> Out:
         root = message.root
         if not message.wanted:
@@ -224,12 +254,14 @@ class Serving:
             return []
         if len(requester.interests) >= self._settings.interests and root not in requester.interests:
             return []
-        requester.interests[root] = None
-        self._progress.add(root, requester.peer)
+        # A peer that may not read a version learns nothing of our progress, and does not keep it here.
+        if self._available(root, requester.peer) or not self._inventory.available(root):
+            requester.interests[root] = None
+            self._progress.add(root, requester.peer)
         return self._have(root, requester.peer)
 
     def _have(self, root: bytes, peer: PeerId) -> Out:
-        known = self._inventory.available(root)
+        known = self._available(root, peer)
         if known is None:
             return [Send(peer, Have(root, 0, 0, b""), LINK)]
         if known[1] is None:
@@ -242,27 +274,27 @@ class Serving:
         ]
 
     def _heard_get_pages(self, requester: Requester, message: GetPages, now: float) -> Out:
-        known = self._inventory.available(message.root)
+        known = self._available(message.root, requester.peer)
         if known is None or len(message.levels) != len(message.indices):
-            return [
-                Send(requester.peer, NoChunks(message.request, message.root, (), "no manifest here"), LINK)
-            ]
+            return self._unavailable(requester.peer, message.request, message.root, "no manifest here")
         if not requester.pages.may_take(now):
             return [Send(requester.peer, Busy(message.request, self._settings.retry_after), LINK)]
         pages = tuple(dict.fromkeys(zip(message.levels, message.indices, strict=True)))
-        bases = _bases(tuple(zip(message.levels, message.indices, strict=True)), message.bases)
         record = known[0]
+        hashes = self._base_hashes(requester.peer, record, message.bases)
+        bases = _bases(tuple(zip(message.levels, message.indices, strict=True)), hashes)
         largest = min(PAGE_BYTES, chunk_count(record.size, record.chunk_size) * HASH_BYTES)
         requester.pages.take(largest * len(pages), now)
         few = min(largest, _FEW_CHANGES)
         self._bucket.take(largest * (len(pages) - len(bases)) + few * len(bases), now)
         known_there = tuple(bases.get(page, b"") for page in pages) if bases else ()
-        return [SendPages(requester.peer, message.request, message.root, pages, known_there)]
+        related_only = self._reader_of(requester.peer) is not None
+        return [SendPages(requester.peer, message.request, message.root, pages, known_there, related_only)]
 
     def _heard_get_chunks(self, requester: Requester, message: GetChunks, now: float) -> Out:
-        known = self._inventory.available(message.root)
+        known = self._available(message.root, requester.peer)
         if known is None:
-            return [Send(requester.peer, NoChunks(message.request, message.root, (), "not here"), LINK)]
+            return self._unavailable(requester.peer, message.request, message.root, "not here")
         settings = self._settings
         if message.priority != CRITICAL and self.account.left() == 0:
             spent = Busy(message.request, settings.spent_retry, self.account.spent_until())
@@ -283,7 +315,7 @@ class Serving:
             if not requester.granted and now > requester.left_at + _PAUSE:
                 requester.throughput = RateMeter(requester.throughput.sample_seconds, now)
         absent = []
-        bases = _bases(message.indices, message.bases)
+        bases = _bases(message.indices, self._base_hashes(requester.peer, record, message.bases))
         for index in indices:
             if index >= count or (chunks is not None and index not in chunks):
                 absent.append(index)
@@ -339,7 +371,7 @@ class Serving:
                 self._grant_at = min(self._grant_at, self._queue.again_at)
                 return out
             requester, wanted = found
-            known = self._inventory.available(wanted.root)
+            known = self._available(wanted.root, requester.peer)
             if known is None:
                 refusal = NoChunks(wanted.request, wanted.root, (wanted.index,), "no longer here")
                 out.append(Send(requester.peer, refusal, LINK))
@@ -370,7 +402,10 @@ class Serving:
             swarm = wanted.root in self._progress
             self._queue.granted(requester, wanted, chunks if swarm else None, now, length / wanted.length)
             chunk = requester.peer, wanted.request, wanted.root, wanted.index, wanted.length
-            out.append(SendChunk(*chunk, True, wanted.base, least) if compress else SendChunk(*chunk))
+            related_only = bool(wanted.base) and self._reader_of(requester.peer) is not None
+            out.append(
+                SendChunk(*chunk, True, wanted.base, least, related_only) if compress else SendChunk(*chunk)
+            )
             out += self._charge(requester, length, now)
             if self.account.left() == 0:
                 out += self._refuse_queued()
