@@ -34,7 +34,8 @@ make_environment() {
             "$conda" create -qy -p "$prefix/env" --override-channels -c conda-forge python=3.12 pip && return
     done
     python3 -m pip install --quiet --upgrade --target "$prefix/uv" uv && rm -rf "$prefix/env" &&
-        "$prefix/uv/bin/uv" venv --quiet --seed --python 3.12 "$prefix/env"
+        "$prefix/uv/bin/uv" venv --quiet --python 3.12 "$prefix/env" &&
+        "$prefix/env/bin/python" -m ensurepip > /dev/null
 }
 
 install_ringgossip() {
