@@ -37,7 +37,7 @@ def connect(data: str | os.PathLike[str] | None = None, *, patience: float = SIL
     Raises `PeerGone` if no peer runs there, and `UsageError` if no data folder is given or found.
     """
     if data is None:
-        from ringgossip.config.environment import local_data
+        from ringgossip._base.locations import local_data
 
         data = local_data()
         if data is None:

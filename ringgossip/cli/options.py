@@ -126,7 +126,7 @@ def _data_named_in(config: Path | None) -> Path | None:
 
 
 def _default_data() -> Path:
-    from ringgossip.config.environment import local_data
+    from ringgossip._base.locations import local_data
 
     if (data := local_data()) is None:
         raise UsageError(

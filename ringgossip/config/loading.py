@@ -13,11 +13,11 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from ringgossip._base.locations import default_data
 from ringgossip.config.environment import (
     TOKEN_VARIABLE,
     USUAL_CREDENTIALS,
     FromEnvironment,
-    default_data,
     from_environment,
     provider_here,
     public_address,

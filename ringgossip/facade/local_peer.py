@@ -10,11 +10,12 @@ from pathlib import Path
 from typing import Any
 
 import ringgossip
+from ringgossip._base.locations import local_data
 from ringgossip.api.client import Client
 from ringgossip.api.connection import SILENCE
 from ringgossip.api.verbs import VERBS
 from ringgossip.config import load_config
-from ringgossip.config.environment import local_data, token_in_environment
+from ringgossip.config.environment import token_in_environment
 from ringgossip.embedded.launching import guess_data
 from ringgossip.embedded.loops import converse, in_thread
 from ringgossip.embedded.peer import BackgroundPeer

@@ -10,8 +10,9 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
+from ringgossip._base.locations import default_data
 from ringgossip.config import DEFAULT_PORT, PeerConfig
-from ringgossip.config.environment import TOKEN_VARIABLE, default_data, existing_config, from_environment
+from ringgossip.config.environment import TOKEN_VARIABLE, existing_config, from_environment
 from ringgossip.errors import ConfigError, OperationFailed, UsageError
 from ringgossip.identity import Address
 from ringgossip.identity.tokens import Token, alone, is_token, join, joined_before, read_token

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from ringgossip._base.locations import default_data
 from ringgossip.config import load_config
-from ringgossip.config.environment import default_data
 from ringgossip.errors import ConfigError
 from ringgossip.identity import Address
 

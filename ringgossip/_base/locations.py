@@ -1,0 +1,19 @@
+"""Where the local peer's data folder is. Separate from `config`, so that a client need not import that."""
+
+import os
+from pathlib import Path
+
+
+def default_data() -> Path:
+    """Return the default data folder of a peer that has no node.yaml."""
+    if os.geteuid() == 0:
+        return Path("/var/lib/ringgossip")
+    return Path(os.environ.get("XDG_DATA_HOME") or Path.home() / ".local/share") / "ringgossip"
+
+
+def local_data() -> Path | None:
+    """Return the local peer's data folder: RINGGOSSIP_DATA, or the default folder if it has a store."""
+    named = os.environ.get("RINGGOSSIP_DATA", "").strip()
+    if named:
+        return Path(named)
+    return default_data() if (default_data() / "index.db").exists() else None
