@@ -13,7 +13,7 @@ from ringgossip.identity import Address, PeerId
 if TYPE_CHECKING:
     from ringgossip.identity.member import MemberFacts
 
-# --- named tuples ---------------------------------------------------------------------------------
+# --- tuples ---------------------------------------------------------------------------------------
 
 _ATTRIBUTES = ("lost", "fallback", "warning")
 
@@ -159,20 +159,29 @@ class Receipt(_ReceiptFields, LikeDataclass):
         }
 
 
-class Retired(NamedTuple):
-    """The result of `retire` on an opened peer: a node, and the generation up to which it is retired."""
+class Retired(tuple[str, int]):
+    """The result of `retire` on an opened peer: the plain pair of 0.2.0, with names for its items."""
 
-    node: str
-    generation: int
+    __slots__ = ()
+
+    @property
+    def node(self) -> str:
+        """The retired node's name."""
+        return self[0]
+
+    @property
+    def generation(self) -> int:
+        """The generation up to which the node is retired."""
+        return self[1]
 
     @classmethod
     def read(cls, data: Mapping[str, Any]) -> "Retired":
         """Build the result from the output of `as_dict`."""
-        return cls(data["node"], data["generation"])
+        return cls((data["node"], data["generation"]))
 
     def as_dict(self) -> dict[str, Any]:
         """Return the result as JSON-compatible data."""
-        return self._asdict()
+        return {"node": self.node, "generation": self.generation}
 
 
 # --- dicts with attributes ------------------------------------------------------------------------

@@ -250,7 +250,12 @@ class Peer:
         """Return the listed artifacts. `filters` match `origin`, `name`, `complete` or metadata fields."""
         kind = None if kind is None else normalise_kind(kind)
         query = self._engine.core.query
-        records = query.records(kind) if unlisted else query.listed(kind)
+        origin, name = filters.get("origin"), filters.get("name")
+        if unlisted and kind and isinstance(origin, str) and isinstance(name, str):
+            # This is how a client's `artifact` arrives. Look it up, since a catalog may be large.
+            records: Iterable[Record] = filter(None, [self._record(ArtifactKey(kind, origin, name))])
+        else:
+            records = query.records(kind) if unlisted else query.listed(kind)
         found = (self._artifact(record) for record in records)
         return [artifact for artifact in found if artifact.matches(filters)]
 
@@ -551,7 +556,7 @@ class Peer:
         self._still_open()
         taken, effects = self._engine.core.order(order, trio.current_time())
         self._engine.perform(effects)
-        return Retired(taken.name, taken.generation)
+        return Retired((taken.name, taken.generation))
 
     def new_gossip_key(self, order: bytes) -> list[str]:
         """Submit the cluster authority's signed order to rotate the gossip key."""

@@ -70,7 +70,7 @@ RESULTS = {
     "health_check": HEALTH,
     "sync": SYNCED,
     "drain": DRAINED,
-    "retire": Retired("gpu-1", 2),
+    "retire": Retired(("gpu-1", 2)),
     "gc": {"usage": {}, "removed": [{"what": "a"}], "kept": [{"what": "b"}, {"what": "c"}]},
     "new_gossip_key": ["old"],
     "reload": (("copies",), ()),

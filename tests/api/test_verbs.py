@@ -180,6 +180,8 @@ def test_every_verb_through_every_entry_point(name: str, entry: str, alice: Peer
     declared = vars(Verbs)[name]
     returns = getattr(declared, "fget", declared).__annotations__["return"]
     assert is_of(result, RetiredDict if (name, entry) == ("retire", "connect") else returns), result
+    if name == "artifact":
+        assert (result.name, result.sequence) == (arguments[2], 2)
     if name == "retire":
         assert [*result] == (["node", "generation"] if entry == "connect" else ["gone", 1])
         assert (result.node, result.generation) == ("gone", 1)
