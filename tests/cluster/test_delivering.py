@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import os
 import random
 import signal
 import sqlite3
@@ -218,7 +219,9 @@ def test_older_peer_carries_sidecars_to_a_node_that_starts_later(tmp_path: Path,
     try:
         old = cluster.node("old").start(python=python)
         source = save(tmp_path / "out/best.pth", "one", digest=True)
-        share = {"kind": "models", "folder": str(source.parent), "sidecars": ".sha256", "settle_seconds": 0}
+        os.utime(source, (1, 1))  # Only its newer sidecar marks it as finished.
+        os.utime(source.parent, (1, 1))
+        share = {"kind": "models", "folder": str(source.parent), "sidecars": ".sha256", "settle_seconds": 999}
         author = cluster.node("author", share=[share]).start()
         until(lambda: sum(one.complete for one in old.client.artifacts()) == 2)
         author.stop()

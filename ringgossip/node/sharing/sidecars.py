@@ -133,6 +133,15 @@ class Sidecars:
 
     # --- in a thread ------------------------------------------------------------------------------
 
+    def follow(self, name: str, look: Look) -> bool:
+        """Return whether a sidecar was written after this state of a file, which is therefore finished."""
+        for suffix in self._share.sidecars:
+            with suppress(OSError):
+                path = self._share.folder / f"{name}{suffix}"
+                if path.stat().st_mtime_ns > look[1] and not self._is_delivered(_resolved(path)):
+                    return True
+        return False
+
     def _poll(self, files: list[_File]) -> list[tuple[_File, dict[str, Signature]]]:
         """Return the files with a sidecar that was not sent, each with all its sidecars that may be."""
         ready = []
@@ -167,7 +176,7 @@ class Sidecars:
                     if _age(file.look[2]) >= settle:  # Until then its writer may be about to replace it.
                         problems[suffix] = f"it is older than {file.path.name}; write it after that file"
                     continue
-                if self._is_delivered(path.parent.resolve() / path.name):
+                if self._is_delivered(_resolved(path)):
                     continue
                 # A shell creates an empty file long before `sha256sum` writes to it. A sidecar that changes
                 # may have been written for the next version of the file, which is about to follow.
@@ -253,6 +262,10 @@ class Sidecars:
             file.problems = dict.fromkeys(found, f"it cannot be bundled now: {why}")
         else:
             file.sent, file.refusal = found, str(outcome) if isinstance(outcome, Exception) else ""
+
+
+def _resolved(path: Path) -> Path:
+    return path.parent.resolve() / path.name
 
 
 def _age(time_ns: int) -> float:

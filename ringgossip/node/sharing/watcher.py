@@ -135,6 +135,7 @@ class SharedFolder:
         """
         self._deliveries = deliveries
         self._sidecars = sidecars
+        self._described: set[str] = set()  # unpublished files whose writer has gone on to their sidecars
         self._top = share.folder  # with symlinks resolved, as of the last scan
         self._ended = ended
         self._share = share
@@ -234,8 +235,12 @@ class SharedFolder:
         if self._folders is not None:
             return self._folders.scan_folder(skipped), skipped
         is_delivered = None if self._deliveries is None else self._deliveries.knows
-        found = scan_folder(self._share, self._renamed, skipped, is_delivered)
-        return {name: look for name, look in found if not name.endswith(self._share.sidecars)}, skipped
+        scan = scan_folder(self._share, self._renamed, skipped, is_delivered)
+        found = {name: look for name, look in scan if not name.endswith(self._share.sidecars)}
+        if self._sidecars is not None:
+            waiting = (name for name in found if name in self._seen and self._seen[name].done != found[name])
+            self._described = {name for name in waiting if self._sidecars.follow(name, found[name])}
+        return found, skipped
 
     def finished(self, found: Mapping[str, Look], now: float) -> list[str]:
         """Process one scan, and return the names that are ready to publish."""
@@ -292,7 +297,8 @@ class SharedFolder:
         _, mtime, ctime, inode, *_ = seen.look
         # A rename leaves ctime later than mtime. If they are equal, the file was written after the rename.
         renamed = ctime > mtime and self._renamed.get(name) == inode
-        return (renamed and seen.looks >= 2) or now - seen.since >= self._share.settle_seconds
+        marked = renamed or name in self._described
+        return (marked and seen.looks >= 2) or now - seen.since >= self._share.settle_seconds
 
     def _is_tiny(self, look: Look) -> bool:
         return not (self._live or self._share.as_) and self._folders is None and look[0] <= TINY_BYTES
